@@ -14,14 +14,14 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from engines.tape import Tape
-from engines.test_engines import OPTIMIZERS, curve, image_net, mlp, norm_net, workload
 from shoal.engines.build import Candidate, build_engine
 from shoal.engines.contract import Engine
 from shoal.engines.equality import Refused, accepted, same_bits, trained, trials_of
 from shoal.engines.task import Task
 from shoal.testing import engines as suite
 from shoal.trials.curve_spec import OptimizerName
+from tests.engines.tape import Tape
+from tests.engines.test_engines import OPTIMIZERS, curve, image_net, mlp, norm_net, workload
 
 STACKS = ("vmap", "layers")
 

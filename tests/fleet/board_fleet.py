@@ -16,9 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-import rounds_fleet
 import torch
-from supervised import until
 from torch import nn
 
 import shoal
@@ -30,6 +28,8 @@ from shoal.testing.processes import Child, Herd
 from shoal.world.elastic.link import HttpLink
 from shoal.world.elastic.timing import Timing
 from shoal.world.elastic.world import ElasticWorld
+from tests.fleet import rounds_fleet
+from tests.fleet.supervised import until
 
 TOKEN = "a token"
 

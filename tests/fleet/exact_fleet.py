@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-from real_fleet import HOLD_SECONDS, ReadyLink, dawdle
 from torch import nn
 
 import shoal
@@ -15,6 +14,7 @@ from shoal.testing import processes
 from shoal.world.contract import World
 from shoal.world.elastic.timing import Timing
 from shoal.world.elastic.world import ElasticWorld
+from tests.fleet.real_fleet import HOLD_SECONDS, ReadyLink, dawdle
 
 SAMPLES, EPOCHS, GLOBAL_BATCH, MICRO_BATCH = 297, 3, 24, 3
 

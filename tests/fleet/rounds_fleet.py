@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from real_fleet import FailsOnce
 from torch import nn
 
 import shoal
@@ -31,6 +30,7 @@ from shoal.world.elastic.transport import state_hash
 from shoal.world.elastic.world import ElasticWorld
 from shoal.world.weights import lent
 from shoal.world.weights.lent import Lender
+from tests.fleet.real_fleet import FailsOnce
 
 HOLD_SECONDS = 30.0
 """A fleet waits no longer than this for somebody to come or to go."""

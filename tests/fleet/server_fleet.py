@@ -11,13 +11,13 @@ import signal
 from pathlib import Path
 from typing import Any
 
-import board_fleet
 import torch
-from board_fleet import Task, enter, pace
-from supervised import until
 from torch import nn
 
 import shoal
+from tests.fleet import board_fleet
+from tests.fleet.board_fleet import Task, enter, pace
+from tests.fleet.supervised import until
 
 
 class Counter(nn.Module):

@@ -9,13 +9,13 @@ import torch
 import torch.nn.functional as F
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from small_fleet import OPTIMIZERS, accuracy, classes, classifier, digest
 
 import shoal
 from shoal.fleet.batch_policy import Constant
 from shoal.fleet.plan import Batching
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from shoal.world.contract import Membership
+from tests.fleet.small_fleet import OPTIMIZERS, accuracy, classes, classifier, digest
 
 Sent = dict[int, dict[int, list[tuple[tuple[int, ...], torch.dtype]]]]
 

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from small_fleet import Run, classes, classifier, plain, same_bits, train
 from torch import Tensor, nn
 
 import shoal
 from shoal import VirtualWorld
 from shoal.testing.threads import ThreadScript, run_workers
+from tests.fleet.small_fleet import Run, classes, classifier, plain, same_bits, train
 
 
 class Crossed(nn.Module):

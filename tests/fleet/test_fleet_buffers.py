@@ -11,12 +11,12 @@ import torch
 import torch.nn.functional as F
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from small_fleet import OPTIMIZERS, accuracy, classes, classifier, digest, train
 from torch import Tensor, nn
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
 from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.fleet.small_fleet import OPTIMIZERS, accuracy, classes, classifier, digest, train
 
 
 class Counting(nn.Module):

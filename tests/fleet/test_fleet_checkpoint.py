@@ -15,7 +15,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from safetensors import SafetensorError
 from safetensors.torch import load_file
-from small_fleet import Run, classes, classifier, count, digest, same_bits, train
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
@@ -25,6 +24,7 @@ from shoal.fleet.checkpoint import Checkpoints
 from shoal.fleet.data_mark import data_mark
 from shoal.fleet.weights import keep_final, write_weights
 from shoal.testing.threads import run_workers
+from tests.fleet.small_fleet import Run, classes, classifier, count, digest, same_bits, train
 
 
 def steps(run: Path) -> list[int]:

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from small_fleet import classifier, same_bits, train
 
 import shoal
 from shoal.fleet.checkpoint import Checkpoints
 from shoal.ledger import journal
+from tests.fleet.small_fleet import classifier, same_bits, train
 
 
 @pytest.fixture

@@ -14,12 +14,12 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from small_fleet import classes, classifier, same_bits, train
 from torch import Tensor, nn
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
 from shoal.testing.threads import Mismatch, run_workers
+from tests.fleet.small_fleet import classes, classifier, same_bits, train
 
 
 def fleet_of(model: nn.Module | None = None, **settings: Any) -> shoal.Fleet:

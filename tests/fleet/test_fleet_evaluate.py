@@ -7,7 +7,12 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from small_fleet import (
+from torch import Tensor, nn
+
+import shoal
+from shoal import VirtualEvent, VirtualWorld
+from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.fleet.small_fleet import (
     OPTIMIZERS,
     Run,
     accuracy,
@@ -17,11 +22,6 @@ from small_fleet import (
     train,
     training_state,
 )
-from torch import Tensor, nn
-
-import shoal
-from shoal import VirtualEvent, VirtualWorld
-from shoal.testing.threads import Ended, ThreadScript, run_workers
 
 
 def fresh(world: Any = None, *, seed: int = 0, norm: bool = True) -> shoal.Fleet:

@@ -8,12 +8,12 @@ import pytest
 import torch
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
-from small_fleet import Counted, Step, check_counts, count
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
 from shoal.scaling.contract import At
 from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.fleet.small_fleet import Counted, Step, check_counts, count
 
 RULES = [
     shoal.scaling.Unscaled(reference_batch=4),

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 import torch
-from small_fleet import classes, classifier, train
 from torch import Tensor, nn
 from torch.nn import functional
 
 import shoal
 from shoal.testing.threads import run_workers
+from tests.fleet.small_fleet import classes, classifier, train
 
 
 class Branches(nn.Module):

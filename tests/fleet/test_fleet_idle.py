@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from small_fleet import classes, classifier, train
 
 from shoal import VirtualEvent, VirtualWorld
 from shoal.data.shares import shares
 from shoal.fleet.batch_policy import idle_workers, micro_batch_for_all
 from shoal.fleet.training_checks import batch_checks
 from shoal.testing.threads import run_workers
+from tests.fleet.small_fleet import classes, classifier, train
 
 
 def idle_lines(text: str) -> list[str]:

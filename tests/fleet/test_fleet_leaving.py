@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from small_fleet import Counter, accuracy, classes, classifier, plain, same_bits, train
 from torch import nn
 
 import shoal
 from shoal import VirtualWorld
 from shoal.data import Order
 from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.fleet.small_fleet import Counter, accuracy, classes, classifier, plain, same_bits, train
 
 WHERE = ["before backward", "before step", "between micro-batches", "after step", "end of epoch"]
 

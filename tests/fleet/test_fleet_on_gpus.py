@@ -12,14 +12,14 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import pack_sequence
 
 import shoal
-from fleet.small_fleet import Run, classes, classifier, same_bits, train
-from pretended_gpu import CPU, GPU, pretended_gpu
 from shoal.fleet.movement import to_device
 from shoal.fleet.rounds.server import ServerSeat
 from shoal.scaling import AdaScale
 from shoal.sync import Lookahead, PowerSGD
 from shoal.testing.threads import run_workers
 from shoal.world.weights.variable import View
+from tests.fleet.small_fleet import Run, classes, classifier, same_bits, train
+from tests.pretended_gpu import CPU, GPU, pretended_gpu
 
 
 class Counting(nn.Module):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 import torch.nn.functional as F
-from small_fleet import OPTIMIZERS, classes, classifier, plain, same_bits, train
 from torch import nn
 
 import shoal
+from tests.fleet.small_fleet import OPTIMIZERS, classes, classifier, plain, same_bits, train
 
 
 @pytest.mark.parametrize("clip", [None, 0.1])

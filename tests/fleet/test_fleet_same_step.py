@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from small_fleet import OPTIMIZERS, Run, classes, classifier, plain, same_bits, train
 from torch import nn
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
 from shoal.testing.threads import ThreadScript, run_workers
+from tests.fleet.small_fleet import OPTIMIZERS, Run, classes, classifier, plain, same_bits, train
 
 
 def on_threads(workers: int, script: ThreadScript | None = None, **settings: Any) -> list[Run]:

@@ -11,7 +11,12 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from small_fleet import (
+
+import shoal
+from shoal import VirtualEvent, VirtualWorld
+from shoal.testing.threads import Ended, ThreadScript, run_workers
+from shoal.world.elastic.transport import decode, encode
+from tests.fleet.small_fleet import (
     OPTIMIZERS,
     Run,
     classes,
@@ -21,11 +26,6 @@ from small_fleet import (
     train,
     training_state,
 )
-
-import shoal
-from shoal import VirtualEvent, VirtualWorld
-from shoal.testing.threads import Ended, ThreadScript, run_workers
-from shoal.world.elastic.transport import decode, encode
 
 RULES = [
     shoal.scaling.Unscaled(),

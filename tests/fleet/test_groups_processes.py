@@ -7,15 +7,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import group_fleet
 import pytest
 import torch
-from supervised import until
 
 import shoal
 from shoal.testing import sync_processes
 from shoal.testing.links import Board
 from shoal.testing.processes import Child, ChildFailed, Herd
+from tests.fleet import group_fleet
+from tests.fleet.supervised import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

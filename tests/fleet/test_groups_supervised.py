@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from supervised import Run, until
+
+from tests.fleet.supervised import Run, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

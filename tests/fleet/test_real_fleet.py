@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import random
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,18 +12,14 @@ from typing import Any
 import pytest
 import torch
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "world"))
-
-import exact_fleet
-import real_fleet
-from lighthouse import Lighthouse
-
 import shoal
 from shoal.fleet.batch_policy import batch_policy
 from shoal.ledger.journal import read
 from shoal.testing.links import Board
 from shoal.testing.processes import Child, ChildFailed, Herd
 from shoal.world.alone import AloneWorld
+from tests.fleet import exact_fleet, real_fleet
+from tests.world.lighthouse import Lighthouse
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

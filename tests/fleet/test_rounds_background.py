@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 import torch
-from rounds_fleet import Net
-from supervised import until
 
 from shoal.errors import DivergedError, ResumableStop
 from shoal.fleet.batch_policy import batch_policy
@@ -34,6 +32,8 @@ from shoal.world.elastic.board import PostedRow
 from shoal.world.elastic.leases import Leases
 from shoal.world.weights.pull import Puller
 from shoal.world.weights.server import WeightServer
+from tests.fleet.rounds_fleet import Net
+from tests.fleet.supervised import until
 
 TOKEN = "a token"
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from board_fleet import Place, Task
 
 from shoal.sync import Independent, Leader
 from shoal.testing.processes import ChildFailed
+from tests.fleet.board_fleet import Place, Task
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

@@ -10,9 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import rounds_fleet
 import torch
-from rounds_fleet import Job, data, make
 from torch import nn
 
 from shoal.sync import EASGD, Downpour, Independent, Leader, LocalSGD, PowerSGD
@@ -20,6 +18,8 @@ from shoal.testing import sync_processes
 from shoal.testing.links import Board
 from shoal.testing.processes import Child, Herd
 from shoal.world.virtual.leases import Shards
+from tests.fleet import rounds_fleet
+from tests.fleet.rounds_fleet import Job, data, make
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -8,12 +8,12 @@ from pathlib import Path
 from time import monotonic
 
 import pytest
-import server_fleet
 import torch
-from board_fleet import Place, Task
-from supervised import until
 
 from shoal.sync import Downpour
+from tests.fleet import server_fleet
+from tests.fleet.board_fleet import Place, Task
+from tests.fleet.supervised import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import torch
-from rounds_room import Crew, Worker
 from torch import nn
 
 from shoal.fleet.rounds.carrier import LeaderLost
@@ -16,6 +15,7 @@ from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.serving import Which, serve
 from shoal.sync import Leader, SlowMo
 from shoal.world.contract import Meeting
+from tests.fleet.rounds_room import Crew, Worker
 
 
 def test_workers_with_other_learning_rates_are_equal_after_an_average() -> None:

@@ -9,8 +9,6 @@ from typing import Any
 
 import pytest
 import torch
-from rounds_fleet import Net
-from supervised import until
 
 from shoal.errors import ExchangeFailed
 from shoal.fleet.norm import RunningStatistics
@@ -23,6 +21,8 @@ from shoal.sync.stacked import Wire
 from shoal.world.alone import AloneWorld
 from shoal.world.contract import Meeting, Membership
 from shoal.world.elastic.board import PostedRow
+from tests.fleet.rounds_fleet import Net
+from tests.fleet.supervised import until
 
 TOKEN = "a token"
 

@@ -10,7 +10,8 @@ import shutil
 import subprocess
 
 import pytest
-from supervised import Run, until
+
+from tests.fleet.supervised import Run, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -18,7 +18,7 @@ from shoal.world.elastic.endpoint import ControlClient, Refused
 from shoal.world.elastic.leases import Account, Lease
 from shoal.world.elastic.link import HttpLink
 
-from supervised import until  # isort: skip
+from tests.fleet.supervised import until  # isort: skip
 
 TOKEN = "a token"
 MEMBERS = ["w0", "w1", "w2"]

@@ -7,12 +7,12 @@ import signal
 import socket
 
 import pytest
-from supervised import TRAIN, WORKER, Run, is_running, stop, until
 
 from shoal.cli import main
 from shoal.fleet.supervisor.control import ControlServer, Verbs
 from shoal.fleet.supervisor.roster import Roster
 from shoal.fleet.supervisor.rundir import find_control
+from tests.fleet.supervised import TRAIN, WORKER, Run, is_running, stop, until
 
 pytestmark = pytest.mark.processes
 

@@ -24,7 +24,7 @@ from shoal.world.elastic.endpoint import (
 )
 from shoal.world.elastic.link import HttpLink, connect
 
-from supervised import until  # isort: skip
+from tests.fleet.supervised import until  # isort: skip
 
 TOKEN = "a token"
 

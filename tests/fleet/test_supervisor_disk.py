@@ -8,7 +8,6 @@ import subprocess
 import sys
 
 import pytest
-from supervised import PRELUDE, TRAIN, WORKER, Run, stop, until
 
 from shoal.cli import main
 from shoal.errors import UsageError
@@ -20,6 +19,7 @@ from shoal.fleet.supervisor.screen import PlainScreen
 from shoal.fleet.supervisor.settings import Settings
 from shoal.fleet.supervisor.summary import build, write_json
 from shoal.ledger.journal import read
+from tests.fleet.supervised import PRELUDE, TRAIN, WORKER, Run, stop, until
 
 
 @pytest.fixture

@@ -6,7 +6,8 @@ import re
 import signal
 
 import pytest
-from supervised import Run, until
+
+from tests.fleet.supervised import Run, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

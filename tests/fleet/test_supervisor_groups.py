@@ -18,7 +18,7 @@ from shoal.ledger.journal import Journal
 from shoal.world.elastic.endpoint import ControlClient, versions
 from shoal.world.elastic.link import HttpLink
 
-from supervised import until  # isort: skip
+from tests.fleet.supervised import until  # isort: skip
 
 TOKEN = "a token"
 

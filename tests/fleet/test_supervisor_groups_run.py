@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from supervised import TRAIN, WORKER, Run, stop, until
 
 from shoal.fleet.supervisor.rundir import find_control
+from tests.fleet.supervised import TRAIN, WORKER, Run, stop, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

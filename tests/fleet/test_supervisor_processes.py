@@ -11,13 +11,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from supervised import PRELUDE, TRAIN, WORKER, Run, is_running, stop, until
 
 from shoal.errors import UsageError
 from shoal.fleet.machine import look
 from shoal.fleet.supervisor import guard_main, worker_main
 from shoal.fleet.supervisor.settings import Settings
 from shoal.world.elastic.endpoint import Refused
+from tests.fleet.supervised import PRELUDE, TRAIN, WORKER, Run, is_running, stop, until
 
 pytestmark = pytest.mark.processes
 

@@ -9,12 +9,12 @@ import json
 import signal
 
 import pytest
-from supervised import Run, until
 
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.fleet.supervisor.rundir import find_control
 from shoal.ledger.journal import read
+from tests.fleet.supervised import Run, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

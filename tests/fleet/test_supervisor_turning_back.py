@@ -4,9 +4,9 @@ import json
 import signal
 
 import pytest
-from supervised import WORKER, Run, until
 
 from shoal.fleet.supervisor.rundir import find_control
+from tests.fleet.supervised import WORKER, Run, until
 
 pytestmark = pytest.mark.processes
 

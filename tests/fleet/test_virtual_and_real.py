@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import itertools
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "world"))
-
-import real_fleet
-from lighthouse import Lighthouse
-
 from shoal import VirtualEvent, VirtualWorld
 from shoal.testing.links import Board
 from shoal.testing.processes import Herd
+from tests.fleet import real_fleet
+from tests.world.lighthouse import Lighthouse
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

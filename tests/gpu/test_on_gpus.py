@@ -20,8 +20,6 @@ import torch
 from torch import nn
 
 import shoal
-from engines.test_engines import curve, image_net, mlp, workload
-from fleet.small_fleet import classes, classifier, train
 from shoal.engines.build import Candidate, build_engine
 from shoal.engines.contract import Engine
 from shoal.engines.equality import Refused, accepted, largest_difference, trained, trials_of
@@ -30,6 +28,8 @@ from shoal.study.device import computing_on
 from shoal.sync import EASGD, SGP, Leader, PowerSGD, SyncRule
 from shoal.testing.fleets import check_in_fleets, train_in_turn
 from shoal.testing.processes import Herd
+from tests.engines.test_engines import curve, image_net, mlp, workload
+from tests.fleet.small_fleet import classes, classifier, train
 
 DEVICE, GPUS = "cuda", torch.cuda.device_count()
 pytestmark = [

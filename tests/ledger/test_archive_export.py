@@ -5,7 +5,6 @@ import json
 import math
 
 import pytest
-from small_study import ERROR, KEY, OTHER, write_study, write_trial
 
 from shoal.errors import UsageError
 from shoal.ledger.archive import import_archive
@@ -30,6 +29,7 @@ from shoal.study.run import run_study
 from shoal.study.side_by_side import read_side_by_side
 from shoal.study.tables import read_study
 from shoal.trials.records import CONFIRM, Outcome, SearchKey
+from tests.ledger.small_study import ERROR, KEY, OTHER, write_study, write_trial
 
 SPEC = {
     "format": 1,

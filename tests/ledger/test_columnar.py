@@ -10,13 +10,13 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from small_study import ERROR, KEY, OTHER, evaluation, shown, write_study, write_trial
 
 from shoal.errors import UsageError
 from shoal.ledger import columnar, statements, store
 from shoal.ledger.columnar import compact
 from shoal.ledger.study_rows import StudyWriter
 from shoal.study.tables import read_study
+from tests.ledger.small_study import ERROR, KEY, OTHER, evaluation, shown, write_study, write_trial
 
 
 def files(directory):

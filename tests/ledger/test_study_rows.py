@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from small_study import KEY, evaluation, shown, trial, write_study
 
 from shoal.errors import UsageError
 from shoal.ledger import journal
 from shoal.ledger.study_rows import StudyWriter, packed, unpacked
 from shoal.study.tables import read_study
+from tests.ledger.small_study import KEY, evaluation, shown, trial, write_study
 
 EVALUATIONS = 500
 

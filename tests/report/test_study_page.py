@@ -13,9 +13,6 @@ from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "study"))
-from planted import METRIC, MOMENTUM_SPACE, Planted, Truth
-
 from shoal.errors import UsageError
 from shoal.report.study_notes import by_curve, notes_of
 from shoal.report.study_page import (
@@ -35,6 +32,7 @@ from shoal.study.noise_scale import NoiseScale
 from shoal.study.tables import StudyTables
 from shoal.study.validation_noise import CurveNoise
 from shoal.trials.records import Budget, Goal
+from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 # Its fixtures are made once, on one worker.
 pytestmark = pytest.mark.xdist_group("study_page")

@@ -12,7 +12,7 @@ from shoal.study import Budget, Grid, Log, Space, StudySpec
 from shoal.study.analysis import StudyAnalysis
 from shoal.testing.synthetic_curves import SyntheticCurves
 from shoal.workloads.quadratic_study import Optimum
-from workloads.synthetic_study import analysed
+from tests.workloads.synthetic_study import analysed
 
 # Its fixtures are made once, on one worker.
 pytestmark = pytest.mark.xdist_group("batch_size_judges")

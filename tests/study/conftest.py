@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from runner_processes import RunnerProcesses
+
+from tests.study.runner_processes import RunnerProcesses
 
 
 @pytest.fixture(scope="session")

@@ -10,8 +10,9 @@ import math
 from collections.abc import Callable
 
 import numpy as np
-from rederive import Place, Search, by_cell, edge, edge_alone
 from scipy import optimize, stats
+
+from tests.study.rederive import Place, Search, by_cell, edge, edge_alone
 
 Term = tuple[int, float, float]
 """A search's batch and the steps between which it reached the goal."""

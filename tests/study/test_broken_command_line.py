@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 import typer
-from runner_processes import no_file_beyond
 
 from shoal.cli import main
 from shoal.cli.study import one_line
@@ -16,6 +15,7 @@ from shoal.errors import UsageError
 from shoal.study import Budget, CurveSpec, Goal, Log, Space, StudySpec, load_workload, run_study
 from shoal.study.conclude import conclude
 from shoal.study.run import open_study
+from tests.study.runner_processes import no_file_beyond
 
 
 def spec(**changes: object) -> StudySpec:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from runner_processes import RunnerProcesses, no_file_beyond
 
 from shoal.cli import main as shoal
 from shoal.ledger.journal import read
@@ -14,6 +13,7 @@ from shoal.study.run import begin, open_study
 from shoal.study.runner import main
 from shoal.study.runners import FULL_DISK
 from shoal.study.spec_file import load_spec
+from tests.study.runner_processes import RunnerProcesses, no_file_beyond
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

@@ -6,7 +6,6 @@ import math
 from dataclasses import replace
 
 import pytest
-from planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 from shoal.errors import UsageError
 from shoal.report.study_notes import notes_of
@@ -23,6 +22,7 @@ from shoal.study.budgets import (
 from shoal.study.search_summary import summarise
 from shoal.study.tables import StudyTables
 from shoal.trials.records import Budget, Curve, Outcome
+from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 FULL = Planted(
     truths={"heavy": Truth(luck=0.2, flutter=0.05, space=MOMENTUM_SPACE)},

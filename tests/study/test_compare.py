@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from test_fit import POWERS, curve, made
 
 from shoal.errors import UsageError
 from shoal.study.compare import (
@@ -24,6 +23,7 @@ from shoal.study.fit import fit_curve
 from shoal.study.search_summary import AnalysisSettings
 from shoal.study.steps_to_result import Reach
 from shoal.trials.records import Budget, Goal, SearchKey
+from tests.study.test_fit import POWERS, curve, made
 
 
 def renamed(rows, name):

@@ -10,7 +10,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from planted import METRIC, Planted, Truth
 
 from shoal.report.study_overlays import samples_figure
 from shoal.report.study_settings import optima_figures
@@ -22,6 +21,7 @@ from shoal.study.conclude import noise_scales
 from shoal.study.tables import StudyTables
 from shoal.trials.records import Budget, Goal
 from shoal.trials.space import Log, Space
+from tests.study.planted import METRIC, Planted, Truth
 
 # Its fixtures are made once, on one worker.
 pytestmark = pytest.mark.xdist_group("compare_studies")

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from planted import METRIC, Planted, Truth
 
 from shoal.study.confirmed import confirmed, median_interval
 from shoal.study.curve_table import curve_table
 from shoal.study.search_summary import summarise
 from shoal.study.tables import SearchData
 from shoal.trials.records import CONFIRM, Curve, Goal, Outcome, SearchKey
+from tests.study.planted import METRIC, Planted, Truth
 
 STUDY = Planted(truths={"sgd": Truth(luck=0.3)}, batches=(8, 64), repeats=2)
 

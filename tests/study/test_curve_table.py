@@ -8,7 +8,6 @@ import math
 from dataclasses import replace
 
 import pytest
-from planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 from shoal.errors import UsageError
 from shoal.study.analysis import analyse, searched_parameters, settings_of
@@ -24,6 +23,7 @@ from shoal.study.tables import SearchData, StudyTables
 from shoal.trials.curve_spec import CurveSpec
 from shoal.trials.records import Budget, Curve, Evaluation, Goal, Measured, Outcome, SearchKey
 from shoal.trials.space import Log, Space
+from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 # Its fixtures are made once, on one worker.
 pytestmark = pytest.mark.xdist_group("curve_table")

@@ -19,7 +19,7 @@ from shoal.study.directory import StudyDirectory
 from shoal.study.run import begin, run_study
 from shoal.study.runners import Runners
 from shoal.study.workshop import Workshop
-from study.test_study_run import spec
+from tests.study.test_study_run import spec
 
 
 @pytest.fixture

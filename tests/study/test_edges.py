@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from planted import Planted, Truth
 
 from shoal.study.edges import (
     BOUNDARY_EXIT,
@@ -24,6 +23,7 @@ from shoal.study.search_summary import SearchSummary, TrialSummary, summarise
 from shoal.study.steps_to_result import Reach, StepsToResult
 from shoal.trials.records import Goal, SearchKey, Trial
 from shoal.trials.space import Discrete, Integer, Linear, Log, ReverseLog, Space
+from tests.study.planted import Planted, Truth
 
 GOAL = Goal(metric="val/error", value=0.1)
 

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 import torch
 
-from engines.tape import Tape
-from engines.test_engines import curve, image_net, mlp, workload
-from pretended_gpu import pretended_gpu
 from shoal.engines.build import Candidate, EngineName, build_engine
 from shoal.engines.equality import trials_of
 from shoal.engines.task import Task
 from shoal.study.evaluation import Evaluator
 from shoal.trials.records import Evaluation, Goal
+from tests.engines.tape import Tape
+from tests.engines.test_engines import curve, image_net, mlp, workload
+from tests.pretended_gpu import pretended_gpu
 
 
 def measured(

@@ -8,10 +8,8 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from brute_force import steps as brute_steps
 from hypothesis import given
 from hypothesis import strategies as st
-from planted import METRIC, Planted, Truth
 
 from shoal.errors import UsageError
 from shoal.study.expected_best import (
@@ -25,6 +23,8 @@ from shoal.study.expected_best import (
 from shoal.study.search_summary import summarise
 from shoal.study.tables import SearchData
 from shoal.trials.records import Outcome, SearchKey
+from tests.study.brute_force import steps as brute_steps
+from tests.study.planted import METRIC, Planted, Truth
 
 STUDY = Planted(truths={"sgd": Truth(luck=0.3, width=2.5)}, batches=(8,), repeats=4)
 

@@ -6,7 +6,6 @@ import math
 
 import numpy as np
 import pytest
-from planted import METRIC, Planted, Truth
 
 from shoal.errors import UsageError
 from shoal.study.fit import fit_curve, least_sigma, profile_threshold, refusal
@@ -15,6 +14,7 @@ from shoal.study.likelihood import FitPoint, Likelihood, interval_terms
 from shoal.study.search_summary import SearchSummary, summarise
 from shoal.study.steps_to_result import Reach, StepsToResult
 from shoal.trials.records import Goal, SearchKey
+from tests.study.planted import METRIC, Planted, Truth
 
 GOAL = Goal(metric=METRIC, value=0.1)
 GRID = np.array(Grid(ratio=1.05).points(10**7))

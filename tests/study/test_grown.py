@@ -22,8 +22,8 @@ from shoal.study.steps_to_result import Reach
 from shoal.study.tables import StudyTables, read_study
 from shoal.testing.synthetic_curves import SyntheticMeasuring
 from shoal.trials.records import CONFIRM, SearchKey
-from study.search_worlds import World, at_random, carry_out, everybody, worlds
-from study.test_search_in_a_study import never, results, study, work
+from tests.study.search_worlds import World, at_random, carry_out, everybody, worlds
+from tests.study.test_search_in_a_study import never, results, study, work
 
 
 def larger(spec: StudySpec, **budget: Any) -> StudySpec:

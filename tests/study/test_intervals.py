@@ -6,12 +6,12 @@ import math
 
 import numpy as np
 import pytest
-from test_fit import made
 
 from shoal.errors import UsageError
 from shoal.study.intervals import PooledSpread, mean_interval, pooled_spread, repeated_steps
 from shoal.study.search_summary import SearchSummary
 from shoal.trials.records import Goal
+from tests.study.test_fit import made
 
 
 def test_a_t_interval_covers_as_often_as_it_says():

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from planted import MOMENTUM_SPACE, Planted, Truth
 
 from shoal.errors import UsageError
 from shoal.study.optima import (
@@ -22,6 +21,7 @@ from shoal.study.optima import (
     rule,
 )
 from shoal.study.search_summary import summarise
+from tests.study.planted import MOMENTUM_SPACE, Planted, Truth
 
 STUDY = Planted(
     truths={

@@ -8,9 +8,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import rederive
-import rederive_fits
-from planted import METRIC, MOMENTUM_SPACE, TEST, Planted, Truth
 from scipy import stats
 
 from shoal.ledger.columnar import compact
@@ -19,6 +16,8 @@ from shoal.study.analysis import StudyAnalysis, analyse
 from shoal.study.tables import read_study
 from shoal.trials.records import Budget, Goal, SearchKey
 from shoal.trials.space import Log, Space
+from tests.study import rederive, rederive_fits
+from tests.study.planted import METRIC, MOMENTUM_SPACE, TEST, Planted, Truth
 
 # Its fixtures are made once, on one worker.
 pytestmark = pytest.mark.xdist_group("rederive")
@@ -370,8 +369,8 @@ def test_best_errors_of_a_full_study(tmp_path):
 
 @pytest.mark.parametrize("of_losses", [False, True])
 def test_validation_noise(tmp_path, of_losses):
-    from planted import _write
-    from test_validation_noise import SAMPLES, as_losses, with_outcomes
+    from tests.study.planted import _write
+    from tests.study.test_validation_noise import SAMPLES, as_losses, with_outcomes
 
     small = replace(
         STUDY,

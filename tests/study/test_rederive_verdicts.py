@@ -8,9 +8,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import rederive
-import rederive_fits
-from planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 from shoal.study.analysis import StudyAnalysis, analyse
 from shoal.study.budgets import share_within
@@ -20,6 +17,8 @@ from shoal.study.noise_scale import NoiseMeasurement, noise_scale
 from shoal.study.optima import monotone
 from shoal.study.tables import read_study
 from shoal.trials.records import Budget
+from tests.study import rederive, rederive_fits
+from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 TRIALS, RESAMPLES = 10, 16
 STUDY = Planted(

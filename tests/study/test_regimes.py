@@ -6,13 +6,13 @@ import math
 import re
 
 import pytest
-from test_fit import POWERS, curve, made
 
 from shoal.errors import UsageError
 from shoal.study.finding import finding, to_set
 from shoal.study.fit import fit_curve
 from shoal.study.intervals import repeated_steps
 from shoal.study.regimes import observed_least_from, observed_perfect_to, regimes
+from tests.study.test_fit import POWERS, curve, made
 
 
 def found(rows):

@@ -12,8 +12,8 @@ from shoal.errors import UsageError
 from shoal.study.search import Search, State, rung_ends
 from shoal.study.steps_to_result import Reach
 from shoal.trials.records import Budget, Curve, Evaluation, Goal, Measured, Outcome
-from study.brute_force import steps as by_words
-from study.search_worlds import World, at_random, carry_out, everybody, worlds
+from tests.study.brute_force import steps as by_words
+from tests.study.search_worlds import World, at_random, carry_out, everybody, worlds
 
 GOAL = Goal(metric="val/error", value=0.3)
 

@@ -33,8 +33,8 @@ from shoal.study.status import status_of
 from shoal.study.tables import SearchData, StudyTables, read_study
 from shoal.testing.synthetic_curves import SyntheticCurves, SyntheticWorkshop
 from shoal.trials.records import CONFIRM, Curve, SearchKey, Trial
-from study import rederive
-from study.brute_force import steps as by_words
+from tests.study import rederive
+from tests.study.brute_force import steps as by_words
 
 CURVES = SyntheticCurves(
     smallest_steps=40,

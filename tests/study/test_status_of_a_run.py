@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from runner_processes import RunnerProcesses
-from test_study_kills import LOSS
 from typer.testing import CliRunner
 
 from shoal.cli import application
@@ -21,6 +19,8 @@ from shoal.study import Budget, CurveSpec, Goal, Grid, Log, Space, StudySpec
 from shoal.study.directory import StudyDirectory
 from shoal.study.run import begin
 from shoal.study.status import BatchStatus, status_of
+from tests.study.runner_processes import RunnerProcesses
+from tests.study.test_study_kills import LOSS
 
 OWN = ("rows", "searches", "claims", "engines", "study.json")
 """What belongs to those who work on a study."""

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from shoal.errors import UsageError
 from shoal.study.steps_to_result import Reach, StepsToResult, steps_to_result
 from shoal.trials.records import Curve, Evaluation, Goal, Measured
-from study.brute_force import steps as by_words
+from tests.study.brute_force import steps as by_words
 
 GRID = (0, 1, 2, 4, 8, 16, 32)
 GOAL = Goal(metric="val/error", value=0.3)

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from runner_processes import RunnerProcesses
 
 from shoal.study import (
     Budget,
@@ -29,6 +28,7 @@ from shoal.study.directory import StudyDirectory
 from shoal.study.run import begin
 from shoal.study.tables import StudyTables, read_study
 from shoal.trials.records import CONFIRM, SearchKey
+from tests.study.runner_processes import RunnerProcesses
 
 KILLS = 20
 LOSS = "val/cross_entropy_error"

@@ -6,13 +6,13 @@ import math
 
 import numpy as np
 import pytest
-from planted import METRIC, Planted, Truth
 
 from shoal.study.search_summary import summarise
 from shoal.study.table_arrays import SampleOutcomes
 from shoal.study.tables import SearchData
 from shoal.study.validation_noise import validation_noise
 from shoal.trials.records import Curve, Evaluation, Measured
+from tests.study.planted import METRIC, Planted, Truth
 
 SAMPLES = 1500
 STUDY = Planted(truths={"sgd": Truth(luck=0.05)}, batches=(8, 64), repeats=2)

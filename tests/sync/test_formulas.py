@@ -9,7 +9,6 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
-import sync_by_hand as naive
 import torch
 
 from shoal.sync import (
@@ -29,6 +28,7 @@ from shoal.sync import (
 from shoal.sync.contract import Signals
 from shoal.sync.states import reseat
 from shoal.testing.sync_task import integer_trace
+from tests.sync import sync_by_hand as naive
 
 STEPS = 14
 

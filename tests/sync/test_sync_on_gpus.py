@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 import torch
-from test_sync_conformance import CASES, label, make
 from torch import Size, Tensor
 
-from pretended_gpu import CPU, pretended_gpu
 from shoal.sync import EASGD, SGP, Leader, PowerSGD, Stacked, SyncRule
 from shoal.sync.contract import Signals
 from shoal.sync.policies import Carried, carry
 from shoal.testing.fleets import check_in_fleets, train_in_turn
+from tests.pretended_gpu import CPU, pretended_gpu
+from tests.sync.test_sync_conformance import CASES, label, make
 
 WORKERS, STEPS = 4, 9
 

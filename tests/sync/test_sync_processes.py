@@ -6,12 +6,12 @@ import json
 from pathlib import Path
 
 import pytest
-from test_sync_conformance import CASES, GOLDEN, label, make
 
 from shoal.sync import EAMSGD, EASGD, RULES, Downpour, PowerSGD
 from shoal.testing.fleets import check_in_fleets
 from shoal.testing.sync_processes import check_in_processes
 from shoal.testing.sync_visits import check_visits
+from tests.sync.test_sync_conformance import CASES, GOLDEN, label, make
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

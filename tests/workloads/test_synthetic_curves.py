@@ -20,7 +20,7 @@ from shoal.testing.synthetic_curves import (
     chained,
 )
 from shoal.trials.records import SearchKey, Trial
-from workloads.synthetic_study import carry_out
+from tests.workloads.synthetic_study import carry_out
 
 GRID = Grid(ratio=1.05)
 GOAL = Goal(metric="val/classification_error", value=0.1)

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lighthouse import Lighthouse
-from toy import FAST, rows, train
 
 from shoal.testing.links import Board
 from shoal.testing.processes import Child, ChildFailed, Herd
+from tests.world.lighthouse import Lighthouse
+from tests.world.toy import FAST, rows, train
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 SLOTS = 40

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 import torch
-from toy import Toy, Trainer, rows
 
 from shoal.errors import ShoalError, UsageError
 from shoal.testing.processes import Child, ChildFailed, Herd
 from shoal.world.elastic.transport import state_hash
 from shoal.world.fixed import FixedWorld
+from tests.world.toy import Toy, Trainer, rows
 
 pytestmark = pytest.mark.processes
 

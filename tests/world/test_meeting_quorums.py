@@ -10,12 +10,12 @@ from pathlib import Path
 from time import sleep
 
 import pytest
-from toy import FAST, Toy
 
 from shoal.testing.links import Board, BoardLink
 from shoal.world.elastic.quorum import Ballot
 from shoal.world.elastic.timing import Timing
 from shoal.world.elastic.world import ElasticWorld
+from tests.world.toy import FAST, Toy
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

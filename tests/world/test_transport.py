@@ -11,7 +11,6 @@ from io import BytesIO
 
 import pytest
 import torch
-from faulty import Fault, FaultyServer
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -27,6 +26,7 @@ from shoal.world.elastic.bounded_server import (
 from shoal.world.elastic.state_server import StateServer, await_settled, fetch_state, fetch_where
 from shoal.world.elastic.transport import TransferError, decode, encode, joined, state_hash
 from shoal.world.weights.wire import BLOCK_BYTES
+from tests.world.faulty import Fault, FaultyServer
 
 TOKEN = "the run's secret"
 DTYPES = [

@@ -9,7 +9,6 @@ from itertools import pairwise
 
 import pytest
 import torch
-from faulty import Fault, FaultyServer
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
@@ -21,6 +20,7 @@ from shoal.world.weights.client import Connection, Limits
 from shoal.world.weights.fetch import Fetched, Superseded, fetch
 from shoal.world.weights.server import WeightServer
 from shoal.world.weights.wire import BLOCK_BYTES
+from tests.world.faulty import Fault, FaultyServer
 
 TOKEN = "the run's secret"
 NUMBERS = 1_500_000

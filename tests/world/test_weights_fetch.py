@@ -8,7 +8,6 @@ from collections.abc import Iterator
 
 import pytest
 import torch
-from faulty import Fault, FaultyServer
 from torch import Tensor
 
 from shoal.errors import UsageError
@@ -17,6 +16,7 @@ from shoal.world.weights import wire
 from shoal.world.weights.fetch import Fetched, Superseded, fetch, latest
 from shoal.world.weights.server import WeightServer
 from shoal.world.weights.wire import BLOCK_BYTES
+from tests.world.faulty import Fault, FaultyServer
 
 TOKEN = "the run's secret"
 

@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 import torch
-from test_weights_processes import Worker, own_shared_memory
 from torch import Tensor
 
 from shoal.world.weights import leftovers, shared
@@ -27,6 +26,7 @@ from shoal.world.weights.fetch import fetch
 from shoal.world.weights.lent import LENT_FROM_BYTES, Lender, Lent, borrow
 from shoal.world.weights.server import WeightServer
 from shoal.world.weights.wire import Flat
+from tests.world.test_weights_processes import Worker, own_shared_memory
 
 TOKEN = "the run's secret"
 NUMBERS = LENT_FROM_BYTES // 4 + 5

@@ -17,8 +17,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from faulty import Fault, FaultyServer
-from weights_worker import IN_SHARED_MEMORY, TOKEN, vector
 
 from shoal.world.elastic.bounded_server import split_address
 from shoal.world.weights import leftovers
@@ -26,6 +24,8 @@ from shoal.world.weights.client import Connection, Limits
 from shoal.world.weights.fetch import fetch
 from shoal.world.weights.server import WeightServer
 from shoal.world.weights.wire import BLOCK_BYTES
+from tests.world.faulty import Fault, FaultyServer
+from tests.world.weights_worker import IN_SHARED_MEMORY, TOKEN, vector
 
 pytestmark = pytest.mark.processes
 NUMBERS = 3_000_000

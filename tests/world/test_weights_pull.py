@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator
 
 import pytest
 import torch
-from faulty import Fault, FaultyServer
 
 from shoal.world.weights.fetch import Fetched
 from shoal.world.weights.pull import Puller
 from shoal.world.weights.server import WeightServer
+from tests.world.faulty import Fault, FaultyServer
 
 TOKEN = "the run's secret"
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import torch
-from faulty import Fault, FaultyServer
 from torch import Tensor
 
 from shoal.world.elastic.transport import TransferError
@@ -17,6 +16,7 @@ from shoal.world.weights import server as weights_server
 from shoal.world.weights.fetch import fetch
 from shoal.world.weights.server import WeightServer
 from shoal.world.weights.variable import View, Visit
+from tests.world.faulty import Fault, FaultyServer
 
 TOKEN = "the run's secret"
 IDLE_SECONDS = 1.0

@@ -1,13 +1,13 @@
 """Data: which sample comes when, who reads it, and reading it."""
 
-from .cursor import epoch_end, epoch_of, offset_of, step_span, steps_left
-from .digits import Digits, load_digits
-from .draws import Draws
-from .fashion_mnist import FashionMnist, fetch_fashion_mnist, load_fashion_mnist
-from .image_tasks import ImageTask, image_task
-from .order import Order, order
-from .randomness import sample_generator, sample_seed
-from .shares import MicroBatch, share, shares
+from shoal.data.cursor import epoch_end, epoch_of, offset_of, step_span, steps_left
+from shoal.data.digits import Digits, load_digits
+from shoal.data.draws import Draws
+from shoal.data.fashion_mnist import FashionMnist, fetch_fashion_mnist, load_fashion_mnist
+from shoal.data.image_tasks import ImageTask, image_task
+from shoal.data.order import Order, order
+from shoal.data.randomness import sample_generator, sample_seed
+from shoal.data.shares import MicroBatch, share, shares
 
 __all__ = [
     "Digits",

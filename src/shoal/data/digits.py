@@ -12,7 +12,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from ..errors import UsageError
+from shoal.errors import UsageError
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -25,10 +25,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from ..errors import UsageError
-from .order import Order
-from .reading import NOTHING, Failure, LoaderProcessSetup, RemoteReader, Span, SpanReader
-from .sources import Collate, source_of
+from shoal.data.order import Order
+from shoal.data.reading import NOTHING, Failure, LoaderProcessSetup, RemoteReader, Span, SpanReader
+from shoal.data.sources import Collate, source_of
+from shoal.errors import UsageError
 
 Upcoming = Callable[[], Iterable[Span]]
 

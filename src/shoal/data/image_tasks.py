@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ..errors import UsageError
-from .digits import load_digits
-from .fashion_mnist import DataMissing, fetch_fashion_mnist, load_fashion_mnist
-from .order import Order
+from shoal.data.digits import load_digits
+from shoal.data.fashion_mnist import DataMissing, fetch_fashion_mnist, load_fashion_mnist
+from shoal.data.order import Order
+from shoal.errors import UsageError
 
 # The split is part of the task: it depends on nothing that a run can set.
 _SPLIT_SEED = 20190426

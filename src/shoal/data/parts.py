@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ..errors import UsageError
-from .order import Indices, Order
+from shoal.data.order import Indices, Order
+from shoal.errors import UsageError
 
 _MIX = 0x9E3779B97F4A7C15
 

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ..children import die_with_parent, internet_sockets, let_go_of
-from .order import Indices, Order
-from .parts import PartedOrder
-from .sources import Source
+from shoal.children import die_with_parent, internet_sockets, let_go_of
+from shoal.data.order import Indices, Order
+from shoal.data.parts import PartedOrder
+from shoal.data.sources import Source
 
 Span = tuple[int, int]
 

@@ -17,9 +17,9 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 from torch.utils.data import default_collate as _collate  # pyright: ignore
 
-from ..errors import UsageError
-from .order import Indices
-from .randomness import SampleRandomness
+from shoal.data.order import Indices
+from shoal.data.randomness import SampleRandomness
+from shoal.errors import UsageError
 
 Collate: TypeAlias = Callable[[list[object]], object]
 _Column: TypeAlias = Tensor | npt.NDArray[np.generic]

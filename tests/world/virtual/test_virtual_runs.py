@@ -5,7 +5,6 @@ import time
 from dataclasses import replace
 
 import pytest
-from fleets import BYTES, kinds, plain_without_engine, run, setup
 from torch import nn
 
 from shoal.errors import UsageError
@@ -27,6 +26,7 @@ from shoal.world.virtual.links import LinkClass, Network
 from shoal.world.virtual.rounds import Rounds
 from shoal.world.virtual.setup import Happening
 from shoal.world.virtual.stack import Optimizer
+from tests.world.virtual.fleets import BYTES, kinds, plain_without_engine, run, setup
 
 SGD = Optimizer(kind="sgd", lr=0.02)
 

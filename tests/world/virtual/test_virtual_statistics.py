@@ -2,8 +2,6 @@
 
 import pytest
 import torch
-from fleets import run as _run
-from fleets import setup, tiny
 from torch import nn
 
 from shoal.errors import UsageError
@@ -12,6 +10,8 @@ from shoal.workloads.study_workload import Workload, cross_entropy
 from shoal.world.virtual.crew import Crew
 from shoal.world.virtual.faults import Fault
 from shoal.world.virtual.simulate import run_crew, simulate
+from tests.world.virtual.fleets import run as _run
+from tests.world.virtual.fleets import setup, tiny
 
 STATISTICS = 4 * (6 + 6) + 8
 """Bytes of a mean, a variance and a count."""
