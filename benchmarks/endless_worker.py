@@ -21,7 +21,7 @@ import torch
 from torch.nn import functional
 
 import shoal
-from shoal.world.elastic.ahead import Ahead
+from shoal.distributed.elastic.reconfiguration import Ahead
 from step_worker import LAYERS, LOCAL_BATCH, data, mlp
 
 

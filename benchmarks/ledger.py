@@ -31,9 +31,9 @@ from benchmarks import ledger_pandas
 from benchmarks.ledger_analysis import archive
 from benchmarks.ledger_tables import budgets, goals, key, trials_asked, write_tables
 from benchmarks.pairing import Row, measured, paired
-from shoal.ledger.archive import import_archive
-from shoal.ledger.columnar import compact
-from shoal.ledger.journal import Tail
+from shoal._support.journal import Tail
+from shoal.storage.archive import import_archive
+from shoal.storage.columnar import compact
 from shoal.study.tables import read_study
 from shoal.workloads.synthetic_archive import SyntheticArchive
 

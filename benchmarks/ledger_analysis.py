@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from benchmarks.ledger_tables import budgets, goals, trials_asked
-from shoal.ledger import queries
+from shoal.storage import queries
 from shoal.workloads.synthetic_archive import SyntheticArchive, released_archive, small_archive
 
 Answers = dict[str, object]

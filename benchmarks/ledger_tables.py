@@ -8,10 +8,10 @@ import duckdb
 import numpy as np
 
 from benchmarks.ledger_pandas import BUDGETS
-from shoal.ledger import archive_views
-from shoal.ledger.archive import ArchiveReport, finish
-from shoal.ledger.statements import quoted, text
-from shoal.ledger.store import connect, write_rows
+from shoal.storage import archive_views
+from shoal.storage.archive import ArchiveReport, finish
+from shoal.storage.statements import quoted, text
+from shoal.storage.store import connect, write_rows
 from shoal.trials.records import Goal
 from shoal.workloads.synthetic_archive import SyntheticArchive
 from shoal.workloads.synthetic_trials import PlantedSearch, PlantedWorkload

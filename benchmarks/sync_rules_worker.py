@@ -22,7 +22,7 @@ from benchmarks.own_network import loopback_bytes
 from benchmarks.step_worker import LAYERS, data, mlp
 from benchmarks.sync_launches import WORKERS
 from shoal import sync
-from shoal.fleet.rounds.http_carrier import HttpCarrier
+from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.socket_meter import SocketMeter
 
 SIZE = "351k"

@@ -11,6 +11,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from benchmarks.pairing import Row, bounded, measured
+from shoal.simulation.clock import Pace
+from shoal.simulation.setup import Setup
+from shoal.simulation.simulate import simulate
+from shoal.simulation.triggers import TriggerName
 from shoal.sync import (
     EASGD,
     AllReduce,
@@ -23,10 +27,6 @@ from shoal.sync import (
     SlowMo,
 )
 from shoal.workloads.load import load_workload
-from shoal.world.virtual.clock import Pace
-from shoal.world.virtual.setup import Setup
-from shoal.world.virtual.simulate import simulate
-from shoal.world.virtual.triggers import TriggerName
 
 WORKERS, SLOWDOWN, PERIOD, ROUNDS = 16, 4.0, 64, 6
 BOUND = 0.05

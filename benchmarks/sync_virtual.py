@@ -24,13 +24,13 @@ import torch
 
 from benchmarks.pairing import Row, paired
 from benchmarks.sync_launches import print_row
+from shoal.simulation.crew import Crew
+from shoal.simulation.setup import Setup
+from shoal.simulation.simulate import run_crew
+from shoal.simulation.stack import Optimizer
 from shoal.sync import AllReduce, Leader
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
-from shoal.world.virtual.crew import Crew
-from shoal.world.virtual.setup import Setup
-from shoal.world.virtual.simulate import run_crew
-from shoal.world.virtual.stack import Optimizer
 
 MODELS: Mapping[str, str] = {
     "digits3k": "digits_mlp",

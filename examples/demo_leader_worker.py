@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import shoal
-from shoal.fleet.rounds.serving import Which
+from shoal.fleet.rounds.output_model import Which
 from shoal.fleet.socket_meter import SocketMeter
 
 Batch = tuple[Tensor, Tensor]

@@ -13,6 +13,7 @@ __version__ = "0.1.0"
 
 if TYPE_CHECKING:
     from shoal import data, scaling, sync
+    from shoal.distributed.virtual import VirtualEvent, VirtualWorld
     from shoal.errors import (
         DivergedError,
         ExchangeFailed,
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from shoal.fleet.fleet import Fleet
     from shoal.fleet.init import init
     from shoal.scaling import schedules
-    from shoal.world.virtual import VirtualEvent, VirtualWorld
 
 _HOMES = {
     "Capped": "shoal.fleet.batch_policy",
@@ -36,8 +36,8 @@ _HOMES = {
     "ResumableStop": "shoal.errors",
     "ShoalError": "shoal.errors",
     "UsageError": "shoal.errors",
-    "VirtualEvent": "shoal.world.virtual",
-    "VirtualWorld": "shoal.world.virtual",
+    "VirtualEvent": "shoal.distributed.virtual",
+    "VirtualWorld": "shoal.distributed.virtual",
     "init": "shoal.fleet.init",
 }
 _MODULES = {

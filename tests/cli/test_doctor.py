@@ -20,10 +20,10 @@ import typer
 from typer.testing import CliRunner
 
 from shoal.cli import doctor as doctor_verb
+from shoal.doctor.diagnose import Check, Machine, examine, outlook, worst
+from shoal.doctor.machine import answers, bind_error, look
 from shoal.errors import UsageError
-from shoal.fleet.doctor import Check, Machine, examine, outlook, worst
-from shoal.fleet.machine import answers, bind_error, look
-from shoal.fleet.supervisor.rundir import write_control
+from shoal.launcher.rundir import write_control
 from shoal.scaling import At, Dynamic
 
 SOUND: dict[str, Any] = {
@@ -372,7 +372,7 @@ def verb(*arguments: str):
 
 @pytest.fixture
 def this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shoal.fleet.doctor.look", lambda *_: MACHINE)
+    monkeypatch.setattr("shoal.doctor.diagnose.look", lambda *_: MACHINE)
 
 
 @pytest.mark.usefixtures("this_machine")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.ledger import journal
+from shoal._support import journal
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

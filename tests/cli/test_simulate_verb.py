@@ -9,7 +9,7 @@ import typer
 
 from shoal.cli import simulate
 from shoal.errors import UsageError
-from shoal.world.virtual.recipe import read_recipe, recipe_from
+from shoal.simulation.recipe import read_recipe, recipe_from
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from shoal.control import event_script
 from shoal.data import image_task
-from shoal.world import script
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
@@ -15,8 +15,8 @@ def test_workers_come_and_go_while_the_demo_trains(samples_per_epoch, monkeypatc
     monkeypatch.syspath_prepend(EXAMPLES)
     import demo
 
-    events = script.load(EXAMPLES / "demo.toml")
-    assert script.counts(events, 1) == [1, 3, 4, 3, 2]
+    events = event_script.load(EXAMPLES / "demo.toml")
+    assert event_script.counts(events, 1) == [1, 3, 4, 3, 2]
     trained = demo.epochs_of(samples_per_epoch) * samples_per_epoch
     marks = [event.at_samples for event in events]
     assert marks == sorted(marks)

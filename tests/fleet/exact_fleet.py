@@ -10,10 +10,10 @@ import torch
 from torch import nn
 
 import shoal
+from shoal.distributed.base import World
+from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.world import ElasticWorld
 from shoal.testing import processes
-from shoal.world.contract import World
-from shoal.world.elastic.timing import Timing
-from shoal.world.elastic.world import ElasticWorld
 from tests.fleet.real_fleet import HOLD_SECONDS, ReadyLink, dawdle
 
 SAMPLES, EPOCHS, GLOBAL_BATCH, MICRO_BATCH = 297, 3, 24, 3

@@ -21,11 +21,11 @@ import torch
 from torch import nn
 
 import shoal
-from shoal.ledger.journal import Journal
+from shoal._support.journal import Journal
+from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.world import ElasticWorld
 from shoal.testing import processes
 from shoal.testing.links import BoardLink
-from shoal.world.elastic.timing import Timing
-from shoal.world.elastic.world import ElasticWorld
 
 # In the second half of a run, until the test has nothing more to do, a step takes this much longer.
 HOLD_SECONDS = 20.0
@@ -66,7 +66,7 @@ class FailsOnce:
 
 def state_hash(fleet: shoal.Fleet) -> str:
     """A hash of everything a joiner would receive."""
-    from shoal.world.elastic.transport import state_hash as hashed
+    from shoal.transfer.serialization import state_hash as hashed
 
     return hashed(fleet._replica.snapshot())
 

@@ -13,13 +13,13 @@ import pytest
 import torch
 
 import shoal
+from shoal._support.journal import read
+from shoal.distributed.single import AloneWorld
 from shoal.fleet.batch_policy import batch_policy
-from shoal.ledger.journal import read
 from shoal.testing.links import Board
 from shoal.testing.processes import Child, ChildFailed, Herd
-from shoal.world.alone import AloneWorld
+from tests.distributed.lighthouse import Lighthouse
 from tests.fleet import exact_fleet, real_fleet
-from tests.world.lighthouse import Lighthouse
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

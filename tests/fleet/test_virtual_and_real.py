@@ -12,8 +12,8 @@ import torch
 from shoal import VirtualEvent, VirtualWorld
 from shoal.testing.links import Board
 from shoal.testing.processes import Herd
+from tests.distributed.lighthouse import Lighthouse
 from tests.fleet import real_fleet
-from tests.world.lighthouse import Lighthouse
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

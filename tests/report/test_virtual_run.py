@@ -9,11 +9,11 @@ import pytest
 import torch
 
 import shoal
-from shoal.fleet.doctor import examine, outlook, read_run
+from shoal.distributed.virtual import VirtualEvent, VirtualWorld
+from shoal.doctor.diagnose import examine, outlook, read_run
 from shoal.report import write_run_report
 from shoal.report.run import load_run
 from shoal.report.wording import headline
-from shoal.world.virtual import VirtualEvent, VirtualWorld
 
 SAMPLES = 400
 

@@ -19,8 +19,8 @@ from shoal.testing.links import Board, BoardLink
 def test_a_ballot_is_as_long_as_real_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Numbers of more digits and longer addresses make some difference, so it is not asked for the byte."""
     lighthouse = pytest.importorskip("torchft.coordination", reason="torchft has no wheel here")
-    from shoal.world.elastic import quorum
-    from shoal.world.elastic.world import ElasticWorld
+    from shoal.distributed.elastic import quorum
+    from shoal.distributed.elastic.world import ElasticWorld
 
     lengths: list[int] = []
     read = quorum.peers_of

@@ -14,11 +14,11 @@ from shoal.reproduce.leader.methods import DELIVERED, LSGD, SYNC, Case, Unheard,
 from shoal.reproduce.leader.mixture import gaussian_mixture
 from shoal.reproduce.leader.part import CONTROL, MODELS
 from shoal.reproduce.side_by_side import SideBySide
+from shoal.simulation.faults import Fault
+from shoal.simulation.setup import Setup
+from shoal.simulation.stack import Optimizer
 from shoal.sync import EASGD, Independent, Leader
 from shoal.workloads.load import load_workload
-from shoal.world.virtual.faults import Fault
-from shoal.world.virtual.setup import Setup
-from shoal.world.virtual.stack import Optimizer
 
 
 def told(_: str) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from shoal.ledger.study_rows import StudyWriter
+from shoal.storage.study_rows import StudyWriter
 from shoal.study.grid import Grid
 from shoal.study.search import Search
 from shoal.study.search_summary import AnalysisSettings

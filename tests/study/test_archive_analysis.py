@@ -9,7 +9,7 @@ import pytest
 
 from shoal.cli import main
 from shoal.errors import UsageError
-from shoal.ledger.archive import import_archive
+from shoal.storage.archive import import_archive
 from shoal.study.archive_analysis import analyse_archive
 from shoal.study.conclude import conclude_archive
 from shoal.study.edges import Place

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from shoal._support.journal import read
 from shoal.cli import main as shoal
-from shoal.ledger.journal import read
 from shoal.study.directory import StudyDirectory
 from shoal.study.run import begin, open_study
 from shoal.study.runner import main

@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from shoal.cli import main
+from shoal.doctor.machine import cores
 from shoal.errors import UsageError
-from shoal.fleet.machine import cores
 from shoal.study.device import computing_on, noted, places, settled
 from shoal.study.directory import StudyDirectory
 from shoal.study.run import begin, run_study

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import UsageError
-from shoal.ledger.study_rows import StudyWriter, packed
+from shoal.storage.study_rows import StudyWriter, packed
 from shoal.study import (
     Budget,
     CurveSpec,

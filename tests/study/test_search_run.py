@@ -11,9 +11,9 @@ import pytest
 import torch
 from torch import Tensor
 
+from shoal._support.journal import read
 from shoal.engines.contract import SavedTrial
-from shoal.ledger.journal import read
-from shoal.ledger.study_rows import StudyWriter, unpacked
+from shoal.storage.study_rows import StudyWriter, unpacked
 from shoal.study.claims import ClaimLost, Claims
 from shoal.study.directory import StudyDirectory
 from shoal.study.evaluation import SampleOutcomes

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 from shoal.errors import UsageError
+from shoal.simulation import pricing
+from shoal.simulation.links import Network
 from shoal.sync import Stacked
 from shoal.sync.groups import even_groups, rebalanced
 from shoal.sync.traffic import SCORE_BYTES, Traffic, Transfer, hops, link_bytes
-from shoal.world.virtual import pricing
-from shoal.world.virtual.links import Network
 
 NODES = {3: 0, 5: 0, 8: 1, 9: 2, 12: 1}
 WORKERS = tuple(NODES)

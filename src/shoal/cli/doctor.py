@@ -13,7 +13,7 @@ import typer
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from shoal.fleet.doctor import Check, Outlook
+    from shoal.doctor.diagnose import Check, Outlook
 
 TRAP_EXIT = 2
 _LABELS = {"ok": ("ok", None), "warn": ("warn", "yellow"), "trap": ("TRAP", "red")}
@@ -30,8 +30,8 @@ def doctor(
     Prints versions, threads, ports, batches, BatchNorm's risk, and the learning rate now and with
     one worker more and fewer.
     """
+    from shoal.doctor.diagnose import examine, outlook, read_run, worst
     from shoal.errors import UsageError
-    from shoal.fleet.doctor import examine, outlook, read_run, worst
     from shoal.report.run import find_run
 
     run = find_run(run) if run is not None else None

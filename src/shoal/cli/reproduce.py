@@ -148,7 +148,7 @@ def leader(
 
 def _run(name: str, out: Path, work: Callable[[], Result]) -> Result:
     from shoal.errors import ShoalError
-    from shoal.fleet.supervisor.rundir import check_writable
+    from shoal.launcher.rundir import check_writable
 
     try:
         check_writable(out, "--out")  # before hours of work that could not be kept

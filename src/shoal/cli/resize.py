@@ -16,9 +16,9 @@ def resize(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
     """Change the number of workers of a running fleet: joins, or orderly leaves of the newest."""
+    from shoal.control.client import ControlClient, Refused
     from shoal.errors import UsageError
-    from shoal.fleet.supervisor.rundir import find_control
-    from shoal.world.elastic.endpoint import ControlClient, Refused
+    from shoal.launcher.rundir import find_control
 
     address, token = find_control(run)
     client = ControlClient(address, token)

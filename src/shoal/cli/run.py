@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 if TYPE_CHECKING:
-    from shoal.fleet.supervisor.settings import Settings
+    from shoal.launcher.settings import Settings
 
 
 def _option(text: str, metavar: str | None = None, **more: Any) -> Any:
@@ -151,9 +151,9 @@ def _start(settings: Settings, as_json: bool, join: str | None, token_file: Path
 
 def _settings(workers: str, script: Path | None, **fields: Any) -> Settings:
     """The settings of a run; what the command line writes otherwise is read here."""
-    from shoal.fleet.supervisor import rundir
-    from shoal.fleet.supervisor.settings import Settings, parse_workers
-    from shoal.world import script as scripts
+    from shoal.control import event_script as scripts
+    from shoal.launcher import rundir
+    from shoal.launcher.settings import Settings, parse_workers
 
     start, minimum, maximum = parse_workers(workers)
     fields["events"] = scripts.load(script) if script is not None else ()
@@ -164,8 +164,8 @@ def _settings(workers: str, script: Path | None, **fields: Any) -> Settings:
 
 
 def _supervise(settings: Settings, as_json: bool) -> int:
-    from shoal.fleet.supervisor.loop import Supervisor
-    from shoal.fleet.supervisor.summary import as_text
+    from shoal.launcher.loop import Supervisor
+    from shoal.launcher.summary import as_text
 
     supervisor = Supervisor(settings, sys.stderr if as_json else sys.stdout)
     code = supervisor.run()
@@ -180,9 +180,9 @@ def _supervise(settings: Settings, as_json: bool) -> int:
 
 
 def _join(settings: Settings, address: str, token_file: Path | None, as_json: bool) -> int:
-    from shoal.fleet.supervisor.joiner import Joiner
-    from shoal.fleet.supervisor.summary import as_text
-    from shoal.fleet.supervisor.tokens import read_token
+    from shoal.launcher.joiner import Joiner
+    from shoal.launcher.summary import as_text
+    from shoal.launcher.tokens import read_token
 
     lines = sys.stderr if as_json else sys.stdout
     joiner = Joiner(settings, address, read_token(token_file), lines)

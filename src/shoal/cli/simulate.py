@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 if TYPE_CHECKING:
-    from shoal.world.virtual.record import SimulatedRun
+    from shoal.simulation.record import SimulatedRun
 
 
 def simulate(
@@ -43,11 +43,11 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     """Simulate and write: one document, and a sentence for each run."""
     import torch
 
-    from shoal.fleet.supervisor.rundir import check_writable
+    from shoal.launcher.rundir import check_writable
     from shoal.report.simulation_page import summary_lines, write_simulation
     from shoal.report.templates import require_packages
-    from shoal.world.virtual.recipe import read_recipe
-    from shoal.world.virtual.simulate import simulate as simulated
+    from shoal.simulation.recipe import read_recipe
+    from shoal.simulation.simulate import simulate as simulated
 
     recipe = read_recipe(path)
     directory = out if out is not None else Path("simulations") / recipe.name

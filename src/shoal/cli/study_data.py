@@ -22,7 +22,7 @@ def export(
 ) -> None:
     """Write a study's measurements in the layout of the paper's released archive, or as plain CSV."""
     with one_line("export"):
-        from shoal.ledger.plain_csv import export_csv
+        from shoal.storage.plain_csv import export_csv
         from shoal.study.archive_export import export as export_archive
         from shoal.study.run import open_study
         from shoal.study.tables import read_study
@@ -51,8 +51,8 @@ def import_(
 ) -> None:
     """Read an archive into columns; broken files are named and the rest is imported."""
     with one_line("import"):
-        from shoal.ledger.archive import import_archive
-        from shoal.ledger.plain_csv import import_csv
+        from shoal.storage.archive import import_archive
+        from shoal.storage.plain_csv import import_csv
 
         if (archive / "evaluations.csv").is_file():
             report = import_csv(archive, out)

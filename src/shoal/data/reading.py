@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from shoal.children import die_with_parent, internet_sockets, let_go_of
+from shoal._support.processes import die_with_parent, internet_sockets, let_go_of
 from shoal.data.order import Indices, Order
 from shoal.data.parts import PartedOrder
 from shoal.data.sources import Source

@@ -9,10 +9,10 @@ from importlib.metadata import PackageNotFoundError, version
 from typing import Any
 
 from shoal import __version__
-from shoal.fleet.plan import Batching
 from shoal.fleet.replica import on_host
 from shoal.fleet.state import Progress
-from shoal.fleet.step import Committed, Stepper
+from shoal.fleet.step.executor import Committed, Stepper
+from shoal.fleet.step.plan import Batching
 from shoal.scaling.contract import Rule, optimizer_kind
 from shoal.scaling.learning_rate import LearningRate
 from shoal.scaling.schedules import Schedule

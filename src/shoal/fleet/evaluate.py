@@ -20,14 +20,14 @@ from safetensors.torch import save as tensors_to_bytes
 from torch import Tensor, nn
 
 from shoal.data.draws import Draws
+from shoal.distributed.base import Membership, World
+from shoal.distributed.single import AloneWorld
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.arguments import check_chunk
 from shoal.fleet.gather import gather
 from shoal.fleet.loop import Loop
-from shoal.fleet.movement import to_device
 from shoal.fleet.state import Evaluation, Progress
-from shoal.world.alone import AloneWorld
-from shoal.world.contract import Membership, World
+from shoal.fleet.step.movement import to_device
 
 
 class Missed(Exception):

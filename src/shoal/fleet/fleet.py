@@ -12,26 +12,26 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal.distributed.base import World
 from shoal.errors import UsageError
 from shoal.fleet.arguments import check_chunk, check_loss, check_sizes
 from shoal.fleet.batch_policy import BatchPolicy
 from shoal.fleet.checkpoint import Checkpoints
 from shoal.fleet.describe import describe, learning_rate
-from shoal.fleet.guards import check_parameters
 from shoal.fleet.loop import Loop
-from shoal.fleet.plan import Batching
 from shoal.fleet.record import Recorder
 from shoal.fleet.replica import Replica, Stateful
 from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.output_model import Which
 from shoal.fleet.rounds.probe import LossSum, Probe
-from shoal.fleet.rounds.serving import Which
 from shoal.fleet.scoring import Scoring
-from shoal.fleet.step import Committed, Stepper
+from shoal.fleet.step.executor import Committed, Stepper
+from shoal.fleet.step.guards import check_parameters
+from shoal.fleet.step.plan import Batching
 from shoal.fleet.training_set import TrainingSet
 from shoal.fleet.weights import keep_final, write_weights
 from shoal.scaling.schedules import Schedule
 from shoal.sync.choice import check_probe
-from shoal.world.contract import World
 
 
 class Fleet:

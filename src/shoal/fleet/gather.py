@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import torch
 
-from shoal.world.contract import Membership, World
+from shoal.distributed.base import Membership, World
 
 
 def gather(

@@ -17,6 +17,9 @@ from typing import Any
 import torch
 from torch import nn
 
+from shoal.distributed.base import World
+from shoal.distributed.single import AloneWorld
+from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import ShoalError, UsageError
 from shoal.fleet.arguments import check_init, check_rule, check_seed, check_sync
 from shoal.fleet.batch_policy import BatchPolicy
@@ -25,21 +28,18 @@ from shoal.fleet.checkpoint import Checkpoints
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.loop import Loop
-from shoal.fleet.norm import install_norm
-from shoal.fleet.precision import check_precision, install_autocast
 from shoal.fleet.record import Recorder
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.build import RoundOptions, round_parts
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.state import Evaluation, Progress
-from shoal.fleet.step import Stepper
-from shoal.fleet.sync_norm import SyncStatistics
-from shoal.fleet.warm_up import warm_up
+from shoal.fleet.step.executor import Stepper
+from shoal.fleet.step.norm import install_norm
+from shoal.fleet.step.precision import check_precision, install_autocast
+from shoal.fleet.step.sync_norm import SyncStatistics
+from shoal.fleet.step.warm_up import warm_up
 from shoal.scaling import Rule, Schedule, Unscaled, check_optimizer, schedules
 from shoal.sync import AllReduce, SyncRule
-from shoal.world.alone import AloneWorld
-from shoal.world.contract import World
-from shoal.world.virtual import VirtualWorld
 
 
 def init(
@@ -71,7 +71,7 @@ def init(
     Args:
         model: the replica; moved to ``device``. Its BatchNorm layers take the fleet's forward. Other
             persistent buffers are kept equal: a step that changes one on any worker makes all of them
-            take over rank 0's (see :mod:`shoal.fleet.buffers`).
+            take over rank 0's (see :mod:`shoal.fleet.step.buffers`).
         optimizer: one torch optimizer over the model's parameters; its lr is the base learning rate,
             tuned at the scaling rule's reference batch.
         scaling: how the learning rate follows the global batch; default ``Unscaled()``.
@@ -324,7 +324,7 @@ def _world(device: torch.device) -> World:
     if "SHOAL_CONTROL" in os.environ:
         return _join_fleet(device)
     if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
-        from shoal.world.fixed import FixedWorld
+        from shoal.distributed.static import FixedWorld
 
         return FixedWorld.from_environment(device)
     return AloneWorld()
@@ -332,9 +332,9 @@ def _world(device: torch.device) -> World:
 
 def _join_fleet(device: torch.device) -> World:
     """The elastic world of the run that ``shoal run`` started this process for."""
-    from shoal.world.elastic.link import connect
-    from shoal.world.elastic.timing import Timing
-    from shoal.world.elastic.world import ElasticWorld
+    from shoal.control.supervisor_client import connect
+    from shoal.distributed.elastic.timeouts import Timing
+    from shoal.distributed.elastic.world import ElasticWorld
 
     link = connect()
     if threading.current_thread() is threading.main_thread():

@@ -18,21 +18,21 @@ from torch import Tensor, nn
 
 from shoal.data.draws import Draws
 from shoal.data.randomness import sample_seed
+from shoal.distributed.base import Membership, World
 from shoal.errors import ExchangeFailed, ResumableStop, ShoalError, UsageError
 from shoal.fleet.bodies import Bodies
 from shoal.fleet.checkpoint import Checkpoints
 from shoal.fleet.gather import gather
 from shoal.fleet.mishap import Mishap
-from shoal.fleet.movement import to_device
-from shoal.fleet.plan import Batching, StepPlan
 from shoal.fleet.record import Recorder, resized
 from shoal.fleet.replica import Replica
 from shoal.fleet.stage import Stage
-from shoal.fleet.step import Committed
-from shoal.world.contract import Membership, World
+from shoal.fleet.step.executor import Committed
+from shoal.fleet.step.movement import to_device
+from shoal.fleet.step.plan import Batching, StepPlan
 
 if TYPE_CHECKING:
-    from shoal.fleet.rounds.serving import Served, Which
+    from shoal.fleet.rounds.output_model import Served, Which
 
 # How often a worker that leaves tries to say goodbye when the others are lost meanwhile.
 _GOODBYES = 3

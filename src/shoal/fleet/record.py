@@ -8,13 +8,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from shoal._support.journal import Journal
+from shoal.distributed.base import Change, World
 from shoal.fleet.batch_policy import idle_remedy, idle_workers
-from shoal.fleet.plan import StepPlan
 from shoal.fleet.state import Progress
-from shoal.fleet.step import Committed
-from shoal.ledger.journal import Journal
+from shoal.fleet.step.executor import Committed
+from shoal.fleet.step.plan import StepPlan
 from shoal.scaling import Rule, check_range
-from shoal.world.contract import Change, World
 
 
 class Recorder:

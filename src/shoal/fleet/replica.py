@@ -13,12 +13,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from shoal.distributed.base import Position, Tree
 from shoal.errors import UsageError
 from shoal.fleet.state import FORMAT, Evaluation, Progress
-from shoal.fleet.step import Stepper
+from shoal.fleet.step.executor import Stepper
 from shoal.fleet.weights import bare
 from shoal.scaling.contract import optimizer_kind
-from shoal.world.contract import Position, Tree
 
 
 class Stateful(Protocol):
@@ -46,7 +46,7 @@ class CheckpointSource(Protocol):
 
 
 class Replica:
-    """Implements :class:`shoal.world.contract.StateHolder` over a model and its optimizer."""
+    """Implements :class:`shoal.distributed.base.StateHolder` over a model and its optimizer."""
 
     def __init__(
         self,

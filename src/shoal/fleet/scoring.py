@@ -21,7 +21,7 @@ from shoal.fleet.loop import Loop
 from shoal.fleet.record import Recorder
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.rounds.serving import Which, check_which
+from shoal.fleet.rounds.output_model import Which, check_which
 
 Collate = Callable[[list[Any]], Any]
 

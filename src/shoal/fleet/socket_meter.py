@@ -8,13 +8,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from shoal.world.elastic.sockets import own_sockets
-from shoal.world.weights.counting import socket_bytes
+from shoal.distributed.elastic.sockets import own_sockets
+from shoal.transfer.counting import socket_bytes
 
 if TYPE_CHECKING:
+    from shoal.distributed.base import World
     from shoal.fleet.fleet import Fleet
     from shoal.fleet.rounds.driver import Rounds
-    from shoal.world.contract import World
 
 
 @dataclass(frozen=True, kw_only=True)

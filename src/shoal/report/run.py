@@ -15,8 +15,8 @@ from typing import cast
 
 import numpy as np
 
+from shoal.doctor.run_config import configuration
 from shoal.errors import UsageError
-from shoal.fleet.run_config import configuration
 from shoal.report.columns import (
     Row,
     Steps,
@@ -170,7 +170,7 @@ def _read_object(path: Path, notes: list[str]) -> Row:
 
 def _read_journal(path: Path, notes: list[str]) -> list[Row]:
     """The rows of one journal; a torn last line is left out and noted."""
-    from shoal.ledger.journal import read
+    from shoal._support.journal import read
 
     if not path.exists():
         return []
@@ -187,8 +187,8 @@ def _read_journal(path: Path, notes: list[str]) -> list[Row]:
 
 def _committed(rows: Sequence[Row], events: Sequence[Row]) -> tuple[list[Row], list[Row]]:
     """The committed steps, one row each and oldest first; and the rows of all workers for them."""
-    from shoal.fleet.supervisor.lineage import committed
-    from shoal.fleet.supervisor.summary import NEW_STARTS
+    from shoal.launcher.lineage import committed
+    from shoal.launcher.summary import NEW_STARTS
 
     whole = [row for row in rows if "row" in row and math.isfinite(number(row.get("commits")))]
     begun = [number(row.get("time")) for row in events if row.get("kind") in NEW_STARTS]

@@ -19,7 +19,7 @@ from shoal.report.study_style import (
     power_axis,
     title,
 )
-from shoal.world.virtual.record import SimulatedRun
+from shoal.simulation.record import SimulatedRun
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

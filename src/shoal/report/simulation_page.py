@@ -27,7 +27,7 @@ from shoal.report.study_style import StudyFigure
 from shoal.report.study_text import Table
 from shoal.report.templates import FOLDER, environment
 from shoal.report.wording import count, decimal, duration
-from shoal.world.virtual.record import SIMULATED, SimulatedRun
+from shoal.simulation.record import SIMULATED, SimulatedRun
 
 _LIMITS = (
     "Every time on this page is virtual: it follows from the step times, links and prices that the recipe "

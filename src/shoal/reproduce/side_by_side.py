@@ -11,7 +11,7 @@ from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass
 from typing import Any
 
-from shoal.children import die_with_parent
+from shoal._support.processes import die_with_parent
 from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.cells import Cells
 

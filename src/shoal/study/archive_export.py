@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from shoal.errors import UsageError
-from shoal.ledger.archive_layout import (
+from shoal.storage.archive_layout import (
     COMPLETE,
     INCOMPLETE,
     INFEASIBLE,

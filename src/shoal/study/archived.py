@@ -1,4 +1,4 @@
-"""Imported archives as studies: what :func:`shoal.ledger.archive.import_archive` made, for the analysis."""
+"""Imported archives as studies: what :func:`shoal.storage.archive.import_archive` made, for the analysis."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from shoal.errors import UsageError
-from shoal.ledger.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, space_facts
-from shoal.ledger.archive_views import KIND, metrics, shown
-from shoal.ledger.statements import quoted, text
-from shoal.ledger.store import arrays
+from shoal.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, space_facts
+from shoal.storage.archive_views import KIND, metrics, shown
+from shoal.storage.statements import quoted, text
+from shoal.storage.store import arrays
 from shoal.study.table_arrays import (
     ABSENT,
     Ending,

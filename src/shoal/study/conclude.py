@@ -111,8 +111,8 @@ def conclude(
         UsageError: nothing was measured yet, or a part is not installed.
         OSError: the page cannot be written.
     """
-    from shoal.ledger.columnar import compact
     from shoal.report.study_page import write_study_report
+    from shoal.storage.columnar import compact
 
     compact(directory.path)
     directory, spec, analysis = analysed(directory.path, goals=goals)

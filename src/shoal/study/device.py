@@ -9,8 +9,8 @@ from typing import Any, Literal, get_args
 
 import torch
 
+from shoal.doctor.machine import cores
 from shoal.errors import UsageError
-from shoal.fleet.machine import cores
 from shoal.study.directory import StudyDirectory
 
 DeviceName = Literal["auto", "cpu", "cuda"]

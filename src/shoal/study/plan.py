@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 
 from shoal.engines.update import SLOTS
 from shoal.errors import UsageError
-from shoal.ledger.study_rows import packed_bytes
+from shoal.storage.study_rows import packed_bytes
 from shoal.study.evaluation import kept_points
 from shoal.study.plan_probe import InitialError, evaluation_seconds, initial_error, step_seconds
 from shoal.study.plan_text import duration, size

@@ -21,10 +21,10 @@ from typing import Any
 
 import torch
 
-from shoal.children import die_with_parent
+from shoal._support.processes import die_with_parent
 from shoal.engines.denormals import flushed_denormals
 from shoal.errors import ShoalError
-from shoal.ledger.study_rows import StudyWriter
+from shoal.storage.study_rows import StudyWriter
 from shoal.study.claims import Claim, ClaimLost, Claims
 from shoal.study.confirm import FEWEST_SEEDS, REACH, Confirmation, Winner
 from shoal.study.design import confirmations, draws

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from shoal.engines.contract import Engine
-from shoal.ledger.study_rows import StudyWriter
+from shoal.storage.study_rows import StudyWriter
 from shoal.study.directory import StudyDirectory
 from shoal.study.evaluation import SampleOutcomes
 from shoal.study.grown import Stored

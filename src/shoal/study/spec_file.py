@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import cast
 
+from shoal._support.config import read_toml
 from shoal.errors import UsageError
 from shoal.study.grid import Grid
 from shoal.study.spec import FORMAT, StudySpec
-from shoal.toml_file import read_toml
 from shoal.trials.curve_spec import OPTIMIZERS, CurveSpec
 from shoal.trials.records import Budget, Goal
 from shoal.trials.space import SCALES, Scale, Space

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from shoal.ledger.statements import text
-from shoal.ledger.store import arrays
-from shoal.ledger.study_rows import unpacked
+from shoal.storage.statements import text
+from shoal.storage.store import arrays
+from shoal.storage.study_rows import unpacked
 from shoal.trials.records import Curve, Evaluation, Measured, Outcome, SearchKey, Trial
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from pathlib import Path
 import numpy as np
 
 from shoal.errors import UsageError
-from shoal.ledger import store
+from shoal.storage import store
 from shoal.study.table_arrays import MetricColumn, SampleOutcomes, StudyArrays
 from shoal.trials.records import Curve, Goal, Outcome, SearchKey, Trial
 

@@ -24,12 +24,12 @@ import torch
 from torch import Tensor, nn
 
 import shoal
+from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.world import ElasticWorld
 from shoal.sync.contract import SyncRule
 from shoal.testing.links import Board, BoardLink
 from shoal.testing.processes import Herd
 from shoal.testing.sync_processes import coordinate
-from shoal.world.elastic.timing import Timing
-from shoal.world.elastic.world import ElasticWorld
 
 WORKERS, LEAVER, JOINER = 3, 1, 2
 SAMPLES, EPOCHS, LOCAL_BATCH = 96, 4, 4

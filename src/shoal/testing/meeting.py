@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.world.contract import Change, Position, StateHolder
+from shoal.distributed.base import Change, Position, StateHolder
 
 
 @dataclass(frozen=True, kw_only=True)

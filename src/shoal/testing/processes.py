@@ -39,7 +39,7 @@ from pathlib import Path
 from time import monotonic
 from types import TracebackType
 
-from shoal.children import die_with_parent
+from shoal._support.processes import die_with_parent
 
 # The first optimizer of a process imports torch._dynamo, which takes longer than all the rest.
 PRELOAD = (
@@ -51,7 +51,7 @@ PRELOAD = (
     "shoal.fleet.init",
     "shoal.testing.processes",
 )
-_OPTIONAL_PRELOAD = ("torchft.coordination", "shoal.world.elastic.world")
+_OPTIONAL_PRELOAD = ("torchft.coordination", "shoal.distributed.elastic.world")
 
 _pipe: Connection | None = None
 

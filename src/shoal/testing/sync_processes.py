@@ -26,11 +26,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from shoal.distributed.base import Position, Tree
+from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import ExchangeFailed
-from shoal.fleet.rounds.carrier import Carrier
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.http_carrier import HttpCarrier
-from shoal.fleet.rounds.server import ServerSeat
+from shoal.fleet.rounds.http_transport import HttpCarrier
+from shoal.fleet.rounds.parameter_server import ServerSeat
+from shoal.fleet.rounds.transport import Carrier
 from shoal.sync.contract import Exchange, Outcome, SyncRule
 from shoal.sync.stacked import Stacked
 from shoal.sync.traffic import Traffic
@@ -39,9 +42,6 @@ from shoal.testing.links import Board, BoardLink
 from shoal.testing.processes import Child, ChildFailed, Herd
 from shoal.testing.sync_jobs import Job, Trains
 from shoal.testing.sync_task import LAYOUT, Place, Task, run
-from shoal.world.contract import Position, Tree
-from shoal.world.elastic.timing import Timing
-from shoal.world.elastic.world import ElasticWorld
 
 SUM_TOLERANCE = 1e-5
 """Relative, of float32 sums around a ring."""

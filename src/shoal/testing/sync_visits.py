@@ -21,12 +21,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.fleet.norm import RunningStatistics
+from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.world import ElasticWorld
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import Beside, FlatWeights
-from shoal.fleet.rounds.http_carrier import HttpCarrier
-from shoal.fleet.rounds.visiting import Visitor
+from shoal.fleet.rounds.http_transport import HttpCarrier
+from shoal.fleet.rounds.parameter_server_client import Visitor
+from shoal.fleet.step.norm import RunningStatistics
 from shoal.sync.apart import Apart, visit
 from shoal.sync.contract import SyncRule
 from shoal.sync.stacked import Stacked
@@ -35,8 +37,6 @@ from shoal.testing.links import BoardLink
 from shoal.testing.sync_jobs import Job
 from shoal.testing.sync_processes import SUM_TOLERANCE, Holder, launch
 from shoal.testing.sync_task import LAYOUT, LR, Task
-from shoal.world.elastic.timing import Timing
-from shoal.world.elastic.world import ElasticWorld
 
 PATIENCE_SECONDS = 30.0
 

@@ -35,9 +35,9 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
+from shoal.distributed.base import Change, Membership, StateHolder
 from shoal.errors import ExchangeFailed
 from shoal.testing.meeting import Meeting, Mismatch, Over, ThreadScript
-from shoal.world.contract import Change, Membership, StateHolder
 
 __all__ = ["Ended", "Mismatch", "ThreadScript", "ThreadWorld", "run_workers"]
 
@@ -113,7 +113,7 @@ def run_workers(
 
 
 class ThreadWorld:
-    """One thread's world; implements :class:`shoal.world.contract.World`."""
+    """One thread's world; implements :class:`shoal.distributed.base.World`."""
 
     def __init__(self, meeting: Meeting, number: int) -> None:
         self.number = number

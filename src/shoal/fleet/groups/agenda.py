@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from shoal.distributed.base import Meeting, Position
+from shoal.distributed.election import elect
 from shoal.fleet.groups.link import group_number
-from shoal.world.contract import Meeting, Position
-from shoal.world.elastic.election import elect
 
 
 def told(position: Position) -> list[object]:

@@ -10,23 +10,23 @@ from typing import Any
 import torch
 from torch import nn
 
+from shoal.distributed.base import World
+from shoal.distributed.single import AloneWorld
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import Checkpoints
 from shoal.fleet.groups.link import GroupLink
-from shoal.fleet.groups.loop import GroupLoop
 from shoal.fleet.groups.replica import GroupReplica
+from shoal.fleet.groups.representative import Delegate
 from shoal.fleet.groups.rounds import GroupRounds
 from shoal.fleet.groups.sent import SentToGroups
-from shoal.fleet.groups.summit import Delegate
 from shoal.fleet.rounds.build import RoundOptions
 from shoal.fleet.rounds.flat import Beside, FlatWeights
 from shoal.fleet.state import Evaluation, Progress
-from shoal.fleet.step import Stepper
+from shoal.fleet.step.executor import Stepper
+from shoal.fleet.strategies.hierarchical import GroupLoop
 from shoal.scaling import Rule
 from shoal.sync import AllReduce
 from shoal.sync.contract import SyncRule
-from shoal.world.alone import AloneWorld
-from shoal.world.contract import World
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from shoal.world.contract import World
-from shoal.world.elastic.contract import Link
+from shoal.control.base import Link
+from shoal.distributed.base import World
 
 
 class GroupLink(Link, Protocol):
@@ -44,7 +44,7 @@ def group_link(world: World) -> GroupLink | None:
 
 
 class FleetLink:
-    """The :class:`~shoal.world.elastic.contract.Link` of a worker that speaks for its group.
+    """The :class:`~shoal.control.base.Link` of a worker that speaks for its group.
 
     Args:
         link: this worker's own.

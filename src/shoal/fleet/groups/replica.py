@@ -6,9 +6,9 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from shoal.distributed.base import Tree
 from shoal.fleet.groups.segment import Segment
 from shoal.fleet.replica import Replica
-from shoal.world.contract import Tree
 
 GROUP_STATE = "shoal.groups"
 

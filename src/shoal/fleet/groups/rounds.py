@@ -7,14 +7,14 @@ from collections.abc import Mapping
 from math import inf
 from typing import Any
 
+from shoal.distributed.base import MeetingWorld
 from shoal.fleet.groups.link import group_number
-from shoal.fleet.rounds.carrier import Carrier
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import Beside, FlatWeights
-from shoal.fleet.rounds.server import ServerSeat
+from shoal.fleet.rounds.parameter_server import ServerSeat
+from shoal.fleet.rounds.transport import Carrier
 from shoal.sync.contract import Event
-from shoal.world.contract import MeetingWorld
 
 MEET_STEPS = 64
 """Steps from one meeting to the next under a rule without rounds."""

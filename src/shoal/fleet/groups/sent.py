@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from shoal.fleet.rounds.carrier import ChainCarrier
+from shoal.distributed.single import AloneWorld
+from shoal.fleet.rounds.transport import ChainCarrier
 from shoal.fleet.socket_meter import SocketMeter
-from shoal.world.alone import AloneWorld
 
 if TYPE_CHECKING:
-    from shoal.fleet.rounds.carrier import Carrier
-    from shoal.world.elastic.world import ElasticWorld
+    from shoal.distributed.elastic.world import ElasticWorld
+    from shoal.fleet.rounds.transport import Carrier
 
 
 class SentToGroups(ChainCarrier):

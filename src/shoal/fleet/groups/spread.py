@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.fleet.rounds.carrier import ChainCarrier
-from shoal.world.contract import Meeting, MeetingWorld, Membership
-from shoal.world.elastic.transport import decode
+from shoal.distributed.base import Meeting, MeetingWorld, Membership
+from shoal.fleet.rounds.transport import ChainCarrier
+from shoal.transfer.serialization import decode
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from shoal.fleet.plan import Batching
+from shoal.distributed.base import Membership
 from shoal.fleet.record import Recorder
 from shoal.fleet.rounds.dealing import Dealer, Seen
 from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.rounds.meetings import Meetings, whole
 from shoal.fleet.rounds.pool import Lease, LostPolicy, Pool
 from shoal.fleet.state import Progress
-from shoal.world.contract import Membership
+from shoal.fleet.step.plan import Batching
+from shoal.fleet.strategies.sync_point import Meetings, whole
 
 
 class Accounts:

@@ -6,16 +6,16 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar
 
+from shoal.control.leases import caught_up
 from shoal.errors import ResumableStop
-from shoal.fleet.plan import Batching
 from shoal.fleet.record import Recorder
 from shoal.fleet.rounds.accounts import Accounts
-from shoal.fleet.rounds.meetings import whole
 from shoal.fleet.rounds.pool import Lease, LostPolicy, portions
 from shoal.fleet.rounds.snapshots import RowBoard
 from shoal.fleet.rounds.stepper import LocalStepper
 from shoal.fleet.state import Progress
-from shoal.world.elastic.leases import caught_up
+from shoal.fleet.step.plan import Batching
+from shoal.fleet.strategies.sync_point import whole
 
 T = TypeVar("T")
 

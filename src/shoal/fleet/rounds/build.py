@@ -10,23 +10,23 @@ from typing import Any
 import torch
 from torch import nn
 
+from shoal.distributed.base import MeetingWorld, World
+from shoal.distributed.single import AloneWorld
+from shoal.distributed.static import FixedWorld
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import Checkpoints
 from shoal.fleet.loop import Loop
-from shoal.fleet.rounds.carrier import Carrier, ChainCarrier
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.flat import Beside, FlatWeights
-from shoal.fleet.rounds.http_carrier import HttpCarrier
-from shoal.fleet.rounds.loop import RoundLoop
+from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.rounds.replica import RoundReplica
 from shoal.fleet.rounds.stepper import Clock, LocalStepper
+from shoal.fleet.rounds.transport import Carrier, ChainCarrier
 from shoal.fleet.rounds.trigger import Fixed, TotalCount, Trigger, check_trigger
 from shoal.fleet.state import Evaluation, Progress
+from shoal.fleet.strategies.periodic import RoundLoop
 from shoal.scaling import Rule
 from shoal.sync.contract import SyncRule
-from shoal.world.alone import AloneWorld
-from shoal.world.contract import MeetingWorld, World
-from shoal.world.fixed import FixedWorld
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,7 +130,7 @@ def _meets(world: World, rule: SyncRule[Any]) -> MeetingWorld:
 def _carrier(world: MeetingWorld) -> Carrier:
     if isinstance(world, AloneWorld | FixedWorld):
         return ChainCarrier(world)
-    from shoal.world.elastic.world import ElasticWorld
+    from shoal.distributed.elastic.world import ElasticWorld
 
     assert isinstance(world, ElasticWorld)
     return HttpCarrier(
@@ -147,7 +147,7 @@ def _trigger(name: str, world: MeetingWorld) -> Trigger:
             "start the workers with `shoal run`, or use trigger='fixed'"
         )
     if name == "total-count":
-        from shoal.world.elastic.world import ElasticWorld
+        from shoal.distributed.elastic.world import ElasticWorld
 
         assert isinstance(world, ElasticWorld)
         board = world.board
@@ -159,11 +159,11 @@ def _background(
     rounds: Rounds, world: MeetingWorld, loop: functools.partial[RoundLoop]
 ) -> Callable[..., Loop]:
     """The loop of background rounds, with what a worker does in its own, and the board."""
-    from shoal.fleet.rounds.background import BackgroundLoop
+    from shoal.distributed.elastic.world import ElasticWorld
+    from shoal.fleet.rounds.parameter_server_client import Visitor
     from shoal.fleet.rounds.snapshots import Follower
-    from shoal.fleet.rounds.visiting import Visitor
-    from shoal.world.elastic.world import ElasticWorld
-    from shoal.world.weights.pull import Puller
+    from shoal.fleet.strategies.asynchronous import BackgroundLoop
+    from shoal.transfer.pull import Puller
 
     assert isinstance(world, ElasticWorld)
     if rounds.rule.statistics_policy == "mean":

@@ -6,9 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from shoal.distributed.base import Meeting, Membership
 from shoal.errors import UsageError
-from shoal.fleet.plan import Batching, StepPlan
-from shoal.fleet.rounds.meetings import whole
 from shoal.fleet.rounds.parts import Parts
 from shoal.fleet.rounds.pool import (
     Lease,
@@ -19,7 +18,8 @@ from shoal.fleet.rounds.pool import (
     portions,
     step_sizes,
 )
-from shoal.world.contract import Meeting, Membership
+from shoal.fleet.step.plan import Batching, StepPlan
+from shoal.fleet.strategies.sync_point import whole
 
 
 def step_of(lease: Lease, membership: Membership, *, start: int, nominal: int) -> StepPlan:

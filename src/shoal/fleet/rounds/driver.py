@@ -10,15 +10,16 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
+from shoal.distributed.base import Meeting, MeetingWorld
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.rounds.carrier import Carrier, LeaderLost
 from shoal.fleet.rounds.exchange import FleetExchange, check_shapes
 from shoal.fleet.rounds.flat import Beside, FlatWeights
 from shoal.fleet.rounds.late import LateExchange
 from shoal.fleet.rounds.leading import Led, arrived, note_leader
 from shoal.fleet.rounds.names import worker_number
+from shoal.fleet.rounds.parameter_server import ServerSeat
 from shoal.fleet.rounds.score import OwnScore
-from shoal.fleet.rounds.server import ServerSeat
+from shoal.fleet.rounds.transport import Carrier, LeaderLost
 from shoal.sync.apart import visit
 from shoal.sync.contract import Event, Exchange, Outcome, Signals, SyncRule
 from shoal.sync.policies import Carried, carry
@@ -26,7 +27,6 @@ from shoal.sync.soundness import finite_rows
 from shoal.sync.stacked import Stacked, Wire
 from shoal.sync.states import BESIDE_WEIGHTS, reseat
 from shoal.sync.traffic import Traffic
-from shoal.world.contract import Meeting, MeetingWorld
 
 # Rules that keep workers apart mend one that is not finite; others spread it.
 _MENDING = ("leader", "independent")

@@ -8,11 +8,12 @@ from math import nan
 import torch
 from torch import Tensor
 
+from shoal.distributed.base import Meeting, MeetingWorld
 from shoal.errors import UsageError
 from shoal.fleet.gather import gather
-from shoal.fleet.rounds.carrier import Carrier
 from shoal.fleet.rounds.names import nodes_of, worker_number
-from shoal.fleet.rounds.server import ServerSeat, Visits
+from shoal.fleet.rounds.parameter_server import ServerSeat, Visits
+from shoal.fleet.rounds.transport import Carrier
 from shoal.sync.groups import neighbours
 from shoal.sync.stacked import Wire
 from shoal.sync.traffic import (
@@ -22,7 +23,6 @@ from shoal.sync.traffic import (
     TransferKind,
     node_by_node,
 )
-from shoal.world.contract import Meeting, MeetingWorld
 
 
 class FleetExchange:

@@ -9,8 +9,8 @@ import torch
 from torch import Size, Tensor, nn
 
 from shoal.errors import UsageError
-from shoal.fleet.buffers import BYTES, ModelBuffers, put_bytes
-from shoal.fleet.norm import RunningStatistics, layers_with_statistics
+from shoal.fleet.step.buffers import BYTES, ModelBuffers, put_bytes
+from shoal.fleet.step.norm import RunningStatistics, layers_with_statistics
 from shoal.sync.policies import Carried
 
 _SCALES: Mapping[str, str | float] = {

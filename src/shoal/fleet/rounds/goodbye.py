@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from shoal.world.contract import MeetingWorld
+from shoal.distributed.base import MeetingWorld
 
 GOODBYE_SECONDS = 10.0
 """For so long others wait in a meeting for a worker that has broken out of its loop and says nothing."""

@@ -8,10 +8,10 @@ from shoal.errors import DivergedError
 from shoal.fleet.record import Recorder
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.meetings import Meetings, whole
 from shoal.fleet.rounds.telling import tell_round
 from shoal.fleet.rounds.trigger import Trigger
 from shoal.fleet.socket_meter import SocketMeter
+from shoal.fleet.strategies.sync_point import Meetings, whole
 
 
 class RoundHolder:

@@ -7,8 +7,8 @@ import torch
 from shoal.errors import DivergedError
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.meetings import Meetings
 from shoal.fleet.state import Progress
+from shoal.fleet.strategies.sync_point import Meetings
 
 
 class JointSteps:

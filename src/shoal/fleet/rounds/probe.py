@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from shoal.data.draws import Draws
 from shoal.errors import UsageError
 from shoal.fleet.evaluate import evaluating
-from shoal.fleet.movement import to_device
-from shoal.fleet.norm import layers_with_statistics
 from shoal.fleet.rounds.flat import FlatWeights
+from shoal.fleet.step.movement import to_device
+from shoal.fleet.step.norm import layers_with_statistics
 from shoal.fleet.weights import bare
 from shoal.sync.choice import ScoreName, resolve_score
 from shoal.sync.contract import SyncRule

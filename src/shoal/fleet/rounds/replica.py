@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from shoal.distributed.base import Tree
 from shoal.fleet.replica import Replica, on_host
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.tree import TreeBeside, TreeWeights
-from shoal.world.contract import Tree
 
 
 class RoundReplica(Replica):

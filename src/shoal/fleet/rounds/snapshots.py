@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 import torch
 
+from shoal.distributed.ranking import rank_order
 from shoal.errors import DivergedError
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
@@ -18,10 +19,9 @@ from shoal.fleet.rounds.names import nodes_of, worker_number
 from shoal.sync.choice import choose
 from shoal.sync.contract import Event
 from shoal.sync.traffic import SCORE_BYTES, Transfer
-from shoal.world.elastic.ranking import rank_order
-from shoal.world.weights.fetch import Fetched
-from shoal.world.weights.pull import Puller
-from shoal.world.weights.server import WeightServer
+from shoal.transfer.fetch import Fetched
+from shoal.transfer.pull import Puller
+from shoal.transfer.server import WeightServer
 
 _log = logging.getLogger(__name__)
 

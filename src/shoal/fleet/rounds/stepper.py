@@ -10,13 +10,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from shoal.fleet.header import LOSS, SAMPLES, summed_weight
-from shoal.fleet.plan import StepPlan
+from shoal.distributed.single import AloneWorld
 from shoal.fleet.state import Progress, child
-from shoal.fleet.step import Committed, Stepper
+from shoal.fleet.step.executor import Committed, Stepper
+from shoal.fleet.step.header import LOSS, SAMPLES, summed_weight
+from shoal.fleet.step.plan import StepPlan
 from shoal.scaling.contract import Rule
 from shoal.sync import AllReduce
-from shoal.world.alone import AloneWorld
 
 
 class Clock:

@@ -8,8 +8,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.fleet.buffers import BYTES, ModelBuffers, as_bytes, put_bytes
-from shoal.fleet.norm import layers_with_statistics
 from shoal.fleet.rounds.flat import (
     Beside,
     FlatWeights,
@@ -17,6 +15,8 @@ from shoal.fleet.rounds.flat import (
     is_momentum,
     mend_scales,
 )
+from shoal.fleet.step.buffers import BYTES, ModelBuffers, as_bytes, put_bytes
+from shoal.fleet.step.norm import layers_with_statistics
 from shoal.fleet.weights import bare
 from shoal.sync.policies import Carried
 

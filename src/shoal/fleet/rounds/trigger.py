@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Protocol
 
+from shoal.distributed.base import Meeting
 from shoal.errors import UsageError
 from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.rounds.meetings import whole
+from shoal.fleet.strategies.sync_point import whole
 from shoal.sync.apart import check_apart
 from shoal.sync.contract import SyncRule
-from shoal.world.contract import Meeting
 
 # Under total-count a fast worker makes more steps than the mean: it is dealt this many times the mean.
 _AHEAD = 2

@@ -16,11 +16,11 @@ from shoal.reproduce.leader.methods import BETA
 from shoal.reproduce.leader.mixture import gaussian_mixture
 from shoal.reproduce.leader.part import CONTROL, MODELS, MODELS_NOTE, Part, with_error
 from shoal.reproduce.result import Cell, Table
+from shoal.simulation.faults import Fault
+from shoal.simulation.setup import Setup
 from shoal.sync import EASGD, Independent, Leader, LocalSGD
 from shoal.sync.contract import SyncRule
 from shoal.workloads.study_workload import Workload
-from shoal.world.virtual.faults import Fault
-from shoal.world.virtual.setup import Setup
 
 Tick = Callable[[str], None]
 

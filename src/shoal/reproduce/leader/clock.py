@@ -13,16 +13,16 @@ from shoal.reproduce.leader import criteria
 from shoal.reproduce.leader.fleets import ERROR, Trained, cells, model_bytes, train
 from shoal.reproduce.leader.part import CONTROL, MODELS, MODELS_NOTE, Part, short, standard_error
 from shoal.reproduce.result import Cell, Table
+from shoal.simulation.clock import Pace
+from shoal.simulation.links import Network
+from shoal.simulation.setup import Setup
+from shoal.simulation.stack import Optimizer
+from shoal.simulation.triggers import TRIGGERS
 from shoal.sync import AllReduce, Independent, Leader
 from shoal.sync.contract import SyncRule
 from shoal.sync.traffic import Transfer, link_bytes
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
-from shoal.world.virtual.clock import Pace
-from shoal.world.virtual.links import Network
-from shoal.world.virtual.setup import Setup
-from shoal.world.virtual.stack import Optimizer
-from shoal.world.virtual.triggers import TRIGGERS
 
 Tick = Callable[[str], None]
 

@@ -26,11 +26,11 @@ from shoal.reproduce.leader.methods import (
 from shoal.reproduce.leader.part import CONTROL
 from shoal.reproduce.leader.tuning import Score, Tuned, tune
 from shoal.reproduce.side_by_side import Job, SideBySide
+from shoal.simulation.clock import Pace
+from shoal.simulation.setup import Setup
+from shoal.simulation.stack import Optimizer
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
-from shoal.world.virtual.clock import Pace
-from shoal.world.virtual.setup import Setup
-from shoal.world.virtual.stack import Optimizer
 
 Tick = Callable[[str], None]
 

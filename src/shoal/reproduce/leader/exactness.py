@@ -17,15 +17,15 @@ from shoal.reproduce.leader import criteria
 from shoal.reproduce.leader.methods import Unheard
 from shoal.reproduce.leader.part import Part
 from shoal.reproduce.result import Table
+from shoal.simulation.crew import Crew
+from shoal.simulation.rounds import Rounds
+from shoal.simulation.setup import Setup
+from shoal.simulation.stack import Optimizer
 from shoal.sync import Leader
 from shoal.sync.contract import Signals, SyncRule
 from shoal.sync.stacked import Stacked
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
-from shoal.world.virtual.crew import Crew
-from shoal.world.virtual.rounds import Rounds
-from shoal.world.virtual.setup import Setup
-from shoal.world.virtual.stack import Optimizer
 
 SEED = 98_000
 LR, MOMENTUM, LOCAL_BATCH = 0.05, 0.9, 8

@@ -11,12 +11,12 @@ from shoal.reproduce.leader import criteria
 from shoal.reproduce.leader.fleets import Trained, cells, train
 from shoal.reproduce.leader.part import CONTROL, MODELS, MODELS_NOTE, Part, short
 from shoal.reproduce.result import Table
+from shoal.simulation.clock import Pace
+from shoal.simulation.links import LinkClass, Network
+from shoal.simulation.setup import Happening, Setup
+from shoal.simulation.stack import Optimizer
 from shoal.sync import Independent, Leader
 from shoal.workloads.load import load_workload
-from shoal.world.virtual.clock import Pace
-from shoal.world.virtual.links import LinkClass, Network
-from shoal.world.virtual.setup import Happening, Setup
-from shoal.world.virtual.stack import Optimizer
 
 Tick = Callable[[str], None]
 

@@ -12,14 +12,14 @@ from torch import Tensor
 from shoal.errors import DivergedError
 from shoal.reproduce.leader.part import MODELS
 from shoal.reproduce.result import Cell
+from shoal.simulation.crew import Crew
+from shoal.simulation.record import SimulatedRun
+from shoal.simulation.rounds import Rounds
+from shoal.simulation.server import ServerRun
+from shoal.simulation.setup import Setup
+from shoal.simulation.simulate import run_crew
 from shoal.sync.delivered import deliver
 from shoal.sync.traffic import SCORE_BYTES
-from shoal.world.virtual.crew import Crew
-from shoal.world.virtual.record import SimulatedRun
-from shoal.world.virtual.rounds import Rounds
-from shoal.world.virtual.server import ServerRun
-from shoal.world.virtual.setup import Setup
-from shoal.world.virtual.simulate import run_crew
 
 ERROR = "classification_error"
 LOSS = "cross_entropy_error"

@@ -12,11 +12,11 @@ from shoal.reproduce.leader.methods import BETA
 from shoal.reproduce.leader.mixture import gaussian_mixture
 from shoal.reproduce.leader.part import CONTROL, MODELS, MODELS_NOTE, with_error
 from shoal.reproduce.result import Cell, Table
+from shoal.simulation.leases import ShardName
+from shoal.simulation.setup import Setup
+from shoal.simulation.stack import Optimizer
 from shoal.sync import EASGD, Independent, Leader, LocalSGD
 from shoal.sync.choice import ScoreName
-from shoal.world.virtual.leases import ShardName
-from shoal.world.virtual.setup import Setup
-from shoal.world.virtual.stack import Optimizer
 
 Tick = Callable[[str], None]
 

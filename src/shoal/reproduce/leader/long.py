@@ -30,11 +30,11 @@ from shoal.reproduce.leader.tuning import Score, Tuned, tune
 from shoal.reproduce.progress import Progress
 from shoal.reproduce.side_by_side import EnoughError, Job, SideBySide, Values
 from shoal.reproduce.stopping import stop_on_sigterm
+from shoal.simulation.clock import Pace
+from shoal.simulation.setup import Setup
+from shoal.simulation.stack import Optimizer
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
-from shoal.world.virtual.clock import Pace
-from shoal.world.virtual.setup import Setup
-from shoal.world.virtual.stack import Optimizer
 
 
 @dataclass(frozen=True, kw_only=True)

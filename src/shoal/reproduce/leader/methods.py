@@ -8,10 +8,10 @@ from typing import Any
 from torch import Tensor
 
 from shoal.reproduce.leader.part import CONTROL
+from shoal.simulation.triggers import TriggerName
 from shoal.sync import EASGD, AllReduce, Downpour, Independent, Leader, LocalSGD
 from shoal.sync.contract import Exchange, Outcome, Signals, SyncRule
 from shoal.sync.states import Counters
-from shoal.world.virtual.triggers import TriggerName
 
 LSGD = "LSGD"
 SYNC = "synchronous SGD"

@@ -1,0 +1,98 @@
+"""How the members of a membership to be find each other, and whether it is worth while to wait for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from time import monotonic
+
+from shoal.distributed.elastic.state_server import fetch_where
+from shoal.errors import ShoalError
+
+_LOOK_SECONDS = 0.1
+# With all of them at a time, a hundred workers that connect would do little else than answer each other.
+_ASKED = 8
+
+
+class FormFailed(ShoalError):
+    """The members of a quorum did not all meet; another quorum has to be asked for."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Member:
+    """What is needed to meet a member.
+
+    Args:
+        name: its name.
+        nonce: the word of its last quorum request.
+        store: ``HOST:PORT`` of its store.
+        state: ``HOST:PORT`` of its state server.
+    """
+
+    name: str
+    nonce: str
+    store: str
+    state: str
+
+
+class Lookout:
+    """Looks, now and then, whether it is worth while to wait for members.
+
+    Args:
+        secret: the run's token, for asking them where they are.
+        given_up: whether this worker has given the membership up itself.
+    """
+
+    def __init__(self, secret: str, given_up: Callable[[], bool]):
+        self._secret, self._given_up = secret, given_up
+        self._next = monotonic() + _LOOK_SECONDS
+        self._turn = 0
+
+    @property
+    def is_due(self) -> bool:
+        """Whether :meth:`for_all` would ask now."""
+        return monotonic() >= self._next
+
+    def for_all(self, members: Sequence[Member]) -> None:
+        """Raise FormFailed if a member is gone, or somebody has given this membership up.
+
+        They are asked in turn, a few each time.
+        """
+        if self._given_up():
+            raise FormFailed("the membership is not wanted any more")
+        if not self.is_due:
+            return
+        count = min(_ASKED, len(members))
+        asked = [members[(self._turn + i) % len(members)] for i in range(count)]
+        self._turn += count
+        for member in asked:
+            # Many that connect keep a machine busy: how long that may last is limited elsewhere.
+            as_before = {"nonce": member.nonce}
+            where = fetch_where(member.state, self._secret, 1.0, if_busy=as_before)
+            if where is None:
+                raise FormFailed(f"{member.name} is gone")
+            if where.get("nonce") != member.nonce:
+                raise FormFailed(f"{member.name} is asking for another quorum")
+        self._next = monotonic() + _LOOK_SECONDS
+
+
+def asks_anew(member: Member, secret: str, answer_seconds: float) -> bool:
+    """Whether a member answers, and asks for another quorum than its last one."""
+    where = fetch_where(member.state, secret, answer_seconds)
+    return where is not None and where.get("nonce", member.nonce) != member.nonce
+
+
+def first_alive(members: Sequence[Member], secret: str, answer_seconds: float) -> str:
+    """The first of these whose process answers, and has not left; "" if there is none."""
+    if not members:
+        return ""
+
+    def is_there(member: Member) -> bool:
+        where = fetch_where(member.state, secret, answer_seconds)
+        return where is not None and "left" not in where
+
+    # At once: those of a machine that has vanished would each let this wait to the end.
+    with ThreadPoolExecutor(len(members)) as threads:
+        found = zip(members, threads.map(is_there, members), strict=True)
+        return next((member.name for member, there in found if there), "")

@@ -1,0 +1,367 @@
+"""Process groups that can be formed anew in milliseconds and torn down at once.
+
+A worker owns one store (an in-process TCPStore server) for its whole life. A group is a set of connections
+between Gloo devices of its members (:mod:`.door`), which meet at the store of one of them. Keys are prefixed
+by the group's token, so nothing stale is ever read.
+
+Tearing a group down has to be seen by peers that are blocked on this worker, and has to free this
+worker's own threads that are blocked on a peer. Gloo's ``abort()`` does nothing, and dropping the
+group waits for its threads. What works is to shut the connections' sockets down (measured: 0.3 ms,
+and the peers fail within 1 ms; without it they wait for their whole time limit). They are known from
+the process's own table of descriptors (:mod:`.sockets`): their local port is our device's, or their
+remote port a peer's.
+
+A process that this one forks (a DataLoader's worker) inherits the sockets, and would keep them open
+when this one is killed: the peers would not notice. So it lets go of them as its first act.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import socket
+import weakref
+from collections.abc import Callable, Collection, Mapping, Sequence
+from datetime import timedelta
+from functools import partial
+from time import monotonic, sleep
+from typing import Literal, Protocol
+
+import torch
+from torch import Tensor
+from torch._C import _distributed_c10d as dist
+
+from shoal.control.http import join_address, listen, split_address
+from shoal.distributed.elastic import nccl, threads
+from shoal.distributed.elastic.gloo_endpoint import Door
+from shoal.distributed.elastic.members import FormFailed, Lookout, Member
+from shoal.distributed.elastic.sockets import is_closed, let_go, shut_down
+from shoal.distributed.elastic.timeouts import Timing
+
+_log = logging.getLogger(__name__)
+_PAUSE_SECONDS = 0.01
+_CONNECT_SECONDS = 1.0
+
+# Those alive in this process, for its forked children to let go of.
+_grounds: weakref.WeakSet[Ground] = weakref.WeakSet()
+
+
+class Pending(Protocol):
+    """A reduction under way in a group, as torch has it."""
+
+    def wait(self, timeout: timedelta) -> object:
+        """Wait; raise RuntimeError when it failed, and also when ``timeout`` has passed."""
+        ...
+
+    def is_completed(self) -> bool:
+        """Whether it has ended, well or badly."""
+        ...
+
+
+class Ground:
+    """What this worker's groups stand on: its store, made once, and its address.
+
+    Args:
+        host: the address that other workers reach this one under.
+        device: where reduced tensors live.
+        timing: time constants.
+
+    Attributes:
+        host, tensors, timing: as given.
+        ports: this worker's listening ports; others of its servers may be added.
+        doors: those of groups that are being formed.
+        groups: those that are there.
+
+    Raises:
+        UsageError: this machine does not have that address.
+    """
+
+    def __init__(self, host: str, device: str, timing: Timing):
+        self.timing = timing
+        listening = listen(host)
+        port = int(listening.getsockname()[1])
+        self.store_address = join_address(host, port)
+        # The store takes the descriptor over and closes it.
+        self.store = dist.TCPStore(
+            host,
+            port,
+            is_master=True,
+            wait_for_workers=False,
+            timeout=timedelta(seconds=timing.form_seconds),
+            master_listen_fd=listening.detach(),
+        )
+        self.host = host
+        self.tensors = torch.device(device)
+        self.ports = {port}
+        self.doors: weakref.WeakSet[Door] = weakref.WeakSet()
+        self.groups: weakref.WeakSet[Group] = weakref.WeakSet()
+        _grounds.add(self)
+
+    def meet(self, owner: Member) -> dist.Store:
+        """A new connection to the store of ``owner``, this worker's own included.
+
+        A connection serves one request at a time, so that an attempt that was given up while it
+        waited for a key would block the next one on the same connection.
+
+        Raises:
+            FormFailed: nobody listens there any more.
+        """
+        host, port = split_address(owner.store)
+        limit = self.timing.form_seconds
+        try:
+            # The store's client tries a refused address until its time limit; we need to know now.
+            socket.create_connection((host, port), limit).close()
+            # Its owner may die just here, too.
+            soon = timedelta(seconds=min(limit, _CONNECT_SECONDS))
+            store = dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=soon)
+            store.set_timeout(timedelta(seconds=limit))
+            return store
+        except (OSError, RuntimeError) as error:
+            raise FormFailed(f"the store of {owner.name} is gone: {error}") from error
+
+
+class Group:
+    """The connections of one membership.
+
+    Args:
+        engine: the process group.
+        sockets: its connections, as descriptor → identity.
+        port: where this worker listens for it.
+        connect_nccl: makes what reduces CUDA tensors in its place; told how to ask whether a member is lost.
+    """
+
+    def __init__(
+        self,
+        engine: dist.ProcessGroupGloo,
+        sockets: Mapping[int, str],
+        port: int,
+        connect_nccl: Callable[[Callable[[], bool]], nccl.NcclEngine] | None = None,
+    ):
+        self._engine: dist.ProcessGroupGloo | None = engine
+        self._nccl: nccl.NcclEngine | None = None
+        self._connect_nccl = connect_nccl
+        self._sockets = dict(sockets)
+        self.port = port
+        self._options = dist.AllreduceOptions()
+        self._limit = 0.0
+
+    @property
+    def has_gpus(self) -> bool:
+        """Whether its members' GPUs have to be connected, by :meth:`connect_gpus`."""
+        return self._connect_nccl is not None
+
+    def connect_gpus(self) -> None:
+        """Connect them, once all members are here and in no exchange of another group any more.
+
+        Two communicators at work on one GPU can wait for each other; and NCCL does not notice that
+        a member never comes.
+
+        Raises:
+            FormFailed: NCCL could not connect the members.
+            UsageError: this worker shares its GPU with one before it.
+        """
+        assert self._connect_nccl is not None, "has_gpus"
+        try:
+            self._nccl = self._connect_nccl(self.broken)
+        except RuntimeError as error:
+            raise FormFailed(f"NCCL could not connect the members: {error}") from error
+
+    def all_reduce(self, tensor: Tensor, limit_seconds: float) -> Pending:
+        """Start to sum ``tensor`` over the members, in place.
+
+        Raises:
+            RuntimeError: a connection is known to be lost already.
+        """
+        engine = self._engine
+        if engine is None:
+            raise RuntimeError("this group was torn down")
+        if self._nccl is not None and tensor.is_cuda:
+            return self._nccl.all_reduce(tensor, limit_seconds)
+        if limit_seconds != self._limit:
+            self._limit = limit_seconds
+            self._options = dist.AllreduceOptions()
+            self._options.reduceOp = dist.ReduceOp.SUM  # pyright: ignore - stubs lack it
+            self._options.timeout = timedelta(seconds=limit_seconds)
+        return engine.allreduce([tensor], self._options)  # pyright: ignore - stubs lack it
+
+    def message(self, what: Literal["send", "receive"], tensor: Tensor, rank: int) -> Pending:
+        """Start to send a tensor on the CPU to one member, or to receive one from it.
+
+        Args:
+            what: which of the two.
+            tensor: what is sent, or filled.
+            rank: of the other one in this group.
+
+        Raises:
+            RuntimeError: a connection is known to be lost already.
+        """
+        engine = self._engine
+        if engine is None:
+            raise RuntimeError("this group was torn down")
+        assert not tensor.is_cuda, "Gloo sends from the host's memory"
+        name = "send" if what == "send" else "recv"
+        return getattr(engine, name)([tensor], rank, 0)  # torch's stubs lack both
+
+    def broken(self) -> bool:
+        """Whether a connection has been closed, by a peer or here."""
+        if self._engine is None:
+            return True
+        return any(is_closed(*connection) for connection in self._sockets.items())
+
+    def sever(self) -> None:
+        """Cut all connections: peers and our own threads that wait in this group fail at once.
+
+        May be called from any thread.
+        """
+        _sever(self._sockets)
+        engine = self._nccl
+        if engine is not None:
+            # The thread that trains may be inside NCCL.
+            engine.abort()
+
+    def close(self) -> None:
+        """Cut all connections and forget the group. Harmless when called twice."""
+        engine, self._engine = self._engine, None
+        if engine is not None:
+            _sever(self._sockets)
+            gpus, self._nccl = self._nccl, None
+            if gpus is not None and (gpus.aborted or gpus.is_busy):
+                # Until that is over, kernels write into what the next step is to fill.
+                gpus.abort()
+            # Its destructor waits for its threads, and one of them may be stuck (see Reduction).
+            last = [engine]
+            del engine
+
+            def bury() -> None:
+                if gpus is not None:
+                    gpus.abort()
+                last.clear()
+
+            # From Python 3.12 on no thread starts once the interpreter ends; the process's end frees it all.
+            with contextlib.suppress(RuntimeError):
+                threads.start(bury, "shoal-bury")
+
+    @property
+    def identities(self) -> Collection[str]:
+        """The connections' identities (see :mod:`.sockets`)."""
+        return self._sockets.values()
+
+
+def form(
+    *,
+    ground: Ground,
+    members: Sequence[Member],
+    me: str,
+    owner: Member,
+    token: str,
+    secret: str,
+    given_up: Callable[[], bool] = lambda: False,
+) -> Group | None:
+    """Meet the other members and connect to each of them.
+
+    Args:
+        ground: this worker's store and address.
+        members: all members in rank order.
+        me: this worker's name.
+        owner: the member at whose store they meet.
+        token: the new membership's token, the same on all members and never used before.
+        secret: the run's token, for asking a missing member where it is.
+        given_up: whether the group is not wanted any more; asked all the time.
+
+    Returns:
+        The group, or None for a single member, who needs none.
+
+    Raises:
+        FormFailed: a member is gone, or is asking for another quorum, or did not come in time; or it was
+            given up.
+    """
+    if len(members) == 1:
+        return None
+    started = monotonic()
+    limit = ground.timing.form_seconds
+    rank = next(i for i, member in enumerate(members) if member.name == me)
+    others = [member for i, member in enumerate(members) if i != rank]
+    store = dist.PrefixStore(token, ground.meet(owner))
+    door = Door(ground.host, limit)
+    ground.doors.add(door)
+    look = Lookout(secret, given_up)
+    try:
+        ports = _roll_call(store, members, rank, door.port, look, started + limit)
+    except RuntimeError as error:
+        raise FormFailed(f"the store of {owner.name} is gone: {error}") from error
+    try:
+        engine = door.connect(store, rank, len(members), lambda: look.for_all(others))
+    except FormFailed:
+        # Whoever is connected to us already must not wait for us.
+        _sever(door.connections(ports))
+        raise
+    connections = door.connections(ports)
+    connect_nccl = None
+    if nccl.is_wanted(ground.tensors):
+        meeting = dist.PrefixStore("nccl", store)
+        names = [member.name for member in members]
+        connect_nccl = partial(nccl.connect, meeting, names, rank, ground.tensors)
+    group = Group(engine, connections, door.port, connect_nccl)
+    ground.groups.add(group)
+    _log.debug(
+        "membership %s of %d formed in %.1f ms, %d connections",
+        token,
+        len(members),
+        1e3 * (monotonic() - started),
+        len(connections),
+    )
+    return group
+
+
+def _roll_call(
+    store: dist.Store,
+    members: Sequence[Member],
+    rank: int,
+    port: int,
+    look: Lookout,
+    deadline: float,
+) -> set[int]:
+    """Wait until all members are at the store; give up when one will not come.
+
+    No member gives up once all are there, so that either all of them go on to connect or none does,
+    unless one dies in between.
+
+    Returns:
+        The ports at which the others listen.
+    """
+    store.set(f"here/{rank}", str(port))
+    others = {f"here/{i}": member for i, member in enumerate(members) if i != rank}
+    pause = 0.0005
+    while not store.check(list(others)):
+        missing: list[Member] = []
+        is_late = monotonic() >= deadline
+        if is_late or look.is_due:
+            missing = [member for place, member in others.items() if not store.check([place])]
+        if is_late and missing:
+            names = ", ".join(member.name for member in missing)
+            raise FormFailed(f"{names} did not come to the meeting")
+        look.for_all(missing)
+        sleep(pause)
+        pause = min(2 * pause, _PAUSE_SECONDS)
+    return {int(port) for port in store.multi_get(list(others))}
+
+
+def _sever(sockets: Mapping[int, str]) -> None:
+    for descriptor, identity in sockets.items():
+        shut_down(descriptor, identity)
+
+
+def _let_go() -> None:
+    """In a forked child: close the parent's sockets, so that they end when the parent does."""
+    grounds = list(_grounds)
+    if grounds:
+        groups = [group for ground in grounds for group in ground.groups]
+        ports = {port for ground in grounds for port in ground.ports}
+        ports |= {door.port for ground in grounds for door in ground.doors}
+        ports |= {group.port for group in groups}
+        let_go(ports - {0}, {name for group in groups for name in group.identities})
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_let_go)

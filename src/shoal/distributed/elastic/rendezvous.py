@@ -1,0 +1,414 @@
+"""A worker's membership: how it comes about, who gives whom the state, and how it ends.
+
+Everything here happens between two exchanges. What decides that it happens is in :mod:`.world`.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Callable, Mapping, Set
+from dataclasses import replace
+from time import monotonic, sleep
+
+from shoal.control.base import Link
+from shoal.control.client import versions
+from shoal.control.http import join_address
+from shoal.distributed.base import Change, Membership, StateHolder
+from shoal.distributed.elastic.admission import admitted, refusal
+from shoal.distributed.elastic.changes import changes_between
+from shoal.distributed.elastic.connectivity import Ways
+from shoal.distributed.elastic.members import FormFailed, Member, asks_anew, first_alive
+from shoal.distributed.elastic.opening import Opening
+from shoal.distributed.elastic.pending_membership import Prospect, check_beside, elected, remaining
+from shoal.distributed.elastic.process_group import Ground, Group, form
+from shoal.distributed.elastic.quorum import Ballot, Coordinator
+from shoal.distributed.elastic.reductions import gather
+from shoal.distributed.elastic.state_server import StateServer, await_settled
+from shoal.distributed.elastic.state_transfer import hand_over
+from shoal.distributed.elastic.timeouts import Patience, Timing
+from shoal.errors import ResumableStop
+from shoal.transfer.serialization import TransferError
+
+_log = logging.getLogger(__name__)
+_REFUSED_PAUSE_SECONDS = 0.1
+_ANSWER_SECONDS = 0.3
+
+
+class Enrolment:
+    """Enters fleets and leaves them.
+
+    Args:
+        link: this worker's side of the supervisor's control endpoint.
+        timing: time constants.
+        device: where reduced tensors live.
+        min_workers: a smaller quorum is not accepted.
+        wants_to_leave: whether this worker was asked to leave; then it does not wait for others.
+
+    Attributes:
+        membership: the present one; None before the first.
+        group: its connections; None when there is nobody else, or when they were torn down.
+        peers: the other members.
+        knocks: the link's count of joins that the last quorum has taken care of.
+        notes: what each member said in the last quorum, as JSON, in rank order.
+        departed: members that announced their leave and have not been seen to be gone.
+        opening: how exchanges begin.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        timing: Timing,
+        device: str,
+        min_workers: int,
+        wants_to_leave: Callable[[], bool],
+    ):
+        self._link = link
+        self._timing = timing
+        self._min_workers = min_workers
+        self._coordinator = Coordinator(link, timing)
+        self._ground = Ground(link.advertise, device, timing)
+        self._server = StateServer(link.advertise, link.token, timing.transfer_idle_seconds)
+        self.opening = Opening(link.name, self._server)
+        self._ground.ports.add(self._server.port)
+        self._address = join_address(link.advertise, self._server.port)
+        self._ways = Ways(link.name, self._address, link.token, timing)
+        self._members: dict[str, Member] = {}
+        self._changes: list[Change] = []
+        self._entered = False
+        self._wants_to_leave = wants_to_leave
+        self.holder: StateHolder | None = None
+        self.membership: Membership | None = None
+        self.group: Group | None = None
+        self._retired: Group | None = None
+        self.peers: tuple[Member, ...] = ()
+        self.notes: dict[str, str] = {}
+        self.knocks = 0
+        self.departed: frozenset[str] = frozenset()
+        self._versions = {name: found or "(none)" for name, found in versions().items()}
+
+    @property
+    def coordinator_answers(self) -> bool:
+        """Whether the coordinator answered when it was last looked at."""
+        return self._coordinator.answers
+
+    @property
+    def is_knocked_at(self) -> bool:
+        """Whether somebody has come since the last quorum."""
+        return self._link.joins() != self.knocks
+
+    def renew(
+        self, *, shrink_only: bool, intact: bool, note: str = "", is_called: bool = False
+    ) -> bool:
+        """Ask for quorums until one leads to a membership that works.
+
+        Args:
+            shrink_only: nobody new is to be let in.
+            intact: the standing membership works; it is kept if the quorum has the same members.
+            note: what to tell the members. Then this is a meeting: they come when their own steps are done,
+                and are waited for as long as they live.
+            is_called: they do not come to this meeting by themselves.
+
+        Raises:
+            ResumableStop: too few workers, or no coordinator, for longer than the patience; or this
+                worker was asked to leave meanwhile.
+            UsageError: this worker is new, and runs other versions than the fleet.
+
+        Returns:
+            Whether somebody has to be given the state: the others wait for it in their first exchange.
+        """
+        timing = self._timing
+        if not self._entered:
+            self._coordinator.start()
+            self._link.ready()
+            self._entered = True
+        started = monotonic()
+        told, is_awaited = "", False
+        peers: dict[str, Ballot] | None = None
+        # A meeting is worth a longer question: whoever is taken for dead there loses what it has trained.
+        answer_seconds = timing.connect_seconds if note else _ANSWER_SECONDS
+
+        def is_sure() -> bool:
+            if self._is_waited_for():
+                return True
+            is_meeting = bool(note) and self._coordinator.answers
+            return is_meeting and self._doubt(peers or {}, answer_seconds) != ""
+
+        patience = Patience(timing.patience_seconds, is_sure)
+        while True:
+            knocks = self._link.joins()
+            ballot = self._ballot(shrink_only=shrink_only, intact=intact, note=note)
+            self._server.tell({"nonce": ballot.nonce})
+            stays = intact
+            peers = self._coordinator.ask(
+                ballot,
+                patience,
+                lambda waited, stays=stays: self._while_waiting(
+                    waited, stays=stays, is_expected=bool(note) and stays and not is_called
+                ),
+                knock=ballot.last == "" or (is_called and self._wants_to_leave()),
+            )
+            if peers is not None:
+                # Whoever is there and left out, by all alike, is not waited for.
+                here, peers = peers, admitted(ballot, peers)
+                refused = refusal(ballot.name, peers, self._min_workers)
+                is_awaited = False
+                if not refused and (note or monotonic() - started < timing.shrink_doubt_seconds):
+                    refused = self._doubt(here, answer_seconds)
+                    is_awaited = refused != ""
+                if not refused:
+                    prospect = elected(peers, self.membership, knocks)
+                    try:
+                        self._ways.check(peers)
+                        healing = self.enter(prospect, self.form(prospect))
+                    except (FormFailed, TransferError) as error:
+                        _log.warning("membership not formed, asking again: %s", error)
+                        self._ways.failed()
+                        self.cut()
+                        intact = False
+                    else:
+                        if note:
+                            # At a meeting all who knocked until now are members, or knock again.
+                            self.knocks = self._link.joins()
+                        self.notes = {name: peer.note for name, peer in peers.items()}
+                        return healing
+                elif refused != told:
+                    _log.warning("waiting: %s", refused)
+                told = refused or told
+            if patience.is_over():
+                raise ResumableStop(
+                    f"no membership for {timing.patience_seconds:g} s"
+                    f"{': ' + told if told else ''}; the run can be resumed"
+                )
+            if told:
+                sleep(_REFUSED_PAUSE_SECONDS)
+                # A member that lives comes: whoever is to leave tells it then, and loses nothing.
+                self._while_waiting(0.0, stays=intact and is_awaited)
+
+    def _ballot(self, *, shrink_only: bool, intact: bool, note: str) -> Ballot:
+        """What this worker says of itself in its next quorum request."""
+        assert self.holder is not None, "attach() comes before start_step()"
+        last = self.membership.token if self.membership is not None else ""
+        return Ballot(
+            name=self._link.name,
+            position=self.holder.position(),
+            nonce=secrets.token_hex(8),
+            store=self._ground.store_address,
+            state=self._address,
+            standing=last if intact else "",
+            last=last,
+            # Who has no membership yet joins a fleet, whatever its loop does first.
+            shrink_only=shrink_only and last != "",
+            trained=self._link.trained(),
+            versions=self._versions,
+            note=note,
+        )
+
+    def _is_waited_for(self) -> bool:
+        """A blank worker beside a fleet that trains: sooner or later that lets it in."""
+        assert self.holder is not None
+        return self.holder.position().commits < 0 and self._link.trained()
+
+    def _while_waiting(
+        self, waited_seconds: float, *, stays: bool, is_expected: bool = False
+    ) -> None:
+        """Knock on a request that stays unanswered; give up if this worker is to leave.
+
+        Not while its membership stands (``stays``): the others wait for it in the same quorum. Nor does it
+        knock where they come to a meeting by themselves (``is_expected``).
+        """
+        if self._wants_to_leave() and not stays:
+            raise ResumableStop("asked to leave while waiting for other workers")
+        if waited_seconds > 0 and not is_expected:
+            self._link.announce()
+
+    def _doubt(self, peers: Mapping[str, Ballot], answer_seconds: float) -> str:
+        """Why this quorum looks too small, "" if it does not.
+
+        A coordinator that has just come back may not have heard of everybody. Should the members of
+        the quorum disagree, those that accept it find the others asking for another one.
+        """
+        missing = [m for m in self.peers if m.name not in peers and m.name not in self.departed]
+        alive = first_alive(missing, self._link.token, answer_seconds)
+        return f"{alive} is alive but not in the quorum" if alive else ""
+
+    def is_awaited(self) -> bool:
+        """Whether a peer that answers asks for another quorum than the last one."""
+        return any(asks_anew(peer, self._link.token, _ANSWER_SECONDS) for peer in self.peers)
+
+    def without(self, leavers: Set[str]) -> Prospect:
+        """The membership that remains when some have left in order."""
+        assert self.membership is not None
+        return remaining(self.membership, self._members, leavers, self.knocks)
+
+    def shrink(self, leavers: Set[str]) -> bool:
+        """Go on without those that left in order.
+
+        Returns:
+            False if the others could not connect; then a quorum is needed after all.
+        """
+        prospect = self.without(leavers)
+        # The same leave may have been prepared and given up, and have left its addresses under that token.
+        prospect = replace(prospect, token=f"{prospect.token}-now")
+        try:
+            self.enter(prospect, self.form(prospect))
+        except FormFailed as error:
+            _log.warning("going on without %s needs a quorum: %s", ", ".join(leavers), error)
+            self.cut()
+            return False
+        return True
+
+    def ballot_beside(self) -> Ballot:
+        """What this worker says in a quorum that is asked for while its exchanges go on."""
+        ballot = self._ballot(shrink_only=False, intact=True, note="")
+        self._server.tell({"nonce": ballot.nonce})
+        return ballot
+
+    def ask_beside(self, ballot: Ballot) -> Prospect:
+        """Ask for a quorum once, in any thread; whoever is a member goes on meanwhile.
+
+        Raises:
+            FormFailed: there is none, or not one that all members can come to without standing still.
+            ResumableStop: the coordinator does not answer.
+        """
+        knocks = self._link.joins()
+        patience = Patience(self._timing.ask_seconds, lambda: False)
+        peers = self._coordinator.ask(ballot, patience, lambda waited: None, knock=False)
+        if peers is None:
+            raise FormFailed("the coordinator did not answer in time")
+        peers = admitted(ballot, peers)
+        refused = refusal(ballot.name, peers, self._min_workers)
+        if refused:
+            raise FormFailed(refused)
+        prospect = elected(peers, self.membership, knocks)
+        check_beside(prospect, peers, self._members, ballot.standing)
+        return prospect
+
+    def form(
+        self, prospect: Prospect, given_up: Callable[[], bool] = lambda: False
+    ) -> Group | None:
+        """Connect to the members of a membership to be; exchanges of the standing one may go on.
+
+        Raises:
+            FormFailed: the members did not all meet.
+        """
+        if prospect.stands:
+            if self.group is None and len(prospect.members) > 1:
+                # The quorum has answered a request made before they were cut.
+                raise FormFailed("the standing membership has lost its connections")
+            return self.group
+        return form(
+            ground=self._ground,
+            members=list(prospect.members.values()),
+            me=self._link.name,
+            owner=prospect.members[prospect.verdict.owner],
+            token=prospect.token,
+            secret=self._link.token,
+            given_up=given_up,
+        )
+
+    def enter(self, prospect: Prospect, group: Group | None) -> bool:
+        """Become a member, between two exchanges, and hand over or take the state.
+
+        Returns:
+            Whether somebody has to be given the state.
+
+        Raises:
+            FormFailed: the group cannot be used.
+            TransferError: the state could not be fetched.
+        """
+        # Whoever was given the state last has it by now: it asks in this quorum, or is gone.
+        self._server.withdraw()
+        if not prospect.stands:
+            self._begin(prospect, group)
+            assert self.holder is not None, "attach() comes before start_step()"
+            hand_over(
+                prospect,
+                self._link.name,
+                self.holder,
+                self._server,
+                secret=self._link.token,
+                idle_seconds=self._timing.transfer_idle_seconds,
+                interrupt=lambda: self._while_waiting(0.0, stays=False),
+            )
+            if group is not None and group.has_gpus:
+                gather(group, self._timing.heal_seconds)
+                group.connect_gpus()
+        self._ways.entered()
+        self._members = dict(prospect.members)
+        self.peers = tuple(m for name, m in self._members.items() if name != self._link.name)
+        self.knocks = prospect.knocks
+        return bool(prospect.verdict.sources)
+
+    def stay(self) -> None:
+        """The standing membership goes on; whoever waits for another one is to ask again."""
+        if self._link.name in self._members:
+            self._server.tell({"nonce": self._members[self._link.name].nonce})
+
+    def _begin(self, prospect: Prospect, group: Group | None) -> None:
+        """Let the old group go and use the new one."""
+        if self._retired is not None:
+            self._retired.close()
+        # Others may still read the last bytes of the last exchange. When the next one is over, they have.
+        self._retired, self.group = self.group, group
+        old = self.membership.names if self.membership is not None else ()
+        names = tuple(prospect.members)
+        self.membership = Membership(
+            names=names, ranks=(names.index(self._link.name),), token=prospect.token
+        )
+        self._server.enter(prospect.token)
+        self._changes += changes_between(old, names, self.departed)
+        self.departed = frozenset()
+        _log.info("membership %s: %s", prospect.token, ", ".join(names))
+
+    def cut(self) -> None:
+        """Tear the connections down, so that whoever waits for us sees it at once."""
+        for group in (self.group, self._retired):
+            if group is not None:
+                group.close()
+        self.group = self._retired = None
+
+    def settled(self, *, keep: bool = False) -> None:
+        """An exchange is over here, and peers may learn that it is.
+
+        Args:
+            keep: go on serving the snapshot until the next quorum: nothing has shown that whoever
+                needs it has it.
+        """
+        if not keep:
+            self._server.withdraw()
+        if self._retired is not None:
+            self._retired.close()
+            self._retired = None
+        self._server.settle()
+
+    def fall_silent(self) -> None:
+        """Stop the heartbeats: this worker has left."""
+        self._server.tell({"left": "yes"})
+        self._coordinator.stop_heartbeats()
+
+    def take_changes(self) -> list[Change]:
+        """Changes of membership since the last call."""
+        taken, self._changes = self._changes, []
+        return taken
+
+    def linger(self) -> None:
+        """Wait, for a limited time, until the peers are done with the last exchange too.
+
+        A worker that hangs up before its peers have read the last bytes of an exchange which it has
+        committed itself makes it fail for them, and they would repeat it without this worker.
+        """
+        if self.group is None or self.membership is None:
+            return
+        deadline = monotonic() + self._timing.linger_seconds
+        for peer in self.peers:
+            left = deadline - monotonic()
+            word = (self.membership.token, self._server.settled, self._link.token)
+            if left <= 0 or not await_settled(peer.state, *word, left):
+                _log.info("%s did not end the last exchange in time", peer.name)
+
+    def close(self) -> None:
+        """Free sockets, threads and connections. Harmless when called twice."""
+        self._coordinator.close()
+        self.cut()
+        self._server.close()

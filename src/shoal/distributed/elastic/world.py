@@ -1,0 +1,376 @@
+"""The elastic world: workers come, go and are killed while the others train on.
+
+In the order of a step:
+
+* ``start_step`` returns the standing membership without asking anybody, unless the last exchange
+  failed or there was none yet. A member that saw a failure alone tears its connections down, which makes
+  the others fail and ask as well.
+* A quorum (:mod:`.enrolment`, :mod:`.quorum`) names the members and where each stands;
+  :mod:`.election` says whose state counts; the members meet and connect (:mod:`.groups`); whoever
+  lags fetches the state from a peer (:mod:`.state_server`).
+* Planned changes cost no standstill: flags in the sum of an exchange say that somebody comes or wants
+  to leave (:mod:`.agreement`), the members ask and connect beside the next exchanges (:mod:`.ahead`), and
+  when the flags say that all are ready, all change over before the next one.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping
+from time import monotonic
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from shoal.control.base import Link
+from shoal.control.coordination_client import BoardClient
+from shoal.distributed.base import Change, Meeting, Membership, Note, StateHolder, Work
+from shoal.distributed.elastic.agreement import Agreement
+from shoal.distributed.elastic.members import FormFailed
+from shoal.distributed.elastic.reductions import DONE, LostReduction, Message, Reduction
+from shoal.distributed.elastic.rendezvous import Enrolment
+from shoal.distributed.elastic.timeouts import Pace, Timing
+from shoal.distributed.elastic.watch import PeerWatch
+from shoal.distributed.host_staging import receive_on_host, send_from_host
+from shoal.errors import ExchangeFailed, ShoalError
+
+_log = logging.getLogger(__name__)
+
+
+class ElasticWorld:
+    """A worker's place in a fleet whose members change; implements the contract's ``World``.
+
+    Args:
+        link: this worker's side of the supervisor's control endpoint.
+        timing: time constants; the defaults if None.
+        device: where reduced tensors live: ``"cpu"`` (Gloo) or ``"cuda"``, ``"cuda:1"`` (NCCL).
+        min_workers: below this the world waits for more, up to ``timing.patience_seconds``.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        *,
+        timing: Timing | None = None,
+        device: str = "cpu",
+        min_workers: int = 1,
+    ):
+        self._link = link
+        self._timing = timing = timing or Timing()
+        self._pace = Pace(timing)
+        self._enrolment = Enrolment(link, timing, device, min_workers, self._wants_to_leave)
+        self._watch = PeerWatch(link.token, timing, self._give_up)
+        self._agreement = Agreement(link.name, self._enrolment, timing)
+        # Equal on all members, or a failure has torn connections.
+        self._must_ask = True
+        self._leave = self._calls = False
+        # The exchange under way.
+        self._open = False
+        self._met: dict[str, dict[str, object]] = {}
+        self._failure: BaseException | None = None
+        self._limit_seconds = timing.first_exchange_seconds
+        self._begun = 0.0
+        self._closed = False
+
+    def attach(self, holder: StateHolder) -> None:
+        """Introduce the fleet; called once, before the first ``start_step``."""
+        self._enrolment.holder = holder
+
+    @property
+    def name(self) -> str:
+        """This worker's name."""
+        return self._link.name
+
+    @property
+    def link(self) -> Link:
+        """This worker's side of the supervisor's control endpoint."""
+        return self._link
+
+    @property
+    def advertise(self) -> str:
+        """The address that other workers reach this one under."""
+        return self._link.advertise
+
+    @property
+    def secret(self) -> str:
+        """The run's token, which peers show to each other."""
+        return self._link.token
+
+    @property
+    def board(self) -> BoardClient:
+        """Where workers that do not meet count together; the supervisor's.
+
+        Raises:
+            ShoalError: there is no supervisor.
+        """
+        board = getattr(self._link, "board", None)
+        if board is None:
+            raise ShoalError(
+                "this fleet has no supervisor, and so no board; start it with `shoal run`"
+            )
+        return board
+
+    @property
+    def timing(self) -> Timing:
+        """The time constants."""
+        return self._timing
+
+    # --- one exchange
+
+    @property
+    def flag_slots(self) -> int:
+        """Some slots and one per worker."""
+        return self._agreement.slots(self._standing.workers)
+
+    @property
+    def connections(self) -> frozenset[str]:
+        """Identities of the sockets over which this worker's present group talks (:mod:`.sockets`)."""
+        group = self._enrolment.group
+        return frozenset() if group is None else frozenset(group.identities)
+
+    def start_step(self, *, shrink_only: bool = False) -> Membership:
+        """Make sure of the membership for the next exchange; see the contract's ``World``.
+
+        Raises:
+            ResumableStop: too few workers, or no coordinator, for longer than the patience; or this
+                worker was asked to leave while it waited for others.
+            UsageError: this worker is new, and runs other versions than the fleet.
+        """
+        self._enrolment.opening.evaluates = shrink_only
+        return self._begin(shrink_only, "")
+
+    def meet(self, note: Note, *, shrink_only: bool = False) -> Meeting:
+        """Come together with a note; one quorum, whoever has changed. See the contract.
+
+        Raises:
+            ResumableStop, UsageError: as :meth:`start_step`.
+        """
+        said = json.dumps({"note": dict(note), "leaving": self._wants_to_leave()})
+        self._enrolment.opening.evaluates = False
+        was_open = self._open
+        membership = self._begin(shrink_only, said)
+        if not was_open:
+            # Whoever asked for a quorum without a note is in something else, and says nothing here.
+            silent = {"note": {}, "leaving": False}
+            self._met = {
+                name: json.loads(text) if text else silent
+                for name, text in self._enrolment.notes.items()
+            }
+        notes: dict[str, Note] = {}
+        for name in membership.names:
+            told = self._met[name]["note"]
+            assert isinstance(told, dict)
+            notes[name] = told
+        leaving = frozenset(name for name in membership.names if self._met[name]["leaving"])
+        return Meeting(membership, notes, leaving)
+
+    @property
+    def is_meeting_wanted(self) -> bool:
+        """Whether somebody knocks, or this worker was asked to leave; from memory."""
+        enrolment = self._enrolment
+        is_knocked_at = enrolment.coordinator_answers and enrolment.is_knocked_at
+        return is_knocked_at or self._wants_to_leave()
+
+    def call_meeting(self) -> None:
+        """The others do not come to the next meeting by themselves: knock until they have."""
+        self._calls = True
+
+    def adjourn(self) -> None:
+        """End the meeting; who said in it that it leaves has left."""
+        leaving = frozenset(name for name in self._standing.names if self._met[name]["leaving"])
+        self.settle(torch.tensor(self._agreement.farewells(self._standing, leaving)))
+
+    def is_awaited(self) -> bool:
+        """Whether another member has come to the next meeting and waits for this one; in any thread."""
+        return self._enrolment.is_awaited()
+
+    def _begin(self, shrink_only: bool, said: str) -> Membership:
+        if self.left or self._closed:
+            raise ShoalError("this worker has left the fleet; no step can start")
+        if self._open:
+            return self._standing
+        self._limit_seconds = self._pace.limit_seconds
+        if self._find_membership(shrink_only, said):
+            self._limit_seconds = max(self._limit_seconds, self._timing.heal_seconds)
+        if not said:
+            self._met = {}
+        self._open = True
+        self._failure = None
+        self._begun = monotonic()
+        if self._enrolment.peers:
+            self._watch.exchange_begins(self._enrolment.peers)
+        return self._standing
+
+    def _find_membership(self, shrink_only: bool, said: str) -> bool:
+        """Change the membership as agreed, or ask for one; whether somebody has to be given the state."""
+        agreement, healing = self._agreement, None
+        if said:
+            # A quorum comes anyhow, and those that have left are gone by then.
+            agreement.drop()
+            self._must_ask |= bool(agreement.leavers)
+            agreement.leavers = frozenset()
+        try:
+            healing = agreement.change_over(shrink_only)
+        except FormFailed as error:
+            _log.warning("the prepared membership cannot be used: %s", error)
+            self._enrolment.cut()
+            self._must_ask = True
+        if agreement.leavers:
+            self._must_ask |= not self._enrolment.shrink(agreement.leavers)
+            agreement.leavers = frozenset()
+        wanted = not (said or self._must_ask or shrink_only)
+        if (
+            said
+            or self._must_ask
+            or (wanted and agreement.must_stand_still(self._standing.workers))
+        ):
+            agreement.drop()
+            healing = self._enrolment.renew(
+                shrink_only=shrink_only, intact=not self._must_ask, note=said, is_called=self._calls
+            )
+            self._calls = False
+            agreement.renewed()
+            self._must_ask = False
+        if healing is not None:
+            self._pace.interrupted()
+        return bool(healing)
+
+    def all_reduce(self, tensor: Tensor) -> Work:
+        """Sum ``tensor`` over the members, in place, in the background.
+
+        Raises:
+            UsageError: this worker begins an evaluation, and the next one in rank does not.
+        """
+        if self._failure is not None:
+            return LostReduction(self._failure)
+        group, opening = self._enrolment.group, self._enrolment.opening
+        if group is None:
+            return DONE
+        if opening.is_due:
+            at, peers = self._standing, self._enrolment.peers
+            opening.begin(tensor, group, at.token, peers, at.ranks[0], self._limit_seconds)
+        try:
+            return Reduction(group.all_reduce(tensor, self._limit_seconds), group, self._fail)
+        except RuntimeError as error:
+            return LostReduction(self._fail(error))
+
+    def send(self, tensor: Tensor, rank: int) -> Work:
+        """Send ``tensor`` to another member, in the background."""
+        return send_from_host(lambda held: self._message("send", held, rank), tensor)
+
+    def receive(self, tensor: Tensor, rank: int) -> Work:
+        """Fill ``tensor`` with what another member sends, in the background."""
+        return receive_on_host(lambda held: self._message("receive", held, rank), tensor)
+
+    def _message(self, what: Literal["send", "receive"], tensor: Tensor, rank: int) -> Work:
+        group = self._enrolment.group
+        if self._failure is not None:
+            return LostReduction(self._failure)
+        if group is None:
+            raise ShoalError(f"{what} with rank {rank}; a world of one has no other member")
+        try:
+            pending = group.message(what, tensor, rank)
+        except RuntimeError as error:
+            return LostReduction(self._fail(error))
+        return Message(pending, self._limit_seconds, self._fail)
+
+    def write_flags(self, slots: Tensor) -> None:
+        """Write what this worker wants the others to know."""
+        self._agreement.write(
+            slots,
+            self._standing.ranks[0],
+            wants_out=self._wants_to_leave(),
+            # Whoever leaves by itself takes part in this exchange only to say so.
+            step_seconds=0.0 if self._leave else self._pace.step_seconds,
+        )
+
+    def settle(self, flags: Tensor | None) -> None:
+        """End the exchange: the summed flags on the CPU, or None if this worker saw it fail."""
+        self._open = False
+        self._enrolment.opening.over()
+        self._watch.exchange_ends()
+        self._enrolment.settled(keep=bool(self._met))
+        if flags is None:
+            self._agreement.drop()
+            self._enrolment.cut()
+            self._must_ask = True
+            self._pace.interrupted()
+            return
+        assert self._failure is None, "an exchange that failed is settled with None"
+        self._pace.committed()
+        self._agreement.settle(flags.tolist(), self._standing)
+
+    def request_leave(self) -> None:
+        """Announce in the next exchange that this worker leaves after it."""
+        self._leave = True
+
+    @property
+    def left(self) -> bool:
+        """Whether an exchange that carried this worker's leave has been settled."""
+        return self._agreement.left
+
+    @property
+    def survivors(self) -> int:
+        """How many workers go on once this one has left; 0 when it is alone, or all have left together."""
+        return self._standing.workers - max(1, len(self._agreement.leavers))
+
+    # --- what surrounds it
+
+    def take_changes(self) -> list[Change]:
+        """Changes of membership since the last call, oldest first."""
+        return self._enrolment.take_changes()
+
+    def report(self, progress: Mapping[str, float | int | str]) -> None:
+        """Tell the supervisor where this worker is."""
+        self._link.report(progress)
+
+    def event(self, row: Mapping[str, object]) -> None:
+        """Hand an event to the supervisor."""
+        self._link.event(row)
+
+    def close(self) -> None:
+        """Free sockets, threads and process groups. Harmless when called twice.
+
+        Between two exchanges it waits, for a limited time, until the peers are done with the last one;
+        within an exchange it cuts the connections at once, so that they see it.
+        """
+        if self._closed:
+            return
+        self._closed = True
+        self._watch.close()
+        self._agreement.drop()
+        if not self._open:
+            self._enrolment.linger()
+        self._enrolment.close()
+        self._link.close()
+
+    # --- parts
+
+    @property
+    def _standing(self) -> Membership:
+        membership = self._enrolment.membership
+        assert membership is not None, "there is no membership before the first start_step"
+        return membership
+
+    def _wants_to_leave(self) -> bool:
+        return self._leave or self._link.leave_requested()
+
+    def _fail(self, error: BaseException) -> ExchangeFailed:
+        """This worker saw the exchange fail: no reduction of it can succeed here any more."""
+        if self._failure is None:
+            self._failure = error
+            _log.info("exchange failed: %s", error)
+            self._enrolment.cut()
+            ran_out = monotonic() - self._begun >= self._limit_seconds
+            if ran_out and self._limit_seconds == self._pace.limit_seconds:
+                self._pace.timed_out()
+        return ExchangeFailed(f"a peer was lost during an exchange: {error}")
+
+    def _give_up(self, name: str) -> None:
+        """A peer stays silent (called in the watching thread): end the exchange that waits for it."""
+        group = self._enrolment.group
+        _log.warning("worker %s does not answer; going on without it", name)
+        if group is not None:
+            group.sever()

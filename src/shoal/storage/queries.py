@@ -1,0 +1,332 @@
+"""The released analysis over columns: steps to a goal, and the best error under a budget.
+
+:func:`load_columns` takes an imported archive's tables into memory once; each question is then answered
+for all its searches by array operations, for 70 million values in well under a second.
+
+Source: sections 1.3 and 2.2 of the notes on Shallue et al. 2019: trials that are COMPLETE, the first N of
+them by id; strict crossing; of equal steps the lowest trial; best over trials and over time.
+Deviates: a search that did not reach its goal gives a row without steps instead of none.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import numpy as np
+
+from shoal.errors import ShoalError, UsageError
+from shoal.storage import archive_views
+from shoal.storage.archive_layout import COMPLETE
+from shoal.storage.statements import listed, quoted, text
+from shoal.storage.store import arrays, connect
+
+
+class GoalValues(Protocol):
+    """A goal; ``shoal.trials.records.Goal`` is one."""
+
+    @property
+    def metric(self) -> str: ...
+    @property
+    def value(self) -> float: ...
+    @property
+    def larger_is_better(self) -> bool: ...
+
+
+class SearchRow(NamedTuple):
+    """Which search a row of :class:`Columns` is about."""
+
+    study: str
+    curve: str
+    global_batch: int
+    repeat: int
+    train_steps: int | None
+
+
+class StepsToResult(NamedTuple):
+    """One search's answer.
+
+    Args:
+        search: which.
+        steps: first step strictly better than the goal; None: no trial was (censored).
+        trial: id of the trial that was; None where none was.
+        trials: feasible trials that were looked at.
+    """
+
+    search: SearchRow
+    steps: int | None
+    trial: int | None
+    trials: int
+
+
+class BestError(NamedTuple):
+    """The best value of one search under one budget.
+
+    Args:
+        search: which.
+        budget: steps, or samples.
+        value: best over trials and evaluations; NaN if nothing was measured within the budget.
+        trial: id; None without a value.
+        step: at which it was measured; None without a value.
+    """
+
+    search: SearchRow
+    budget: int
+    value: float
+    trial: int | None
+    step: int | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Columns:
+    """An archive in memory. Evaluations are in the order of searches, trial ids and steps.
+
+    Args:
+        searches: one per row of the archive's table of searches.
+        of_search: the trials ``of_search[i]`` up to ``of_search[i + 1]`` are those of search i.
+        trial: id of each trial.
+        is_complete: whether its status is COMPLETE.
+        parameters: by name, of each trial; NaN where it has none.
+        first: evaluations ``first[j]`` up to ``first[j + 1]`` are those of trial j.
+        step: of each evaluation.
+        metrics: by name, of each evaluation; NaN where there is no measured value.
+    """
+
+    searches: Sequence[SearchRow]
+    of_search: np.ndarray
+    trial: np.ndarray
+    is_complete: np.ndarray
+    parameters: Mapping[str, np.ndarray]
+    first: np.ndarray
+    step: np.ndarray
+    metrics: Mapping[str, np.ndarray]
+
+    @property
+    def nbytes(self) -> int:
+        """Memory of the arrays."""
+        arrays = [self.step, self.first, self.trial, *self.metrics.values()]
+        return sum(array.nbytes for array in [*arrays, *self.parameters.values()])
+
+    def taken(
+        self, search: int, first_n_complete: int | None, where: Mapping[str, float]
+    ) -> np.ndarray:
+        """Which trials of a search count: COMPLETE, the first so many by id, and of those the asked ones."""
+        part = slice(int(self.of_search[search]), int(self.of_search[search + 1]))
+        taken = self.is_complete[part].copy()
+        if first_n_complete is not None:
+            taken &= np.cumsum(taken) <= first_n_complete
+        for name, value in where.items():
+            taken &= self.parameters[name][part] == value
+        return taken
+
+
+def load_columns(
+    directory: str | os.PathLike[str], metrics: Sequence[str] | None = None
+) -> Columns:
+    """Take an imported archive into memory.
+
+    Args:
+        directory: the one given to ``import_archive`` as ``out``.
+        metrics: those to load; None loads all.
+
+    Raises:
+        UsageError: it holds no imported archive, or a metric nobody measured.
+    """
+    tables = Path(directory) / "tables"
+    archive_views.check(directory)
+    known = archive_views.metrics(tables)
+    for name in metrics or ():
+        if name not in known:
+            raise UsageError(f"metric = {name!r}; the archive has {', '.join(known)}")
+    with tempfile.TemporaryDirectory() as name:
+        return _load(tables, known if metrics is None else metrics, Path(name))
+
+
+def _load(tables: Path, metrics: Sequence[str], temporary: Path) -> Columns:
+    files = [str(tables / name) for name in archive_views.parts(tables)]
+    source = f"read_parquet({listed(files)}, union_by_name = true)"
+    with connect(temporary) as connection:
+
+        def column(query: str) -> np.ndarray:
+            (found,) = arrays(connection, query).values()
+            return found
+
+        searches = connection.execute(
+            "SELECT study, curve, global_batch, repeat, train_steps FROM "
+            f"read_parquet({text(str(tables / 'searches.parquet'))}) ORDER BY search"
+        ).fetchall()
+        trials = f"read_parquet({text(str(tables / 'trials.parquet'))})"
+        rows = arrays(
+            connection,
+            f"SELECT place, search, trial, status = '{COMPLETE}' AS complete FROM {trials} "
+            "ORDER BY place",
+        )
+        names = connection.execute(
+            f"SELECT DISTINCT unnest(map_keys(parameters)) AS name FROM {trials} ORDER BY name"
+        ).fetchall()
+        parameters = {
+            name: _nan_where_missing(
+                column(f"SELECT parameters[{text(name)}] FROM {trials} ORDER BY place")
+            )
+            for (name,) in names
+        }
+        place = column(f"SELECT place FROM {source}")
+        # The parts are read in the order they were written in; the searches below rely on it.
+        if np.any(place[1:] < place[:-1]):
+            raise ShoalError(f"{tables}: the parts of evaluations are out of order; import again")
+        first = np.searchsorted(place, np.append(rows["place"], place.max(initial=-1) + 1))
+        del place
+        return Columns(
+            searches=[SearchRow(*row) for row in searches],
+            of_search=np.searchsorted(rows["search"], np.arange(len(searches) + 1)),
+            trial=np.asarray(rows["trial"]),
+            is_complete=np.asarray(rows["complete"]),
+            parameters=parameters,
+            first=first,
+            step=column(f"SELECT step FROM {source}"),
+            metrics={name: _nan_where_missing(column(_measured(name, source))) for name in metrics},
+        )
+
+
+def _measured(metric: str, source: str) -> str:
+    """Infinities as such; NULL for NaN, for bounds and where nothing was measured."""
+    kind = quoted(metric + archive_views.KIND)
+    return (
+        f"SELECT CASE WHEN {kind} IS NULL THEN {quoted(metric)} WHEN {kind} = 'inf' THEN 'inf'::DOUBLE "
+        f"WHEN {kind} = '-inf' THEN '-inf'::DOUBLE END AS value FROM {source}"
+    )
+
+
+def _nan_where_missing(column: np.ndarray) -> np.ndarray:
+    if isinstance(column, np.ma.MaskedArray):
+        return column.filled(np.nan)
+    return np.asarray(column)
+
+
+def steps_to_result(
+    columns: Columns,
+    goal: GoalValues | Mapping[tuple[str, str], GoalValues],
+    *,
+    first_n_complete: int | None = None,
+    where: Mapping[str, float] | None = None,
+) -> list[StepsToResult]:
+    """Steps to a goal of every search.
+
+    Args:
+        columns: the archive.
+        goal: one for all, or by (study, curve); searches without one are left out.
+        first_n_complete: look at the first so many COMPLETE trials by id; None looks at all.
+        where: of those, look only at trials with these values of parameters.
+
+    Returns:
+        A row per search, in order; one that did not reach its goal has no steps.
+
+    Raises:
+        KeyError: a metric that is not loaded, or a parameter no trial has.
+    """
+    found: list[StepsToResult] = []
+    for number, search in enumerate(columns.searches):
+        aim = goal.get(search[:2]) if isinstance(goal, Mapping) else goal
+        if aim is None:
+            continue
+        taken = columns.taken(number, first_n_complete, where or {})
+        base = int(columns.of_search[number])
+        first = columns.first[base : base + taken.size + 1]
+        start, stop = int(first[0]), int(first[-1])
+        values = columns.metrics[aim.metric][start:stop]
+        hits = np.flatnonzero(values > aim.value if aim.larger_is_better else values < aim.value)
+        owner = np.searchsorted(first, hits + start, side="right") - 1
+        hits, owner = hits[taken[owner]], owner[taken[owner]]
+        count = int(taken.sum())
+        if hits.size == 0:
+            found.append(StepsToResult(search, None, None, count))
+            continue
+        steps = columns.step[start:stop][hits]
+        at = int(np.argmin(steps))  # rows come by trial id, so of equal steps the lowest
+        trial = int(columns.trial[base + owner[at]])
+        found.append(StepsToResult(search, int(steps[at]), trial, count))
+    return found
+
+
+def best_error(
+    columns: Columns,
+    metric: str,
+    *,
+    step_budgets: Sequence[int] | Mapping[tuple[str, str], Sequence[int]] = (),
+    sample_budgets: Sequence[int] | Mapping[tuple[str, str], Sequence[int]] = (),
+    larger_is_better: bool = False,
+    first_n_complete: int | None = None,
+    where: Mapping[str, float] | None = None,
+) -> list[BestError]:
+    """The best value of every search under budgets of steps, or of samples.
+
+    Args:
+        columns: the archive.
+        metric: of which.
+        step_budgets: evaluations at steps up to these count; by (study, curve), or the same for all.
+        sample_budgets: evaluations with global batch x step up to these count; give one of the two.
+        larger_is_better: whether best is largest.
+        first_n_complete, where: as in :func:`steps_to_result`.
+
+    Returns:
+        A row per search and budget, in order.
+
+    Raises:
+        UsageError: both kinds of budget, or none.
+        KeyError: a metric that is not loaded, or a parameter no trial has.
+    """
+    if bool(step_budgets) == bool(sample_budgets):
+        raise UsageError("budgets = both or none; give either step_budgets or sample_budgets")
+    given = step_budgets or sample_budgets
+    found: list[BestError] = []
+    for number, search in enumerate(columns.searches):
+        budgets = given.get(search[:2], ()) if isinstance(given, Mapping) else given
+        if not budgets:
+            continue
+        unit = 1 if step_budgets else search.global_batch
+        taken = columns.taken(number, first_n_complete, where or {})
+        limits = np.array([budget // unit for budget in budgets], dtype=np.int64)
+        best = _best(columns, number, metric, taken, limits, larger_is_better)
+        base = int(columns.of_search[number])
+        for budget, at in zip(budgets, best, strict=True):
+            if at < 0:
+                found.append(BestError(search, budget, float("nan"), None, None))
+                continue
+            owner = int(np.searchsorted(columns.first[base:], at, side="right")) - 1
+            value, step = columns.metrics[metric][at], columns.step[at]
+            trial = int(columns.trial[base + owner])
+            found.append(BestError(search, budget, float(value), trial, int(step)))
+    return found
+
+
+def _best(
+    columns: Columns,
+    search: int,
+    metric: str,
+    taken: np.ndarray,
+    limits: np.ndarray,
+    larger_is_better: bool,
+) -> list[int]:
+    """Per limit of steps the evaluation with the best value, the first of equal ones; -1: there is none."""
+    base = int(columns.of_search[search])
+    first = columns.first[base : base + taken.size + 1]
+    start, stop = int(first[0]), int(first[-1])
+    values = columns.metrics[metric][start:stop]
+    if larger_is_better:
+        values = -values
+    steps = columns.step[start:stop]
+    counts = np.repeat(taken, np.diff(first)) & (steps <= limits.max())
+    rows = np.flatnonzero(counts & ~np.isnan(values))
+    values, steps = values[rows], steps[rows]
+    best: list[int] = []
+    for limit in limits:
+        within = np.where(steps <= limit, values, np.inf)
+        at = int(np.argmin(within)) if within.size else -1
+        if at >= 0 and steps[at] > limit:
+            at = -1
+        best.append(start + int(rows[at]) if at >= 0 else -1)
+    return best

@@ -1,0 +1,74 @@
+"""A process that ends waits for its threads in torch's code, but not for one that is stuck."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import shoal
+
+SCRIPT = """
+import runpy, sys, time
+from pathlib import Path
+
+start = runpy.run_path(sys.argv[1])["start"]
+start(lambda: (time.sleep(0.3), Path(sys.argv[2]).touch()), "ends")
+start(lambda: time.sleep(300), "stuck")
+"""
+
+
+def test_a_process_waits_at_its_end_for_threads_that_come_back(tmp_path: Path) -> None:
+    source = Path(shoal.__file__).parent / "distributed/elastic/threads.py"
+    command = [sys.executable, "-c", SCRIPT, str(source), str(tmp_path / "done")]
+    assert subprocess.run(command, timeout=60, check=False).returncode == 0
+    assert (tmp_path / "done").exists()
+
+
+ASKING = """
+import builtins, sys, time
+from datetime import timedelta
+from torchft.coordination import LighthouseClient, LighthouseServer
+from shoal.errors import ResumableStop
+from shoal.testing.links import Board, BoardLink
+from shoal.distributed.base import Position
+from shoal.distributed.elastic.quorum import Ballot, Coordinator
+from shoal.distributed.elastic.timeouts import Patience, Timing
+
+class Lasting:
+    def __del__(self):
+        time.sleep(3.0)  # other threads run on while the interpreter ends
+
+builtins.lasting = Lasting()
+server = LighthouseServer(
+    bind="127.0.0.1:0", min_replicas=2, join_timeout_ms=60000, quorum_tick_ms=20, heartbeat_timeout_ms=300
+)
+port = server.address().rpartition(":")[2]
+Board.create(sys.argv[1], workers=1, coordinator=f"http://127.0.0.1:{port}")
+link = BoardLink(sys.argv[1], slot=0)
+timing = Timing(ask_seconds=3.0, knock_seconds=0.1)
+coordinator = Coordinator(link, timing)
+coordinator.start()
+ballot = Ballot(
+    name="w0", position=Position(-1, ""), nonce="n", store="", state="", standing="", last="",
+    shrink_only=False, trained=False, versions={},
+)
+
+def asked_to_leave(waited):
+    if waited:
+        raise ResumableStop("asked to leave while waiting for other workers")
+
+try:
+    coordinator.ask(ballot, Patience(60.0, lambda: False), asked_to_leave, knock=False)
+except ResumableStop:
+    coordinator.close()
+    print("left", flush=True)
+"""
+
+
+def test_who_leaves_while_it_waits_for_others_ends_well(tmp_path: Path) -> None:
+    """torchft's answer must not come to an interpreter that ends: the process would be aborted."""
+    pytest.importorskip("torchft")
+    command = [sys.executable, "-c", ASKING, str(tmp_path / "board")]
+    done = subprocess.run(command, timeout=200, check=False, capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (0, "left\n"), done.stderr

@@ -1,0 +1,127 @@
+"""Who comes to a meeting in which nobody new is let in: real coordinator, workers that are threads."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
+from dataclasses import replace
+from pathlib import Path
+from time import sleep
+
+import pytest
+
+from shoal.distributed.elastic.quorum import Ballot
+from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.world import ElasticWorld
+from shoal.testing.links import Board, BoardLink
+from tests.distributed.toy import FAST, Toy
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+
+# Shows itself to the coordinator, which forgets it after a second, every two seconds.
+RARELY_SEEN = Timing(heartbeat_seconds=400, heartbeat_timeout_seconds=1000, probe_seconds=2)
+
+
+@pytest.fixture
+def enter(tmp_path: Path) -> Iterator[Callable[..., ElasticWorld]]:
+    """Makes worlds of one fleet, w0, w1 and so on."""
+    from torchft.coordination import LighthouseServer
+
+    server = LighthouseServer(
+        bind="127.0.0.1:0",
+        min_replicas=1,
+        join_timeout_ms=30_000,
+        quorum_tick_ms=10,
+        heartbeat_timeout_ms=1000,
+    )
+    address = f"http://127.0.0.1:{server.address().rpartition(':')[2]}"
+    Board.create(tmp_path / "board", workers=4, coordinator=address)
+    worlds: list[ElasticWorld] = []
+
+    def world(timing: Timing = FAST) -> ElasticWorld:
+        worlds.append(ElasticWorld(BoardLink(tmp_path / "board", slot=len(worlds)), timing=timing))
+        worlds[-1].attach(Toy(seed=len(worlds)))
+        return worlds[-1]
+
+    yield world
+    for one in reversed(worlds):
+        one.close()
+    server.shutdown()
+
+
+def come(world: ElasticWorld, *, shrink_only: bool = False) -> Future[tuple[str, ...]]:
+    """Go to a meeting in a thread of its own; the names of all that are there."""
+    found: Future[tuple[str, ...]] = Future()
+
+    def meet() -> None:
+        try:
+            names = world.meet({}, shrink_only=shrink_only).membership.names
+            world.adjourn()
+            found.set_result(names)
+        except BaseException as error:
+            found.set_exception(error)
+
+    threading.Thread(target=meet, daemon=True).start()
+    return found
+
+
+def both(first: ElasticWorld, second: ElasticWorld) -> None:
+    """The first lets the second in."""
+    assert come(first).result(60) == ("w0",)
+    entering = come(second)
+    while come(first).result(60) == ("w0",):
+        pass
+    assert entering.result(60) == ("w0", "w1")
+
+
+def test_a_member_that_was_taken_for_dead_once_comes_to_an_evaluation(
+    enter: Callable[..., ElasticWorld],
+) -> None:
+    first, second = enter(), enter(RARELY_SEEN)
+    both(first, second)
+    was_missed, look = threading.Event(), first._enrolment._doubt
+
+    def doubt(peers: Mapping[str, Ballot], answer_seconds: float) -> str:
+        found = look(peers, answer_seconds)
+        if found:
+            was_missed.set()
+        return found
+
+    first._enrolment._doubt = doubt
+    waiting = come(first, shrink_only=True)
+    assert was_missed.wait(60)
+    for there in [come(second, shrink_only=True), waiting]:
+        assert there.result(30) == ("w0", "w1")
+
+
+def test_who_knocks_during_an_evaluation_comes_to_the_meeting_after_it(
+    enter: Callable[..., ElasticWorld],
+) -> None:
+    members = enter(), enter()
+    both(*members)
+    entering = come(enter())
+    while not members[0].is_meeting_wanted:
+        sleep(0.01)
+    for _ in range(3):
+        for there in [come(one, shrink_only=True) for one in members]:
+            assert there.result(60) == ("w0", "w1")
+    assert not entering.done()
+    for there in [come(one) for one in members]:
+        assert there.result(60) == ("w0", "w1", "w2")
+    assert entering.result(60) == ("w0", "w1", "w2")
+
+
+def test_an_evaluation_does_not_wait_for_a_worker_that_it_leaves_out(
+    enter: Callable[..., ElasticWorld],
+) -> None:
+    """One that failed to connect where the others did: it has missed a membership that counts it in."""
+    first, second = enter(), enter()
+    both(first, second)
+    enrolment = second._enrolment
+    assert enrolment.membership is not None
+    enrolment.membership = replace(enrolment.membership, token="the one before")
+    entering = come(second)
+    assert come(first, shrink_only=True).result(30) == ("w0",)
+    assert come(first).result(30) == ("w0", "w1")
+    assert entering.result(30) == ("w0", "w1")

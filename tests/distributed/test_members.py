@@ -1,0 +1,60 @@
+"""Asking members where they are, when there are many of them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+
+import pytest
+
+from shoal.distributed.elastic import members
+from shoal.distributed.elastic.members import FormFailed, Lookout, Member, first_alive
+
+MANY = 40
+
+
+def member(number: int) -> Member:
+    return Member(name=f"w{number}", nonce=str(number), store="", state=str(number))
+
+
+@pytest.fixture
+def told(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, dict[str, str] | None]]:
+    """What each member answers, by its address."""
+    answers: dict[str, dict[str, str] | None] = {str(n): {"nonce": str(n)} for n in range(MANY)}
+    monkeypatch.setattr(
+        members, "fetch_where", lambda at, secret, seconds, if_busy=None: answers[at]
+    )
+    yield answers
+
+
+def test_those_of_a_machine_that_has_vanished_are_waited_for_together(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    all_are_asked = threading.Barrier(MANY)
+
+    def silent(address: str, secret: str, seconds: float) -> dict[str, str] | None:
+        all_are_asked.wait(30)
+        return {"nonce": "new"} if address in ("7", "9") else None
+
+    monkeypatch.setattr(members, "fetch_where", silent)
+    assert first_alive([member(n) for n in range(MANY)], "secret", 0.3) == "w7"
+
+
+def test_whoever_has_left_is_not_alive(told: dict[str, dict[str, str] | None]) -> None:
+    told["0"], told["1"] = None, {"left": "yes"}
+    assert first_alive([member(0), member(1)], "secret", 0.3) == ""
+    assert first_alive([], "secret", 0.3) == ""
+
+
+def test_a_lookout_comes_to_every_member(
+    told: dict[str, dict[str, str] | None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(members, "_LOOK_SECONDS", 0.0)
+    everybody = [member(n) for n in range(MANY)]
+    for gone, why in ((31, "is gone"), (3, "is asking for another quorum")):
+        look = Lookout("secret", lambda: False)
+        told[str(gone)] = None if why == "is gone" else {"nonce": "new"}
+        with pytest.raises(FormFailed, match=f"w{gone} {why}"):
+            for _ in range(MANY):
+                look.for_all(everybody)
+        told[str(gone)] = {"nonce": str(gone)}

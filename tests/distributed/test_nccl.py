@@ -1,0 +1,202 @@
+"""NCCL's communicators with stand-ins for what only a GPU has: torch's process group and its handles."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+from torch._C import _distributed_c10d as dist
+
+from shoal.distributed.elastic import nccl
+from shoal.distributed.elastic.nccl import NcclEngine, NcclPending, connect, is_wanted
+from shoal.distributed.elastic.process_group import Group
+from shoal.errors import UsageError
+
+GPU = torch.device("cuda", 0)
+
+
+class Clock:
+    """It moves only when somebody sleeps."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now = 100.0
+        monkeypatch.setattr(nccl, "monotonic", lambda: self.now)
+        monkeypatch.setattr(nccl, "sleep", self.pass_seconds)
+
+    def pass_seconds(self, seconds: float) -> None:
+        self.now += seconds
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    return Clock(monkeypatch)
+
+
+class Work:
+    """A reduction that the GPU has passed after some looks at it."""
+
+    def __init__(self, looks: float = 0, error: str = "") -> None:
+        self.looks, self.error = looks, error
+
+    def is_completed(self) -> bool:
+        self.looks -= 1
+        return self.looks < 0
+
+    def wait(self) -> None:
+        assert self.looks < 0, "it would block without a limit that is ours"
+        if self.error:
+            raise RuntimeError(self.error)
+
+
+def test_a_reduction_ends_when_the_gpu_has_passed_it(clock: Clock) -> None:
+    pending = NcclPending(Work(5), lambda: False, clock.now + 10)
+    pending.wait(timedelta(seconds=1))
+    assert pending.is_completed()
+
+
+def test_what_went_wrong_in_it_is_told(clock: Clock) -> None:
+    with pytest.raises(RuntimeError, match="remote process exited"):
+        NcclPending(Work(3, "remote process exited"), lambda: False, clock.now + 10).wait(
+            timedelta(seconds=1)
+        )
+
+
+def test_a_reduction_can_be_waited_for_again(clock: Clock) -> None:
+    pending = NcclPending(Work(float("inf")), lambda: False, clock.now + 10)
+    for _ in range(3):
+        with pytest.raises(RuntimeError, match="did not end in time"):
+            pending.wait(timedelta(seconds=1))
+        assert not pending.is_completed()
+    assert clock.now == pytest.approx(103.0, abs=0.1)
+    with pytest.raises(RuntimeError):
+        pending.wait(timedelta(seconds=60))
+    assert clock.now == pytest.approx(110.0, abs=0.1), "its own time limit"
+    assert pending.is_completed()
+
+
+def test_what_an_aborted_communicator_leaves_is_no_sum(clock: Clock) -> None:
+    aborted = [False]
+    pending = NcclPending(Work(), lambda: aborted[0], clock.now + 10)
+    aborted[0] = True
+    assert pending.is_completed()
+    with pytest.raises(RuntimeError, match="aborted"):
+        pending.wait(timedelta(seconds=1))
+
+
+def test_the_cpu_needs_no_nccl() -> None:
+    assert not is_wanted(torch.device("cpu"))
+
+
+class Torchs:
+    """Torch's process group: it sums ``size`` equal tensors."""
+
+    size = 2
+    on_connect: Callable[[], None] = staticmethod(lambda: None)
+
+    class Options:
+        def __init__(self) -> None:
+            self.config = SimpleNamespace(blocking=None)
+
+    def __init__(self, *_: Any) -> None:
+        self.said: list[str] = []
+        self.work = Work(-1)
+
+    def eager_connect_single_device(self, device: torch.device) -> None:
+        assert os.environ["TORCH_NCCL_BLOCKING_WAIT"] == "1", "or its watchdog ends the process"
+        self.on_connect()
+
+    def allreduce(self, tensors: list[Tensor], options: object) -> Work:
+        tensors[0].mul_(self.size)
+        return self.work
+
+    def abort(self) -> None:
+        self.said.append("aborted")
+
+
+@pytest.fixture
+def uuids(monkeypatch: pytest.MonkeyPatch) -> dict[torch.device, str]:
+    """Of the GPUs, by device; to be filled."""
+    found: dict[torch.device, str] = {}
+    ones = torch.ones
+    monkeypatch.setenv("TORCH_NCCL_BLOCKING_WAIT", "0")
+    monkeypatch.setattr(nccl.dist, "ProcessGroupNCCL", Torchs, raising=False)
+    monkeypatch.setattr(nccl.torch, "ones", lambda *size, device: ones(*size))
+    monkeypatch.setattr(
+        torch.cuda, "get_device_properties", lambda device: SimpleNamespace(uuid=found[device])
+    )
+    return found
+
+
+def test_members_with_a_gpu_each_are_connected(uuids: dict[torch.device, str]) -> None:
+    uuids[GPU] = "a"
+    store = dist.HashStore()
+    store.set("gpu/1", "b")
+    engine = connect(store, ["w0", "w1"], 0, GPU, lambda: False)
+    assert isinstance(engine, NcclEngine) and not engine.aborted
+
+
+def test_two_on_one_gpu_are_told_what_to_do(uuids: dict[torch.device, str]) -> None:
+    """The second one ends with one line, the others go on without it."""
+    uuids[GPU] = "a"
+    store = dist.HashStore()
+    for rank, found in enumerate(["a", "a", "b"]):
+        store.set(f"gpu/{rank}", found)
+    names = ["w0", "w1", "w2"]
+    with pytest.raises(UsageError, match=r"cuda:0; w0 trains on the same GPU.*start fewer workers"):
+        connect(store, names, 1, GPU, lambda: False)
+    with pytest.raises(RuntimeError, match="have one GPU"):
+        connect(store, names, 0, GPU, lambda: False)
+
+
+def test_nobody_waits_for_a_member_that_dies_while_nccl_connects(
+    uuids: dict[torch.device, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    uuids[GPU] = "a"
+    store, never = dist.HashStore(), threading.Event()
+    store.set("gpu/1", "b")
+    monkeypatch.setattr(Torchs, "on_connect", staticmethod(lambda: never.wait(60)))
+    with pytest.raises(RuntimeError, match="lost"):
+        connect(store, ["w0", "w1"], 0, GPU, lambda: True)
+    never.set()
+
+
+def test_a_sum_that_is_none_is_noticed_before_training(
+    uuids: dict[torch.device, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    uuids[GPU] = "a"
+    monkeypatch.setattr(Torchs, "size", 1)
+    store = dist.HashStore()
+    store.set("gpu/1", "b")
+    with pytest.raises(RuntimeError, match="the sum of 2 ones is 1"):
+        connect(store, ["w0", "w1"], 0, GPU, lambda: False)
+
+
+@pytest.mark.parametrize("is_busy", [True, False])
+def test_buckets_are_nobodys_when_a_group_is_closed(
+    monkeypatch: pytest.MonkeyPatch, is_busy: bool
+) -> None:
+    """A kernel that waits for a dead peer may write its bucket until the communicator is gone."""
+    torchs = Torchs()
+    torchs.work = Work(float("inf") if is_busy else 0)
+    monkeypatch.setattr(torch.cuda, "synchronize", lambda device: torchs.said.append("passed"))
+    engine = NcclEngine(torchs, GPU)
+    engine.all_reduce(torch.ones(3), 10.0)
+    beside: list[Callable[[], None]] = []
+    monkeypatch.setattr(
+        "shoal.distributed.elastic.process_group.beside.start",
+        lambda work, name: beside.append(work),
+    )
+    group = Group(SimpleNamespace(), {}, 0, lambda is_lost: engine)  # type: ignore[arg-type]
+    group.connect_gpus()
+    group.close()
+    assert torchs.said == (["aborted", "passed"] if is_busy else [])
+    beside[0]()
+    assert torchs.said == (["aborted", "passed"] if is_busy else ["aborted"])
+    assert engine.aborted

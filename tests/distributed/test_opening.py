@@ -1,0 +1,103 @@
+"""An evaluation that not all workers have come to is found out before anything is reduced."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+
+import pytest
+import torch
+
+from shoal.distributed.elastic.members import Member
+from shoal.distributed.elastic.opening import Opening
+from shoal.distributed.elastic.state_server import StateServer
+from shoal.errors import UsageError
+
+SCORES, GRADIENTS = torch.zeros(9, dtype=torch.float64), torch.zeros(300)
+
+
+class Connected:
+    """A group whose connections hold, unless told otherwise."""
+
+    is_broken = False
+
+    def broken(self) -> bool:
+        return self.is_broken
+
+
+class Worker:
+    def __init__(self, name: str) -> None:
+        self.server = StateServer("127.0.0.1", "secret", 5.0)
+        self.server.enter("m1")
+        self.opening = Opening(name, self.server)
+        self.member = Member(name=name, nonce="", store="", state=f"127.0.0.1:{self.server.port}")
+
+    def begin(self, peer: Worker, tensor: torch.Tensor, *, evaluates: bool) -> None:
+        self.opening.evaluates = evaluates
+        self.opening.begin(tensor, Connected(), "m1", [peer.member], 0, 30.0)  # type: ignore[arg-type]
+
+    def settle(self) -> None:
+        self.server.settle()
+        self.opening.over()
+
+
+@pytest.fixture
+def pair() -> Iterator[tuple[Worker, Worker]]:
+    workers = Worker("w0"), Worker("w1")
+    yield workers
+    for worker in workers:
+        worker.server.close()
+
+
+def test_a_worker_that_evaluates_alone_is_told_so(pair: tuple[Worker, Worker]) -> None:
+    one, other = pair
+    other.begin(one, GRADIENTS, evaluates=False)
+    with pytest.raises(
+        UsageError, match=r"evaluate = called by w0, while w1 trains; .*on every worker"
+    ):
+        one.begin(other, SCORES, evaluates=True)
+
+
+def test_it_is_waited_for_whoever_has_not_come_yet(pair: tuple[Worker, Worker]) -> None:
+    one, other = pair
+    found: list[BaseException] = []
+
+    def evaluate() -> None:
+        try:
+            one.begin(other, SCORES, evaluates=True)
+        except UsageError as error:
+            found.append(error)
+
+    for worker in pair:
+        worker.begin(one, GRADIENTS, evaluates=False)
+    one.settle()  # the other one is still in the step before
+    thread = threading.Thread(target=evaluate)
+    thread.start()
+    other.settle()
+    assert thread.is_alive()
+    other.begin(one, GRADIENTS, evaluates=False)
+    thread.join(30)
+    assert not thread.is_alive() and len(found) == 1
+
+
+def test_together_they_ask_once_an_evaluation(pair: tuple[Worker, Worker]) -> None:
+    one, other = pair
+    one.server.opens((SCORES.dtype, SCORES.numel()))
+    other.begin(one, SCORES, evaluates=True)
+    one.begin(other, SCORES, evaluates=True)
+    for worker in pair:
+        worker.settle()
+    other.server.close()  # nobody asks it any more
+    one.begin(other, SCORES, evaluates=True)
+
+
+def test_who_is_elsewhere_or_gone_is_left_to_the_reduction(pair: tuple[Worker, Worker]) -> None:
+    one, other = pair
+    other.server.enter("m2")
+    other.begin(one, GRADIENTS, evaluates=False)
+    one.begin(other, SCORES, evaluates=True)
+    one.settle()
+    one.begin(other, GRADIENTS, evaluates=False)
+    one.settle()
+    other.server.close()
+    one.begin(other, SCORES, evaluates=True)

@@ -1,0 +1,112 @@
+"""Who goes when two workers of a quorum do not reach each other. Each address of loopback is a "host"."""
+
+import re
+from contextlib import ExitStack
+
+import pytest
+
+from shoal.control.http import join_address, listen
+from shoal.distributed.base import Position
+from shoal.distributed.elastic.connectivity import Ways
+from shoal.distributed.elastic.members import FormFailed
+from shoal.distributed.elastic.quorum import Ballot
+from shoal.distributed.elastic.state_server import StateServer
+from shoal.distributed.elastic.timeouts import Timing
+from shoal.errors import ResumableStop, UsageError
+
+TIMING = Timing(heartbeat_seconds=0.001, heartbeat_timeout_seconds=0.002, silent_peer_seconds=1e-6)
+
+
+def nobody(host):
+    """An address where nobody listens."""
+    with listen(host) as taken:
+        return join_address(host, taken.getsockname()[1])
+
+
+@pytest.fixture
+def hosts():
+    """Gives an address with a worker's state server behind it."""
+    with ExitStack() as servers:
+
+        def worker(host):
+            server = StateServer(host, "secret", 5.0)
+            servers.callback(server.close)
+            return join_address(host, server.port)
+
+        yield worker
+
+
+def quorum(last="", **states):
+    """Ballots of workers at these addresses; the first, in rank order, was a member before."""
+    return {
+        name: Ballot(
+            name=name,
+            position=Position(commits=-1, lineage="", offer=0),
+            nonce=name,
+            store=state,
+            state=state,
+            standing="",
+            last="before" if name == "w0" else last,
+            shrink_only=False,
+            trained=True,
+            versions={},
+        )
+        for name, state in states.items()
+    }
+
+
+def ways(name, peers):
+    return Ways(name, peers[name].state, "secret", TIMING)
+
+
+def test_who_is_reached_takes_part(hosts):
+    peers = quorum(w0=hosts("127.0.0.1"), x1=hosts("127.0.0.2"), x2=hosts("127.0.0.3"))
+    for name in peers:
+        ways(name, peers).check(peers)
+
+
+@pytest.mark.parametrize(
+    ("blocked", "text"),
+    [("w0", "x1 does not reach w0 at 127.0.0.1"), ("x1", "x1 is not reached by w0 at 127.0.0.2")],
+)
+def test_a_newcomer_that_is_cut_off_ends_and_holds_nobody_up(hosts, blocked, text):
+    at = {"w0": "127.0.0.1", "x1": "127.0.0.2"}
+    peers = quorum(**{n: nobody(host) if n == blocked else hosts(host) for n, host in at.items()})
+    ways("w0", peers).check(peers)
+    newcomer = ways("x1", peers)
+    with pytest.raises(FormFailed, match=text):  # it may have died just now
+        newcomer.check(peers)
+    with pytest.raises(UsageError, match=f"{re.escape(text)}; .*--advertise"):
+        newcomer.check(peers)
+
+
+@pytest.mark.parametrize("busy", ["w0", "x1"])
+def test_a_worker_that_is_too_busy_to_answer_is_reached(hosts, busy):
+    """Its process computes and lets no other thread run; a firewall would take no connection."""
+    at = {"w0": "127.0.0.1", "x1": "127.0.0.2"}
+    with listen(at[busy]) as silent:
+        silent_address = join_address(at[busy], silent.getsockname()[1])
+        peers = quorum(**{n: silent_address if n == busy else hosts(at[n]) for n in at})
+        ways("x1", peers).check(peers)
+
+
+def test_a_member_is_asked_only_after_a_failure_and_goes_when_that_lasts(hosts):
+    fine = quorum("before", w0=hosts("127.0.0.1"), x1=hosts("127.0.0.2"))
+    lost = {**fine, "w0": quorum(w0=nobody("127.0.0.1"))["w0"]}
+    member = ways("x1", fine)
+    member.check(fine)
+    member.entered()
+    member.check(lost)
+    member.failed()
+    with pytest.raises(FormFailed):
+        member.check(lost)
+    with pytest.raises(ResumableStop, match="the others go on without this worker"):
+        member.check(lost)
+    member.entered()
+    member.failed()
+    member.check(fine)
+
+
+def test_workers_of_one_address_are_not_asked(hosts):
+    peers = quorum(w0=nobody("127.0.0.1"), w1=hosts("127.0.0.1"))
+    ways("w1", peers).check(peers)

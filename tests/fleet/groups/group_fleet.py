@@ -1,0 +1,238 @@
+"""A worker of a fleet with groups under a test's control.
+
+The model is a vector with one number per sample; the loss of a batch is half the mean square of its own
+numbers plus a group's handicap, so each group's gradients touch the samples that it trains and no others.
+After every exchange that changed something a worker notes a hash of its weights.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+import shoal
+from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.world import ElasticWorld
+from shoal.fleet.groups.link import FleetLink
+from shoal.testing import processes
+from shoal.testing.links import Board, BoardLink
+from shoal.transfer.serialization import state_hash
+
+SLOTS = 8
+
+
+class GroupBoardLink(BoardLink):
+    """A board for each group; the first one's path is that of all."""
+
+    def __init__(self, boards: Sequence[str], fleet: str, *, group: int, slot: int, name: str):
+        super().__init__(boards[group], slot=slot, name=name)
+        self._boards = [Board(path) for path in boards]
+        self.fleet_coordinator, self.group, self.groups = fleet, group, len(boards)
+
+    @property
+    def group_sizes(self) -> tuple[int, ...]:
+        """Workers that have come to the barrier and are not dead."""
+        return tuple(
+            sum(board.get(s, 4) > 0 and not board.get(s, 2) for s in range(board.workers))
+            for board in self._boards
+        )
+
+    def fleet_trained(self) -> bool:
+        """Whether another worker of any group has reported commits and is not dead."""
+        return any(
+            board.commits(s) > 0 and not board.get(s, 2)
+            for group, board in enumerate(self._boards)
+            for s in range(board.workers)
+            if (group, s) != (self.group, self._slot)
+        )
+
+    def ready(self) -> None:
+        processes.tell("ready")
+        super().ready()
+
+
+class Model(nn.Module):
+    """A number per sample, BatchNorm on the way, and a handicap."""
+
+    def __init__(self, samples: int, start: float, handicap: float) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.full((samples,), start))
+        self.norm = nn.BatchNorm1d(1)
+        self.handicap = handicap
+
+    def forward(self, numbers: torch.Tensor) -> torch.Tensor:
+        own = self.weight[numbers]
+        seen = self.norm(own.unsqueeze(1))
+        return 0.5 * own.square().mean() + self.handicap + 0.0 * seen.sum()
+
+
+def train(
+    boards: Sequence[str],
+    fleet_address: str,
+    group: int,
+    slot: int,
+    *,
+    samples: int = 40,
+    epochs: int = 4,
+    local_batch: int = 2,
+    sync: Any = None,
+    die: tuple[str, int] | None = None,
+    pause_seconds: float = 0.0,
+    hold_at: int | None = None,
+    hold_seconds: float = 60.0,
+    nan_at: int | None = None,
+    run_dir: str | None = None,
+    resume: bool | None = None,
+    save_to: str | None = None,
+    die_step: int | None = None,
+    best: int = 0,
+    stops_at: int | None = None,
+) -> dict[str, Any]:
+    """One worker's whole life.
+
+    Args:
+        die: ("before", n) or ("between", n): be killed as the n-th round is begun by this worker, or when
+            it has brought its result and before its group has it.
+        hold_at: from this step on wait before each, until the test has put a file beside the board;
+            ``hold_seconds`` at most.
+        nan_at: from this step on the loss is not finite.
+        best: the group without a handicap in its loss.
+        stops_at: the step after which the loops are left.
+    """
+    torch.set_num_threads(1)
+    torch.manual_seed(group)
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    link = GroupBoardLink(boards, fleet_address, group=group, slot=slot, name=f"w{slot}")
+    world = ElasticWorld(link, timing=Timing(patience_seconds=30.0))
+    # Whoever does not begin the run has wrong weights: it has to be given the state.
+    model = Model(samples, 1.0 if (group, slot) == (0, 0) else 77.0, float(group != best))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+    rule = sync or shoal.sync.Leader(sync_every=4, pull=0.25)
+    fleet = shoal.init(
+        model,
+        optimizer,
+        sync=rule,
+        world=world,
+        run_dir=run_dir,
+        resume=resume,
+        checkpoint_seconds=60.0,
+    )
+    loop: Any = fleet._loop
+    rounds: list[dict[str, Any]] = []
+    _watch(loop, rounds, die)
+    numbers = torch.arange(samples)
+    FleetLink.announce = _tell_knock  # type: ignore[method-assign]
+    fleet.probe(numbers[:8], lambda m, x: (m(x) * len(x), len(x)))
+    if getattr(rule, "score", "own") != "probe":
+        loop.rounds.score.probe = None
+    drawn: list[tuple[int, list[int]]] = []
+    hashes: list[tuple[int, int, str]] = []
+    for epoch in fleet.epochs(epochs):
+        processes.tell(("epoch", epoch, fleet.step_count))
+        for batch in fleet.batches(numbers, local_batch=local_batch):
+            _hold(boards, fleet, hold_at, hold_seconds)
+            time.sleep(pause_seconds)
+            at = (loop._progress.lineage, fleet.epoch)
+            bad = nan_at is not None and fleet.step_count >= nan_at
+            fleet.backward(model(batch) * (float("nan") if bad else 1.0))
+            if die_step is not None and fleet.step_count >= die_step:
+                os.kill(os.getpid(), 9)
+            if fleet.step():
+                drawn.append((at[1], batch.tolist()))
+                hashes.append((loop._progress.commits, fleet.step_count, _hash(fleet)))
+                if len(hashes) < 200:
+                    processes.tell(("step", fleet.step_count, fleet.workers))
+            if fleet.step_count == stops_at:
+                break
+        if fleet.step_count == stops_at:
+            break
+    result = {
+        "drawn": drawn,
+        "hashes": hashes,
+        "rounds": rounds,
+        "final": _hash(fleet),
+        "weights": model.weight.tolist(),
+        "leader": list(loop.served["leader"].model.weight.tolist()) if loop.served else None,
+        "samples_seen": fleet.samples_seen,
+        "step": fleet.step_count,
+        "primary": fleet.is_primary,
+        "name": link.name,
+        "group": group,
+    }
+    if save_to is not None:
+        fleet.save(save_to)
+    fleet.close()
+    return result
+
+
+def _tell_knock(link: FleetLink) -> None:
+    """The group's first request to the others has been sent: their next meeting has it."""
+    processes.tell("knocks")
+
+
+def _hash(fleet: shoal.Fleet) -> str:
+    """Of everything that the members of a group share, wherever they are in their own loop."""
+    tree: Any = fleet._replica.snapshot()
+    return state_hash({k: v for k, v in tree.items() if k not in ("coming", "evaluation")})
+
+
+def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None) -> None:
+    """Note the weights around every result that is taken over, and die as the test says."""
+    apply, start = loop._apply, loop._delegate.start
+    begun = 0
+
+    def watched_start(errand: str, lineage: str, standing: Any) -> Any:
+        nonlocal begun
+        begun += errand == "round"
+        if die == ("before", begun) and errand == "round":
+            os.kill(os.getpid(), 9)
+        attempt = start(errand, lineage, standing)
+        if die == ("between", begun) and errand == "round":
+            while not attempt.wait(1.0):
+                pass
+            os.kill(os.getpid(), 9)
+        return attempt
+
+    def watched_apply(result: dict[str, Any]) -> None:
+        before, is_entry = loop.rounds.flat.flat.clone(), not loop._entered
+        apply(result)
+        rounds.append(
+            {
+                "step": loop._progress.step,
+                "before": before[: len(loop.replica.stepper.model.weight)].tolist(),
+                "after": loop.rounds.flat.flat[: len(loop.replica.stepper.model.weight)].tolist(),
+                "kinds": [row["kind"] for row in result.get("events", ())],
+                "leader": [r.get("leader") for r in result.get("events", ())][:1],
+                "groups": list(result.get("groups", ())),
+                "tree": "tree" in result,
+                "is_entry": is_entry,
+                "meeting": result.get("meeting"),
+                "is_last": bool(result.get("is_last")),
+            }
+        )
+
+    loop._apply = watched_apply
+    loop._delegate.start = watched_start
+    lose = loop.rounds.lose_round
+
+    def watched_lose() -> None:
+        lose()
+        weights = loop.replica.stepper.model.weight.tolist()
+        rounds.append({"step": loop._progress.step, "lost": True, "after": weights})
+
+    loop.rounds.lose_round = watched_lose
+
+
+def _hold(boards: Sequence[str], fleet: shoal.Fleet, hold_at: int | None, seconds: float) -> None:
+    if hold_at is None or fleet.step_count < hold_at:
+        return
+    waited = time.monotonic()
+    while not Path(f"{boards[0]}.go").exists() and time.monotonic() - waited < seconds:
+        time.sleep(0.01)

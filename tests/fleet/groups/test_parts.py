@@ -1,0 +1,351 @@
+"""The parts of a group's worker that need no processes: segments, agendas, weights put aside, refusals."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import nn
+
+import shoal
+from shoal.data.draws import Draws
+from shoal.distributed.base import Meeting, Membership
+from shoal.distributed.single import AloneWorld
+from shoal.errors import UsageError
+from shoal.fleet.groups.agenda import Agenda
+from shoal.fleet.groups.aside import HeldBeside, HeldWeights
+from shoal.fleet.groups.build import check_between_groups
+from shoal.fleet.groups.link import FleetLink, group_link, group_number
+from shoal.fleet.groups.representative import packed
+from shoal.fleet.groups.rounds import GroupRounds
+from shoal.fleet.groups.segment import Segment, SegmentDraws
+from shoal.fleet.groups.sent import SeatMeter, SentToGroups
+from shoal.fleet.groups.spread import tell, unpacked
+from shoal.fleet.rounds.build import RoundOptions
+from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.tree import TreeBeside, TreeWeights
+from shoal.fleet.step.norm import RunningStatistics
+from shoal.sync.traffic import Transfer
+
+# -- the data -------------------------------------------------------------------------------------------
+
+
+@given(samples=st.integers(1, 200), groups=st.integers(1, 9), epoch=st.integers(0, 3))
+def test_every_position_of_an_epoch_is_one_groups(samples: int, groups: int, epoch: int) -> None:
+    if samples < groups:
+        with pytest.raises(UsageError, match=f"{samples} samples for {groups} groups"):
+            Segment(group=0, groups=groups, samples=samples)
+        return
+    found = []
+    for group in range(groups):
+        part = Segment(group=group, groups=groups, samples=samples)
+        found += [part.position(epoch * part.size + i) for i in range(part.size)]
+        assert part.size >= 1
+    assert found == list(range(epoch * samples, (epoch + 1) * samples))
+
+
+@given(
+    samples=st.integers(9, 200),
+    groups=st.integers(2, 9),
+    pair=st.tuples(st.integers(0, 8), st.integers(0, 8)),
+    epoch=st.integers(0, 3),
+    offset=st.integers(0, 200),
+)
+def test_a_group_that_begins_is_as_far_as_another_one(
+    samples: int, groups: int, pair: tuple[int, int], epoch: int, offset: int
+) -> None:
+    one, other = (Segment(group=g % groups, groups=groups, samples=samples) for g in pair)
+    cursor = epoch * other.size + offset % other.size
+    at = one.abreast(cursor, other)
+    assert at // one.size == epoch
+    assert (at % one.size) / one.size <= (cursor % other.size) / other.size
+    assert one.abreast((epoch + 1) * other.size, other) == (epoch + 1) * one.size
+
+
+def test_the_groups_draw_each_sample_once_and_read_ahead_in_their_part() -> None:
+    whole = Draws(torch.arange(23), seed=5)
+    parts = [SegmentDraws(whole, Segment(group=g, groups=3, samples=whole.n)) for g in range(3)]
+    assert [part.n for part in parts] == [7, 8, 8]
+    drawn = [part.fetch(part.n, 2 * part.n) for part in parts]  # all of the second epoch
+    assert torch.equal(torch.cat(drawn), whole.fetch(23, 46))  # type: ignore[arg-type]
+    asked: list[Any] = []
+
+    class Listening(Draws):
+        def fetch(self, start: int, stop: int, upcoming: Any = None) -> object:
+            asked.append(((start, stop), list(upcoming())))
+            return None
+
+    listening = Listening(torch.arange(23), seed=5)
+    part = SegmentDraws(listening, Segment(group=1, groups=3, samples=23))
+    part.fetch(0, 2, lambda: [(2, 4), (8, 9)])
+    assert asked == [((7, 9), [(9, 11), (30, 31)])]
+    part.check_length()
+    part.close()
+
+
+# -- meetings -------------------------------------------------------------------------------------------
+
+
+def agenda(*notes: dict[str, Any]) -> Agenda:
+    names = tuple(f"g{note['group']:04d}.w{i}.1" for i, note in enumerate(notes))
+    full = {
+        name: {
+            "errand": "round",
+            "starting": False,
+            "patient": True,
+            "expected": len(notes),
+            "at": [0, "groups"],
+            "cursor": 10,
+            "meetings": 1,
+            **note,
+        }
+        for name, note in zip(names, notes, strict=True)
+    }
+    return Agenda(Meeting(Membership(names, (0,), "t"), full))
+
+
+def test_what_a_meeting_is_for() -> None:
+    both = agenda({"group": 0}, {"group": 12, "errand": "end"})
+    assert both.has_round and not both.is_last and not both.newcomers
+    assert both.groups == [0, 12] and both.cursors == {0: 10, 12: 10}
+    last = agenda({"group": 0, "errand": "end"}, {"group": 1, "errand": "end"})
+    assert last.is_last and not last.has_round
+    welcome = agenda(
+        {"group": 0, "errand": "end"},
+        {"group": 1, "errand": "entry", "starting": True, "at": [-1, ""]},
+    )
+    assert not welcome.is_last and not welcome.has_round and not welcome.waits_for_more
+    assert [group_number(name) for name in welcome.newcomers] == [1]
+
+
+def test_a_run_begins_when_all_groups_have_come_or_one_has_no_more_patience() -> None:
+    start = {"errand": "entry", "starting": True, "at": [-1, ""]}
+    assert agenda({"group": 0, "expected": 2, **start}).waits_for_more
+    assert not agenda({"group": 0, **start}, {"group": 1, **start}).waits_for_more
+    assert agenda({"group": 0, "expected": 3, **start}, {"group": 1, **start}).waits_for_more
+    late = {"group": 1, "patient": False, **start}
+    assert not agenda({"group": 0, "expected": 3, **start}, late).waits_for_more
+    assert not agenda({"group": 0, "expected": 3, **start}, {"group": 1}).waits_for_more
+
+
+def test_a_group_that_missed_a_round_of_one_common_state_is_brought_up_to_date() -> None:
+    found = agenda(
+        {"group": 0, "at": [4, "a"]}, {"group": 1, "at": [3, "b"]}, {"group": 2, "at": [4, "a"]}
+    )
+    assert [group_number(name) for name in found.newcomers] == [1]
+    assert (found.held, found.history) == (4, "a")
+
+
+# -- weights put aside ----------------------------------------------------------------------------------
+
+
+def task() -> tuple[nn.Module, FlatWeights, torch.optim.Optimizer, Beside]:
+    torch.manual_seed(3)
+    model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 2))
+    flat = FlatWeights(model)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
+    beside = Beside(flat, optimizer, RunningStatistics(model))
+    return model, flat, optimizer, beside
+
+
+def stepped() -> tuple[nn.Module, FlatWeights, torch.optim.Optimizer, Beside]:
+    made = task()
+    made[0](torch.randn(6, 3)).square().sum().backward()
+    made[2].step()
+    return made
+
+
+def test_what_is_written_aside_is_not_in_the_model() -> None:
+    _, flat, _, beside = stepped()
+    before, held = flat.flat.clone(), HeldWeights(flat)
+    held.write(held.x)
+    assert not held.is_written
+    held.write(held.x + 1)
+    assert held.is_written and torch.equal(held.x[0], before + 1)
+    assert torch.equal(flat.flat, before)
+    kept, was = HeldBeside(beside), beside.carried()
+    after = type(was)(momentum={}, statistics={}, slow_momentum={"a": torch.ones(1)})
+    kept.take(after)
+    assert kept.carried() is after and list(kept.state_dict()) == ["a"]
+    assert beside.carried().momentum.keys() == was.momentum.keys()
+
+
+def test_all_members_count_what_one_of_them_has_sent_in_a_round() -> None:
+    def member() -> GroupRounds:
+        _, flat, _, beside = task()
+        world, sent = AloneWorld(), SentToGroups()
+        rule = shoal.sync.Leader(sync_every=4)
+        return GroupRounds(rule, flat=flat, beside=beside, world=world, carrier=sent, wire="full")
+
+    one, other = member(), member()
+    for _ in range(2):
+        own = one.aside(flat=one.flat, beside=one.beside, world=AloneWorld(), carrier=one.carrier)
+        own.traffic.nodes.update({0: 0, 1: 0, 2: 1})
+        before = one.traffic.total_bytes()
+        own.traffic.add(Transfer(kind="broadcast", workers=(0, 1, 2), size=100, source=0))
+        assert one.traffic.total_bytes() == before  # it may be lost with the round
+        for each in (one, other):
+            each.load_state_dict(unpacked(packed(own.state_dict())))
+    begun = member()
+    begun.begin_as(one.state_dict())
+    for each in (one, other, begun):
+        assert each.traffic.payload_bytes == {"intra": 200, "inter": 200}
+        assert each.traffic.sent_bytes == {"broadcast": 400}
+
+
+def test_what_several_seats_have_sent_is_one_sum() -> None:
+    total = SentToGroups()
+    for _ in range(2):
+        carrier: Any = SimpleNamespace(
+            sent_bytes=0, received_bytes=0, shared_bytes=0, socket_sent_bytes=0
+        )
+        world: Any = AloneWorld()
+        meter = SeatMeter(world, carrier, total)
+        for sent in (10, 30):
+            carrier.sent_bytes, carrier.received_bytes, carrier.socket_sent_bytes = (
+                sent,
+                1,
+                2 * sent,
+            )
+            carrier.shared_bytes = 1
+            meter.look()
+    assert (total.sent_bytes, total.received_bytes, total.socket_sent_bytes) == (60, 2, 120)
+    assert total.shared_bytes == 2
+
+
+def test_a_blank_group_sees_another_groups_state_as_that_one_does() -> None:
+    model, flat, optimizer, beside = stepped()
+    tree: dict[str, Any] = unpacked(
+        packed({"model": dict(model.state_dict()), "optimizer": optimizer.state_dict()})
+    )
+    blank_model, blank_flat, blank_optimizer, _ = task()
+    weights = TreeWeights(tree, blank_model, blank_flat, unknown=False)
+    assert torch.equal(weights.x, flat.x)
+    there = TreeBeside(tree, blank_model, blank_flat, blank_optimizer)
+    seen, own = there.carried(), beside.carried()
+    for name in ("momentum", "statistics"):
+        one, other = getattr(seen, name), getattr(own, name)
+        assert one.keys() == other.keys() and len(one) > 2
+        assert all(torch.equal(one[key], other[key]) for key in one)
+    there.load_state_dict(seen.momentum)  # slow momentum is named like it
+    assert there.state_dict().keys() == seen.momentum.keys()
+    changed = {key: value + 1 for key, value in seen.momentum.items()}
+    there.take(type(seen)(momentum=changed, statistics=seen.statistics))
+    weights.write(weights.x * 2)
+    weights.store()
+    blank_model.load_state_dict(tree["model"])
+    assert torch.equal(blank_flat.x, flat.x * 2)
+    state = tree["optimizer"]["state"][0]["exp_avg"]
+    assert torch.equal(state, optimizer.state[flat.parameters[0]]["exp_avg"] + 1)
+
+
+def test_unknown_weights_stay_those_of_the_snapshot_unless_a_leader_gives_its_own() -> None:
+    model, flat, *_ = task()
+    tree: dict[str, Any] = unpacked(packed({"model": dict(model.state_dict())}))
+    weights = TreeWeights(tree, model, flat, unknown=True)
+    assert bool(torch.isnan(weights.x).all())
+    weights.store()
+    assert all(torch.equal(tree["model"][k], v) for k, v in model.state_dict().items())
+    weights.write(torch.full_like(weights.x, 2.5))
+    weights.store()
+    assert bool((tree["model"]["0.weight"] == 2.5).all())
+
+
+def test_tied_weights_are_stored_under_each_of_their_names() -> None:
+    class Tied(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.one, self.two = nn.Linear(2, 2, bias=False), nn.Linear(2, 2, bias=False)
+            self.two.weight = self.one.weight
+
+    model = Tied()
+    flat = FlatWeights(model)
+    tree: dict[str, Any] = {"model": {k: v.clone() for k, v in model.state_dict().items()}}
+    weights = TreeWeights(tree, model, flat, unknown=False)
+    weights.write(torch.ones_like(weights.x))
+    weights.store()
+    assert bool(
+        (tree["model"]["one.weight"] == 1).all() and (tree["model"]["two.weight"] == 1).all()
+    )
+
+
+def test_a_group_of_one_tells_itself() -> None:
+    world = AloneWorld(started=True)
+    membership = Membership(("w0",), (0,), "t")
+    blob = packed({"x": torch.arange(5.0), "words": ["a", 1, None]})
+    word, flags = tell(world, membership, on_errand=True, was_seen=False, blob=blob)
+    assert word.on_errand == (0,) and not word.was_seen and len(flags) == 0
+    assert word.blob is not None
+    tree = unpacked(word.blob)
+    assert torch.equal(tree["x"], torch.arange(5.0)) and tree["words"] == ["a", 1, None]
+    word, _ = tell(world, membership, on_errand=False, was_seen=True, blob=None)
+    assert word.on_errand == () and word.was_seen and word.blob is None
+
+
+# -- who may do what ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("rule", "options", "text"),
+    [
+        (shoal.sync.AllReduce(), {}, r"AllReduce\(\) in a run with groups; .*Leader\(\.\.\.\)"),
+        (shoal.sync.Leader(groups=2), {}, r"Leader\(groups=2\) in a run with groups.*groups=1"),
+        (shoal.sync.Leader(), {"trigger": "total-count"}, "trigger = 'total-count'.*'fixed'"),
+        (shoal.sync.Leader(), {"trigger": "background"}, "trigger = 'background'.*'fixed'"),
+        (shoal.sync.Leader(), {"lost": "discard"}, "lost = 'discard' in a run with groups"),
+        (shoal.sync.LocalSGD(warmup_steps=3), {}, "acts in its rounds and not in every step"),
+        (shoal.sync.DiLoCo(fragments=2), {}, "acts in its rounds and not in every step"),
+        (shoal.sync.DiLoCo(delay=1), {}, "acts in its rounds and not in every step"),
+        (shoal.sync.PowerSGD(), {}, "acts in its rounds and not in every step"),
+        (shoal.sync.EAMSGD(), {}, "acts in its rounds and not in every step"),
+    ],
+    ids=repr,
+)
+def test_what_cannot_act_between_groups_is_refused(
+    rule: Any, options: dict[str, str], text: str
+) -> None:
+    with pytest.raises(UsageError, match=text):
+        check_between_groups(rule, RoundOptions(**options))
+
+
+def test_rules_with_rounds_may_act_between_groups() -> None:
+    allowed = ("Leader", "LocalSGD", "SlowMo", "BMUF", "DiLoCo", "EASGD", "Lookahead", "SGP")
+    for name in (*allowed, "Downpour", "Independent"):
+        check_between_groups(getattr(shoal.sync, name)(), RoundOptions())
+
+
+class OneLink:
+    """A link that knows a group."""
+
+    name, token, advertise = "w7", "secret", "127.0.0.1"
+    fleet_coordinator, coordinator, group = "http://fleet", "http://group", 3
+
+    def __init__(self, groups: int, trained: bool = False) -> None:
+        self.groups, self._trained = groups, trained
+
+    def fleet_trained(self) -> bool:
+        return self._trained
+
+
+def test_a_seat_among_the_groups_has_a_name_of_its_own() -> None:
+    seat: Any = FleetLink(OneLink(5, trained=True), 2)  # type: ignore[arg-type]
+    assert (seat.name, seat.coordinator) == ("g0003.w7.2", "http://fleet")
+    assert seat.trained() and seat.joins() == 0 and not seat.leave_requested()
+    seat.closing = True
+    assert seat.leave_requested()
+    assert group_number(seat.name) == 3
+
+
+def test_only_a_run_with_several_groups_takes_this_path() -> None:
+    class LinkedWorld:
+        def __init__(self, link: Any) -> None:
+            self.link = link
+
+    several = OneLink(2)
+    assert group_link(LinkedWorld(several)) is several  # type: ignore[arg-type]
+    assert group_link(LinkedWorld(OneLink(1))) is None  # type: ignore[arg-type]
+    assert group_link(AloneWorld()) is None

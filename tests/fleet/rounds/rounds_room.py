@@ -1,0 +1,118 @@
+"""Rounds of a few workers that are threads of one process: real exchanges, without sockets."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from queue import Queue
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from shoal.distributed.base import Meeting, Membership
+from shoal.distributed.single import Done
+from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.exchange import FleetExchange
+from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.transport import ChainCarrier
+from shoal.fleet.step.buffers import ModelBuffers
+from shoal.fleet.step.norm import RunningStatistics
+from shoal.sync import SyncRule
+
+T = TypeVar("T")
+_SECONDS = 30.0
+
+
+class Room:
+    """Where they meet.
+
+    Args:
+        workers: how many.
+    """
+
+    def __init__(self, workers: int) -> None:
+        self.barrier = threading.Barrier(workers, timeout=_SECONDS)
+        self.given: list[Tensor] = [torch.empty(0)] * workers
+        self.sent: dict[tuple[int, int], Queue[Tensor]] = {
+            (a, b): Queue() for a in range(workers) for b in range(workers)
+        }
+
+
+class RoomWorld:
+    """One worker's part of :class:`shoal.distributed.base.MeetingWorld`, as far as rounds call it."""
+
+    def __init__(self, room: Room, rank: int) -> None:
+        self._room, self._rank = room, rank
+
+    def all_reduce(self, tensor: Tensor) -> Done:
+        self._room.given[self._rank] = tensor.clone()
+        self._room.barrier.wait()
+        total = torch.stack(self._room.given).sum(0)
+        self._room.barrier.wait()
+        tensor.copy_(total)
+        return Done()
+
+    def send(self, tensor: Tensor, rank: int) -> Done:
+        self._room.sent[self._rank, rank].put(tensor.clone())
+        return Done()
+
+    def receive(self, tensor: Tensor, rank: int) -> Done:
+        tensor.copy_(self._room.sent[rank, self._rank].get(timeout=_SECONDS))
+        return Done()
+
+
+class Worker:
+    """A model with an optimizer, and its rounds.
+
+    Args:
+        room: of all workers.
+        rank: of this one.
+        model: its own.
+        rule: everybody's.
+    """
+
+    def __init__(self, room: Room, rank: int, model: nn.Module, rule: SyncRule[Any]) -> None:
+        self.rank, self.name, self.model = rank, f"w{rank}", model
+        self.optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        world: Any = RoomWorld(room, rank)
+        flat, norm = FlatWeights(model), RunningStatistics(model)
+        self.rounds = Rounds(
+            rule,
+            flat=flat,
+            beside=Beside(flat, self.optimizer, norm, ModelBuffers(model, norm)),
+            world=world,
+            carrier=ChainCarrier(world),
+            wire="full",
+        )
+
+
+class Crew:
+    """All of them.
+
+    Args:
+        models: one for each worker.
+        rule: everybody's.
+    """
+
+    def __init__(self, models: Sequence[nn.Module], rule: SyncRule[Any]) -> None:
+        room = Room(len(models))
+        self.workers = [Worker(room, rank, model, rule) for rank, model in enumerate(models)]
+        self._meetings = 0
+
+    def meet(self, act: Callable[[Worker, FleetExchange], T]) -> list[T]:
+        """Hold a meeting, in which all do the same; what each returned."""
+        self._meetings += 1
+        names = tuple(worker.name for worker in self.workers)
+        notes = {worker.name: worker.rounds.note() for worker in self.workers}
+        key = f"meeting{self._meetings}"
+
+        def part(worker: Worker) -> T:
+            here = Membership(names=names, ranks=(worker.rank,), token="t")
+            exchange = worker.rounds.exchange(Meeting(here, notes, frozenset()), frozenset(), key)
+            worker.rounds.settle_in(exchange, frozenset(), is_new=False)
+            return act(worker, exchange)
+
+        with ThreadPoolExecutor(len(self.workers)) as threads:
+            return list(threads.map(part, self.workers))

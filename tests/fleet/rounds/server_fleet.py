@@ -1,0 +1,88 @@
+"""A worker whose weights are a count: how often each sample was trained into them.
+
+Its loss is minus the sum of the weights of a batch's samples, so that a step adds 1 to each. Whole numbers are
+exact: the server variable of Downpour says of every push whether it is in it, and how often.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+import shoal
+from tests.fleet.rounds import board_fleet
+from tests.fleet.rounds.board_fleet import Task, enter, pace
+from tests.launcher.supervised import until
+
+
+class Counter(nn.Module):
+    """One weight for each sample."""
+
+    def __init__(self, samples: int) -> None:
+        super().__init__()
+        self.counts = nn.Parameter(torch.zeros(samples))
+
+    def forward(self, rows: torch.Tensor) -> torch.Tensor:
+        """Falls by 1 for each time that a row is trained."""
+        return -self.counts[rows].sum()
+
+
+def take_part(address: str, name: str, task: Task, directory: str) -> dict[str, Any]:
+    """One worker's life; at its end it tells what each delivered model has counted.
+
+    Files of its name let it break out of its loop over batches and live on, break out of that over epochs, die
+    between the last step and the delivery, or hold it up after a step.
+    """
+    here, world = Path(directory), enter(address, name)
+    model = Counter(task.samples)
+    fleet = shoal.init(
+        model,
+        torch.optim.SGD(model.parameters(), lr=1.0),
+        sync=task.sync,
+        trigger=task.trigger,
+        world=world,
+        **task.settings,
+    )
+    steps, how = 0, "ended"
+    with (here / f"{name}.rows").open("ab", buffering=0) as trained:
+        try:
+            for _ in fleet.epochs(task.epochs):
+                for (rows,) in fleet.batches(
+                    (torch.arange(task.samples),), local_batch=task.local_batch
+                ):
+                    fleet.backward(model(rows))
+                    trained.write(rows.numpy().tobytes())
+                    fleet.step()
+                    steps += 1
+                    pace(here, steps, is_slow=name in task.slow)
+                    if (here / f"{name}.holds").exists():
+                        (here / f"{name}.held").touch()
+                        until((here / f"{name}.proceeds").exists, "the end of a long step")
+                    if (here / f"{name}.breaks").exists():
+                        break
+                if (here / f"{name}.dies").exists():
+                    os.kill(os.getpid(), signal.SIGKILL)
+                if (here / f"{name}.quits").exists():
+                    break
+        except SystemExit:
+            how = "left"
+    if (here / f"{name}.breaks").exists():
+        until((here / f"{name}.ends").exists, "the others' end")
+    served = fleet._loop.served
+    result = {
+        "how": how,
+        "steps": steps,
+        "seen": fleet.samples_seen,
+        "center": served["center"].model.counts.tolist() if "center" in served else [],
+        "visits": fleet._rounds.seat.visits,
+    }
+    fleet.close()
+    return result
+
+
+__all__ = ["Counter", "board_fleet", "take_part"]

@@ -1,0 +1,313 @@
+"""Background rounds in one process: who publishes, who is followed, and with what."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from shoal.control.coordination_client import PostedRow
+from shoal.control.leases import Leases
+from shoal.distributed.base import Meeting, Membership
+from shoal.distributed.single import AloneWorld
+from shoal.errors import DivergedError, ResumableStop
+from shoal.fleet.batch_policy import batch_policy
+from shoal.fleet.record import Recorder
+from shoal.fleet.rounds.board_accounts import BoardAccounts, answer
+from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.leading import Led
+from shoal.fleet.rounds.pool import length
+from shoal.fleet.rounds.snapshots import Follower
+from shoal.fleet.rounds.transport import ChainCarrier
+from shoal.fleet.state import Progress
+from shoal.fleet.step.norm import RunningStatistics
+from shoal.fleet.step.plan import Batching
+from shoal.sync import Independent, Leader
+from shoal.sync.traffic import SCORE_BYTES
+from shoal.transfer.pull import Puller
+from shoal.transfer.server import WeightServer
+from tests.fleet.rounds.rounds_fleet import Net
+from tests.launcher.supervised import until
+
+TOKEN = "a token"
+
+
+@dataclass
+class Rows:
+    """A board's rows; ages are such that nobody may go by them."""
+
+    kept: dict[str, dict[str, Any]] = field(default_factory=dict)
+    name: str = ""
+
+    def post(self, row: dict[str, Any]) -> None:
+        self.kept[self.name] = dict(row)
+
+    def rows(self) -> dict[str, PostedRow]:
+        return {name: PostedRow(row=row, age_seconds=1000.0) for name, row in self.kept.items()}
+
+
+class Worker:
+    """One worker's rounds; its weights are all the same number."""
+
+    def __init__(self, name: str, rows: Rows, rule: Leader | Independent) -> None:
+        self.name = name
+        self.model = Net(4, has_branch=False)
+        self.flat = FlatWeights(self.model)
+        optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.9)
+        self.model(torch.ones(4, 6) + int(name[1:])).sum().backward()
+        optimizer.step()
+        world = AloneWorld()
+        self.rounds = Rounds(
+            rule,
+            flat=self.flat,
+            beside=Beside(self.flat, optimizer, RunningStatistics(self.model)),
+            world=world,
+            carrier=ChainCarrier(world),
+            wire="full",
+        )
+        meeting = Meeting(Membership(names=(name,), ranks=(0,), token="t"), {name: {}}, frozenset())
+        exchange = self.rounds.exchange(meeting, frozenset(), "key")
+        self.rounds.settle_in(exchange, frozenset(), is_new=False)
+        self.server = WeightServer("127.0.0.1", TOKEN, 5.0)
+        self.puller = Puller(TOKEN, idle_seconds=5.0)
+        self.follower = Follower(self.rounds, Rows(rows.kept, name), self.server, self.puller, name)
+
+    def turn(self, weight: float, loss: float) -> list[str]:
+        """Come to an opportunity with these weights, and be pulled by what is fetched; kinds of events."""
+        self.flat.write(torch.full_like(self.flat.x, weight))
+        for _ in range(10):
+            self.rounds.observe(lr=0.1, loss=loss, samples=1)
+        events = list(self.follower.opportunity())
+        until(lambda: not self.puller.busy, "the fetch")
+        events += self.follower.apply_arrived()
+        return [event.kind for event in events]
+
+    @property
+    def weight(self) -> float:
+        (value,) = set(self.flat.x[0].tolist())
+        return value
+
+
+class ArrivesAfterTheLook:
+    """A puller that is through just after it was first asked for what has arrived."""
+
+    def __init__(self, puller: Puller) -> None:
+        self._puller, self._looks = puller, 0
+
+    @property
+    def busy(self) -> bool:
+        return self._looks == 0
+
+    def take(self) -> Any:
+        self._looks += 1
+        return None if self._looks == 1 else self._puller.take()
+
+    def pulls(self) -> Any:
+        return self._puller.pulls()
+
+
+@pytest.fixture
+def fleet() -> Iterator[Any]:
+    made: list[Worker] = []
+
+    def make(workers: int, rule: Independent | None = None, **settings: Any) -> list[Worker]:
+        leader = Leader(sync_every=10, global_sync_every=10, pull=0.5, **settings)
+        rows, rule = Rows(), rule or leader
+        made.extend(Worker(f"w{n}", rows, rule) for n in range(workers))
+        return made
+
+    yield make
+    for worker in made:
+        worker.follower.close()
+        worker.server.close()
+
+
+def test_a_follower_is_pulled_toward_the_best(fleet: Any) -> None:
+    first, second = fleet(2)
+    assert first.turn(1.0, loss=0.5) == []  # nobody else is known
+    assert second.turn(3.0, loss=0.9) == ["round"]
+    assert second.weight == 2.0
+    assert first.turn(1.0, loss=0.4) == ["round"]
+    assert first.weight == 1.0, "the leader is not moved"
+
+
+def test_each_tells_its_own_score_alone(fleet: Any) -> None:
+    """A period of all three costs what an all-gather does, not three of them."""
+
+    def told(worker: Worker) -> int:
+        sent = worker.rounds.traffic.sent_bytes
+        return sum(size for kind, size in sent.items() if kind != "broadcast")
+
+    workers = fleet(3)
+    for worker in workers:
+        worker.turn(1.0, loss=0.5)
+    before = [told(worker) for worker in workers]
+    for worker in workers:
+        worker.turn(1.0, loss=0.5)
+    after = [told(worker) for worker in workers]
+    assert [b - a for a, b in zip(before, after, strict=True)] == [2 * SCORE_BYTES] * 3
+
+
+def test_newcomers_and_checkpoints_get_the_leaders_model(fleet: Any) -> None:
+    first, second = fleet(2)
+    first.turn(1.0, loss=0.5)
+    second.turn(3.0, loss=0.9)
+    led = second.rounds.led
+    assert led is not None and led.worker == 0 and not led.is_own
+    assert set(led.row.tolist()) == {1.0}
+    means = first.model.body[1].running_mean
+    assert torch.equal(led.statistics["0.running_mean"][0], means)
+    assert not torch.equal(second.model.body[1].running_mean, means)
+    second.turn(2.0, loss=0.1)
+    assert second.rounds.led is None, "it leads itself"
+
+
+def test_whoever_is_left_alone_puts_its_own_model_into_checkpoints(fleet: Any) -> None:
+    first, second = fleet(2)
+    first.turn(1.0, loss=0.5)
+    second.turn(3.0, loss=0.9)
+    assert second.rounds.led is not None
+    del second.follower._board.kept["w0"]  # as when its process has ended
+    second.turn(2.0, loss=0.9)
+    assert second.rounds.led is None
+
+
+def test_without_rounds_a_model_that_led_is_kept_until_the_next_step(fleet: Any) -> None:
+    (worker,) = fleet(1, Independent())
+    rounds = worker.rounds
+    rounds.led = Led(worker=1, is_own=False, row=torch.zeros_like(rounds.flat.flat))
+    rounds.observe(lr=0.1, loss=0.5, samples=1)
+    rounds.rest()
+    assert rounds.led is None
+
+
+def test_nobody_is_pulled_toward_weights_older_than_their_score(fleet: Any) -> None:
+    first, second, third = fleet(3)
+    first.turn(1.0, loss=0.5)
+    second.turn(2.0, loss=0.1)
+    first.turn(8.0, loss=0.3)  # second is better: these weights are not published
+    second.turn(2.0, loss=9.0)
+    third.turn(4.0, loss=5.0)
+    assert third.weight == 4.0, "of those that can be followed it is the best itself"
+    first.turn(8.0, loss=0.3)
+    third.turn(4.0, loss=5.0)
+    assert third.weight == 6.0
+
+
+def test_another_snapshot_is_asked_for_once_the_last_has_been_taken(fleet: Any) -> None:
+    """Or each would be taken for the one after it, from then on."""
+    first, second = fleet(2)
+    first.turn(1.0, loss=0.5)
+    second.flat.write(torch.full_like(second.flat.x, 3.0))
+    second.rounds.observe(lr=0.1, loss=0.9, samples=1)
+    second.follower.opportunity()
+    until(lambda: not second.puller.busy, "the fetch")
+    second.follower.opportunity()
+    assert (second.puller.pulls().asked, second.follower.missed) == (1, 1)
+    second.follower._puller = ArrivesAfterTheLook(second.puller)
+    assert second.follower.apply_arrived() == ()
+    assert [event.kind for event in second.follower.apply_arrived()] == ["round"]
+    second.follower._puller = second.puller
+    assert second.weight == 2.0
+
+
+@pytest.mark.parametrize(
+    ("policy", "kinds"), [("keep", {"x", "s"}), ("interpolate", {"x", "m", "s"})]
+)
+def test_momentum_travels_where_a_policy_looks_at_it(
+    fleet: Any, policy: str, kinds: set[str]
+) -> None:
+    first, second = fleet(2, momentum_policy=policy)
+    first.turn(1.0, loss=0.5)
+    second.turn(3.0, loss=0.9)
+    arrived = second.puller._taken.tensors
+    assert {name.partition(".")[0] for name in arrived} == kinds
+
+
+def test_momentum_travels_where_workers_have_used_different_parameters(fleet: Any) -> None:
+    first, second = fleet(2, momentum_policy="interpolate")
+    for worker, unused in ((first, "body.0.weight"), (second, "head.bias")):
+        state = worker.rounds.beside._optimizer.state
+        del state[dict(worker.model.named_parameters())[unused]]
+    first.turn(1.0, loss=0.5)
+    assert second.turn(3.0, loss=0.9) == ["round"]
+    theirs, own = (worker.rounds.beside.carried().momentum for worker in (first, second))
+    bias = "5.momentum_buffer"
+    assert theirs[bias].all() and torch.equal(own[bias], theirs[bias] * 0.5)
+
+
+def test_a_worker_that_is_not_sound_is_replaced_as_soon_as_another_has_published(
+    fleet: Any,
+) -> None:
+    first, second = fleet(2)
+    second.turn(3.0, loss=0.9)
+    assert first.turn(float("nan"), loss=0.1) == ["round", "replaced"]
+    assert first.weight == 3.0
+
+
+def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
+    leases, samples, size = Leases(), 1003, 8
+    accounts, clock = SimpleNamespace(lease=None), SimpleNamespace(met=lambda token, nominal: None)
+
+    def lease(epoch: int, samples: int, count: int, *, again: bool) -> Future[Any]:
+        answered: Future[Any] = Future()
+        answered.set_result(leases.lease("w0", epoch=epoch, samples=samples, count=count))
+        return answered
+
+    fakes: Any = SimpleNamespace(lease=lease), accounts, SimpleNamespace(clock=clock)
+    board, here, stepper = fakes
+    own = BoardAccounts(
+        board,
+        "w0",
+        here,
+        stepper,
+        Progress(samples=samples),
+        Recorder(AloneWorld(), name="w0", run_dir=None, owns_events=False),
+        period=16,
+        lost="again",
+        patience_seconds=1.0,
+    )
+    own.met(["w0", "w1"], token="t", nominal=2 * size)
+    cut = Batching(
+        policy=batch_policy("proportional"), samples=samples, local_batch=size, micro_batch=size
+    )
+    sizes: list[int] = []
+    while True:
+        own.take(cut)
+        if accounts.lease.is_over:
+            break
+        while not accounts.lease.is_over:
+            sizes.append(length(accounts.lease.next_step()))
+            accounts.lease.done += 1
+    assert sum(sizes) == samples and set(sizes[:-1]) == {size}
+
+
+def test_a_worker_stops_in_order_when_the_endpoint_stays_silent() -> None:
+    asked: Future[int] = Future()
+    with pytest.raises(ResumableStop, match=r"endpoint did not answer for 0\.01 s"):
+        answer(asked, 0.01)
+    asked.set_result(3)
+    assert answer(asked, 0.01) == 3
+
+
+def test_nobody_is_left_to_follow(fleet: Any) -> None:
+    first, second = fleet(2)
+    with pytest.raises(DivergedError, match="no worker can lead"):
+        first.turn(1.0, loss=float("nan"))
+    with pytest.raises(DivergedError, match="no worker can lead"):
+        second.turn(1.0, loss=float("nan"))
+
+
+def test_a_worker_does_not_end_the_run_before_the_others_have_told_how_they_are(fleet: Any) -> None:
+    first, second = fleet(2)
+    first.rounds.observe(lr=0.1, loss=float("nan"), samples=1)
+    assert first.follower.opportunity(["w0", "w1"]) == ()
+    second.rounds.observe(lr=0.1, loss=float("nan"), samples=1)
+    with pytest.raises(DivergedError, match="no worker can lead"):
+        second.follower.opportunity(["w0", "w1"])

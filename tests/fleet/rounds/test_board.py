@@ -1,0 +1,111 @@
+"""Whole fleets whose rounds need the run's board: by the steps of all together, and in the background.
+
+In one launch a worker joins, one leaves, one is killed, one is four times slower than the others.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from shoal.sync import Independent, Leader
+from shoal.testing.processes import ChildFailed
+from tests.fleet.rounds.board_fleet import Place, Task
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+
+PERIOD = 4
+
+
+@pytest.mark.parametrize("trigger", ["total-count", "background"])
+def test_workers_come_go_hang_die_and_lag(tmp_path: Path, trigger: str) -> None:
+    rule = Leader(sync_every=PERIOD, global_sync_every=PERIOD)
+    task = Task(sync=rule, trigger=trigger, slow=("w0",))
+    with Place(tmp_path, task, workers=3) as place:
+        place.until_steps(2 * PERIOD, "w0", "w1", "w2")
+        place.workers["w2"].suspend()
+        place.add()  # w2 misses the meeting that lets w3 in, and is given the others' state later
+        place.until_steps(PERIOD, "w0", "w1", "w3")
+        place.workers["w2"].proceed()
+        assert place.leave("w1")["how"] == "left"
+        place.until_steps(2 * PERIOD, "w0", "w2", "w3")
+        place.kill("w3")
+        place.until_steps(4 * PERIOD, "w0", "w2")
+        trained = torch.cat([place.rows(name) for name in place.workers])
+        assert len(trained) < task.samples, "all of it in the first epoch"
+        place.hurry()
+        slow, quick = place.result("w0"), place.result("w2")
+        events = [row for _, row in place.roster.mail.empty()]
+        trained = torch.cat([place.rows(name) for name in place.workers])
+    everything = task.samples * task.epochs
+    for result in (slow, quick):
+        assert result["how"] == "ended" and result["is_finite"]
+        assert result["seen"] == everything
+    assert slow["steps"] < quick["steps"], "nobody waits for the slow one"
+    assert {row["leader"] for row in events if row["kind"] == "round"} & {"w0", "w2"}
+    account = [row for row in events if row["kind"] == "account"][-1]
+    assert account["drawn"] == account["used"] + account["discarded"] == everything
+    assert account["discarded"] == 0
+    # Nothing is left out; what those that were gone had drawn of their leases was trained twice.
+    twice = torch.bincount(trained, minlength=task.samples) - task.epochs
+    assert twice.min() == 0
+    assert twice.sum() <= 2 * (2 * PERIOD * task.local_batch)
+
+
+def test_who_leaves_a_fleet_without_rounds_does_not_wait_for_the_epochs_end(tmp_path: Path) -> None:
+    with Place(tmp_path, Task(sync=Independent(), trigger="background"), workers=2) as place:
+        place.until_steps(2, "w0", "w1")
+        assert place.leave("w1")["how"] == "left"
+        trained = len(place.rows("w0")) + len(place.rows("w1"))
+        assert trained < place.task.samples
+        place.hurry()
+        assert place.result("w0")["seen"] == place.task.samples * place.task.epochs
+
+
+def test_nobody_stands_still_until_others_have_an_opportunity(tmp_path: Path) -> None:
+    """With a round every 1,000 steps, of which an epoch has fewer, workers come and go after a step."""
+    rule = Leader(sync_every=1000, global_sync_every=1000)
+    with Place(tmp_path, Task(sync=rule, trigger="background"), workers=2) as place:
+        place.until_steps(2, "w0", "w1")
+        place.add()
+        place.until_steps(2, "w0", "w1", "w2")
+        assert place.leave("w1")["how"] == "left"
+        place.until_steps(2, "w0", "w2")
+        assert sum(len(place.rows(name)) for name in place.workers) < place.task.samples
+        place.hurry()
+        for name in ("w0", "w2"):
+            assert place.result(name)["seen"] == place.task.samples * place.task.epochs
+
+
+def test_a_resumed_run_in_the_background_comes_to_its_end(tmp_path: Path) -> None:
+    """The checkpoint is of an epoch's end, and the leases in it are a little older."""
+    rule, kept = Leader(sync_every=8, global_sync_every=8), {"run_dir": str(tmp_path / "run")}
+    for epochs, more in ((2, {}), (3, {"resume": True})):
+        here = tmp_path / str(epochs)
+        here.mkdir()
+        short = {"samples": 100, "epochs": epochs, "settings": {**kept, **more}}
+        with Place(here, Task(sync=rule, trigger="background", **short), workers=1) as place:
+            place.hurry()
+            assert place.result("w0")["seen"] == 100 * epochs
+        drawn = len(place.rows("w0"))
+        assert drawn == 200 if epochs == 2 else 100 <= drawn < 200
+
+
+def test_a_run_without_rounds_stops_when_no_loss_is_finite(tmp_path: Path) -> None:
+    """At the next meeting, and the model is kept as it was before."""
+    task = Task(
+        sync=Independent(),
+        trigger="background",
+        samples=100,
+        epochs=9,
+        last_good_step=10,
+        settings={"run_dir": str(tmp_path / "run")},
+    )
+    with Place(tmp_path, task, workers=1) as place:
+        place.hurry()
+        with pytest.raises(ChildFailed, match="in all steps since the last meeting"):
+            place.result("w0")
+    (kept,) = (tmp_path / "run" / "checkpoints").glob("step-*")
+    assert int(kept.name.removeprefix("step-")) < 40

@@ -1,0 +1,170 @@
+"""``shards="fixed"``: each worker keeps its part of the data, whoever joins, leaves or is lost."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from shoal.data.parts import PartedOrder
+from shoal.distributed.base import Meeting, Membership
+from shoal.errors import UsageError
+from shoal.fleet.batch_policy import batch_policy
+from shoal.fleet.rounds.dealing import Dealer
+from shoal.fleet.rounds.pool import LostPolicy, Pool, first_of
+from shoal.fleet.step.plan import Batching
+from shoal.simulation.leases import Shards
+
+SEED = 7
+
+
+class Fleet:
+    """What the workers of a fleet do at their meetings, as one of them knows it."""
+
+    def __init__(self, samples: int, local_batch: int, lost: LostPolicy = "again") -> None:
+        self.dealer = Dealer(lost, has_parts=True)
+        self.dealer.pool = Pool(samples=samples)
+        self.cut = Batching(
+            policy=batch_policy("proportional"),
+            samples=samples,
+            local_batch=local_batch,
+            micro_batch=local_batch,
+        )
+        self.used: dict[str, list[int]] = {}
+        self.meetings = 0
+
+    @property
+    def pool(self) -> Pool:
+        assert self.dealer.pool is not None
+        return self.dealer.pool
+
+    def meet(self, names: list[str], drawn: dict[str, int], steps: int = 2) -> None:
+        """Those that held a lease have drawn so much of it; all are dealt the next."""
+        pool = self.pool
+        for name, count in drawn.items():
+            for start, stop in first_of(pool.leases[name], count):
+                self.used.setdefault(name, []).extend(range(start, stop))
+        notes = {
+            name: {"period": pool.period if name in drawn else "-", "drawn": drawn.get(name, 0)}
+            for name in names
+        }
+        meeting = Meeting(Membership(names=tuple(names), ranks=(0,), token="t"), notes)
+        known = [name for name in names if name in drawn]
+        self.dealer.settle(meeting, known, together=False)
+        self.meetings += 1
+        nominal = self.cut.policy.global_batch(self.cut.local_batch, len(names))
+        self.dealer.deal(self.cut, meeting, nominal=nominal, steps=steps, period=str(self.meetings))
+        # As it travels to newcomers and into checkpoints.
+        kept = json.loads(json.dumps(self.dealer.state_dict(self.dealer.seen)))
+        self.dealer.load_state_dict(kept)
+
+    def held(self, name: str) -> int:
+        """Samples that a worker has been dealt."""
+        return sum(stop - start for start, stop in self.pool.leases[name])
+
+    def samples(self, name: str) -> list[int]:
+        """Those that a worker has trained, in order."""
+        n = self.pool.samples
+        found: list[int] = []
+        for position in self.used.get(name, []):
+            epoch, offset = divmod(position, n)
+            order = PartedOrder(n=n, seed=SEED, epoch=epoch, parts=self.dealer.part_count)
+            found += order.take(offset, offset + 1).tolist()
+        return found
+
+
+def test_each_worker_draws_what_the_virtual_one_draws() -> None:
+    fleet, names = Fleet(36, local_batch=4), ["w0", "w1", "w2"]
+    fleet.meet(names, {})
+    while fleet.pool.cursor < 3 * 36:
+        fleet.meet(names, {name: fleet.held(name) for name in names})
+    virtual = Shards(samples=36, seed=SEED, workers=3)
+    for number, name in enumerate(names):
+        assert fleet.samples(name) == virtual.draw(number, 36).tolist()
+        assert Counter(fleet.samples(name)) == dict.fromkeys(range(number, 36, 3), 3)
+
+
+@given(
+    samples=st.integers(4, 40),
+    local_batch=st.integers(1, 5),
+    lost=st.sampled_from(["again", "discard"]),
+    turns=st.lists(
+        st.tuples(
+            st.lists(st.integers(0, 5), min_size=1, max_size=4, unique=True),
+            st.lists(st.floats(0, 1), min_size=6, max_size=6),
+        ),
+        min_size=1,
+        max_size=12,
+    ),
+)
+def test_whoever_comes_and_goes(samples, local_batch, lost, turns) -> None:
+    """Nobody trains a sample of another's part, none is trained twice, and all are accounted for."""
+    fleet = Fleet(samples, local_batch, lost)
+    for present, parts in turns:
+        names = [f"w{number}" for number in sorted(present)]
+        before = fleet.pool.leases
+        drawn = {
+            name: int(part * fleet.held(name))
+            for name, part in zip(names, parts, strict=False)
+            if name in before
+        }
+        fleet.meet(names, drawn)
+        pool = fleet.pool
+        trained = [position for rows in fleet.used.values() for position in rows]
+        assert len(trained) == len(set(trained)) == pool.used
+        dealt = sum(fleet.held(name) for name in names)
+        assert dealt > 0, "as long as there are workers the run goes on"
+        assert pool.cursor + dealt + sum(b - a for a, b in pool.returned) == pool.mark
+        assert fleet.dealer.parts is not None
+        parts_held = fleet.dealer.parts.held
+        for name, spans in pool.leases.items():
+            part = parts_held[name]
+            for start, stop in spans:
+                order = PartedOrder(
+                    n=samples, seed=SEED, epoch=pool.epoch, parts=fleet.dealer.part_count
+                )
+                rows = order.take(start % samples, start % samples + stop - start)
+                assert (rows % fleet.dealer.part_count == part).all()
+
+
+def test_the_part_of_a_lost_worker_waits_for_a_newcomer_or_is_discarded() -> None:
+    fleet = Fleet(24, local_batch=4)
+    fleet.meet(["w0", "w1", "w2"], {})
+    fleet.meet(["w0", "w1"], {"w0": 8, "w1": 8})
+    # Nobody has part 2: with the others' 8 samples each the epoch is over.
+    assert (fleet.pool.used, fleet.pool.discarded, fleet.pool.epoch) == (16, 8, 1)
+    fleet.meet(["w0", "w1", "w7"], {"w0": 4, "w1": 4})
+    assert fleet.dealer.parts is not None and fleet.dealer.parts.held["w7"] == 2
+    assert fleet.held("w7") == 8, "it begins where the part was left"
+
+
+def test_two_that_share_a_part_train_each_of_its_samples_once() -> None:
+    fleet = Fleet(24, local_batch=2)
+    fleet.meet(["w0", "w1"], {})
+    names, drawn = ["w0", "w1", "w2"], {"w0": 4, "w1": 4}
+    while fleet.pool.epoch == 0:
+        fleet.meet(names, drawn)
+        drawn = {name: fleet.held(name) for name in names}
+    assert sorted(fleet.samples("w0") + fleet.samples("w2")) == list(range(0, 24, 2))
+
+
+def test_nobody_is_without_a_share_of_its_part() -> None:
+    """A global batch of one micro-batch has one for each worker: nobody else trains its part."""
+    fleet = Fleet(24, local_batch=8)
+    fleet.cut = replace(fleet.cut, policy=batch_policy("constant:8"))
+    names = ["w0", "w1"]
+    fleet.meet(names, {})
+    for _ in range(3):
+        fleet.meet(names, {name: fleet.held(name) for name in names})
+    assert fleet.pool.epoch >= 1 and fleet.pool.discarded == 0
+    assert {*fleet.samples("w0"), *fleet.samples("w1")} == set(range(24))
+
+
+def test_more_workers_than_samples() -> None:
+    fleet = Fleet(2, local_batch=1)
+    with pytest.raises(UsageError, match=r"shards = 'fixed' of 2 samples for 3 workers.*fewer"):
+        fleet.meet(["w0", "w1", "w2"], {})

@@ -1,0 +1,241 @@
+"""Positions dealt, drawn, given back and lost: each of them ends as used or discarded, once."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from shoal.data.shares import shares
+from shoal.distributed.base import Meeting, Membership
+from shoal.fleet.rounds.dealing import Dealer, Seen
+from shoal.fleet.rounds.pool import (
+    Lease,
+    LostPolicy,
+    Pool,
+    Span,
+    merged,
+    portions,
+    rest_of,
+)
+
+
+def positions(spans: list[Span]) -> list[int]:
+    return [position for start, stop in spans for position in range(start, stop)]
+
+
+@st.composite
+def some_spans(draw: st.DrawFn) -> list[Span]:
+    """Spans that do not overlap, in order, some of them neighbours."""
+    found: list[Span] = []
+    at = 0
+    for _ in range(draw(st.integers(0, 5))):
+        at += draw(st.integers(0, 3))
+        size = draw(st.integers(1, 6))
+        found.append((at, at + size))
+        at += size
+    return found
+
+
+# What becomes of a worker's lease: drawn to the end, in part, announced lost, or nobody heard of it.
+FATES = ("all", "some", "gone", "silent")
+TURN = st.fixed_dictionaries(
+    {
+        "workers": st.lists(st.integers(0, 5), min_size=1, max_size=4, unique=True),
+        "parts": st.lists(st.floats(0, 1), min_size=4, max_size=4),
+        "fates": st.lists(st.sampled_from(FATES), min_size=4, max_size=4),
+        "ends": st.lists(st.floats(0, 1), min_size=4, max_size=4),
+        "lost": st.sampled_from(["discard", "again"]),
+        "is_old": st.booleans(),
+    }
+)
+
+
+class History:
+    """A pool beside the plain record of which position became what."""
+
+    def __init__(self, samples: int) -> None:
+        self.pool = Pool(samples=samples)
+        self.used: Counter[int] = Counter()
+        self.discarded: Counter[int] = Counter()
+
+    def turn(self, turn: dict[str, Any]) -> None:
+        """Deal, train, lose, and settle."""
+        pool, epoch = self.pool, self.pool.epoch
+        names = [f"w{number}" for number in sorted(turn["workers"])]
+        counts: list[int] = []
+        for part in turn["parts"][: len(names)]:
+            counts.append(int(part * (pool.free - sum(counts))))
+        pool.deal(names, counts, period=str(turn))
+        held = {name: positions(spans) for name, spans in pool.leases.items()}
+        assert [len(held[name]) for name in names] == counts
+        everything = [position for part in held.values() for position in part]
+        assert len(everything) == len(set(everything)), "leases are disjoint"
+        assert all(position // pool.samples == epoch for position in everything)
+        # As it travels to newcomers and into checkpoints.
+        pool = self.pool = Pool.from_state(json.loads(json.dumps(pool.state_dict())))
+        if turn["is_old"]:
+            # Read from a checkpoint: whatever was drawn since went with the weights.
+            pool.give_back()
+        else:
+            self._settle(turn, held)
+        self._check()
+
+    def _settle(self, turn: dict[str, Any], held: dict[str, list[int]]) -> None:
+        said: dict[str, int | None] = {}
+        for (name, part), fate, end in zip(held.items(), turn["fates"], turn["ends"], strict=False):
+            if fate in ("all", "some"):
+                said[name] = len(part) if fate == "all" else int(end * len(part))
+                self.used.update(part[: said[name]])
+            elif turn["lost"] == "discard":
+                self.discarded.update(part)
+            if fate == "gone":
+                said[name] = None
+        self.pool.settle(said, lost=turn["lost"])
+
+    def _check(self) -> None:
+        pool, accounted = self.pool, self.used + self.discarded
+        assert not pool.leases
+        assert (pool.used, pool.discarded) == (self.used.total(), self.discarded.total())
+        assert pool.cursor == pool.used + pool.discarded == accounted.total()
+        assert set(accounted.values()) <= {1}
+        end = (pool.epoch + 1) * pool.samples
+        free = positions(pool.returned) + list(range(pool.mark, end))
+        assert len(free) == len(set(free)) == pool.free
+        done = {position for position in accounted if position // pool.samples == pool.epoch}
+        assert done.isdisjoint(free) and len(done) + len(free) == pool.samples
+
+
+@given(samples=st.integers(1, 60), turns=st.lists(TURN, max_size=12))
+def test_every_position_of_every_epoch_is_used_or_discarded_once(
+    samples: int, turns: list[dict[str, Any]]
+) -> None:
+    """Workers die, end early, come and go, and the state travels, in random order."""
+    history = History(samples)
+    for turn in turns:
+        history.turn(turn)
+    epochs = history.pool.epoch + 1
+    rest = {"workers": [7], "parts": [1.0], "fates": ["all"], "ends": [1.0]}
+    history.turn({**rest, "lost": "discard", "is_old": False})
+    assert set(history.used + history.discarded) == set(range(epochs * samples))
+    assert history.pool.cursor == epochs * samples
+
+
+@given(spans=some_spans(), drawn=st.integers(0, 40))
+def test_what_is_left_of_spans(spans: list[Span], drawn: int) -> None:
+    assert positions(rest_of(spans, drawn)) == positions(spans)[drawn:]
+
+
+@given(spans=some_spans(), data=st.data())
+def test_merging_keeps_positions_and_leaves_no_neighbours(
+    spans: list[Span], data: st.DataObject
+) -> None:
+    shuffled = data.draw(st.permutations(spans))
+    found = merged(shuffled)
+    assert positions(found) == sorted(positions(spans))
+    assert all(one[1] < other[0] for one, other in pairwise(found))
+
+
+@given(
+    spans=some_spans(),
+    size=st.integers(1, 9),
+    micro_batch=st.integers(1, 4),
+    spare=st.integers(0, 2),
+)
+def test_a_lease_is_drawn_once_and_in_order(
+    spans: list[Span], size: int, micro_batch: int, spare: int
+) -> None:
+    every = positions(spans)
+    steps = -(-len(every) // size) + spare
+    lease = Lease(spans, size=size, micro_batch=micro_batch, steps=steps)
+    seen: list[int] = []
+    while not lease.is_over:
+        assert lease.drawn == len(seen)
+        pieces = list(lease.next_step())
+        assert lease.has_samples == bool(pieces)
+        assert all(0 < stop - start <= micro_batch for start, stop in pieces)
+        step = positions(pieces)
+        assert len(step) == min(size, len(every) - len(seen))
+        for index in range(len(pieces)):
+            ahead = positions(pieces[index + 1 :]) + every[len(seen) + len(step) :]
+            assert positions(lease.after(index)) == ahead
+        seen += step
+        lease.done += 1
+    assert seen == every and lease.drawn == len(every)
+    assert lease.next_step() == () and not lease.has_samples
+
+
+@given(
+    free=st.integers(0, 200),
+    steps=st.integers(1, 12),
+    global_batch=st.integers(1, 24),
+    micro_batch=st.integers(1, 6),
+    workers=st.integers(1, 9),
+)
+def test_portions_deal_steps_like_all_reduce(
+    free: int, steps: int, global_batch: int, micro_batch: int, workers: int
+) -> None:
+    dealt = portions(
+        free, steps=steps, global_batch=global_batch, micro_batch=micro_batch, workers=workers
+    )
+    assert sum(dealt.counts) == min(free, steps * global_batch)
+    assert dealt.steps == min(steps, -(-free // global_batch))
+    full = [sum(map(len, share)) for share in shares(global_batch, micro_batch, workers)]
+    assert list(dealt.sizes) == full and sum(full) == global_batch
+    for count, size in zip(dealt.counts, dealt.sizes, strict=True):
+        # Nobody needs more steps for its part than there are.
+        assert count <= size * dealt.steps
+
+
+def test_a_short_last_step_leaves_some_ranks_without_samples() -> None:
+    dealt = portions(11, steps=4, global_batch=8, micro_batch=2, workers=4)
+    assert dealt.steps == 2 and dealt.counts == (4, 3, 2, 2)
+    lease = Lease([(0, 2)], size=2, micro_batch=2, steps=dealt.steps)
+    lease.done = 1
+    assert not lease.has_samples and not lease.is_over
+
+
+@pytest.mark.parametrize("lost", ["discard", "again"])
+def test_what_a_lost_worker_had_drawn(lost: LostPolicy) -> None:
+    pool = Pool(samples=12)
+    pool.deal(["w0", "w1"], [4, 4], period="a")
+    pool.settle({"w0": 4}, lost=lost)
+    if lost == "again":
+        assert (pool.used, pool.discarded, pool.returned) == (4, 0, [(4, 8)])
+    else:
+        assert (pool.used, pool.discarded, pool.returned) == (4, 4, [])
+    pool.deal(["w0"], [pool.free], period="b")
+    assert positions(pool.leases["w0"]) == list(range(4 if lost == "again" else 8, 12))
+
+
+def test_more_than_there_is_cannot_be_dealt() -> None:
+    pool = Pool(samples=4)
+    with pytest.raises(AssertionError, match="no more than there are"):
+        pool.deal(["w0"], [5], period="a")
+    pool.deal(["w0"], [4], period="a")
+    with pytest.raises(AssertionError, match="settled first"):
+        pool.deal(["w0"], [0], period="b")
+
+
+def test_samples_that_a_checkpoints_weights_have_not_seen_are_not_counted_as_used() -> None:
+    """The leader's model is of the last round; a meeting without one has settled more since."""
+    dealer = Dealer("again")
+    pool = dealer.pool = Pool(samples=20)
+    pool.deal(["w0", "w1"], [4, 4], period="a")
+    dealer.mark_led({"w1": 2})
+    assert dealer.seen_by_led() == Seen(drawn={"w1": 2})
+    pool.settle({"w0": 4, "w1": 4})
+    pool.deal(["w0", "w1"], [4, 4], period="b")
+    assert dealer.seen_by_led() == Seen(drawn={}, missed=6)
+    resumed = Dealer("again")
+    resumed.load_state_dict(dealer.state_dict(dealer.seen_by_led()))
+    alone = Membership(names=("w7",), ranks=(0,), token="t")
+    assert resumed.settle(Meeting(alone, {"w7": {"period": ""}}), ["w7"], together=False) == 6
+    assert resumed.pool is not None
+    assert (resumed.pool.used, resumed.pool.discarded) == (2, 6)
+    assert resumed.pool.returned == [(8, 16)]

@@ -1,0 +1,197 @@
+"""Whole fleets whose workers visit a server by themselves: who waits, and what becomes of every push."""
+
+from __future__ import annotations
+
+import random
+import signal
+from pathlib import Path
+from time import monotonic
+
+import pytest
+import torch
+
+from shoal.sync import Downpour
+from tests.fleet.rounds import server_fleet
+from tests.fleet.rounds.board_fleet import Place, Task
+from tests.launcher.supervised import until
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+
+PERIOD = 4
+
+
+def counted(rows: torch.Tensor, samples: int) -> torch.Tensor:
+    """How often each sample is among them."""
+    return torch.bincount(rows.long(), minlength=samples)
+
+
+def test_a_push_counts_once_while_workers_come_go_hang_and_the_server_is_lost(
+    tmp_path: Path,
+) -> None:
+    task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", slow=("w2",), samples=4000)
+    with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
+        place.until_steps(2 * PERIOD, "w0", "w1", "w2")
+        place.workers["w2"].suspend()
+        place.until_steps(3 * PERIOD, "w0", "w1")  # nobody waits for it
+        place.workers["w2"].proceed()
+        place.until_steps(PERIOD, "w2")
+        place.kill("w0")  # the first in rank has the variable
+        place.until_steps(2 * PERIOD, "w1", "w2")
+        place.add()
+        place.until_steps(PERIOD, "w1", "w2", "w3")
+        left = place.leave("w1")  # and now it is this one's
+        place.until_steps(PERIOD, "w2", "w3")
+        dead = counted(place.rows("w0"), task.samples)
+        place.hurry()
+        slow, quick = place.result("w2"), place.result("w3")
+        events = [row for _, row in place.roster.mail.empty()]
+        living = sum(counted(place.rows(name), task.samples) for name in ("w1", "w2", "w3"))
+    assert left["how"] == "left"
+    center = torch.tensor(slow["center"])
+    assert slow["center"] == quick["center"]
+    # What the living pushed is there exactly once, and nothing of the dead one's twice.
+    of_the_dead = center - living
+    assert of_the_dead.min() >= 0 and bool((of_the_dead <= dead).all())
+    # Nor is anything lost with the dead one: what nobody else had of it is trained again.
+    assert center.min() >= task.epochs
+    (lost,) = [row for row in events if row["kind"] == "server_lost"]
+    assert lost["worker"] in ("w1", "w2")
+    account = [row for row in events if row["kind"] == "account"][-1]
+    assert account["drawn"] == account["used"] + account["discarded"] == 2 * task.samples
+    assert account["discarded"] == 0
+
+
+def test_a_server_that_breaks_out_of_its_loop_leaves_everything_to_the_others(
+    tmp_path: Path,
+) -> None:
+    """Its process lives on: the others end without it, and have trained each sample once."""
+    task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=2000, epochs=1)
+    with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
+        place.until_steps(2 * PERIOD, "w0", "w1", "w2")
+        (tmp_path / "w0.breaks").touch()
+        place.until_steps(2 * PERIOD, "w1", "w2")
+        place.hurry()
+        centers = [set(place.result(name)["center"]) for name in ("w1", "w2")]
+        (tmp_path / "w0.ends").touch()
+        place.result("w0")
+        events = [row for _, row in place.roster.mail.empty()]
+    assert centers == [{1.0}] * 2
+    assert not [row for row in events if row["kind"] == "server_lost"]
+
+
+def test_a_server_that_dies_after_the_last_visits_takes_nothing_with_it(tmp_path: Path) -> None:
+    """It is slow: nobody has fetched what it pushed last."""
+    task = Task(
+        sync=Downpour(sync_every=PERIOD),
+        trigger="background",
+        slow=("w0",),
+        samples=1000,
+        epochs=1,
+    )
+    with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
+        (tmp_path / "w0.dies").touch()
+        place.hurry()
+        until(lambda: not place.workers["w0"].alive, "the end of w0")
+        place.roster.ended("w0", -signal.SIGKILL)
+        centers = [set(place.result(name)["center"]) for name in ("w1", "w2")]
+    assert centers == [{1.0}] * 2
+
+
+def test_a_server_that_dies_while_it_waits_in_a_meeting_takes_nothing_with_it(
+    tmp_path: Path,
+) -> None:
+    """The other one is in a long step, and has not fetched what it pushed since."""
+    task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=1000)
+    with Place(tmp_path, task, workers=2, life=server_fleet.take_part) as place:
+        place.until_steps(2 * PERIOD, "w0", "w1")
+        (tmp_path / "w1.holds").touch()
+        until((tmp_path / "w1.held").exists, "a long step")
+        place.until_steps(2 * PERIOD, "w0")
+        place.add()
+
+        def waits() -> bool:
+            (first,) = [member for member in place.roster.alive() if member.name == "w0"]
+            return first.row.get("phase") == "quorum" and monotonic() - first.progressed > 0.5
+
+        until(waits, "w0 in the meeting")
+        place.kill("w0")
+        place.hurry()
+        (tmp_path / "w1.proceeds").touch()
+        centers = [torch.tensor(place.result(name)["center"]) for name in ("w1", "w2")]
+    assert min(center.min() for center in centers) >= task.epochs
+
+
+def test_whoever_breaks_out_between_epochs_is_let_go_in_the_next(tmp_path: Path) -> None:
+    """Nobody would come to a meeting before the end of that epoch."""
+    task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=1000)
+    with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
+        (tmp_path / "w0.quits").touch()
+        place.result("w0")
+        trained = sum(len(place.rows(name)) for name in place.workers)
+        place.hurry()
+        centers = [set(place.result(name)["center"]) for name in ("w1", "w2")]
+    assert task.samples <= trained < 1.5 * task.samples
+    assert centers == [{2.0}] * 2
+
+
+def test_a_run_that_is_resumed_has_what_the_server_had(tmp_path: Path) -> None:
+    """The first one ends with a checkpoint; the second trains one epoch more on top of it."""
+    settings = {"run_dir": str(tmp_path / "run")}
+    for epochs in (1, 2):
+        here = tmp_path / str(epochs)
+        here.mkdir()
+        task = Task(
+            sync=Downpour(sync_every=PERIOD),
+            trigger="background",
+            samples=200,
+            epochs=epochs,
+            settings=settings | {"resume": epochs == 2},
+        )
+        with Place(here, task, workers=2, life=server_fleet.take_part) as place:
+            place.hurry()
+            results = [place.result(name) for name in ("w0", "w1")]
+        assert [set(result["center"]) for result in results] == [{float(epochs)}] * 2
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", range(4))
+def test_whoever_is_killed_and_whenever(tmp_path: Path, seed: int) -> None:
+    """The first in rank more often than others: it has the variable."""
+    draw = random.Random(seed)
+    task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=20_000, epochs=1)
+    dead: list[str] = []
+    with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
+        living = ["w0", "w1", "w2"]
+        place.until_steps(PERIOD, *living)
+        for _ in range(5):
+            dead.append(living.pop(draw.choice((0, 0, 1, 2))))
+            place.kill(dead[-1])
+            place.add()
+            living.append(list(place.workers)[-1])
+            place.until_steps(draw.randrange(1, 3 * PERIOD), living[0])
+            place.until_steps(1, *living)
+        place.hurry()
+        (center,) = {tuple(place.result(name)["center"]) for name in living}
+        trained = {name: counted(place.rows(name), task.samples) for name in place.workers}
+    of_the_dead = torch.tensor(center) - sum(trained[name] for name in living)
+    assert of_the_dead.min() >= 0
+    assert bool((of_the_dead <= sum(trained[name] for name in dead)).all())
+
+
+@pytest.mark.nightly
+def test_a_server_that_hangs_is_given_up_and_begins_again_from_the_others(tmp_path: Path) -> None:
+    task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=4000)
+    with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
+        place.until_steps(2 * PERIOD, "w0", "w1", "w2")
+        place.workers["w0"].suspend()
+        place.until_steps(3 * PERIOD, "w1", "w2")
+        place.workers["w0"].proceed()
+        place.until_steps(3 * PERIOD, "w0", "w1", "w2")
+        place.hurry()
+        results = [place.result(name) for name in ("w0", "w1", "w2")]
+        living = sum(counted(place.rows(name), task.samples) for name in ("w1", "w2"))
+        back = counted(place.rows("w0"), task.samples)
+    for result in results:
+        assert result["center"] == results[0]["center"]
+    of_the_first = torch.tensor(results[0]["center"]) - living
+    assert of_the_first.min() >= 0 and bool((of_the_first <= back).all())

@@ -1,0 +1,109 @@
+"""What all workers have in common after a round, whatever differed before it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from shoal.distributed.base import Meeting
+from shoal.fleet.rounds.exchange import FleetExchange
+from shoal.fleet.rounds.output_model import Which, serve
+from shoal.fleet.rounds.transport import LeaderLost
+from shoal.sync import Leader, SlowMo
+from tests.fleet.rounds.rounds_room import Crew, Worker
+
+
+def test_workers_with_other_learning_rates_are_equal_after_an_average() -> None:
+    """A slow worker is behind in its schedule, and a smaller batch has another rate."""
+    crew = Crew([nn.Linear(3, 2) for _ in range(2)], SlowMo(sync_every=1))
+    crew.meet(lambda worker, exchange: None)
+
+    def turn(worker: Worker, exchange: FleetExchange) -> torch.Tensor:
+        worker.rounds.round(exchange)
+        return worker.rounds.flat.flat.clone()
+
+    for rates in ((0.1, 0.2), (0.3, 0.2), (0.3, 0.1)):
+        for worker, lr in zip(crew.workers, rates, strict=True):
+            worker.rounds.flat.flat.add_(lr)
+            worker.rounds.observe(lr=lr, loss=1.0, samples=1)
+        one, other = crew.meet(turn)
+        assert torch.equal(one, other)
+
+
+class Coded(nn.Module):
+    """Keeps more than weights: a code book that training moves, a mask, and BatchNorm's statistics."""
+
+    def __init__(self, number: int) -> None:
+        super().__init__()
+        self.body = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4))
+        self.register_buffer("book", torch.full((2, 3), float(number), dtype=torch.float64))
+        self.register_buffer("mask", torch.tensor([True, False, True]).expand(2, 3))
+        self.register_buffer("count", torch.tensor(number))
+
+    @property
+    def numbers(self) -> set[float]:
+        """Whose they are."""
+        return {*self.get_buffer("book").flatten().tolist(), float(self.get_buffer("count"))}
+
+
+def led(**settings: Any) -> Crew:
+    """Three workers that have made a step; the last one leads."""
+    crew = Crew([Coded(number) for number in range(3)], Leader(sync_every=1, pull=0.5, **settings))
+    crew.meet(lambda worker, exchange: None)
+    for worker in crew.workers:
+        worker.rounds.observe(lr=0.1, loss=1.0 - 0.1 * worker.rank, samples=1)
+    return crew
+
+
+@pytest.mark.parametrize(("which", "whose"), [("leader", 2.0), ("mean", 0.0), ("near", 0.0)])
+def test_all_are_delivered_one_model_with_its_buffers(which: Which, whose: float) -> None:
+    """A leader's weights mean nothing beside another worker's code book."""
+
+    def deliver(worker: Worker, exchange: FleetExchange) -> dict[str, torch.Tensor]:
+        stepper: Any = SimpleNamespace(model=worker.model)
+        served = serve(which, worker.rounds, exchange, stepper, step=1).model
+        assert isinstance(served, Coded) and served.numbers == {whose}
+        return dict(served.state_dict())
+
+    crew = led()
+    first, *others = crew.meet(deliver)
+    assert all(torch.equal(first[name], other[name]) for other in others for name in first)
+    assert [worker.model.numbers for worker in crew.workers] == [{0.0}, {1.0}, {2.0}], "untouched"
+
+
+def test_a_policy_hands_buffers_on_as_it_does_statistics() -> None:
+    for policy, expected in (("own", [0.0, 1.0, 2.0]), ("leader", [2.0, 2.0, 2.0])):
+        crew = led(statistics_policy=policy)
+        crew.meet(lambda worker, exchange: worker.rounds.round(exchange))
+        assert [worker.model.numbers for worker in crew.workers] == [{one} for one in expected]
+
+
+def test_a_worker_that_is_replaced_whole_gets_the_leaders_buffers() -> None:
+    crew = led()
+    crew.workers[1].rounds.flat.flat.fill_(torch.nan)
+    crew.meet(lambda worker, exchange: worker.rounds.round(exchange))
+    assert [worker.model.numbers for worker in crew.workers] == [{0.0}, {2.0}, {2.0}]
+
+
+def test_whoever_alone_has_lost_the_leader_does_not_wait_for_each_of_the_others() -> None:
+    """They had its weights, and are through with the round."""
+    crew = Crew([nn.Linear(3, 2) for _ in range(6)], Leader(sync_every=1, pull=0.5))
+    crew.meet(lambda worker, exchange: None)
+    for worker in crew.workers:
+        worker.rounds.observe(lr=0.1, loss=float(worker.rank), samples=1)
+    unlucky, awaited = crew.workers[-1], list[int]()
+
+    def broadcast(row: torch.Tensor, line: Sequence[int], meeting: Meeting, key: str) -> Any:
+        awaited.append(line[0])
+        raise LeaderLost(line[0], "it was killed")
+
+    unlucky.rounds.carrier.broadcast = broadcast  # type: ignore[method-assign]
+    events = crew.meet(lambda worker, exchange: worker.rounds.round(exchange))
+    assert [one.kind for found in events for one in found] == ["round"] * 5 + ["lost_round"]
+    assert awaited == [0, 1]
+    assert unlucky.rounds.since == 0

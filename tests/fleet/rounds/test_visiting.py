@@ -1,0 +1,390 @@
+"""Visits to a server variable, in one process: what becomes of a push when an answer or the server is lost."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+import torch
+
+from shoal.control.coordination_client import PostedRow
+from shoal.distributed.base import Meeting, Membership
+from shoal.distributed.single import AloneWorld
+from shoal.errors import ExchangeFailed
+from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.http_transport import HttpCarrier
+from shoal.fleet.rounds.parameter_server_client import ServerLost, Visitor
+from shoal.fleet.step.norm import RunningStatistics
+from shoal.sync import EASGD, Downpour
+from shoal.sync.stacked import Wire
+from tests.fleet.rounds.rounds_fleet import Net
+from tests.launcher.supervised import until
+
+TOKEN = "a token"
+
+
+class Rows:
+    """A board, of which a test says what others have written there."""
+
+    def __init__(self) -> None:
+        self.others: dict[str, PostedRow] = {}
+
+    def post(self, row: Any) -> None:
+        """Nobody reads it."""
+
+    def rows(self) -> dict[str, PostedRow]:
+        return self.others
+
+
+class Worker:
+    """One worker's visits; its weights are all the same number, at first 0."""
+
+    def __init__(self, name: str, rule: Downpour | EASGD, wire: Wire) -> None:
+        self.name = name
+        self.model = Net(4, has_branch=False)
+        self.flat = FlatWeights(self.model)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.9)
+        self.model(torch.randn(4, 6)).sum().backward()
+        self.optimizer.step()
+        self.flat.write(torch.zeros_like(self.flat.x))
+        world = AloneWorld()
+        self.carrier = HttpCarrier("127.0.0.1", TOKEN, idle_seconds=2.0)
+        self.rounds = Rounds(
+            rule,
+            flat=self.flat,
+            beside=Beside(self.flat, self.optimizer, RunningStatistics(self.model)),
+            world=world,
+            carrier=self.carrier,
+            wire=wire,
+        )
+        self.board = Rows()
+        self.visitor = Visitor(self.rounds, self.carrier, self.board, name, TOKEN, idle_seconds=2.0)
+        meeting = Meeting(Membership(names=(name,), ranks=(0,), token="t"), {name: {}}, frozenset())
+        self.rounds.settle_in(
+            self.rounds.exchange(meeting, frozenset(), "k"), frozenset(), is_new=False
+        )
+
+    def train(self, change: float) -> None:
+        """One step."""
+        self.rounds.before_step()
+        self.flat.write(self.flat.x + change)
+        self.rounds.observe(lr=0.1, loss=1.0, samples=1)
+
+    def visit(self, change: float = 0.0, *, names: Sequence[str] = ("w0", "w1", "w2")) -> list[str]:
+        """A step, and the visit after it; kinds of events."""
+        if change:
+            self.train(change)
+        return [event.kind for event in self.visitor.opportunity(names)]
+
+    @property
+    def weight(self) -> float:
+        (value,) = set(self.flat.x[0].tolist())
+        return value
+
+    @property
+    def seen(self) -> float:
+        """The variable, as it is on this worker."""
+        value = self.rounds.seat.value
+        assert value is not None
+        (one,) = set(value[0].tolist())
+        return one
+
+
+def notes_of(workers: Sequence[Worker]) -> dict[str, Any]:
+    """What each says when it comes to a meeting."""
+    return {worker.name: {**worker.rounds.note(), **worker.visitor.note()} for worker in workers}
+
+
+def meet(
+    workers: Sequence[Worker],
+    *,
+    leaving: Sequence[str] = (),
+    newcomers: Sequence[str] = (),
+    notes: dict[str, Any] | None = None,
+) -> list[Any]:
+    """A meeting of these, each in its own thread; all events."""
+    names, told = tuple(worker.name for worker in workers), notes or notes_of(workers)
+    together = threading.Barrier(len(workers), timeout=20)
+
+    def take_part(rank: int) -> Sequence[Any]:
+        worker = workers[rank]
+        meeting = Meeting(Membership(names=names, ranks=(rank,)), told, frozenset(leaving))
+        exchange: Any = worker.rounds.exchange(meeting, frozenset(newcomers), "k")
+        exchange.confirm = together.wait
+        try:
+            events = worker.visitor.meet(exchange)
+            together.wait()
+        except ExchangeFailed:
+            together.abort()
+            raise
+        except threading.BrokenBarrierError:
+            return ()
+        return events
+
+    with ThreadPoolExecutor(len(workers)) as threads:
+        return [event for events in threads.map(take_part, range(len(workers))) for event in events]
+
+
+@pytest.fixture
+def fleet() -> Iterator[Any]:
+    made: list[Worker] = []
+
+    def make(workers: int, rule: Downpour | EASGD | None = None, wire: Wire = "full") -> Any:
+        made.extend(Worker(f"w{n}", rule or Downpour(), wire) for n in range(workers))
+        assert meet(made, newcomers=[worker.name for worker in made]) == []
+        return made
+
+    yield make
+    for worker in made:
+        worker.carrier.close()
+
+
+def test_each_worker_adds_what_it_has_moved_and_takes_what_there_is(fleet: Any) -> None:
+    first, second, third = fleet(3)
+    second.visit(1.0)
+    third.visit(10.0)
+    first.visit(100.0)
+    assert (second.weight, third.weight, first.weight) == (1.0, 11.0, 111.0)
+    assert first.seen == 111.0 and first.rounds.seat.visits == 3
+    second.visit(1.0)
+    assert second.weight == 112.0
+
+
+def test_a_push_whose_answer_is_lost_counts_once(fleet: Any) -> None:
+    first, second, _ = fleet(3)
+    add, asked = first.rounds.seat.add, []
+
+    def adds_and_breaks(visitor: str, number: int, change: torch.Tensor) -> int:
+        asked.append(number)
+        found = add(visitor, number, change)
+        if len(asked) == 1:
+            raise ConnectionResetError
+        return found
+
+    first.rounds.seat.add = adds_and_breaks
+    second.visit(1.0)
+    second.visit(1.0)
+    assert asked == [1, 1, 2]
+    assert first.seen == 2.0 and second.weight == 2.0
+
+
+def test_what_the_living_have_pushed_outlives_the_server(fleet: Any) -> None:
+    first, second, third = fleet(3)
+    second.visit(1.0)
+    third.visit(10.0)
+    first.visit(100.0)  # nobody else has seen this one
+    first.carrier.close()
+    second.train(1.0)
+    with pytest.raises(ServerLost, match="no variable for us"):
+        second.visit()
+    assert second.weight == 2.0, "nothing has changed"
+    (event,) = meet([second, third])
+    assert event.kind == "server_lost"
+    assert event.values == {"worker": 2, "visits": 3, "missing": 0}
+    assert second.visit() == []
+    third.visit(10.0)
+    assert third.weight == second.seen == 22.0
+    second.visit(1.0)
+    assert second.weight == 23.0
+
+
+def test_a_push_that_no_view_has_is_made_again_in_the_meeting(fleet: Any) -> None:
+    """Whoever pulls at a center fetches first: the freshest view lacks its own worker's last push.
+
+    And nobody may visit any more: a center that is evaluated or saved next has to have it.
+    """
+    first, second, third = fleet(3, EASGD(sync_every=1, alpha=0.5))
+    second.train(8.0)
+    second.visit()  # of the weights before the step: 0
+    second.train(8.0)
+    second.visit()  # of 8: adds 4
+    assert first.seen == 4.0
+    third.train(0.0)
+    first.carrier.close()
+    (event,) = meet([second, third])
+    assert event.values == {"worker": 1, "visits": 2, "missing": 0}
+    assert second.seen == 4.0
+    second.train(0.0)
+    second.visit()  # of 12: another 4
+    assert second.seen == 8.0 and second.rounds.seat.visits == 3
+
+
+def test_a_server_that_is_lost_after_a_meeting_takes_nothing_with_it(fleet: Any) -> None:
+    """What it pushed itself, and what a worker did that has left, was with it alone."""
+    first, second, third = fleet(3)
+    second.visit(1.0)
+    third.visit(10.0)
+    first.visit(100.0)
+    assert meet([first, second, third], leaving=["w2"]) == []
+    first.carrier.close()
+    (event,) = meet([second])
+    assert event.values["missing"] == 0
+    assert second.seen == 111.0
+
+
+def test_pushes_that_died_with_their_workers_are_counted(fleet: Any) -> None:
+    """The third worker's comes between the fetch and the push of the second, and nobody fetches it."""
+    first, second, third = fleet(3, EASGD(sync_every=1, alpha=0.5))
+    add = first.rounds.seat.add
+
+    def adds_after_the_third(*push: Any) -> int:
+        first.rounds.seat.add = add
+        third.visit(8.0)
+        return add(*push)
+
+    first.rounds.seat.add = adds_after_the_third
+    second.visit(8.0)
+    first.carrier.close()
+    (event,) = meet([second])
+    assert event.values == {"worker": 1, "visits": 1, "missing": 1}
+
+
+def test_a_server_that_breaks_out_of_its_loop_hands_the_variable_over(fleet: Any) -> None:
+    """The next in rank is gone as well, and nobody knows yet."""
+    first, second, third, fourth = fleet(4)
+    third.visit(10.0)
+    first.visit(100.0)
+    second.carrier.close()
+    first.visitor.hand_over()
+    assert third.rounds.seat.is_kept and not first.rounds.seat.is_kept
+    fourth.train(1000.0)
+    with pytest.raises(ServerLost):
+        fourth.visit()
+    third.visit(10.0)  # it has the variable, and needs no meeting for a visit
+    assert third.seen == 120.0
+    assert meet([third, fourth]) == [], "nothing is lost"
+    fourth.visit()
+    assert fourth.weight == third.seen == 1120.0
+
+
+def test_a_variable_that_comes_after_the_call_for_a_meeting_is_not_passed_over(fleet: Any) -> None:
+    first, second, third = fleet(3)
+    first.visit(100.0)
+    stale = notes_of([second, third])
+    first.visitor.hand_over()
+    with pytest.raises(ExchangeFailed, match="after it had called"):
+        meet([second, third], notes=stale)
+    assert meet([second, third]) == []
+    assert second.seen == 100.0
+
+
+def test_samples_of_the_servers_worker_are_used_once_another_has_what_came_of_them(
+    fleet: Any,
+) -> None:
+    """If it is killed before, they are trained again."""
+    first, second = fleet(2)
+    used = []
+    for drawn in (8, 16, 24):
+        first.visit(1.0)
+        used.append(first.visitor.outlived_by(drawn))
+        if drawn < 24:
+            second.visit(1.0)
+            visits = 2 * drawn // 8
+            until(lambda visits=visits: first.rounds.seat.given == visits, "the fetch")
+    assert used == [0, 8, 16]
+    assert second.visitor.outlived_by(24) == 24
+
+
+def test_a_server_that_others_have_met_without_has_nothing_to_hand_over(fleet: Any) -> None:
+    """It was suspended. The board may not have told it yet."""
+    first, second, third = fleet(3)
+    first.visit(100.0)
+    third.visit(1.0)
+    meet([second, third])
+    second.visit(10.0)
+    first.visitor.hand_over()
+    assert second.seen == 111.0 and second.rounds.seat.is_kept
+    assert not third.rounds.seat.is_kept
+
+
+def test_a_visit_that_broke_off_goes_on_where_it_was(fleet: Any) -> None:
+    """The server is lost between the fetch and the push; it has counted the push, but nobody knows."""
+    first, second, third = fleet(3, EASGD(sync_every=1, alpha=0.5))
+    add = first.rounds.seat.add
+
+    def adds_and_dies(*push: Any) -> int:
+        add(*push)
+        raise ConnectionResetError
+
+    first.rounds.seat.add = adds_and_dies
+    second.flat.write(second.flat.x + 8.0)
+    second.train(1.0)
+    with pytest.raises(ServerLost):
+        second.visit()
+    first.carrier.close()
+    meet([second, third])
+    second.visit()
+    assert (second.weight, second.seen) == (5.0, 4.0)
+
+
+def test_a_server_that_leaves_hands_the_variable_on(fleet: Any) -> None:
+    first, second, third = fleet(3)
+    second.visit(1.0)
+    first.visit(100.0)
+    assert meet([first, second, third], leaving=["w0"]) == []
+    assert second.seen == 101.0 and second.rounds.seat.is_kept and not first.rounds.seat.is_kept
+    first.carrier.close()
+    third.visit(10.0)
+    assert third.weight == 111.0
+
+
+def test_a_server_that_others_have_gone_on_without_stops(fleet: Any) -> None:
+    """It was suspended, and keeps a variable that nobody visits."""
+    first, second, third = fleet(3)
+    second.visit(1.0)
+    meet([second, third])
+    first.visit(100.0)
+    first.board.others = {"w1": PostedRow(row={"met": 2}, age_seconds=0.0)}
+    with pytest.raises(ServerLost, match="gone on without"):
+        first.visit(100.0)
+    first.rounds.load_state_dict(second.rounds.state_dict())
+    first.visitor.forget()
+    first.train(1.0)
+    assert first.visitor.before_meeting(["w0", "w1"]) == (), "what it has is another worker's"
+    first.flat.write(second.flat.x)
+    meet([first, second, third], newcomers=["w0"])
+    assert first.seen == 1.0 and first.rounds.seat.is_kept
+    first.visit(100.0)
+    assert first.seen == 101.0
+
+
+def test_weights_that_are_not_finite_are_replaced_by_the_servers(fleet: Any) -> None:
+    first, second, _ = fleet(3)
+    first.visit(3.0)
+    assert second.visit(float("nan")) == ["replaced"]
+    assert second.weight == first.seen == 3.0
+    buffers = [state["momentum_buffer"] for state in second.optimizer.state.values()]
+    assert buffers and not any(bool(buffer.any()) for buffer in buffers)
+    norm: Any = second.model.body[1]
+    assert not norm.running_mean.any() and bool((norm.running_var == 1).all())
+    second.visit(1.0)
+    assert first.seen == 4.0
+
+
+@pytest.mark.parametrize(("wire", "item"), [("full", 4), ("bf16", 2)])
+def test_a_visit_costs_one_model_each_way(fleet: Any, wire: Wire, item: int) -> None:
+    first, second, _ = fleet(3, wire=wire)
+    second.visit(1.0)
+    size = item * second.flat.flat.numel()
+    assert second.rounds.traffic.sent_bytes == {"push": size, "fetch": size}
+    assert second.carrier.sent_bytes == second.carrier.received_bytes == size
+    until(lambda: first.carrier.sent_bytes == size, "the server's count")
+    first.visit(1.0)
+    assert not first.rounds.traffic.sent_bytes, "the server visits itself"
+
+
+def test_a_newcomer_and_a_resumed_run_know_the_variable(fleet: Any) -> None:
+    first, second, third = fleet(3)
+    second.visit(1.0)
+    first.visit(100.0)
+    state = first.rounds.state_dict()
+    assert state["server"]["visits"] == 2 and state["server"]["value"][0, 0] == 101.0
+    for worker in (first, second, third):
+        worker.rounds.load_state_dict(state)
+    everyone = [first, second, third]
+    assert meet(everyone, newcomers=["w0", "w1", "w2"]) == []
+    assert first.seen == 101.0 and first.rounds.seat.is_kept

@@ -1,0 +1,315 @@
+"""Groups: who is in which, who hears what, and what is refused; the pure part, and links to an endpoint."""
+
+import re
+import threading
+
+import pytest
+
+from shoal._support.journal import Journal
+from shoal.cli import main
+from shoal.control.client import ControlClient, versions
+from shoal.control.supervisor_client import HttpLink
+from shoal.launcher import grouping
+from shoal.launcher.control import ControlServer, Verbs
+from shoal.launcher.environment import worker_environment
+from shoal.launcher.member import Member
+from shoal.launcher.roster import Roster
+from shoal.launcher.screen import Progress, event_line, live_table, progress_line
+from shoal.launcher.settings import Settings
+from shoal.launcher.summary import build
+
+from tests.launcher.supervised import until  # isort: skip
+
+TOKEN = "a token"
+
+
+def fleet(start=4, groups=2, **more):
+    """A roster with as many workers as it begins with, all of which have trained."""
+    roster = Roster(start=start, groups=groups, **more)
+    for _ in range(start):
+        train(roster, roster.add())
+    return roster
+
+
+def train(roster, member):
+    roster.progress(member.name, {"commits": 3}, 0.0)
+    return member
+
+
+def groups_of(roster):
+    return {m.name: m.group for m in roster.alive()}
+
+
+def test_workers_are_dealt_to_the_smallest_group_and_replacements_too():
+    roster = fleet()
+    assert groups_of(roster) == {"w0": 0, "w1": 1, "w2": 0, "w3": 1}
+    roster.ended("w1", -9)
+    assert roster.add().group == 1
+    roster.ask_to_leave("w0")
+    assert roster.add().group == 0
+    assert [m.group for m in roster.admit(3, "far")] == [0, 1, 0]
+
+
+def test_without_groups_nobody_has_one():
+    roster = Roster(start=2, coordinator="http://c")
+    member = roster.add()
+    assert member.group is None
+    assert member.group_field == {}
+    assert roster.even_out() is None
+    news = roster.news("w0")
+    assert (news["group"], news["group_sizes"]) == (0, [1])
+    assert news["coordinator"] == news["fleet_coordinator"] == "http://c"
+    roster.ended("w0", -9)
+    assert roster.take_emptied() == []
+
+
+def test_each_group_has_a_barrier_of_its_own():
+    roster = Roster(start=4, groups=2)
+    for _ in range(4):
+        roster.add()
+    assert not roster.wait_ready("w0", 0.0)
+    assert not roster.wait_ready("w1", 0.0)
+    assert roster.wait_ready("w2", 0.0)  # with w0
+    assert not roster.wait_ready("w1", 0.0)
+    roster.ask_to_leave("w3")
+    assert roster.wait_ready("w1", 0.0)  # nobody else is wanted there
+
+
+def test_a_group_whose_state_is_lost_gathers_anew_and_the_others_go_on():
+    roster = fleet()
+    for name in ("w0", "w1", "w2", "w3"):
+        roster.wait_ready(name, 0.0)
+    roster.ended("w1", -9)
+    assert roster.take_emptied() == []
+    roster.ended("w3", -9)
+    assert roster.take_emptied() == [1]
+    assert roster.take_emptied() == []  # told once
+    assert not roster.lost_everybody()
+    assert [roster.add().group, roster.add().group] == [1, 1]
+    assert not roster.wait_ready("w4", 0.0)
+    assert roster.wait_ready("w5", 0.0)
+    assert roster.wait_ready("w0", 0.0)  # never closed
+    roster.ended("w0", -9)
+    roster.ended("w2", -9)
+    assert roster.take_emptied() == [0]
+    assert roster.lost_everybody()  # w4 and w5 have nothing
+
+
+def test_leases_begin_anew_only_when_all_groups_are_lost():
+    roster = fleet(2)
+    roster.board.leases.lease("w0", epoch=0, samples=10, count=5)
+    roster.ended("w0", -9)
+    assert not roster.board.leases.is_fresh
+    roster.ended("w1", -9)
+    assert roster.board.leases.is_fresh
+
+
+def test_knocks_and_training_are_heard_within_the_group():
+    roster = Roster(start=4, groups=2)
+    for _ in range(4):
+        roster.add()
+    roster.group_coordinators, roster.coordinator = ["http://g0", "http://g1"], "http://f"
+    roster.knock("w0", 2)
+    train(roster, roster.get("w1"))
+    heard = {name: roster.news(name) for name in ("w0", "w1", "w2", "w3")}
+    assert [heard[name]["joins"] for name in heard] == [0, 0, 2, 0]
+    assert [heard[name]["trained"] for name in heard] == [False, False, False, True]
+    assert [heard[name]["fleet_trained"] for name in heard] == [True, False, True, True]
+    assert [heard[name]["group"] for name in heard] == [0, 1, 0, 1]
+    assert [heard[name]["coordinator"][-2:] for name in heard] == ["g0", "g1", "g0", "g1"]
+    assert {heard[name]["fleet_coordinator"] for name in heard} == {"http://f"}
+    assert heard["w0"]["group_sizes"] == [2, 2]
+
+
+def test_shrinking_keeps_the_groups_even():
+    roster = fleet(5)
+    assert roster.sizes() == [3, 2]
+    assert roster.resize(3) == (5, 3)
+    assert roster.sizes() == [2, 1]
+    assert [m.name for m in roster.members() if m.leave is not None] == ["w3", "w4"]
+    roster.admit(2, "far")
+    assert roster.sizes() == [3, 2]
+    roster.resize(4)  # of this machine, if the group has any
+    assert sorted(groups_of(roster)) == ["w0", "w1", "w2", "w3", "w4", "x5", "x6"]
+    assert [m.name for m in roster.staying()] == ["w0", "w1", "x5", "x6"]
+
+
+def test_a_much_larger_group_gives_one_up_and_only_when_nobody_is_on_the_way():
+    roster = fleet()
+    assert roster.even_out() is None
+    roster.ended("w1", -9)
+    assert roster.even_out() is None  # its replacement is still to come
+    roster.grow(-1)
+    assert roster.even_out() is None  # 2 and 1
+    roster.ended("w3", -9)
+    roster.grow(-1)
+    member, large, small = roster.even_out()
+    assert (member.name, large, small) == ("w2", 0, 1)
+    assert roster.even_out() is None  # w2 is still there
+    assert roster.wanted_local == 2
+    assert roster.add().group == 1
+    roster.ended("w2", 0)
+    assert roster.even_out() is None
+    assert roster.sizes() == [1, 1]
+
+
+def test_a_worker_of_another_machine_moves_when_the_group_has_no_other():
+    roster = fleet(2)
+    roster.admit(2, "far")
+    assert groups_of(roster) == {"w0": 0, "w1": 1, "x2": 0, "x3": 1}
+    roster.ended("w1", -9)
+    roster.ended("x3", -9)
+    roster.grow(-1)
+    assert roster.even_out()[0].name == "w0"
+    far = Roster(start=0, groups=2)
+    far.admit(4, "far")
+    for name in ("x0", "x2"):
+        far.ended(name, -9)
+    member, large, small = far.even_out()
+    assert (member.name, large, small) == ("x3", 1, 0)
+    far.finishing = True
+    assert far.even_out() is None
+
+
+def test_sizes_count_who_stays():
+    members = [Member(name=f"w{i}", index=i, host="", started=0.0, group=i % 3) for i in range(5)]
+    members[0].leave = members[4].killed = 1.0
+    assert grouping.sizes(members, 3) == [1, 1, 1]
+
+
+# ---- over the endpoint -----------------------------------------------------------------------------
+
+
+def test_links_know_their_group_and_its_coordinator():
+    roster = Roster(start=2, groups=2, coordinator="http://f")
+    roster.group_coordinators = ["http://g0", "http://g1"]
+    server = ControlServer("127.0.0.1", 0, TOKEN, Verbs(roster, dict, dict))
+    server.serve()
+    address = f"127.0.0.1:{server.port}"
+    links = [HttpLink(address, TOKEN, roster.add().name, "127.0.0.1") for _ in range(2)]
+    client = ControlClient(address, TOKEN)
+    try:
+        assert [link.group for link in links] == [0, 1]
+        assert [link.groups for link in links] == [2, 2]
+        assert [link.coordinator for link in links] == ["http://g0", "http://g1"]
+        assert [link.fleet_coordinator for link in links] == ["http://f", "http://f"]
+        passed = []
+        thread = threading.Thread(target=lambda: (links[0].ready(), passed.append(0)))
+        thread.start()
+        thread.join(10)
+        assert passed  # alone in its group
+        links[1].announce()
+        links[1].report({"commits": 1})
+        until(links[0].fleet_trained, "the other group's first step")
+        assert not links[0].trained()
+        assert links[0].joins() == 0
+        reply = client.call("join", {"workers": 2, "host": "far", "versions": versions()})
+        assert (reply["names"], reply["groups"]) == (["x2", "x3"], [0, 1])
+        until(lambda: links[0].group_sizes == (2, 2), "the joiners")
+        roster.get("x2").moves = True
+        assert client.call("exited", {"name": "x2", "code": 0}) == {"rejoin": True}
+        assert client.call("exited", {"name": "x3", "code": 0}) == {"rejoin": False}
+    finally:
+        client.close()
+        for link in links:
+            link.close()
+        server.close()
+
+
+# ---- settings, screen, summary ---------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (["--groups", "0"], "--groups 0; it is at least 1"),
+        (["--groups", "-2"], "--groups -2; it is at least 1"),
+        (["--groups", "5"], "--groups 5 of --workers 4; each group has at least one worker"),
+        (["--groups", "3"], r"they divide the most workers \(4\); give 3 or 6 workers"),
+        (["--groups", "3", "--workers", "3:4"], "--groups 3 of --workers 3:4"),
+        (["--groups", "2", "--rebalance", "no"], "--rebalance no; it is never or leave"),
+        (["--rebalance", "leave"], "a run without groups has none; add --groups N"),
+        (["--groups", "2", "--coordinator-port", "65534"], "the last one is 65535"),
+        (["--groups", "2", "--join", "127.0.0.1:1"], "leave --groups out"),
+    ],
+)
+def test_groups_that_cannot_be_are_refused_in_one_line(tmp_path, capsys, options, message):
+    (tmp_path / "train.py").write_text("")
+    place = ["--run-dir", str(tmp_path / "run"), "--workers", "4"]
+    assert main(["run", *place, *options, str(tmp_path / "train.py")]) == 2
+    error = capsys.readouterr().err
+    assert len(error.splitlines()) == 1
+    assert re.search(message, error), error
+    assert not (tmp_path / "run").exists()
+
+
+def settings(tmp_path, **fields):
+    train_script = tmp_path / "train.py"
+    train_script.write_text("")
+    return Settings(**{"train_script": train_script, "run_dir": tmp_path / "run", **fields})
+
+
+def test_ports_and_the_environment_of_groups(tmp_path, monkeypatch):
+    assert settings(tmp_path).coordinator_ports == [0]
+    assert settings(tmp_path, coordinator_port=7000).coordinator_ports == [7000]
+    grouped = settings(tmp_path, start=4, groups=2, coordinator_port=7000)
+    assert grouped.coordinator_ports == [7000, 7001, 7002]
+    assert worker_environment(grouped, "w1", 0, "c", "t", 1)["SHOAL_GROUP"] == "1"
+    monkeypatch.setenv("SHOAL_GROUP", "5")
+    assert "SHOAL_GROUP" not in worker_environment(settings(tmp_path), "w1", 0, "c", "t")
+
+
+def test_groups_are_shown():
+    members = [
+        Member(name=f"w{i}", index=i, host="", started=0.0, group=i % 2, row={"commits": c})
+        for i, c in enumerate((3, 3, 3, 0))
+    ]
+    view = Progress(2).view(members, 0.0)
+    assert "workers 3 in groups of 2, 1 +1 starting" in progress_line(view)
+    table = live_table(view, "run")
+    assert [column.header for column in table.columns][:2] == ["worker", "group"]
+    assert "groups" not in progress_line(Progress().view(members, 0.0))
+    row = {"kind": "kill", "group": 1, "step": 7, "workers_before": 2, "workers_after": 1}
+    assert event_line(row).startswith("[kill] group 1 · step 7 · ")
+    del row["group"]
+    assert event_line(row).startswith("[kill] step 7 · ")
+
+
+def test_the_summary_tells_groups_apart(tmp_path):
+    def write(path, *rows):
+        with Journal(path) as journal:
+            for row in rows:
+                journal.append(row)
+
+    def step(name, parent, commits, first, time):
+        there = {"epoch": 0, "from": first, "to": first + 8, "time": time, "loss": float(first)}
+        return {"row": name, "parent_row": parent, "commits": commits, **there}
+
+    started = [
+        {"kind": "worker_started", "time": 1.0, "worker": f"w{i}", "group": i % 2} for i in range(4)
+    ]
+    empty = {"kind": "group_empty", "time": 50.0, "group": 1}
+    late = {"kind": "worker_started", "time": 51.0, "worker": "w4", "group": 1}
+    write(tmp_path / "events.jsonl", {"kind": "start", "time": 0.0}, *started, empty, late)
+    ours = [step("a", None, 1, 0, 10.0), step("b", "a", 2, 8, 11.0)]
+    write(tmp_path / "metrics" / "w0.jsonl", *ours)
+    write(tmp_path / "metrics" / "w2.jsonl", *ours)
+    theirs = [step("x", None, 1, 0, 10.0), step("y", "x", 2, 8, 11.0), step("z", "y", 3, 16, 12.0)]
+    write(tmp_path / "metrics" / "w1.jsonl", *theirs)
+    write(tmp_path / "metrics" / "w4.jsonl", step("n", "b", 2, 16, 60.0))  # it had b's state
+    summary = build(tmp_path, 0)
+    assert summary["steps"] == 3
+    zero, one = summary["groups"]
+    assert zero == {
+        "group": 0,
+        "workers": ["w0", "w2"],
+        "steps": 2,
+        "samples_used": 16,
+        "samples_repeated": 0,
+        "samples_missed": 0,
+        "loss": 8.0,
+        "times_empty": 0,
+    }
+    assert (one["workers"], one["times_empty"]) == (["w1", "w3", "w4"], 1)
+    assert (one["steps"], one["samples_used"], one["loss"]) == (3, 24, 16.0)  # a, b, n
+    assert "groups" not in build(tmp_path / "metrics", 0)

@@ -1,0 +1,267 @@
+"""Weights that a host's workers read where they lie: never torn, never stale, and nothing left behind."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from shoal.transfer import leftovers, shared
+from shoal.transfer import lent as lending
+from shoal.transfer.chain import read_beside
+from shoal.transfer.client import Stalled
+from shoal.transfer.fetch import fetch
+from shoal.transfer.lent import LENT_FROM_BYTES, Lender, Lent, borrow
+from shoal.transfer.server import WeightServer
+from shoal.transfer.wire import Flat
+from tests.transfer.test_processes import Worker, own_shared_memory
+
+TOKEN = "the run's secret"
+NUMBERS = LENT_FROM_BYTES // 4 + 5
+
+
+def vector(seed: int = 0) -> Tensor:
+    return torch.randn(NUMBERS, generator=torch.Generator().manual_seed(seed))
+
+
+@pytest.fixture
+def lender() -> Iterator[Lender]:
+    lender = Lender(TOKEN)
+    yield lender
+    lender.close()
+    assert not files()
+
+
+@pytest.fixture
+def crew() -> Iterator[Callable[[int], list[WeightServer]]]:
+    servers: list[WeightServer] = []
+
+    def make(workers: int) -> list[WeightServer]:
+        servers.extend(WeightServer("127.0.0.1", TOKEN, idle_seconds=2.0) for _ in range(workers))
+        return servers
+
+    yield make
+    for server in servers:
+        server.close()
+
+
+def files() -> list[Path]:
+    """This process's files in shared memory."""
+    mark = f"-{os.getpid()}-"
+    return [path for path in Path("/dev/shm").glob("shoal-weights-*") if mark in path.name]
+
+
+def lend(lender: Lender, tensor: Tensor) -> tuple[Lent, Tensor]:
+    found = lender.lend(tensor)
+    assert found is not None
+    return found
+
+
+def beside(server: WeightServer, source: WeightServer, key: str = "k") -> Tensor | None:
+    return read_beside(server, key, "x", source.address, TOKEN, idle_seconds=2.0)[0]
+
+
+def test_followers_read_the_leaders_copy_and_receive_nothing(crew) -> None:
+    leader, *followers = crew(4)
+    weights = vector()
+    held = leader.publish_copy("k", "x", weights)
+    weights.zero_()  # training goes on
+    read = [beside(follower, leader) for follower in followers]
+    for found in (held, *read):
+        assert found is not None and torch.equal(found, vector())
+    assert len(files()) == 1 and files()[0].stat().st_mode & 0o777 == 0o600
+    assert leader.served().payload_bytes == 0
+
+    # A worker elsewhere gets them from any of them, checked, under one digest.
+    far = [fetch([one.address], "k", TOKEN, idle_seconds=2.0) for one in (leader, followers[1])]
+    assert all(torch.equal(one.tensors["x"], vector()) for one in far)
+    assert far[0].digest == far[1].digest and not far[0].shared
+    assert followers[1].served().payload_bytes == 4 * NUMBERS
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64, torch.int64])
+def test_every_type_of_number_is_lent(lender: Lender, dtype: torch.dtype) -> None:
+    weights = (vector() * 100).to(dtype).view(-1, 1)
+    place, held = lend(lender, weights)
+    assert torch.equal(held, weights)
+    assert torch.equal(borrow(Lent.from_json(place.to_json())), weights)
+
+
+def test_a_copy_that_is_read_is_never_written_over(lender: Lender) -> None:
+    place, held = lend(lender, vector(0))
+    reader = borrow(place)[1:]  # a view is enough
+    del held
+    for seed in range(1, 7):
+        lend(lender, vector(seed))
+    assert torch.equal(reader, vector(0)[1:])
+    assert len(files()) == 2, "one that is read, and one that is used again and again"
+    del reader
+    assert lend(lender, vector(7))[0].name == place.name
+
+
+def test_a_later_copy_is_not_taken_for_the_one_that_was_announced(lender: Lender) -> None:
+    stale, _ = lend(lender, vector(0))
+    _ = None
+    fresh, _ = lend(lender, vector(1))
+    assert fresh.name == stale.name
+    with pytest.raises(OSError, match="holds other weights by now"):
+        borrow(stale)
+    assert torch.equal(borrow(fresh), vector(1))
+
+
+def test_what_a_reader_writes_by_mistake_is_its_own(lender: Lender) -> None:
+    place, held = lend(lender, vector())
+    borrow(place).zero_()
+    assert torch.equal(held, vector()) and torch.equal(borrow(place), vector())
+
+
+@pytest.mark.parametrize(
+    "harm",
+    [
+        {"boot": "another kernel"},
+        {"name": "../etc/hostname"},
+        {"name": "shoal-weights-none"},
+        {"shape": (NUMBERS + 1,)},
+        {"edition": "00" * 16},
+    ],
+)
+def test_nothing_else_is_read(lender: Lender, harm: dict[str, Any]) -> None:
+    place, _ = lend(lender, vector())
+    with pytest.raises(OSError):
+        borrow(replace(place, **harm))
+
+
+def test_without_shared_memory_the_network_does(crew, monkeypatch, tmp_path: Path) -> None:
+    leader, follower = crew(2)
+    for module in (lending, shared, leftovers):
+        monkeypatch.setattr(module, "FOLDER", tmp_path / "none")
+    held = leader.publish_copy("k", "x", vector())
+    assert torch.equal(held, vector()) and beside(follower, leader) is None
+    assert torch.equal(fetch([leader.address], "k", TOKEN, idle_seconds=2.0).tensors["x"], held)
+
+
+def test_a_full_one_leaves_nothing_behind(lender: Lender, monkeypatch) -> None:
+    def full(descriptor: int, start: int, length: int) -> None:
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(lending.os, "posix_fallocate", full)
+    assert lender.lend(vector()) is None and not files()
+
+
+@pytest.mark.parametrize(("free", "fits"), [(0.45, False), (0.95, True)])
+def test_a_small_one_is_left_to_a_data_loaders_workers(
+    free: float, fits: bool, lender: Lender, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They hand their batches over in it, and are killed where it is full."""
+    blocks = 4 * LENT_FROM_BYTES // 4096
+    there = SimpleNamespace(f_frsize=4096, f_blocks=blocks, f_bavail=int(free * blocks))
+    monkeypatch.setattr(os, "statvfs", lambda _: there)
+    assert (lender.lend(vector()) is not None) == fits
+    flat = Flat([vector()])
+    with nullcontext() if fits else pytest.raises(OSError, match="too little to others"):
+        shared.SharedFile(flat, TOKEN).remove()
+
+
+def test_files_of_no_use_are_given_back(lender: Lender) -> None:
+    lend(lender, vector())
+    for _ in range(lending._IDLE_TURNS):
+        lender.turn()
+    assert len(files()) == 1
+    lender.turn()
+    assert not files()
+
+
+def test_many_sizes_do_not_pile_up(lender: Lender) -> None:
+    held = [lend(lender, vector()[: NUMBERS - size])[1] for size in range(8)]
+    assert len(files()) == lending._FILES
+    assert all(torch.equal(one, vector()[: len(one)]) for one in held)
+
+
+@pytest.mark.processes
+def test_locks_and_files_of_killed_processes_are_gone() -> None:
+    """A follower that dies with the weights, and a leader that dies with all written but the edition."""
+    with own_shared_memory():
+        reader, writer = Worker(), Worker()
+        lender = Lender(TOKEN)
+        try:
+            place, held = lend(lender, vector())
+            reader.ask("borrow", lent=place.to_json())
+            del held
+            other, _ = lend(lender, vector(1))
+            assert other.name != place.name, "it is read"
+            _ = None
+            reader.kill()
+            names = {lend(lender, vector(seed))[0].name for seed in range(2)}
+            assert names == {place.name}
+
+            first = Lent.from_json(writer.ask("lend", numbers=NUMBERS)["lent"])
+            assert len(borrow(first)) == NUMBERS
+            writer.tell("lend", numbers=NUMBERS, dies=True)
+            assert writer.process.wait(20) == -signal.SIGKILL
+            with pytest.raises(OSError, match="holds other weights by now"):
+                borrow(first)
+            assert first.name in leftovers.sweep(TOKEN)
+        finally:
+            lender.close()
+            reader.close()
+            writer.close()
+
+
+def test_a_forked_child_keeps_no_lock(lender: Lender) -> None:
+    place, held = lend(lender, vector())
+    child = os.fork()
+    if child == 0:
+        signal.pause()
+        os._exit(0)
+    try:
+        del held
+        assert lend(lender, vector(1))[0].name == place.name
+    finally:
+        os.kill(child, signal.SIGKILL)
+        os.waitpid(child, 0)
+
+
+@pytest.mark.parametrize("is_lent", [True, False])
+def test_a_large_model_may_take_longer_to_copy_than_silence_is_borne(
+    is_lent: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Followers ask for it at once, and would take the leader for lost."""
+    idle = 0.5
+    leader, follower = (WeightServer("127.0.0.1", TOKEN, idle_seconds=idle) for _ in range(2))
+    lend = Lender.lend
+
+    def late(lender: Lender, tensor: Tensor) -> Any:
+        time.sleep(2 * idle)
+        return lend(lender, tensor) if is_lent else None
+
+    monkeypatch.setattr(Lender, "lend", late)
+    with ThreadPoolExecutor(1) as training:
+        held = training.submit(leader.publish_copy, "k", "x", vector())
+        found = read_beside(follower, "k", "x", leader.address, TOKEN, idle_seconds=idle)[0]
+        if not is_lent:
+            assert found is None
+            found = fetch([leader.address], "k", TOKEN, idle_seconds=idle).tensors["x"]
+        assert found is not None and torch.equal(found, held.result())
+    for server in (leader, follower):
+        server.close()
+
+
+def test_a_silent_publisher_is_told_from_one_that_lends_nothing(crew) -> None:
+    (server,) = crew(1)
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(Stalled):
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        read_beside(server, "k", "x", address, TOKEN, idle_seconds=0.3)
+    with pytest.raises(Stalled, match="has not published k"):
+        read_beside(server, "k", "x", server.address, TOKEN, idle_seconds=0.3)

@@ -1,0 +1,101 @@
+"""Visits to a variable, and snapshots: a server that works long is waited for, one that is silent is not."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from shoal.transfer import listener
+from shoal.transfer import server as weights_server
+from shoal.transfer.fetch import fetch
+from shoal.transfer.serialization import TransferError
+from shoal.transfer.server import WeightServer
+from shoal.transfer.variable import View, Visit
+from tests.transfer.faulty import Fault, FaultyServer
+
+TOKEN = "the run's secret"
+IDLE_SECONDS = 1.0
+
+
+class Kept:
+    """A variable without visitors of its own."""
+
+    def __init__(self) -> None:
+        self.held = View(value=torch.zeros(1, 4), visits=0)
+
+    def view(self) -> View:
+        return self.held
+
+    def gave(self, visits: int) -> None:
+        """Nobody asks."""
+
+    def add(self, visitor: str, number: int, change: Tensor) -> int:
+        self.held = View(value=self.held.value + change, visits=1, counted={visitor: number})
+        return 1
+
+    def inherit(self, view: View, met: int) -> None:
+        self.held = view
+
+
+def late(call: Callable[..., Any]) -> Callable[..., Any]:
+    """The same, as with a model so large that it takes twice the silence that is borne."""
+
+    def called(*arguments: object) -> object:
+        time.sleep(2 * IDLE_SECONDS)
+        return call(*arguments)
+
+    return called
+
+
+@pytest.fixture
+def server() -> Iterator[WeightServer]:
+    server = WeightServer("127.0.0.1", TOKEN, idle_seconds=IDLE_SECONDS)
+    server.variable = Kept()
+    yield server
+    server.close()
+
+
+def visit(server: WeightServer | FaultyServer) -> Visit:
+    return Visit(server.address, TOKEN, wire="fp32", idle_seconds=IDLE_SECONDS)
+
+
+def test_checksums_of_a_large_variable_may_take_longer_than_silence(
+    server: WeightServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listener, "checksum", late(listener.checksum))
+    with visit(server) as door:
+        assert door.push("a", 3, torch.ones(1, 4)) == 1
+        view = door.fetch(torch.empty(1, 4))
+    assert (view.value.tolist(), view.visits, view.counted) == ([[1.0] * 4], 1, {"a": 3})
+
+
+def test_those_of_a_large_snapshot_too(
+    server: WeightServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(weights_server, "described", late(weights_server.described))
+    server.publish("k", {"x": torch.arange(5.0)})
+    fetched = fetch([server.address], "k", TOKEN, idle_seconds=IDLE_SECONDS)
+    assert torch.equal(fetched.tensors["x"], torch.arange(5.0))
+
+
+def test_a_variable_is_handed_over_whole(server: WeightServer) -> None:
+    given = View(value=torch.rand(1, 4), visits=3, counted={"b": 2})
+    with visit(server) as door:
+        door.hand_over(given, met=1)
+        view = door.fetch(torch.empty(1, 4))
+    assert torch.equal(view.value, given.value)
+    assert (view.visits, view.counted) == (3, {"b": 2})
+
+
+def test_a_server_that_hangs_is_given_up(server: WeightServer) -> None:
+    with (
+        FaultyServer(server.address, [Fault(stall=0)]) as silent,
+        visit(silent) as door,
+        pytest.raises(TransferError, match="silent for 1 s"),
+    ):
+        door.fetch(torch.empty(1, 4))
