@@ -23,8 +23,10 @@ from math import prod
 import torch
 from torch import Tensor
 
+import numpy as np
+from typing import Any
 from shoal.distributed.base import Tree
-from shoal.errors import ShoalError
+from shoal.errors import ShoalError, UsageError
 
 _MAGIC = b"SHOALST1"
 _PREFIX_BYTES = 16
@@ -292,3 +294,122 @@ def _fill(read_into: ReadInto, view: memoryview) -> None:
         if got <= 0:
             raise TransferError(f"a state was cut off {len(view) - done} bytes too early")
         done += got
+
+
+def flatten_state(state: object) -> tuple[dict[str, Any], dict[str, Tensor]]:
+    """Split a state into a JSON skeleton and its tensors, named by their paths.
+
+    The tensors are detached, contiguous and on the CPU, and are copied only where that requires it.
+    NumPy scalars and subclasses of int, float and str become plain values.
+
+    Raises:
+        UsageError: The state holds an unsupported value. The message gives its path.
+    """
+    tensors: dict[str, Tensor] = {}
+    skeleton = _flatten(state, "", tensors)
+    return skeleton, {name: tensor.cpu().contiguous() for name, tensor in tensors.items()}
+
+
+def unflatten_state(skeleton: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> Any:
+    """Invert :func:`flatten_state` without copying the tensors.
+
+    Raises:
+        ValueError: The skeleton is malformed or does not match the tensors.
+    """
+
+    def look_up(name: str, dtype: torch.dtype, shape: list[int]) -> Tensor:
+        tensor = tensors.get(name)
+        if tensor is None or (tensor.dtype, list(tensor.shape)) != (dtype, shape):
+            raise ValueError(f"Expected a {dtype} tensor of shape {shape} at {name!r}.")
+        return tensor
+
+    return _unflatten(skeleton, look_up)
+
+
+def allocate_tensors(skeleton: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Allocate an uninitialized CPU tensor for each tensor of a skeleton."""
+    tensors: dict[str, Tensor] = {}
+
+    def allocate(name: str, dtype: torch.dtype, shape: list[int]) -> Tensor:
+        return tensors.setdefault(name, torch.empty(shape, dtype=dtype, device="cpu"))
+
+    _unflatten(skeleton, allocate)
+    return tensors
+
+
+def copy_to_host(state: object, name: str = "") -> Any:
+    """Deep-copy a state into contiguous CPU tensors and plain values.
+
+    Raises:
+        UsageError: As for :func:`flatten_state`. The path in the message starts with ``name``.
+    """
+    tensors: dict[str, Tensor] = {}
+    return _unflatten(
+        _flatten(state, name, tensors),
+        lambda path, *_: tensors[path].to("cpu", copy=True, memory_format=torch.contiguous_format),
+    )
+
+
+def _flatten(value: Any, path: str, tensors: dict[str, Tensor]) -> dict[str, Any]:
+    if isinstance(value, Tensor):
+        if value.layout != torch.strided:
+            raise UsageError(
+                f"State entry {path!r} has layout {value.layout}, but only dense tensors can be "
+                "saved. Convert it with to_dense(), or register the buffer with persistent=False."
+            )
+        while path in tensors:
+            path += "'"
+        tensors[path] = value.detach().resolve_conj().resolve_neg()
+        dtype = str(value.dtype).removeprefix("torch.")
+        return {"tensor": path, "dtype": dtype, "shape": list(value.shape)}
+    if isinstance(value, Mapping):
+        items = []
+        for original, item in value.items():
+            key = _to_scalar(original)
+            if not isinstance(key, str | int):
+                raise UsageError(
+                    f"State entry {path!r} has the key {original!r}, but keys must be strings or "
+                    "integers. Convert it in state_dict()."
+                )
+            items.append([key, _flatten(item, f"{path}.{key}" if path else str(key), tensors)])
+        return {"dict": items}
+    if isinstance(value, list | tuple):
+        node = {"list": [_flatten(item, f"{path}.{i}", tensors) for i, item in enumerate(value)]}
+        return {**node, "tuple": True} if isinstance(value, tuple) else node
+    scalar = _to_scalar(value)
+    if scalar is None and value is not None:
+        raise UsageError(
+            f"State entry {path!r} has type {type(value).__name__}. A state can hold tensors, "
+            "numbers, strings, None, and lists, tuples and dicts of them. Convert it in state_dict()."
+        )
+    return {"value": scalar}
+
+
+def _to_scalar(value: object) -> bool | int | float | str | None:
+    if isinstance(value, np.generic):
+        value = value.item()
+    for kind in (bool, int, float):
+        if isinstance(value, kind):
+            return kind(value)
+    return str.__str__(value) if isinstance(value, str) else None
+
+
+def _unflatten(node: Any, get_tensor: Callable[[str, torch.dtype, list[int]], Tensor]) -> Any:
+    match node:
+        case {"tensor": str(name), "dtype": str(dtype), "shape": list(shape)} if isinstance(
+            vars(torch).get(dtype), torch.dtype
+        ):
+            return get_tensor(name, getattr(torch, dtype), shape)
+        case {"dict": list(pairs)} if all(_is_pair(pair) for pair in pairs):
+            return {key: _unflatten(item, get_tensor) for key, item in pairs}
+        case {"list": list(items)}:
+            values = [_unflatten(item, get_tensor) for item in items]
+            return tuple(values) if node.get("tuple") else values
+        case {"value": value}:
+            return value
+        case _:
+            raise ValueError(f"Malformed state skeleton: {node!r:.80}")
+
+
+def _is_pair(pair: object) -> bool:
+    return isinstance(pair, list) and len(pair) == 2 and not isinstance(pair[0], list | dict)
