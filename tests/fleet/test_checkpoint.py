@@ -20,9 +20,9 @@ import shoal
 from shoal import VirtualEvent, VirtualWorld
 from shoal.fleet import checkpoint as module
 from shoal.fleet import weights
-from shoal.fleet.checkpoint import Checkpoints
-from shoal.fleet.data_mark import data_mark
-from shoal.fleet.weights import keep_final, write_weights
+from shoal.fleet.checkpoint import Checkpointer
+from shoal.fleet.fingerprint import fingerprint_dataset
+from shoal.fleet.weights import write_final_weights, write_weights
 from shoal.testing.threads import run_workers
 from tests.fleet.small_fleet import Run, classes, classifier, count, digest, same_bits, train
 
@@ -48,7 +48,7 @@ def tree(step: float = 0.0) -> dict[str, Any]:
 
 def test_round_trip(tmp_path: Path) -> None:
     """Tensors of every kind, integer keys, names that would collide, values that JSON lacks."""
-    store = Checkpoints(tmp_path / "c", every_seconds=60)
+    store = Checkpointer(tmp_path / "c", every_seconds=60)
     assert store.newest_step() == -1
     store.write(tree, 7, wait=True)
     assert store.newest_step() == 7
@@ -67,7 +67,7 @@ def test_training_is_not_held_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         save(*args)
 
     monkeypatch.setattr(module, "_save", slow)
-    store = Checkpoints(tmp_path, every_seconds=1e-9)
+    store = Checkpointer(tmp_path, every_seconds=1e-9)
     state = tree()
     assert store.maybe_write(lambda: module._join(module._split(state, "", t := {}), t), 1)
     assert store.newest_step() == -1
@@ -80,7 +80,7 @@ def test_training_is_not_held_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 def test_cadence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = [100.0]
     monkeypatch.setattr(module.time, "monotonic", lambda: now[0])
-    store = Checkpoints(tmp_path, every_seconds=10)
+    store = Checkpointer(tmp_path, every_seconds=10)
     written = []
     for step in range(1, 40):
         now[0] += 1
@@ -92,7 +92,7 @@ def test_cadence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_only_the_last_three_are_kept_and_left_overs_go(tmp_path: Path) -> None:
     (tmp_path / ".step-000000000001.99.part").mkdir()
-    store = Checkpoints(tmp_path, every_seconds=60)
+    store = Checkpointer(tmp_path, every_seconds=60)
     for step in (2, 3, 4, 5):
         store.write(tree, step, wait=True)
     assert sorted(p.name for p in tmp_path.iterdir()) == [f"step-{k:012d}" for k in (3, 4, 5)]
@@ -101,7 +101,7 @@ def test_only_the_last_three_are_kept_and_left_overs_go(tmp_path: Path) -> None:
 def test_a_state_that_is_not_finite_is_never_written(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    store = Checkpoints(tmp_path, every_seconds=60)
+    store = Checkpointer(tmp_path, every_seconds=60)
     store.write(tree, 1, wait=True)
     store.write(lambda: {"model": {"w": torch.tensor([1.0, float("nan")])}}, 2, wait=True)
     assert store.newest_step() == 1
@@ -112,7 +112,7 @@ def test_a_disk_that_fails_does_not_stop_training(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "file").write_text("in the way")
-    store = Checkpoints(tmp_path / "file" / "c", every_seconds=60)
+    store = Checkpointer(tmp_path / "file" / "c", every_seconds=60)
     store.write(tree, 1, wait=True)
     assert "was not written" in capsys.readouterr().err
 
@@ -142,23 +142,23 @@ def damage(path: Path, how: str) -> None:
 def test_a_damaged_checkpoint_is_passed_over_aloud(
     tmp_path: Path, how: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    store = Checkpoints(tmp_path, every_seconds=60)
+    store = Checkpointer(tmp_path, every_seconds=60)
     for step in (1, 2):
         store.write(lambda step=step: tree(step), step, wait=True)
     damage(tmp_path / "step-000000000002", how)
-    fresh = Checkpoints(tmp_path, every_seconds=60)
+    fresh = Checkpointer(tmp_path, every_seconds=60)
     assert digest(fresh.load_newest()) == digest(tree(1))
     line = capsys.readouterr().err
     assert "step-000000000002 is damaged" in line and "the one before" in line
     damage(tmp_path / "step-000000000001", how)
     with pytest.raises(shoal.UsageError, match="restore one from a copy"):
-        Checkpoints(tmp_path, every_seconds=60).load_newest()
+        Checkpointer(tmp_path, every_seconds=60).load_newest()
 
 
 @pytest.fixture(scope="module")
 def written(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("two")
-    store = Checkpoints(path, every_seconds=60)
+    store = Checkpointer(path, every_seconds=60)
     for step in (1, 2):
         store.write(lambda step=step: tree(step), step, wait=True)
     return path
@@ -181,7 +181,7 @@ def test_cut_at_any_byte_falls_back(
     file = next(last.glob("*.distcp")) if name == "data" else last / name
     whole = file.read_bytes()
     file.write_bytes(whole[: int(place * len(whole))])
-    assert digest(Checkpoints(path, every_seconds=60).load_newest()) == digest(tree(1))
+    assert digest(Checkpointer(path, every_seconds=60).load_newest()) == digest(tree(1))
     shutil.rmtree(path)
 
 
@@ -198,7 +198,7 @@ def test_a_kill_while_writing_leaves_the_one_before(
     def die(*args: Any, **named: Any) -> None:
         raise Kill
 
-    store = Checkpoints(tmp_path, every_seconds=60)
+    store = Checkpointer(tmp_path, every_seconds=60)
     store.write(tree, 1, wait=True)
     target = {"split": "_split", "save": "_digest", "manifest": "_sync", "rename": "os.replace"}[
         stage
@@ -208,7 +208,7 @@ def test_a_kill_while_writing_leaves_the_one_before(
     with pytest.raises(Kill):
         store._write(tree(2), 2)
     monkeypatch.undo()
-    again = Checkpoints(tmp_path, every_seconds=60)
+    again = Checkpointer(tmp_path, every_seconds=60)
     assert again.newest_step() == 1
     assert digest(again.load_newest()) == digest(tree())
     again.write(lambda: tree(3), 3, wait=True)
@@ -344,7 +344,7 @@ def test_resuming_another_run_says_what_differs(
     tmp_path: Path, change: dict[str, Any], named: str
 ) -> None:
     train(run_dir=tmp_path, until=3)
-    kept = digest(Checkpoints(tmp_path / "checkpoints", every_seconds=60).load_newest())
+    kept = digest(Checkpointer(tmp_path / "checkpoints", every_seconds=60).load_newest())
     change = dict(change)
     if "model" in change:
         change["model"] = change["model"]()
@@ -352,7 +352,7 @@ def test_resuming_another_run_says_what_differs(
         change["data"] = classes(change["data"])
     with pytest.raises(shoal.UsageError, match=named):
         train(run_dir=tmp_path, resume=True, **change)
-    assert digest(Checkpoints(tmp_path / "checkpoints", every_seconds=60).load_newest()) == kept
+    assert digest(Checkpointer(tmp_path / "checkpoints", every_seconds=60).load_newest()) == kept
 
 
 def test_resuming_on_other_values_of_the_same_length(tmp_path: Path) -> None:
@@ -402,10 +402,10 @@ def test_a_set_that_cannot_be_compared_is_said_to_be_so(
 def test_a_mark_is_read_where_the_run_reads() -> None:
     """With loader processes nothing is read, and so no file opened, before they are forked."""
     here, elsewhere = Noisy(None), Noisy(None)
-    assert data_mark(here) == data_mark(elsewhere, num_workers=2) != []
+    assert fingerprint_dataset(here) == fingerprint_dataset(elsewhere, num_workers=2) != []
     assert (here.reads, elsewhere.reads) == (8, 0)
     pictures = [{"image": np.full((2, 2), k), "text": "a" * k, "sizes": [k, 2.0]} for k in range(9)]
-    assert data_mark(pictures)[:6] == [0.0, 0.0, 1.0, 1.0, 2.0, 0.0]
+    assert fingerprint_dataset(pictures)[:6] == [0.0, 0.0, 1.0, 1.0, 2.0, 0.0]
 
 
 def test_no_worker_goes_on_with_other_values(tmp_path: Path) -> None:
@@ -504,12 +504,12 @@ def test_a_diverging_run_keeps_its_last_good_checkpoint(tmp_path: Path) -> None:
 
     loss.calls = 0  # type: ignore[attr-defined]
     train(run_dir=tmp_path, until=3, loss=loss)
-    kept = digest(Checkpoints(tmp_path / "checkpoints", every_seconds=60).load_newest())
+    kept = digest(Checkpointer(tmp_path / "checkpoints", every_seconds=60).load_newest())
     model = classifier()
     with pytest.raises(shoal.DivergedError, match=r"step 5 .*last good checkpoint is kept; try"):
         train(run_dir=tmp_path, resume=True, loss=loss, model=model)
     assert steps(tmp_path) == [3]
-    assert digest(Checkpoints(tmp_path / "checkpoints", every_seconds=60).load_newest()) == kept
+    assert digest(Checkpointer(tmp_path / "checkpoints", every_seconds=60).load_newest()) == kept
     assert same_bits(model, train(until=5).model)
 
 
@@ -559,12 +559,12 @@ def test_the_final_model_spares_a_file_of_the_scripts_own(tmp_path: Path) -> Non
     model = classifier()
     path = tmp_path / "model.safetensors"
     write_weights(model, path)
-    keep_final(classifier(seed=9), path)
+    write_final_weights(classifier(seed=9), path)
     assert torch.equal(load_file(path)["0.weight"], model.state_dict()["0.weight"])
     path.unlink()
-    keep_final(model, path)
+    write_final_weights(model, path)
     other = classifier(seed=9)
-    keep_final(other, path)
+    write_final_weights(other, path)
     assert torch.equal(load_file(path)["0.weight"], other.state_dict()["0.weight"])
 
 

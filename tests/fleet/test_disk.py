@@ -13,7 +13,7 @@ import pytest
 
 import shoal
 from shoal._support import journal
-from shoal.fleet.checkpoint import Checkpoints
+from shoal.fleet.checkpoint import Checkpointer
 from tests.fleet.small_fleet import classifier, same_bits, train
 
 
@@ -60,7 +60,7 @@ def leftovers(run: Path, step: int) -> Path:
 
 def test_half_written_parts_are_removed_at_the_next_save(tmp_path: Path) -> None:
     older, later = leftovers(tmp_path, 3), leftovers(tmp_path, 9)
-    store = Checkpoints(tmp_path / "checkpoints", every_seconds=60)
+    store = Checkpointer(tmp_path / "checkpoints", every_seconds=60)
     store.write(dict, 5, wait=True)
     assert not older.exists()
     assert later.exists(), "somebody may be writing it"

@@ -13,7 +13,7 @@ from torch.nn.utils.rnn import pack_sequence
 
 import shoal
 from shoal.fleet.rounds.parameter_server import ServerSeat
-from shoal.fleet.step.movement import to_device
+from shoal.fleet.step.device import to_device
 from shoal.scaling import AdaScale
 from shoal.sync import Lookahead, PowerSGD
 from shoal.testing.threads import run_workers

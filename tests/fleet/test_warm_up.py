@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from shoal.fleet.step.warm_up import warm_up
+from shoal.fleet.step.device import warm_up
 
 
 def test_it_touches_neither_generators_nor_gradient_mode() -> None:

@@ -32,7 +32,7 @@ from shoal.fleet.state import Progress
 KEPT = 3
 
 
-class Checkpoints:
+class Checkpointer:
     """The checkpoints of one run.
 
     Args:

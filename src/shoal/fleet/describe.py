@@ -11,7 +11,7 @@ from typing import Any
 from shoal import __version__
 from shoal.fleet.replica import on_host
 from shoal.fleet.state import Progress
-from shoal.fleet.step.executor import Committed, Stepper
+from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.plan import Batching
 from shoal.scaling.contract import Rule, optimizer_kind
 from shoal.scaling.learning_rate import LearningRate
@@ -40,9 +40,9 @@ def installed(package: str) -> str | None:
 
 
 def describe(
-    stepper: Stepper,
+    stepper: StepExecutor,
     cut: Batching,
-    last: Committed,
+    last: CommittedStep,
     progress: Progress,
     settings: Mapping[str, Any],
 ) -> dict[str, Any]:

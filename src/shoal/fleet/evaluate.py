@@ -24,10 +24,10 @@ from shoal.distributed.base import Membership, World
 from shoal.distributed.single import AloneWorld
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.arguments import check_chunk
-from shoal.fleet.gather import gather
+from shoal.fleet.gather import all_gather_bytes
 from shoal.fleet.loop import Loop
 from shoal.fleet.state import Evaluation, Progress
-from shoal.fleet.step.movement import to_device
+from shoal.fleet.step.device import to_device
 
 
 class Missed(Exception):
@@ -167,7 +167,7 @@ def run_rounds(
         ]
         waiting()
         try:
-            gathered, flags = gather(world, membership, payloads, device)
+            gathered, flags = all_gather_bytes(world, membership, payloads, device)
         except ExchangeFailed:
             world.settle(None)
             continue

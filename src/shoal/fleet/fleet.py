@@ -16,20 +16,20 @@ from shoal.distributed.base import World
 from shoal.errors import UsageError
 from shoal.fleet.arguments import check_chunk, check_loss, check_sizes
 from shoal.fleet.batch_policy import BatchPolicy
-from shoal.fleet.checkpoint import Checkpoints
+from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.describe import describe, learning_rate
 from shoal.fleet.loop import Loop
 from shoal.fleet.record import Recorder
 from shoal.fleet.replica import Replica, Stateful
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.output_model import Which
-from shoal.fleet.rounds.probe import LossSum, Probe
+from shoal.fleet.rounds.score import LossSum, ProbeScorer
 from shoal.fleet.scoring import Scoring
-from shoal.fleet.step.executor import Committed, Stepper
+from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.guards import check_parameters
 from shoal.fleet.step.plan import Batching
 from shoal.fleet.training_set import TrainingSet
-from shoal.fleet.weights import keep_final, write_weights
+from shoal.fleet.weights import write_final_weights, write_weights
 from shoal.scaling.schedules import Schedule
 from shoal.sync.choice import check_probe
 
@@ -47,7 +47,7 @@ class Fleet:
         world: World,
         *,
         recorder: Recorder,
-        checkpoints: Checkpoints | None,
+        checkpoints: Checkpointer | None,
         policy: BatchPolicy,
         schedule: Schedule,
         settings: Mapping[str, Any],
@@ -56,7 +56,7 @@ class Fleet:
         rounds: Rounds | None = None,
     ) -> None:
         self._replica = replica
-        self._stepper: Stepper = replica.stepper
+        self._stepper: StepExecutor = replica.stepper
         self._model = replica.stepper.model
         self._progress = replica.progress
         self._world = world
@@ -159,7 +159,7 @@ class Fleet:
         if run_dir is None or self._progress.bodies < total or not self.is_primary:
             return
         try:
-            keep_final(self._scoring.delivered(None), run_dir / "model.safetensors")
+            write_final_weights(self._scoring.delivered(None), run_dir / "model.safetensors")
         except Exception as error:  # nobody asked for this file: its failure ends nothing
             print(f"shoal: no final model in {run_dir} ({error})", file=sys.stderr, flush=True)
 
@@ -356,7 +356,7 @@ class Fleet:
                 f"test = {len(test)} samples without indices; an overlap shows only where both are known; "
                 "pass indices=, the probe's places in the same data set, too"
             )
-        self._rounds.score.probe = Probe(
+        self._rounds.score.probe = ProbeScorer(
             self._model,
             self._rounds.flat,
             dataset,
@@ -414,5 +414,5 @@ class Fleet:
             self._loop.total_samples = total
             self._stepper.rate = learning_rate(self._stepper.rule, self._schedule, total)
 
-    def _describe(self, cut: Batching, last: Committed) -> dict[str, Any]:
+    def _describe(self, cut: Batching, last: CommittedStep) -> dict[str, Any]:
         return describe(self._stepper, cut, last, self._progress, self._settings)

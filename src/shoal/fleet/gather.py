@@ -9,7 +9,7 @@ import torch
 from shoal.distributed.base import Membership, World
 
 
-def gather(
+def all_gather_bytes(
     world: World, membership: Membership, mine: Sequence[bytes], device: torch.device
 ) -> tuple[list[bytes], torch.Tensor]:
     """Give every worker the bytes of all ranks.

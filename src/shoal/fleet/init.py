@@ -24,7 +24,7 @@ from shoal.errors import ShoalError, UsageError
 from shoal.fleet.arguments import check_init, check_rule, check_seed, check_sync
 from shoal.fleet.batch_policy import BatchPolicy
 from shoal.fleet.batch_policy import batch_policy as _policy
-from shoal.fleet.checkpoint import Checkpoints
+from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.loop import Loop
@@ -33,11 +33,10 @@ from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.build import RoundOptions, round_parts
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.state import Evaluation, Progress
-from shoal.fleet.step.executor import Stepper
+from shoal.fleet.step.device import check_precision, install_autocast, warm_up
+from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.norm import install_norm
-from shoal.fleet.step.precision import check_precision, install_autocast
 from shoal.fleet.step.sync_norm import SyncStatistics
-from shoal.fleet.step.warm_up import warm_up
 from shoal.scaling import Rule, Schedule, Unscaled, check_optimizer, schedules
 from shoal.sync import AllReduce, SyncRule
 
@@ -211,7 +210,7 @@ def _parts(
     link: GroupLink | None,
     options: RoundOptions,
     seed: int,
-    checkpoints: Checkpoints | None,
+    checkpoints: Checkpointer | None,
     deterministic: bool,
     norm_sync: SyncStatistics | None,
 ) -> _Parts:
@@ -223,7 +222,7 @@ def _parts(
                 "whose replicas differ, such as Leader(), or leave the argument out"
             )
         progress = Progress(seed=seed)
-        stepper = Stepper(
+        stepper = StepExecutor(
             model,
             optimizer,
             world=world,
@@ -261,13 +260,13 @@ def _checkpoints(
     link: GroupLink | None,
     every: float,
     resume: bool | None,
-) -> Checkpoints | None:
+) -> Checkpointer | None:
     """Where this worker's state is written; groups differ, so each has a place of its own."""
     if directory is None:
         return None
     place = Path(directory) / "checkpoints"
     place = place if link is None else place / f"group-{link.group}"
-    checkpoints = Checkpoints(place, every_seconds=every)
+    checkpoints = Checkpointer(place, every_seconds=every)
     _check_resume(checkpoints, Path(directory), resume)
     return checkpoints
 
@@ -348,7 +347,7 @@ def _join_fleet(device: torch.device) -> World:
     )
 
 
-def _check_resume(checkpoints: Checkpoints, directory: Path, resume: bool | None) -> None:
+def _check_resume(checkpoints: Checkpointer, directory: Path, resume: bool | None) -> None:
     if "SHOAL_CONTROL" in os.environ:
         return
     if resume is None:

@@ -21,14 +21,14 @@ from shoal.data.randomness import sample_seed
 from shoal.distributed.base import Membership, World
 from shoal.errors import ExchangeFailed, ResumableStop, ShoalError, UsageError
 from shoal.fleet.bodies import Bodies
-from shoal.fleet.checkpoint import Checkpoints
-from shoal.fleet.gather import gather
+from shoal.fleet.checkpoint import Checkpointer
+from shoal.fleet.gather import all_gather_bytes
 from shoal.fleet.mishap import Mishap
 from shoal.fleet.record import Recorder, resized
 from shoal.fleet.replica import Replica
 from shoal.fleet.stage import Stage
-from shoal.fleet.step.executor import Committed
-from shoal.fleet.step.movement import to_device
+from shoal.fleet.step.device import to_device
+from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import Batching, StepPlan
 
 if TYPE_CHECKING:
@@ -58,17 +58,17 @@ class Loop:
         world: World,
         *,
         recorder: Recorder,
-        checkpoints: Checkpoints | None,
+        checkpoints: Checkpointer | None,
         device: torch.device,
         prepare: Callable[[Batching], None],
-        describe: Callable[[Batching, Committed], dict[str, Any]],
+        describe: Callable[[Batching, CommittedStep], dict[str, Any]],
         close: Callable[[], None],
     ) -> None:
         self.replica = replica
         self.world = world
         self.device = device
         self.membership: Membership | None = None
-        self.last: Committed | None = None
+        self.last: CommittedStep | None = None
         self.out = False
         self.stage = Stage()
         self.served: dict[str, Served] = {}
@@ -205,7 +205,7 @@ class Loop:
             self.phase("exchange")
             self._broken = True
             try:
-                _, flags = gather(self.world, membership, [b""], self.device)
+                _, flags = all_gather_bytes(self.world, membership, [b""], self.device)
             except ExchangeFailed:
                 self.world.settle(None)
                 continue
@@ -292,7 +292,7 @@ class Loop:
             self._recorder.event({"kind": "checkpoint", "step": self._progress.step})
         return True
 
-    def _noted(self, done: Committed) -> None:
+    def _noted(self, done: CommittedStep) -> None:
         """A step has been committed; nothing has been made of it yet."""
 
     # -- leaving ----------------------------------------------------------------------------------

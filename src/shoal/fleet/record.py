@@ -12,7 +12,7 @@ from shoal._support.journal import Journal
 from shoal.distributed.base import Change, World
 from shoal.fleet.batch_policy import idle_remedy, idle_workers
 from shoal.fleet.state import Progress
-from shoal.fleet.step.executor import Committed
+from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import StepPlan
 from shoal.scaling import Rule, check_range
 
@@ -59,7 +59,7 @@ class Recorder:
         workers: int,
         total_samples: int | None,
         plan: StepPlan | None,
-        last: Committed | None,
+        last: CommittedStep | None,
     ) -> None:
         """Renew what the supervisor is told with every phase."""
         now: dict[str, float | int | str] = {
@@ -116,7 +116,7 @@ class Recorder:
         self._world.report({**self._standing, "phase": phase})
 
     def committed(
-        self, done: Committed, progress: Progress, *, samples: int | None = None
+        self, done: CommittedStep, progress: Progress, *, samples: int | None = None
     ) -> list[dict[str, object]]:
         """Write one committed step; returns the membership events it brought to an end.
 
@@ -143,7 +143,9 @@ class Recorder:
         self._last_commit, self._gap_from = moment, None
         return rows
 
-    def _store(self, done: Committed, progress: Progress, now: float, samples: int | None) -> None:
+    def _store(
+        self, done: CommittedStep, progress: Progress, now: float, samples: int | None
+    ) -> None:
         """Write one metrics row; a full disk costs the metrics, not the training."""
         if self.run_dir is None or "metrics" in self._ended:
             return
@@ -244,7 +246,7 @@ def resized(before: int, after: int) -> list[Change]:
     return [Change(kind=kind, workers_before=before, workers_after=after, names=())]
 
 
-def _speaks(done: Committed, joined: set[str]) -> bool:
+def _speaks(done: CommittedStep, joined: set[str]) -> bool:
     """One worker reports the changes: the first in rank that was there before them."""
     membership = done.plan.membership
     old = [rank for rank, name in enumerate(membership.names) if name not in joined]
@@ -252,7 +254,7 @@ def _speaks(done: Committed, joined: set[str]) -> bool:
 
 
 def _membership_event(
-    change: Change, done: Committed, progress: Progress, now: float, gap: float
+    change: Change, done: CommittedStep, progress: Progress, now: float, gap: float
 ) -> dict[str, object]:
     return {
         "kind": change.kind,

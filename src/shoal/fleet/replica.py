@@ -16,8 +16,8 @@ from torch import Tensor
 from shoal.distributed.base import Position, Tree
 from shoal.errors import UsageError
 from shoal.fleet.state import FORMAT, Evaluation, Progress
-from shoal.fleet.step.executor import Stepper
-from shoal.fleet.weights import bare
+from shoal.fleet.step.executor import StepExecutor
+from shoal.fleet.weights import unwrap_compiled
 from shoal.scaling.contract import optimizer_kind
 
 
@@ -50,7 +50,7 @@ class Replica:
 
     def __init__(
         self,
-        stepper: Stepper,
+        stepper: StepExecutor,
         *,
         progress: Progress,
         evaluation: Evaluation,
@@ -152,7 +152,7 @@ class Replica:
             "resumed": self.is_resumed,
             "progress": self.progress.state_dict(),
             "evaluation": self.evaluation.state_dict(),
-            "model": dict(bare(self.stepper.model).state_dict()),
+            "model": dict(unwrap_compiled(self.stepper.model).state_dict()),
             "optimizer_kind": _kind(self.stepper.optimizer),
             "optimizer": self.stepper.optimizer.state_dict(),
             "base_lrs": list(self.stepper.base_lrs),
@@ -216,7 +216,7 @@ class Replica:
                 f"{values['optimizer_kind']} (kind, parameters of each group); its buffers would not fit; pass "
                 "the same optimizer, or start a new run directory"
             )
-        bare(self.stepper.model).load_state_dict(values["model"])
+        unwrap_compiled(self.stepper.model).load_state_dict(values["model"])
         try:
             self.stepper.optimizer.load_state_dict(values["optimizer"])
         except (ValueError, KeyError) as error:
@@ -262,7 +262,10 @@ class Replica:
         return sync.state() if sync is not None else []
 
     def _check_model(self, given: Mapping[str, Tensor]) -> None:
-        own = {name: tuple(t.shape) for name, t in bare(self.stepper.model).state_dict().items()}
+        own = {
+            name: tuple(t.shape)
+            for name, t in unwrap_compiled(self.stepper.model).state_dict().items()
+        }
         other = {name: tuple(t.shape) for name, t in given.items()}
         if own == other:
             return

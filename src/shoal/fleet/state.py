@@ -70,7 +70,7 @@ class Progress:
         bodies: bodies of ``fleet.epochs`` that have come to their end; between an epoch's last step and
             the end of its body one less than ``epoch``.
         row: id of the last committed training step, for merging metrics along the lineage.
-        mark: of the training set's values, see :mod:`shoal.fleet.data_mark`; empty if there is none.
+        mark: of the training set's values, see :mod:`shoal.fleet.fingerprint`; empty if there is none.
         sets_differ: whether epochs were trained on sets of different values.
         workers: of the last exchange; 0 before the first.
     """

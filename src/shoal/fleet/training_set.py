@@ -7,7 +7,7 @@ from typing import Any
 
 from shoal.data.draws import Draws
 from shoal.errors import UsageError
-from shoal.fleet.data_mark import data_mark, marks_agree
+from shoal.fleet.fingerprint import fingerprint_dataset, fingerprints_match
 from shoal.fleet.state import Progress
 
 
@@ -72,7 +72,7 @@ class TrainingSet:
                 file=sys.stderr,
                 flush=True,
             )
-        elif not marks_agree(progress.mark, mark):
+        elif not fingerprints_match(progress.mark, mark):
             if resumed:
                 self._compare_with_run()
             progress.sets_differ = True
@@ -103,5 +103,5 @@ class TrainingSet:
         """Read in every epoch, on which samples may depend; loader processes keep the set as they found it."""
         dataset, num_workers, _ = self._asked
         if self._marked is None or not num_workers:
-            self._marked = data_mark(dataset, num_workers)
+            self._marked = fingerprint_dataset(dataset, num_workers)
         return self._marked

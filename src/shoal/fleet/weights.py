@@ -14,7 +14,7 @@ from torch import nn
 FINAL = {"written_by": "the end of a shoal run"}
 
 
-def bare(model: nn.Module) -> nn.Module:
+def unwrap_compiled(model: nn.Module) -> nn.Module:
     """The module that torch.compile has wrapped, so that names are the same with and without it."""
     inner = getattr(model, "_orig_mod", model)
     return inner if isinstance(inner, nn.Module) else model
@@ -32,7 +32,7 @@ def write_weights(
     """
     tensors = {
         name: value.detach().to("cpu", copy=True).contiguous()
-        for name, value in bare(model).state_dict().items()
+        for name, value in unwrap_compiled(model).state_dict().items()
         if isinstance(value, torch.Tensor)
     }
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -48,7 +48,7 @@ def write_weights(
         part.unlink(missing_ok=True)
 
 
-def keep_final(model: nn.Module, path: Path) -> None:
+def write_final_weights(model: nn.Module, path: Path) -> None:
     """Write the model of a finished run, unless the script has put a file of its own there.
 
     Raises:

@@ -25,7 +25,7 @@ from shoal.distributed.elastic.timeouts import Timing
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.rounds.parameter_server_client import Visitor
 from shoal.fleet.step.norm import RunningStatistics
@@ -81,7 +81,7 @@ class _Worker:
         rounds = Rounds(
             job.rule,
             flat=flat,
-            beside=Beside(flat, optimizer, RunningStatistics(model)),
+            beside=AuxiliaryStateView(flat, optimizer, RunningStatistics(model)),
             world=self._world,
             carrier=self._carrier,
             wire="full",

@@ -26,8 +26,12 @@ from shoal.fleet.groups.segment import Segment, SegmentDraws
 from shoal.fleet.groups.sent import SeatMeter, SentToGroups
 from shoal.fleet.groups.spread import tell, unpacked
 from shoal.fleet.rounds.build import RoundOptions
-from shoal.fleet.rounds.flat import Beside, FlatWeights
-from shoal.fleet.rounds.tree import TreeBeside, TreeWeights
+from shoal.fleet.rounds.flat import (
+    AuxiliaryStateView,
+    FlatWeights,
+    SnapshotAuxiliaryView,
+    SnapshotWeights,
+)
 from shoal.fleet.step.norm import RunningStatistics
 from shoal.sync.traffic import Transfer
 
@@ -143,16 +147,16 @@ def test_a_group_that_missed_a_round_of_one_common_state_is_brought_up_to_date()
 # -- weights put aside ----------------------------------------------------------------------------------
 
 
-def task() -> tuple[nn.Module, FlatWeights, torch.optim.Optimizer, Beside]:
+def task() -> tuple[nn.Module, FlatWeights, torch.optim.Optimizer, AuxiliaryStateView]:
     torch.manual_seed(3)
     model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 2))
     flat = FlatWeights(model)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
-    beside = Beside(flat, optimizer, RunningStatistics(model))
+    beside = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
     return model, flat, optimizer, beside
 
 
-def stepped() -> tuple[nn.Module, FlatWeights, torch.optim.Optimizer, Beside]:
+def stepped() -> tuple[nn.Module, FlatWeights, torch.optim.Optimizer, AuxiliaryStateView]:
     made = task()
     made[0](torch.randn(6, 3)).square().sum().backward()
     made[2].step()
@@ -223,9 +227,9 @@ def test_a_blank_group_sees_another_groups_state_as_that_one_does() -> None:
         packed({"model": dict(model.state_dict()), "optimizer": optimizer.state_dict()})
     )
     blank_model, blank_flat, blank_optimizer, _ = task()
-    weights = TreeWeights(tree, blank_model, blank_flat, unknown=False)
+    weights = SnapshotWeights(tree, blank_model, blank_flat, unknown=False)
     assert torch.equal(weights.x, flat.x)
-    there = TreeBeside(tree, blank_model, blank_flat, blank_optimizer)
+    there = SnapshotAuxiliaryView(tree, blank_model, blank_flat, blank_optimizer)
     seen, own = there.carried(), beside.carried()
     for name in ("momentum", "statistics"):
         one, other = getattr(seen, name), getattr(own, name)
@@ -246,7 +250,7 @@ def test_a_blank_group_sees_another_groups_state_as_that_one_does() -> None:
 def test_unknown_weights_stay_those_of_the_snapshot_unless_a_leader_gives_its_own() -> None:
     model, flat, *_ = task()
     tree: dict[str, Any] = unpacked(packed({"model": dict(model.state_dict())}))
-    weights = TreeWeights(tree, model, flat, unknown=True)
+    weights = SnapshotWeights(tree, model, flat, unknown=True)
     assert bool(torch.isnan(weights.x).all())
     weights.store()
     assert all(torch.equal(tree["model"][k], v) for k, v in model.state_dict().items())
@@ -265,7 +269,7 @@ def test_tied_weights_are_stored_under_each_of_their_names() -> None:
     model = Tied()
     flat = FlatWeights(model)
     tree: dict[str, Any] = {"model": {k: v.clone() for k, v in model.state_dict().items()}}
-    weights = TreeWeights(tree, model, flat, unknown=False)
+    weights = SnapshotWeights(tree, model, flat, unknown=False)
     weights.write(torch.ones_like(weights.x))
     weights.store()
     assert bool(

@@ -15,7 +15,7 @@ from shoal.distributed.base import Meeting, Membership
 from shoal.distributed.single import Done
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.transport import ChainCarrier
 from shoal.fleet.step.buffers import ModelBuffers
 from shoal.fleet.step.norm import RunningStatistics
@@ -81,7 +81,7 @@ class Worker:
         self.rounds = Rounds(
             rule,
             flat=flat,
-            beside=Beside(flat, self.optimizer, norm, ModelBuffers(model, norm)),
+            beside=AuxiliaryStateView(flat, self.optimizer, norm, ModelBuffers(model, norm)),
             world=world,
             carrier=ChainCarrier(world),
             wire="full",

@@ -20,7 +20,7 @@ from shoal.fleet.batch_policy import batch_policy
 from shoal.fleet.record import Recorder
 from shoal.fleet.rounds.board_accounts import BoardAccounts, answer
 from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.leading import Led
 from shoal.fleet.rounds.pool import length
 from shoal.fleet.rounds.snapshots import Follower
@@ -66,7 +66,7 @@ class Worker:
         self.rounds = Rounds(
             rule,
             flat=self.flat,
-            beside=Beside(self.flat, optimizer, RunningStatistics(self.model)),
+            beside=AuxiliaryStateView(self.flat, optimizer, RunningStatistics(self.model)),
             world=world,
             carrier=ChainCarrier(world),
             wire="full",

@@ -18,14 +18,14 @@ from shoal.distributed.single import AloneWorld
 from shoal.errors import UsageError
 from shoal.fleet.describe import learning_rate
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.names import worker_number
 from shoal.fleet.rounds.parameter_server import ServerSeat
-from shoal.fleet.rounds.probe import Probe
-from shoal.fleet.rounds.stepper import Clock, LocalStepper
+from shoal.fleet.rounds.score import ProbeScorer
 from shoal.fleet.rounds.transport import ChainCarrier
 from shoal.fleet.rounds.trigger import TotalCount, check_trigger
 from shoal.fleet.state import Progress
+from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
 from shoal.fleet.step.norm import RunningStatistics
 from shoal.fleet.step.plan import StepPlan
 from shoal.scaling import Unscaled
@@ -239,10 +239,10 @@ def test_momentum_and_statistics_are_carried_as_rows() -> None:
     model = small()
     optimizer = torch.optim.Adam(model.parameters())
     flat = FlatWeights(model)
-    assert not Beside(flat, optimizer, RunningStatistics(model)).carried().momentum
+    assert not AuxiliaryStateView(flat, optimizer, RunningStatistics(model)).carried().momentum
     model(torch.randn(6, 3)).sum().backward()
     optimizer.step()
-    beside = Beside(flat, optimizer, RunningStatistics(model))
+    beside = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
     carried = beside.carried()
     kinds = {name.split(".", 1)[1] for name in carried.momentum}
     assert kinds == {"exp_avg", "exp_avg_sq", "step"}
@@ -261,7 +261,7 @@ def test_momentum_and_statistics_are_carried_as_rows() -> None:
     assert torch.equal(optimizer.state[model[0].weight]["exp_avg"], moved * 2)
     assert torch.equal(model[1].running_mean, mean + 1)
     assert torch.equal(model[1].num_batches_tracked, count + 1)
-    other = Beside(flat, optimizer, RunningStatistics(model))
+    other = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
     other.load_state_dict(beside.state_dict())
     assert list(other.carried().slow_momentum) == ["0.exp_avg"]
 
@@ -277,7 +277,7 @@ def test_what_an_optimizer_does_not_begin_at_zero_is_no_momentum(
     for _ in range(2):
         model(torch.randn(6, 3)).square().sum().backward()
         optimizer.step()
-    beside, state = Beside(flat, optimizer, RunningStatistics(model)), optimizer.state
+    beside, state = AuxiliaryStateView(flat, optimizer, RunningStatistics(model)), optimizer.state
     carried, before = beside.carried(), state[model[0].weight][scale].clone()
     pull = Pull(toward="workers", fraction=0.1, rows=(0,), sources=(1, 1))
     gone = merge_momentum("reset", carried.momentum, pull, Stacked(1))
@@ -304,7 +304,7 @@ def test_a_parameter_that_others_alone_have_used_can_be_trained_here_later(
     """A round that moves momentum brings it here, and the optimizer then finds all that it keeps."""
     model, plain = small(), small()
     optimizer, flat = kind(model.parameters(), lr=0.01), FlatWeights(model)  # type: ignore[call-arg]
-    beside = Beside(flat, optimizer, RunningStatistics(model))
+    beside = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
     model[0](torch.ones(5, 3)).sum().backward()
     optimizer.step()
     beside.expect(beside.buffer_names())
@@ -324,7 +324,7 @@ def test_parameters_that_no_optimizer_updates_have_no_momentum() -> None:
     optimizer, flat = torch.optim.Adam(model[2].parameters()), FlatWeights(model)
     model(torch.randn(6, 3)).sum().backward()
     optimizer.step()
-    beside = Beside(flat, optimizer, RunningStatistics(model))
+    beside = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
     beside.expect(beside.buffer_names())
     beside.take(beside.carried())
     assert len(optimizer.state_dict()["state"]) == 2
@@ -353,13 +353,13 @@ def stepper():
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     progress = Progress(commits=0, samples=64)
-    made = LocalStepper(model, optimizer, rule=Unscaled(), clock=Clock(progress))
+    made = LocalStepExecutor(model, optimizer, rule=Unscaled(), clock=LocalProgress(progress))
     made.rate = learning_rate(Unscaled(), shoal.schedules.constant(), None)
     yield made
     made.close()
 
 
-def one_step(stepper: LocalStepper, scale: float) -> Any:
+def one_step(stepper: LocalStepExecutor, scale: float) -> Any:
     stepper.open(plan(0, 4))
     stepper.add(
         stepper.model(torch.ones(4, 2)).mean() * scale,
@@ -371,7 +371,9 @@ def one_step(stepper: LocalStepper, scale: float) -> Any:
     return stepper.finish()
 
 
-def test_a_loss_that_is_not_finite_is_counted_and_changes_nothing(stepper: LocalStepper) -> None:
+def test_a_loss_that_is_not_finite_is_counted_and_changes_nothing(
+    stepper: LocalStepExecutor,
+) -> None:
     stepper.clock.met("t", 8)
     before = stepper.model.weight.detach().clone()
     done = one_step(stepper, math.nan)
@@ -386,7 +388,7 @@ def test_a_loss_that_is_not_finite_is_counted_and_changes_nothing(stepper: Local
 
 def test_the_clock_is_the_fleets_until_the_next_meeting() -> None:
     progress = Progress(commits=0, samples=20, cursor=4)
-    clock = Clock(progress)
+    clock = LocalProgress(progress)
     clock.met("t", 8)
     assert clock.cursor == 4
     for _ in range(3):
@@ -401,7 +403,7 @@ def test_the_clock_is_the_fleets_until_the_next_meeting() -> None:
 
 
 def test_the_clock_of_a_slow_worker_is_told_how_far_the_others_are() -> None:
-    clock = Clock(Progress(commits=0, samples=1000, cursor=100))
+    clock = LocalProgress(Progress(commits=0, samples=1000, cursor=100))
     clock.met("t", 8)
     clock.heard(100)
     for _ in range(2):
@@ -430,7 +432,7 @@ def test_a_probe_scores_any_weights_and_leaves_the_workers_alone() -> None:
         return model(batch[0]).square().sum(), len(batch[0])
 
     data = (torch.randn(10, 3),)
-    probe = Probe(
+    probe = ProbeScorer(
         model, flat, data, loss, local_batch=4, device=torch.device("cpu"), kept=nullcontext
     )
     before, statistics = flat.flat.clone(), model[1].running_mean.clone()
@@ -453,7 +455,7 @@ def test_a_follower_judges_a_leader_beside_no_statistics_of_its_own() -> None:
     def loss(model: nn.Module, batch: Any) -> tuple[torch.Tensor, int]:
         return model(batch[0]).square().sum(), len(batch[0])
 
-    probe = Probe(
+    probe = ProbeScorer(
         model, flat, data, loss, local_batch=40, device=torch.device("cpu"), kept=nullcontext
     )
     leader = flat.x.clone()

@@ -15,7 +15,7 @@ from shoal.distributed.base import Meeting, Membership
 from shoal.distributed.single import AloneWorld
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.rounds.parameter_server_client import ServerLost, Visitor
 from shoal.fleet.step.norm import RunningStatistics
@@ -56,7 +56,7 @@ class Worker:
         self.rounds = Rounds(
             rule,
             flat=self.flat,
-            beside=Beside(self.flat, self.optimizer, RunningStatistics(self.model)),
+            beside=AuxiliaryStateView(self.flat, self.optimizer, RunningStatistics(self.model)),
             world=world,
             carrier=self.carrier,
             wire=wire,

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from torch import Tensor
 
-from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.sync.policies import Carried
 
 
@@ -42,7 +42,7 @@ class HeldWeights(FlatWeights):
             self.flat, self.is_written = x[0], True
 
 
-class HeldBeside(Beside):
+class HeldBeside(AuxiliaryStateView):
     """Momentum and statistics; what a round makes of them stays here.
 
     Args:
@@ -52,7 +52,7 @@ class HeldBeside(Beside):
         after: what a round has made of them; None: nothing.
     """
 
-    def __init__(self, beside: Beside) -> None:
+    def __init__(self, beside: AuxiliaryStateView) -> None:
         self._real = beside
         self.after: Carried | None = None
 
@@ -74,7 +74,7 @@ class HeldBeside(Beside):
         return self._real.buffer_names()
 
     def expect(self, names: Iterable[str]) -> None:
-        """See :class:`~shoal.fleet.rounds.flat.Beside`."""
+        """See :class:`~shoal.fleet.rounds.flat.AuxiliaryStateView`."""
         self._real.expect(names)
 
     def state_dict(self) -> dict[str, Tensor]:

@@ -13,16 +13,16 @@ from torch import nn
 from shoal.distributed.base import World
 from shoal.distributed.single import AloneWorld
 from shoal.errors import UsageError
-from shoal.fleet.checkpoint import Checkpoints
+from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.groups.link import GroupLink
 from shoal.fleet.groups.replica import GroupReplica
 from shoal.fleet.groups.representative import Delegate
 from shoal.fleet.groups.rounds import GroupRounds
 from shoal.fleet.groups.sent import SentToGroups
 from shoal.fleet.rounds.build import RoundOptions
-from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.state import Evaluation, Progress
-from shoal.fleet.step.executor import Stepper
+from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.strategies.hierarchical import GroupLoop
 from shoal.scaling import Rule
 from shoal.sync import AllReduce
@@ -94,7 +94,7 @@ def group_parts(
     link: GroupLink,
     options: RoundOptions,
     seed: int,
-    checkpoints: Checkpoints | None,
+    checkpoints: Checkpointer | None,
 ) -> GroupParts:
     """The replica, the rule and the loop of a worker.
 
@@ -104,7 +104,7 @@ def group_parts(
     check_between_groups(rule, options)
     flat = FlatWeights(model)
     progress = Progress(seed=seed)
-    stepper = Stepper(
+    stepper = StepExecutor(
         model,
         optimizer,
         world=world,
@@ -118,7 +118,7 @@ def group_parts(
     rounds = GroupRounds(
         rule,
         flat=flat,
-        beside=Beside(flat, optimizer, stepper.norm, stepper.buffers),
+        beside=AuxiliaryStateView(flat, optimizer, stepper.norm, stepper.buffers),
         world=AloneWorld(),
         carrier=sent,
         wire="bf16" if options.wire == "bf16" else "full",

@@ -28,11 +28,11 @@ from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.groups.rounds import GroupRounds
 from shoal.fleet.groups.sent import SeatMeter, SentToGroups
 from shoal.fleet.rounds.exchange import FleetExchange
+from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
 from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.rounds.output_model import common, serve
-from shoal.fleet.rounds.tree import TreeBeside, TreeWeights
 from shoal.fleet.state import child
-from shoal.fleet.weights import bare
+from shoal.fleet.weights import unwrap_compiled
 from shoal.sync.contract import Event
 from shoal.transfer.serialization import encode
 
@@ -348,15 +348,17 @@ class Delegate:
         found: dict[str, Any] = {}
         for which in common(own.rule):
             model = serve(which, own, exchange, self._replica.stepper, step).model  # type: ignore[arg-type]
-            found[which] = dict(bare(model).state_dict())
+            found[which] = dict(unwrap_compiled(model).state_dict())
         exchange.confirm()
         return found
 
     def _as_newcomer(self, tree: dict[str, Any], seat: Seat, *, unknown: bool) -> GroupRounds:
         stepper, flat = self._replica.stepper, self._rounds.flat
         found = self._rounds.aside(
-            flat=TreeWeights(tree, stepper.model, flat, unknown=unknown),
-            beside=TreeBeside(tree, stepper.model, flat, stepper.optimizer, stepper.buffers),
+            flat=SnapshotWeights(tree, stepper.model, flat, unknown=unknown),
+            beside=SnapshotAuxiliaryView(
+                tree, stepper.model, flat, stepper.optimizer, stepper.buffers
+            ),
             world=seat.world,
             carrier=seat.carrier,
         )
@@ -368,7 +370,7 @@ class Delegate:
         """The state after a meeting, as far as it is another one."""
         flat, beside = own.flat, own.beside
         if tree is not None:
-            assert isinstance(flat, TreeWeights)
+            assert isinstance(flat, SnapshotWeights)
             flat.store()
             tree["extra"][GROUP_STATE]["rounds"] = own.state_dict()
             return {"tree": tree}

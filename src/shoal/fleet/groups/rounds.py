@@ -11,7 +11,7 @@ from shoal.distributed.base import MeetingWorld
 from shoal.fleet.groups.link import group_number
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.parameter_server import ServerSeat
 from shoal.fleet.rounds.transport import Carrier
 from shoal.sync.contract import Event
@@ -29,7 +29,12 @@ class GroupRounds(Rounds):
     number = staticmethod(group_number)
 
     def aside(
-        self, *, flat: FlatWeights, beside: Beside, world: MeetingWorld, carrier: Carrier
+        self,
+        *,
+        flat: FlatWeights,
+        beside: AuxiliaryStateView,
+        world: MeetingWorld,
+        carrier: Carrier,
     ) -> GroupRounds:
         """The same state over weights that are put aside, able to meet others; this one stays as it is."""
         twin = GroupRounds(

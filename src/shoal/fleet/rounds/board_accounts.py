@@ -12,8 +12,8 @@ from shoal.fleet.record import Recorder
 from shoal.fleet.rounds.accounts import Accounts
 from shoal.fleet.rounds.pool import Lease, LostPolicy, portions
 from shoal.fleet.rounds.snapshots import RowBoard
-from shoal.fleet.rounds.stepper import LocalStepper
 from shoal.fleet.state import Progress
+from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import Batching
 from shoal.fleet.strategies.sync_point import whole
 
@@ -76,7 +76,7 @@ class BoardAccounts:
         board: LeaseBoard,
         name: str,
         accounts: Accounts,
-        stepper: LocalStepper,
+        stepper: LocalStepExecutor,
         progress: Progress,
         recorder: Recorder,
         *,

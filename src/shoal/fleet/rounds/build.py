@@ -14,16 +14,16 @@ from shoal.distributed.base import MeetingWorld, World
 from shoal.distributed.single import AloneWorld
 from shoal.distributed.static import FixedWorld
 from shoal.errors import UsageError
-from shoal.fleet.checkpoint import Checkpoints
+from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.loop import Loop
 from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.rounds.replica import RoundReplica
-from shoal.fleet.rounds.stepper import Clock, LocalStepper
 from shoal.fleet.rounds.transport import Carrier, ChainCarrier
 from shoal.fleet.rounds.trigger import Fixed, TotalCount, Trigger, check_trigger
 from shoal.fleet.state import Evaluation, Progress
+from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
 from shoal.fleet.strategies.periodic import RoundLoop
 from shoal.scaling import Rule
 from shoal.sync.contract import SyncRule
@@ -82,7 +82,7 @@ def round_parts(
     world: World,
     options: RoundOptions,
     seed: int,
-    checkpoints: Checkpoints | None,
+    checkpoints: Checkpointer | None,
 ) -> RoundParts:
     """The replica, the rounds and the loop of a worker.
 
@@ -93,11 +93,11 @@ def round_parts(
     meeting_world = _meets(world, rule)
     flat = FlatWeights(model)
     progress = Progress(seed=seed)
-    stepper = LocalStepper(model, optimizer, rule=scaling, clock=Clock(progress))
+    stepper = LocalStepExecutor(model, optimizer, rule=scaling, clock=LocalProgress(progress))
     rounds = Rounds(
         rule,
         flat=flat,
-        beside=Beside(flat, optimizer, stepper.norm, stepper.buffers),
+        beside=AuxiliaryStateView(flat, optimizer, stepper.norm, stepper.buffers),
         world=meeting_world,
         carrier=_carrier(meeting_world),
         wire="bf16" if options.wire == "bf16" else "full",

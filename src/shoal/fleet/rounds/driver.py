@@ -13,12 +13,12 @@ from torch import Tensor
 from shoal.distributed.base import Meeting, MeetingWorld
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.rounds.exchange import FleetExchange, check_shapes
-from shoal.fleet.rounds.flat import Beside, FlatWeights
+from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.late import LateExchange
 from shoal.fleet.rounds.leading import Led, arrived, note_leader
 from shoal.fleet.rounds.names import worker_number
 from shoal.fleet.rounds.parameter_server import ServerSeat
-from shoal.fleet.rounds.score import OwnScore
+from shoal.fleet.rounds.score import WorkerScore
 from shoal.fleet.rounds.transport import Carrier, LeaderLost
 from shoal.sync.apart import visit
 from shoal.sync.contract import Event, Exchange, Outcome, Signals, SyncRule
@@ -50,13 +50,13 @@ class Rounds:
         rule: SyncRule[Any],
         *,
         flat: FlatWeights,
-        beside: Beside,
+        beside: AuxiliaryStateView,
         world: MeetingWorld,
         carrier: Carrier,
         wire: Wire,
     ) -> None:
         self.rule, self.flat, self.carrier = rule, flat, carrier
-        self.score = OwnScore(rule, flat, beside)
+        self.score = WorkerScore(rule, flat, beside)
         """What this worker says of its weights."""
         self.shards = "shared"
         """``"fixed"`` where each worker has its own part of the data."""

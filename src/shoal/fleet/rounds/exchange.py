@@ -10,7 +10,7 @@ from torch import Tensor
 
 from shoal.distributed.base import Meeting, MeetingWorld
 from shoal.errors import UsageError
-from shoal.fleet.gather import gather
+from shoal.fleet.gather import all_gather_bytes
 from shoal.fleet.rounds.names import nodes_of, worker_number
 from shoal.fleet.rounds.parameter_server import ServerSeat, Visits
 from shoal.fleet.rounds.transport import Carrier
@@ -256,7 +256,7 @@ class FleetExchange:
         self.has_talked = True
         payload = float(mine).hex().encode()
         device = torch.device("cpu")
-        told, _ = gather(self._world, self.meeting.membership, [payload], device)
+        told, _ = all_gather_bytes(self._world, self.meeting.membership, [payload], device)
         return [float.fromhex(one.decode()) for one in told]
 
     def _packed(self, row: Tensor) -> Tensor:

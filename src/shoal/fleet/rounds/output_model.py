@@ -15,11 +15,11 @@ from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import put_statistics
 from shoal.fleet.rounds.leading import begin_with, lead
-from shoal.fleet.rounds.stepper import LocalStepper
 from shoal.fleet.state import Progress
 from shoal.fleet.step.buffers import BYTES
+from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.strategies.sync_point import Meetings, whole
-from shoal.fleet.weights import bare
+from shoal.fleet.weights import unwrap_compiled
 from shoal.sync.contract import Pull, SyncRule
 from shoal.sync.delivered import deliver
 from shoal.sync.policies import merge_statistics
@@ -72,7 +72,7 @@ def common(rule: SyncRule[Any]) -> tuple[Which, ...]:
 
 @torch.no_grad()
 def serve(
-    which: Which, rounds: Rounds, exchange: FleetExchange, stepper: LocalStepper, step: int
+    which: Which, rounds: Rounds, exchange: FleetExchange, stepper: LocalStepExecutor, step: int
 ) -> Served:
     """The fleet's model ``which``, on every worker; training state stays as it is.
 
@@ -106,7 +106,7 @@ def serve(
 
 def stored(which: Which, step: int, state: Mapping[str, Any], model: nn.Module) -> Served:
     """A delivered model whose state has travelled, as a module like ``model``."""
-    copied = twin(bare(model))
+    copied = twin(unwrap_compiled(model))
     copied.load_state_dict(state)
     for parameter in copied.parameters():
         parameter.grad = None
@@ -123,8 +123,8 @@ def _first_buffers(
     return merge_statistics("leader", buffers, pull, exchange)
 
 
-def _made(stepper: LocalStepper, row: Tensor, statistics: Mapping[str, Tensor]) -> nn.Module:
-    copied = twin(bare(stepper.model))
+def _made(stepper: LocalStepExecutor, row: Tensor, statistics: Mapping[str, Tensor]) -> nn.Module:
+    copied = twin(unwrap_compiled(stepper.model))
     trained = [p for p in copied.parameters() if p.requires_grad]
     pieces = row.split([p.numel() for p in trained])
     for parameter, piece in zip(trained, pieces, strict=True):
@@ -145,7 +145,7 @@ class Delivery:
     """
 
     def __init__(
-        self, rounds: Rounds, meetings: Meetings, stepper: LocalStepper, progress: Progress
+        self, rounds: Rounds, meetings: Meetings, stepper: LocalStepExecutor, progress: Progress
     ) -> None:
         self._rounds, self._meetings = rounds, meetings
         self._stepper, self._progress = stepper, progress

@@ -5,7 +5,7 @@ from __future__ import annotations
 from shoal.distributed.base import Tree
 from shoal.fleet.replica import Replica, on_host
 from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.rounds.tree import TreeBeside, TreeWeights
+from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
 
 
 class RoundReplica(Replica):
@@ -25,12 +25,12 @@ class RoundReplica(Replica):
         rounds, model = self.rounds, self.stepper.model
         if rounds.led is None:
             return tree
-        weights = TreeWeights(tree, model, rounds.flat, unknown=False)
+        weights = SnapshotWeights(tree, model, rounds.flat, unknown=False)
         # In the background the next leaders' weights are received into the same memory.
         weights.write(rounds.led.row.clone().unsqueeze(0))
         weights.store()
         stepper = self.stepper
-        beside = TreeBeside(tree, model, rounds.flat, stepper.optimizer, stepper.buffers)
+        beside = SnapshotAuxiliaryView(tree, model, rounds.flat, stepper.optimizer, stepper.buffers)
         beside.take(rounds.led.carried(beside.carried()))
         # What the leader's model put there is where that lies.
         return tree if rounds.flat.flat.device.type == "cpu" else on_host(tree)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from shoal.fleet.step.reducer import Reducer
+from shoal.fleet.step.reducer import GradientReducer
 
 HI_BITS = 20
 LO_BITS = 72
@@ -63,7 +63,7 @@ class ExactGradients:
         norm_size: entries of the running statistics, behind the gradients.
     """
 
-    def __init__(self, reducer: Reducer, norm_size: int) -> None:
+    def __init__(self, reducer: GradientReducer, norm_size: int) -> None:
         self._reducer = reducer
         self._norm_start = sum(bucket.size for bucket in reducer.buckets)
         self._sum = ExactSum(self._norm_start + norm_size, reducer.device)

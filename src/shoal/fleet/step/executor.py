@@ -38,14 +38,14 @@ from shoal.fleet.step.header import (
 from shoal.fleet.step.noise import NoiseMeter, measured
 from shoal.fleet.step.norm import RunningStatistics
 from shoal.fleet.step.plan import StepPlan
-from shoal.fleet.step.reducer import Reducer
+from shoal.fleet.step.reducer import GradientReducer
 from shoal.scaling.contract import At, Rule
 from shoal.scaling.learning_rate import LearningRate
 from shoal.sync import AllReduce
 
 
 @dataclass(frozen=True)
-class Committed:
+class CommittedStep:
     """What a committed step looked like, for events, metrics and the progress line."""
 
     plan: StepPlan
@@ -57,7 +57,7 @@ class Committed:
     parent_row: str
 
 
-class Stepper:
+class StepExecutor:
     """Carries out steps on one replica; see the module text."""
 
     def __init__(
@@ -87,7 +87,7 @@ class Stepper:
         if norm_sync is not None:
             layers = [m for m in model.modules() if isinstance(m, _BatchNorm)]
             norm_sync.know(layers, next(model.parameters()).device)
-        self.reducer = Reducer(
+        self.reducer = GradientReducer(
             list(model.parameters()), bucket_bytes=sync.bucket_bytes, all_reduce=world.all_reduce
         )
         self._norm_start = FIXED_SLOTS + len(self.reducer.parameters)
@@ -240,7 +240,7 @@ class Stepper:
             return None
         return self._clipping.clip(self._used_parameters(), max_norm, norm_type)
 
-    def finish(self) -> Committed | None:
+    def finish(self) -> CommittedStep | None:
         """Commit the step and update, or forget it (None).
 
         Raises:
@@ -292,7 +292,7 @@ class Stepper:
         assert self._summed is not None
         return self._summed[VOID] > 0 or self._summed[NONFINITE] > 0
 
-    def _update(self) -> Committed:
+    def _update(self) -> CommittedStep:
         assert self._plan is not None and self._summed is not None and self.rate is not None
         # The rule's state begins with the first step that is committed, not with the first attempt.
         held = self.rule.init(self._at) if self.rule_state is None else self.rule_state
@@ -317,7 +317,7 @@ class Stepper:
         parent = self.progress.row
         self.progress.commit(token=self._plan.membership.token, cursor=self._plan.stop)
         weight = summed_weight(self._summed)
-        done = Committed(
+        done = CommittedStep(
             plan=self._plan,
             loss=self._summed[LOSS] / weight if weight else math.nan,
             lr=rates[0],

@@ -8,14 +8,14 @@ import torch
 from torch import Tensor
 
 from shoal.fleet.step.header import PIECES, SAMPLES, SQUARES
-from shoal.fleet.step.reducer import Reducer
+from shoal.fleet.step.reducer import GradientReducer
 from shoal.scaling.contract import GradientNoise
 
 
 class NoiseMeter:
     """Measures the gradient of each micro-batch by the difference it makes to the sum."""
 
-    def __init__(self, reducer: Reducer) -> None:
+    def __init__(self, reducer: GradientReducer) -> None:
         self._reducer = reducer
         self._before: Tensor | None = None
 

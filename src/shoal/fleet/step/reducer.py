@@ -28,7 +28,7 @@ _SPARE_SLOTS = 64
 
 
 @dataclass
-class Bucket:
+class GradientBucket:
     """One flat tensor and the parameters whose gradients live in it; ``indices`` count all of them."""
 
     flat: Tensor
@@ -38,7 +38,7 @@ class Bucket:
     views: list[Tensor]
 
 
-class Reducer:
+class GradientReducer:
     """Owns the gradients of one model.
 
     Args:
@@ -324,7 +324,7 @@ class Reducer:
         self._next += 1
 
 
-def _cut(parameters: Sequence[nn.Parameter], bucket_bytes: int) -> list[Bucket]:
+def _cut(parameters: Sequence[nn.Parameter], bucket_bytes: int) -> list[GradientBucket]:
     """A bucket is closed once it holds ``bucket_bytes``, as DDP's are.
 
     Closed before the parameter that does not fit, it would often leave a bias an exchange of its own.
@@ -350,7 +350,9 @@ def _cut(parameters: Sequence[nn.Parameter], bucket_bytes: int) -> list[Bucket]:
         size = sum(p.numel() for p in group)
         flat = torch.zeros(size, dtype=group[0].dtype, device=group[0].device)
         views = _views(flat, group)
-        buckets.append(Bucket(flat=flat, size=size, parameters=group, indices=indices, views=views))
+        buckets.append(
+            GradientBucket(flat=flat, size=size, parameters=group, indices=indices, views=views)
+        )
     return buckets
 
 

@@ -31,7 +31,7 @@ from shoal.fleet.loop import Loop
 from shoal.fleet.rounds.output_model import WHICH, Served, Which, stored
 from shoal.fleet.rounds.telling import tell_degenerate, tell_pull, tell_totals
 from shoal.fleet.socket_meter import SocketMeter
-from shoal.fleet.step.executor import Committed
+from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.sync.policies import Carried
 
@@ -164,7 +164,7 @@ class GroupLoop(Loop):
         self.rounds.before_step()
         yield from super()._run_step(draws, cut, plan)
 
-    def _noted(self, done: Committed) -> None:
+    def _noted(self, done: CommittedStep) -> None:
         if not self._has_told and self.speaks_for_fleet:
             tell_pull(self._recorder, self.rounds, lr=done.lr, step=self._progress.step)
         self._has_told = True

@@ -27,10 +27,10 @@ from shoal.fleet.rounds.holding import RoundHolder
 from shoal.fleet.rounds.joint import JointSteps
 from shoal.fleet.rounds.output_model import Delivery, Which
 from shoal.fleet.rounds.pool import Lease, LostPolicy
-from shoal.fleet.rounds.stepper import LocalStepper
 from shoal.fleet.rounds.telling import tell_pull, tell_totals
 from shoal.fleet.rounds.trigger import Trigger
-from shoal.fleet.step.movement import to_device
+from shoal.fleet.step.device import to_device
+from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.fleet.strategies.sync_point import Meetings
 
@@ -243,7 +243,7 @@ class MeetingLoop(Loop):
         start = self._local().clock.cursor
         return step_of(lease, self.present(), start=start, nominal=self._accounts.nominal)
 
-    def _without_samples(self, stepper: LocalStepper) -> None:
+    def _without_samples(self, stepper: LocalStepExecutor) -> None:
         """A step that the others make and this worker has no samples for: it is counted all the same."""
         if stepper.reduce is not None:
             stepper.launch(void=False)
@@ -359,7 +359,7 @@ class MeetingLoop(Loop):
 
     # -- parts -------------------------------------------------------------------------------------------
 
-    def _local(self) -> LocalStepper:
+    def _local(self) -> LocalStepExecutor:
         stepper = self._stepper
-        assert isinstance(stepper, LocalStepper)
+        assert isinstance(stepper, LocalStepExecutor)
         return stepper

@@ -12,14 +12,14 @@ from torch import nn
 
 from shoal.distributed.single import AloneWorld
 from shoal.fleet.state import Progress, child
-from shoal.fleet.step.executor import Committed, Stepper
+from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.header import LOSS, SAMPLES, summed_weight
 from shoal.fleet.step.plan import StepPlan
 from shoal.scaling.contract import Rule
 from shoal.sync import AllReduce
 
 
-class Clock:
+class LocalProgress:
     """The progress that a worker's own step sees: the fleet's at the last meeting, and what came since.
 
     Args:
@@ -81,7 +81,7 @@ class Clock:
             self.since, self.nominal = max(self.since, since), round(since / self._steps)
 
 
-class LocalStepper(Stepper):
+class LocalStepExecutor(StepExecutor):
     """Steps of one replica by itself; its gradients go to nobody unless the rule reduces them.
 
     A loss that is not finite changes nothing here: the step is counted and skipped, and the next round
@@ -94,7 +94,7 @@ class LocalStepper(Stepper):
         optimizer: torch.optim.Optimizer,
         *,
         rule: Rule[Any],
-        clock: Clock,
+        clock: LocalProgress,
     ) -> None:
         super().__init__(
             model,
@@ -137,7 +137,7 @@ class LocalStepper(Stepper):
         loss = math.nan if not good else self._mean_loss() if samples else 0.0
         return self.reduce(loss, samples)
 
-    def finish(self) -> Committed | None:
+    def finish(self) -> CommittedStep | None:
         """Update, or skip the step; None if its exchange was given up."""
         good = self.conclude()
         self.world.settle(torch.zeros(0))
@@ -148,7 +148,7 @@ class LocalStepper(Stepper):
             return None
         return self._skip()
 
-    def _skip(self) -> Committed:
+    def _skip(self) -> CommittedStep:
         assert self._plan is not None and self.rate is not None
         held = self.rule.init(self._at) if self.rule_state is None else self.rule_state
         _, factor, multiplier, _ = self.rate.before_step(held, self._at)
@@ -156,7 +156,7 @@ class LocalStepper(Stepper):
         plan = self._plan
         self.progress.commit(token="")
         self._abandon()
-        return Committed(
+        return CommittedStep(
             plan=plan,
             loss=math.nan,
             lr=self.base_lrs[0] * factor * multiplier,

@@ -1,13 +1,39 @@
-"""Mixed precision: the model's forward pass runs under autocast, everything else in float32."""
+"""Moving batches to the fleet's device, whatever the collate function returned."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import torch
 from torch import nn
 
 from shoal.errors import UsageError
+
+
+def to_device(value: Any, device: torch.device) -> Any:
+    """``value`` with every tensor in it on ``device``.
+
+    Batches of a class of their own (packed sequences, tokens, graphs) say themselves how, by ``to(device)``;
+    other things are left as they are.
+    """
+    if device.type == "cpu":
+        return value
+    if isinstance(value, torch.Tensor):
+        return value.to(device, non_blocking=True)
+    if callable(own := getattr(value, "to", None)):
+        return own(device)
+    if isinstance(value, Mapping):
+        return {key: to_device(item, device) for key, item in value.items()}
+    if isinstance(value, tuple) and hasattr(value, "_fields"):
+        return type(value)(*(to_device(item, device) for item in value))
+    if isinstance(value, list | tuple):
+        return type(value)(to_device(item, device) for item in value)
+    return value
+
+
+"""Mixed precision: the model's forward pass runs under autocast, everything else in float32."""
+
 
 PRECISIONS = ("fp32", "bf16")
 
@@ -54,3 +80,20 @@ def _float32(value: Any) -> Any:
     if isinstance(value, dict):
         return {key: _float32(item) for key, item in value.items()}
     return value
+
+
+"""First times, taken before a worker joins: a whole fleet would wait for them in its first step."""
+
+
+def warm_up(device: torch.device) -> None:
+    """Run one tiny step: autograd's threads, kernels and the optimizer's code are loaded after it.
+
+    Touches nothing of the user's: a model of its own, no random numbers, no gradient mode.
+    """
+    with torch.enable_grad():
+        weight = nn.Parameter(torch.ones(4, 4, device=device))
+        hidden = torch.relu(torch.ones(2, 4, device=device) @ weight)
+        loss = nn.functional.cross_entropy(hidden, torch.zeros(2, dtype=torch.long, device=device))
+        loss.backward()
+        torch.optim.SGD([weight], lr=0.0, momentum=0.9).step()
+        float(loss.detach())

@@ -18,7 +18,7 @@ _SAMPLES = 4
 _VALUES = 32
 
 
-def data_mark(dataset: Any, num_workers: int = 0) -> list[float]:
+def fingerprint_dataset(dataset: Any, num_workers: int = 0) -> list[float]:
     """Mean and spread of the values of ``dataset`` in a few rows spread over it.
 
     Of tensors and arrays in memory for each over all these rows, which costs one gather. Of a map-style
@@ -41,7 +41,7 @@ def data_mark(dataset: Any, num_workers: int = 0) -> list[float]:
     return _moments(source.batch(rows, seed=0, epoch=0, restores=True))
 
 
-def marks_agree(one: list[float], other: list[float]) -> bool:
+def fingerprints_match(one: list[float], other: list[float]) -> bool:
     """Whether two marks may belong to one data set, prepared on different machines perhaps."""
     if not one or not other:
         return True
@@ -59,7 +59,7 @@ def _mark_of_samples(dataset: Any, length: int, num_workers: int) -> list[float]
     except Exception:  # the loop meets it too, and says at which step
         return []
     first, again = ([value for sample in read for value in sample] for read in reads)
-    return first if marks_agree(first, again) else []
+    return first if fingerprints_match(first, again) else []
 
 
 def _spread(length: int, count: int) -> list[int]:
