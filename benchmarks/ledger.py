@@ -35,7 +35,7 @@ from shoal._support.journal import Tail
 from shoal.storage.archive import import_archive
 from shoal.storage.columnar import compact
 from shoal.study.tables import read_study
-from shoal.workloads.synthetic_archive import SyntheticArchive
+from shoal.testing.synthetic_archive import SyntheticArchive
 
 GROUPS = ("import", "analysis", "writers")
 

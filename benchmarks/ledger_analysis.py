@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks.ledger_tables import budgets, goals, trials_asked
 from shoal.storage import queries
-from shoal.workloads.synthetic_archive import SyntheticArchive, released_archive, small_archive
+from shoal.testing.synthetic_archive import SyntheticArchive, released_archive, small_archive
 
 Answers = dict[str, object]
 

@@ -12,9 +12,9 @@ from shoal.storage import archive_views
 from shoal.storage.archive import ArchiveReport, finish
 from shoal.storage.statements import quoted, text
 from shoal.storage.store import connect, write_rows
+from shoal.testing.synthetic_archive import SyntheticArchive
+from shoal.testing.synthetic_trials import PlantedSearch, PlantedWorkload
 from shoal.trials.records import Goal
-from shoal.workloads.synthetic_archive import SyntheticArchive
-from shoal.workloads.synthetic_trials import PlantedSearch, PlantedWorkload
 
 PART_ROWS = 1_000_000
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
-from shoal.scaling.contract import At
+from shoal.scaling.base import At
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import Counted, Step, check_counts, count
 

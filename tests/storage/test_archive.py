@@ -15,13 +15,13 @@ from shoal.errors import ShoalError, UsageError
 from shoal.storage import archive_part, queries
 from shoal.storage.archive import import_archive
 from shoal.study.archived import archived_studies, read_archive
-from shoal.trials.records import Goal, Outcome, SearchKey
-from shoal.workloads.synthetic_archive import (
+from shoal.testing.synthetic_archive import (
     RELEASED_SEARCHES,
     RELEASED_VALUES,
     released_archive,
     small_archive,
 )
+from shoal.trials.records import Goal, Outcome, SearchKey
 
 ERROR = "val/classification_error"
 CNN = "mnist/simple_cnn_base"

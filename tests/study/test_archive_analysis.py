@@ -14,9 +14,9 @@ from shoal.study.archive_analysis import analyse_archive
 from shoal.study.conclude import conclude_archive
 from shoal.study.edges import Place
 from shoal.study.side_by_side import read_side_by_side
+from shoal.testing.synthetic_archive import SyntheticArchive
+from shoal.testing.synthetic_trials import PlantedWorkload
 from shoal.trials.records import Goal
-from shoal.workloads.synthetic_archive import SyntheticArchive
-from shoal.workloads.synthetic_trials import PlantedWorkload
 
 # Its fixtures are made once, on one worker.
 pytestmark = pytest.mark.xdist_group("archive_analysis")

@@ -13,7 +13,7 @@ from shoal.fleet.replica import on_host
 from shoal.fleet.state import Progress
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.plan import Batching
-from shoal.scaling.contract import Rule, optimizer_kind
+from shoal.scaling.base import Rule, optimizer_kind
 from shoal.scaling.learning_rate import LearningRate
 from shoal.scaling.schedules import Schedule
 

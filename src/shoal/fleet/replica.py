@@ -18,7 +18,7 @@ from shoal.errors import UsageError
 from shoal.fleet.state import FORMAT, Evaluation, Progress
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.weights import unwrap_compiled
-from shoal.scaling.contract import optimizer_kind
+from shoal.scaling.base import optimizer_kind
 
 
 class Stateful(Protocol):

@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 from math import isfinite
 
 from shoal.errors import UsageError
+from shoal.scaling.base import At, GradientNoise
 from shoal.scaling.checks import state_from_dict, state_to_dict, whole_number
-from shoal.scaling.contract import At, GradientNoise
 from shoal.scaling.kinds import SGD_FAMILY
 
 SMALLEST_NOISE = 1e-6

@@ -7,8 +7,8 @@ from math import ceil, log
 from typing import Literal
 
 from shoal.errors import UsageError
+from shoal.scaling.base import At, GradientNoise
 from shoal.scaling.checks import ceil_of_ratio, state_from_dict, state_to_dict, whole_number
-from shoal.scaling.contract import At, GradientNoise
 from shoal.scaling.kinds import SGD_FAMILY
 
 NOISE_EXCESS = 0.1

@@ -1,4 +1,4 @@
-"""Families of optimizers, by the kinds that ``shoal.scaling.contract.optimizer_kind`` gives."""
+"""Families of optimizers, by the kinds that ``shoal.scaling.base.optimizer_kind`` gives."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Generic, NamedTuple, TypeVar
 
-from shoal.scaling.contract import At, Rule
+from shoal.scaling.base import At, Rule
 from shoal.scaling.schedules import Schedule
 
 StateT = TypeVar("StateT")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from shoal.scaling.base import At, GradientNoise
 from shoal.scaling.checks import flag, state_from_dict, state_to_dict, whole_number
-from shoal.scaling.contract import At, GradientNoise
 from shoal.scaling.kinds import SGD_FAMILY
 
 

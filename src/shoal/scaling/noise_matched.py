@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import sqrt
 
+from shoal.scaling.base import At, GradientNoise
 from shoal.scaling.checks import number_in, state_from_dict, state_to_dict, whole_number
-from shoal.scaling.contract import At, GradientNoise
 from shoal.scaling.dynamic import noise_matched_steps
 from shoal.scaling.kinds import SGD_FAMILY
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import sqrt
 
+from shoal.scaling.base import At
 from shoal.scaling.checks import whole_number
-from shoal.scaling.contract import At
 from shoal.scaling.kinds import ADAM_FAMILY, SGD_FAMILY
 from shoal.scaling.stateless import Nothing, Stateless
 

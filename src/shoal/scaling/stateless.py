@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from shoal.scaling.base import At, GradientNoise
 from shoal.scaling.checks import state_from_dict, state_to_dict
-from shoal.scaling.contract import At, GradientNoise
 
 
 @dataclass(frozen=True, kw_only=True)

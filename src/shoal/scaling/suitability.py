@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Protocol
 
 from shoal.errors import UsageError
-from shoal.scaling.contract import optimizer_kind
-from shoal.scaling.table import RULES
+from shoal.scaling.base import optimizer_kind
+from shoal.scaling.registry import RULES
 
 
 class Declared(Protocol):

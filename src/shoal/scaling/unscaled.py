@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import inf
 
+from shoal.scaling.base import At
 from shoal.scaling.checks import whole_number
-from shoal.scaling.contract import At
 from shoal.scaling.kinds import ANY_OPTIMIZER
 from shoal.scaling.stateless import Nothing, Stateless
 

@@ -6,7 +6,7 @@
         check_rule(MyRule(reference_batch=64))
 
 It drives the rule through random scripts of joins, leaves and failed steps, as a fleet would, and
-holds it to the contract in ``shoal.scaling.contract``. Each check is also callable on its own.
+holds it to the contract in ``shoal.scaling.base``. Each check is also callable on its own.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from math import isfinite
 from random import Random
 from typing import Generic, TypeVar
 
-from shoal.scaling.contract import At, GradientNoise, Rule
+from shoal.scaling.base import At, GradientNoise, Rule
 
 StateT = TypeVar("StateT")
 

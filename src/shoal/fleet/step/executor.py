@@ -39,7 +39,7 @@ from shoal.fleet.step.noise import NoiseMeter, measured
 from shoal.fleet.step.norm import RunningStatistics
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.step.reducer import GradientReducer
-from shoal.scaling.contract import At, Rule
+from shoal.scaling.base import At, Rule
 from shoal.scaling.learning_rate import LearningRate
 from shoal.sync import AllReduce
 

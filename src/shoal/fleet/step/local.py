@@ -15,7 +15,7 @@ from shoal.fleet.state import Progress, child
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.header import LOSS, SAMPLES, summed_weight
 from shoal.fleet.step.plan import StepPlan
-from shoal.scaling.contract import Rule
+from shoal.scaling.base import Rule
 from shoal.sync import AllReduce
 
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from shoal.fleet.step.header import PIECES, SAMPLES, SQUARES
 from shoal.fleet.step.reducer import GradientReducer
-from shoal.scaling.contract import GradientNoise
+from shoal.scaling.base import GradientNoise
 
 
 class NoiseMeter:

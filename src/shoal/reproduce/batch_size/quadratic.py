@@ -10,13 +10,13 @@ import numpy as np
 
 from shoal.reproduce.batch_size import criteria
 from shoal.reproduce.claims import Claim, Statement
-from shoal.reproduce.result import Table
-from shoal.workloads.quadratic_study import (
+from shoal.reproduce.problems.quadratic_study import (
     Optimum,
     QuadraticTask,
     heavy_ball_optima,
     sgd_optima,
 )
+from shoal.reproduce.result import Table
 
 BATCHES = tuple(4**k for k in range(1, 11))
 CAUTIOUS_LR = 1.9

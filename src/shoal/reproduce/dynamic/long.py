@@ -32,13 +32,13 @@ from shoal.reproduce.dynamic.criteria import (
 )
 from shoal.reproduce.dynamic.pace import Pace
 from shoal.reproduce.dynamic.spikes import spikes
+from shoal.reproduce.problems.counter_rng import keyed_integers
+from shoal.reproduce.problems.fashion_cnn import SmallCNN, evaluate
 from shoal.reproduce.progress import Progress
 from shoal.reproduce.side_by_side import EnoughError, Job, SideBySide, Values
 from shoal.reproduce.stopping import stop_on_sigterm
 from shoal.scaling import Dynamic, Linear, schedules
-from shoal.scaling.contract import Rule
-from shoal.workloads.draws import keyed_integers
-from shoal.workloads.fashion_cnn import SmallCNN, evaluate
+from shoal.scaling.base import Rule
 
 LONG_SEED_BASE = 83_000
 MOST_WORKERS = 16

@@ -9,8 +9,8 @@ from torch import Tensor
 
 from shoal.engines.update import RowUpdate
 from shoal.reproduce.dynamic.pace import Pace
-from shoal.scaling.contract import GradientNoise
-from shoal.workloads.digits_mlp import StackedMLP, losses
+from shoal.reproduce.problems.digits_mlp import StackedMLP, losses
+from shoal.scaling.base import GradientNoise
 
 
 class MeasuredRuns:

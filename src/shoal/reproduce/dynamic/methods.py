@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from shoal.scaling import AdaScale, Dynamic, Legw, Linear, NoiseMatched, SquareRoot, Unscaled
-from shoal.scaling.contract import Rule
+from shoal.scaling.base import Rule
 
 WORKER_SAMPLES = 8
 SMALL, LARGE = 1, 16

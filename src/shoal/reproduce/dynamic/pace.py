@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.scaling.contract import At, GradientNoise, Rule
+from shoal.scaling.base import At, GradientNoise, Rule
 from shoal.scaling.learning_rate import LearningRate, StepRate
 from shoal.scaling.schedules import Schedule
 

@@ -214,7 +214,7 @@ def paired(rows: DigitsRows) -> criteria.PairedRuns:
 
 
 def _measure(options: Options, stream: TextIO) -> _Writer:
-    from shoal.workloads.digits_mlp import load_digits_task
+    from shoal.reproduce.problems.digits_mlp import load_digits_task
 
     settings = options.digits()
     progress = Progress(tier2.total_work(settings), stream=stream)

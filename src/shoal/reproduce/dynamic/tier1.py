@@ -8,10 +8,10 @@ from typing import Any
 
 from shoal.reproduce.dynamic.criteria import QuadraticPeaks
 from shoal.reproduce.dynamic.pace import Pace
+from shoal.reproduce.problems.noisy_quadratic import NoisyQuadratic
 from shoal.reproduce.result import Table
 from shoal.scaling import Dynamic, Linear, NoiseMatched, schedules
-from shoal.scaling.contract import Rule
-from shoal.workloads.noisy_quadratic import NoisyQuadratic
+from shoal.scaling.base import Rule
 
 MOMENTUM = 0.9
 LR = 0.01

@@ -16,10 +16,10 @@ from shoal.reproduce.dynamic.measured import MeasuredRuns
 from shoal.reproduce.dynamic.methods import METHODS, SHORT_METHODS, WARMUP_EPOCHS, WORKER_SAMPLES
 from shoal.reproduce.dynamic.pace import Pace
 from shoal.reproduce.dynamic.spikes import around_scale_outs, spikes
+from shoal.reproduce.problems.digits_mlp import DigitsTask, StackedMLP, evaluate, losses
 from shoal.reproduce.progress import Progress
 from shoal.scaling import schedules
-from shoal.scaling.contract import At, Rule
-from shoal.workloads.digits_mlp import DigitsTask, StackedMLP, evaluate, losses
+from shoal.scaling.base import At, Rule
 
 Array = NDArray[np.float64]
 

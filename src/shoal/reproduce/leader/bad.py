@@ -13,8 +13,8 @@ from shoal.reproduce.leader import criteria
 from shoal.reproduce.leader.fleets import Trained, leader_shares, train
 from shoal.reproduce.leader.leaders import LOCAL_BATCH, OPTIMIZER, PROBE, WORKERS
 from shoal.reproduce.leader.methods import BETA
-from shoal.reproduce.leader.mixture import gaussian_mixture
 from shoal.reproduce.leader.part import CONTROL, MODELS, MODELS_NOTE, Part, with_error
+from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
 from shoal.reproduce.result import Cell, Table
 from shoal.simulation.faults import Fault
 from shoal.simulation.setup import Setup

@@ -11,13 +11,13 @@ from torch import Tensor
 from shoal.reproduce.claims import Claim
 from shoal.reproduce.leader import criteria, figures
 from shoal.reproduce.leader.part import CONTROL, MODELS, Part, Picture, short
+from shoal.reproduce.problems import sinc_landscape as rings
+from shoal.reproduce.problems.double_well import DoubleWell
+from shoal.reproduce.problems.matrix_factorization import Factorisation, elastic_floor
+from shoal.reproduce.problems.sinc_landscape import SincLandscape
 from shoal.reproduce.result import Cell, Table
 from shoal.sync import EASGD, Independent, Leader
 from shoal.sync.descent import Descent, Objective, descend
-from shoal.workloads import sinc_landscape as rings
-from shoal.workloads.double_well import DoubleWell
-from shoal.workloads.matrix_factorisation import Factorisation, elastic_floor
-from shoal.workloads.sinc_landscape import SincLandscape
 
 LR, PENALTY = 0.1, 0.2
 WELL_STEPS = 3000

@@ -9,8 +9,8 @@ import numpy as np
 
 from shoal.reproduce.leader.fleets import Trained, leader_shares, train
 from shoal.reproduce.leader.methods import BETA
-from shoal.reproduce.leader.mixture import gaussian_mixture
 from shoal.reproduce.leader.part import CONTROL, MODELS, MODELS_NOTE, with_error
+from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
 from shoal.reproduce.result import Cell, Table
 from shoal.simulation.leases import ShardName
 from shoal.simulation.setup import Setup

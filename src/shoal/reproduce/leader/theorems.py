@@ -12,11 +12,11 @@ from torch import Tensor
 from shoal.reproduce.claims import Claim
 from shoal.reproduce.leader import criteria
 from shoal.reproduce.leader.part import CONTROL, MODELS, Part, short
+from shoal.reproduce.problems import convex_quadratics as quadratics
+from shoal.reproduce.problems.convex_quadratics import ConvexQuadratic
 from shoal.reproduce.result import Cell, Table
 from shoal.sync import Independent, Leader
 from shoal.sync.descent import descend
-from shoal.workloads import convex_quadratics as quadratics
-from shoal.workloads.convex_quadratics import ConvexQuadratic
 
 POINTS = 20
 CANDIDATES = 4000

@@ -26,7 +26,7 @@ from shoal.reproduce.leader.fleets import round_bytes
 from shoal.reproduce.leader.methods import ELASTIC, LOCAL, LSGD, PERIODIC, SYNC, Case
 from shoal.reproduce.leader.part import CONTROL, standard_error, with_error
 from shoal.reproduce.leader.tuning import Tuned, tune
-from shoal.workloads.double_well import DoubleWell
+from shoal.reproduce.problems.double_well import DoubleWell
 
 SHOWN, NOT_SHOWN = Verdict.SHOWN, Verdict.NOT_SHOWN
 

@@ -18,9 +18,9 @@ from shoal.reproduce.dynamic.methods import (
 )
 from shoal.reproduce.dynamic.pace import Pace
 from shoal.reproduce.dynamic.tier2 import DigitsSettings, total_work, train
+from shoal.reproduce.problems.digits_mlp import DigitsTask, StackedMLP, load_digits_task
 from shoal.scaling import AdaScale, Dynamic, Legw, Linear, schedules
-from shoal.scaling.contract import GradientNoise, Rule
-from shoal.workloads.digits_mlp import DigitsTask, StackedMLP, load_digits_task
+from shoal.scaling.base import GradientNoise, Rule
 
 SETTINGS = DigitsSettings(seeds=(31, 32, 33), epoch_samples=256, warmup_epochs=1)
 EPOCHS = 5

@@ -11,8 +11,8 @@ from shoal.reproduce.claims import Verdict
 from shoal.reproduce.leader import bad, clock, compare, exact, exactness, faults, leaders, theorems
 from shoal.reproduce.leader.fleets import cells, round_bytes, train
 from shoal.reproduce.leader.methods import DELIVERED, LSGD, SYNC, Case, Unheard, cases
-from shoal.reproduce.leader.mixture import gaussian_mixture
 from shoal.reproduce.leader.part import CONTROL, MODELS
+from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
 from shoal.reproduce.side_by_side import SideBySide
 from shoal.simulation.faults import Fault
 from shoal.simulation.setup import Setup

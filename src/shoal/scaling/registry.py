@@ -7,7 +7,7 @@ from typing import Any
 
 from shoal.errors import UsageError
 from shoal.scaling.adascale import AdaScale
-from shoal.scaling.contract import Rule
+from shoal.scaling.base import Rule
 from shoal.scaling.dynamic import Dynamic
 from shoal.scaling.legw import Legw
 from shoal.scaling.linear import Linear

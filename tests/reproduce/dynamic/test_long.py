@@ -13,9 +13,9 @@ from shoal.errors import UsageError
 from shoal.reproduce.claims import Verdict
 from shoal.reproduce.dynamic import long, spot_trace
 from shoal.reproduce.dynamic.long import Images, LongSettings
+from shoal.reproduce.problems.fashion_cnn import SmallCNN, evaluate
 from shoal.reproduce.progress import Progress
 from shoal.reproduce.side_by_side import SideBySide
-from shoal.workloads.fashion_cnn import SmallCNN, evaluate
 
 SETTINGS = LongSettings(seeds=(1, 2, 3), epochs=3, block_epochs=1, worker_samples=4)
 

@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import Tensor
 
+from shoal.reproduce.problems import convex_quadratics as quadratics
+from shoal.reproduce.problems.convex_quadratics import ConvexQuadratic
 from shoal.sync import Leader
 from shoal.sync.descent import descend
-from shoal.workloads import convex_quadratics as quadratics
-from shoal.workloads.convex_quadratics import ConvexQuadratic
 
 
 def draw(seed: int) -> torch.Generator:

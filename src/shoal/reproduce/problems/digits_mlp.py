@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from shoal.data import Order, load_digits
-from shoal.workloads.draws import keyed_integers
+from shoal.reproduce.problems.counter_rng import keyed_integers
 
 SIDE = 8
 CLASSES = 10

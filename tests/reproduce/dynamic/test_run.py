@@ -15,8 +15,8 @@ from typer.testing import CliRunner
 from shoal.cli.reproduce import register
 from shoal.reproduce.dynamic import long, run, tier1, tier2
 from shoal.reproduce.dynamic.tier2 import DigitsSettings
+from shoal.reproduce.problems.digits_mlp import load_digits_task
 from shoal.reproduce.progress import Progress
-from shoal.workloads.digits_mlp import load_digits_task
 
 TINY = DigitsSettings(seeds=(41, 42), epochs=4, epoch_samples=256, short_epochs=(4,))
 runner = CliRunner()

@@ -6,8 +6,8 @@ import math
 import numpy as np
 import pytest
 
-from shoal.workloads.noisy_quadratic import NoisyQuadratic
-from shoal.workloads.quadratic_study import (
+from shoal.reproduce.problems.noisy_quadratic import NoisyQuadratic
+from shoal.reproduce.problems.quadratic_study import (
     HeavyBall,
     QuadraticTask,
     Setting,

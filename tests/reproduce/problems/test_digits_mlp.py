@@ -4,14 +4,14 @@ import numpy as np
 import pytest
 import torch
 
-from shoal.workloads.digits_mlp import (
+from shoal.reproduce.problems.counter_rng import keyed_integers
+from shoal.reproduce.problems.digits_mlp import (
     DigitsTask,
     StackedMLP,
     evaluate,
     load_digits_task,
     losses,
 )
-from shoal.workloads.draws import keyed_integers
 
 
 @pytest.fixture(scope="module")

@@ -8,10 +8,10 @@ import pytest
 from shoal.reproduce.batch_size import criteria, digits, full, paper, quadratic
 from shoal.reproduce.batch_size.studies import GOALS, Measured, digits_spec, recentred, steps_of
 from shoal.reproduce.claims import Claim, Verdict
+from shoal.reproduce.problems.quadratic_study import Optimum
 from shoal.study import Budget, Grid, Log, Space, StudySpec
 from shoal.study.analysis import StudyAnalysis
 from shoal.testing.synthetic_curves import SyntheticCurves
-from shoal.workloads.quadratic_study import Optimum
 from tests.workloads.synthetic_study import analysed
 
 # Its fixtures are made once, on one worker.

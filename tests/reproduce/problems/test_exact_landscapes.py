@@ -7,11 +7,11 @@ from itertools import groupby
 import pytest
 import torch
 
+from shoal.reproduce.problems import sinc_landscape as rings
+from shoal.reproduce.problems.double_well import DoubleWell, elastic_rest, follower_rest
+from shoal.reproduce.problems.sinc_landscape import SincLandscape
 from shoal.sync import EASGD, Independent, Leader
 from shoal.sync.descent import Objective, descend
-from shoal.workloads import sinc_landscape as rings
-from shoal.workloads.double_well import DoubleWell, elastic_rest, follower_rest
-from shoal.workloads.sinc_landscape import SincLandscape
 
 
 @pytest.mark.parametrize("task", [DoubleWell(), SincLandscape()])

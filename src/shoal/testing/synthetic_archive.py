@@ -1,6 +1,6 @@
 """Archives in the released layout with planted truth, from a few hundred files up to the released size.
 
-The recipe of the curves is in :mod:`shoal.workloads.synthetic_trials`.
+The recipe of the curves is in :mod:`shoal.testing.synthetic_trials`.
 
 Source: the counts of trials of the released database of Shallue et al. 2019, section 4.4 of the notes.
 """
@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from shoal.workloads.synthetic_trials import (
+from shoal.testing.synthetic_trials import (
     COMPLETE,
     INCOMPLETE,
     INFEASIBLE,
@@ -132,7 +132,7 @@ def small_archive(*, seed: int = 0, trials: int = 60, rows: int = 60) -> Synthet
 def released_archive(*, seed: int = 0, values: int = RELEASED_VALUES) -> SyntheticArchive:
     """The released workloads with the released counts of trials, and as many values."""
     workloads: list[PlantedWorkload] = []
-    text = files("shoal.workloads").joinpath("released_counts.txt").read_text()
+    text = files("shoal.testing").joinpath("released_counts.txt").read_text()
     for line in text.splitlines():
         path, *entries = line.split()
         counts: dict[int, tuple[int, int, int]] = {}

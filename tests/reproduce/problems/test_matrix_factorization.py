@@ -6,14 +6,14 @@ import pytest
 import torch
 
 from shoal.data.fashion_mnist import DataMissing, load_fashion_mnist
-from shoal.sync import EASGD, Independent, Leader
-from shoal.sync.descent import Objective, descend
-from shoal.workloads.matrix_factorisation import (
+from shoal.reproduce.problems.matrix_factorization import (
     STARTING_LOSS_PER_RANK,
     Completion,
     Factorisation,
     elastic_floor,
 )
+from shoal.sync import EASGD, Independent, Leader
+from shoal.sync.descent import Objective, descend
 
 LR, PENALTY = 5e-4, 0.2
 PULL = LR * PENALTY
