@@ -34,7 +34,7 @@ from benchmarks.pairing import Row, measured, paired
 from shoal._support.journal import Tail
 from shoal.storage.archive import import_archive
 from shoal.storage.columnar import compact
-from shoal.study.tables import read_study
+from shoal.study.analysis.tables import read_study
 from shoal.testing.synthetic_archive import SyntheticArchive
 
 GROUPS = ("import", "analysis", "writers")

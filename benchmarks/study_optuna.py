@@ -45,9 +45,9 @@ from shoal.study import (
     load_workload,
 )
 from shoal.study.directory import StudyDirectory
+from shoal.study.execution.engine_factory import Workshop
+from shoal.study.execution.runner import Runner
 from shoal.study.run import begin
-from shoal.study.runner import Runner
-from shoal.study.workshop import Workshop
 from shoal.trials.records import SearchKey
 
 

@@ -24,7 +24,7 @@ from shoal.engines.build import Candidate, build_engine
 from shoal.engines.contract import Engine
 from shoal.engines.equality import Refused, accepted, largest_difference, trained, trials_of
 from shoal.engines.task import Task
-from shoal.study.device import computing_on
+from shoal.study.execution.device import computing_on
 from shoal.sync import EASGD, SGP, Leader, PowerSGD, SyncRule
 from shoal.testing.fleets import check_in_fleets, train_in_turn
 from shoal.testing.processes import Herd

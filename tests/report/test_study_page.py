@@ -24,13 +24,13 @@ from shoal.report.study_page import (
 )
 from shoal.report.study_style import plain
 from shoal.report.study_text import edge_table, fit_table, steps_table, validation_table
-from shoal.study.analysis import StudyAnalysis, analyse
-from shoal.study.conclude import cautions
-from shoal.study.edges import Edge, Place
-from shoal.study.intervals import Interval
-from shoal.study.noise_scale import NoiseScale
-from shoal.study.tables import StudyTables
-from shoal.study.validation_noise import CurveNoise
+from shoal.study.analysis.boundaries import Edge, Place
+from shoal.study.analysis.intervals import Interval
+from shoal.study.analysis.noise_scale import NoiseScale
+from shoal.study.analysis.results import StudyAnalysis, analyse
+from shoal.study.analysis.tables import StudyTables
+from shoal.study.analysis.validation_noise import CurveNoise
+from shoal.study.summary import cautions
 from shoal.trials.records import Budget, Goal
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
@@ -59,7 +59,7 @@ def study() -> StudyAnalysis:
         )
     )
     best = [d for d in found if (d.key.curve, d.key.global_batch) == ("sgd", 64)]
-    from shoal.study.search_summary import summarise
+    from shoal.study.analysis.search_summary import summarise
 
     rows = [summarise(d, planted.goals[0], planted.settings) for d in best]
     winner = min(rows, key=lambda r: r.steps or 10**9).winner

@@ -14,7 +14,7 @@ import pytest
 from shoal.errors import ShoalError, UsageError
 from shoal.storage import archive_part, queries
 from shoal.storage.archive import import_archive
-from shoal.study.archived import archived_studies, read_archive
+from shoal.study.archive.imported import archived_studies, read_archive
 from shoal.testing.synthetic_archive import (
     RELEASED_SEARCHES,
     RELEASED_VALUES,

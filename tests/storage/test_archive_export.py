@@ -19,15 +19,14 @@ from shoal.study import (
     ReverseLog,
     Space,
     StudySpec,
-    conclude,
     load_workload,
+    summary,
 )
-from shoal.study.archive_analysis import analyse_archive
-from shoal.study.archive_export import export
-from shoal.study.archived import read_archive
+from shoal.study.analysis.tables import read_study
+from shoal.study.archive.export import export
+from shoal.study.archive.imported import analyse_archive, read_archive
 from shoal.study.run import run_study
-from shoal.study.side_by_side import read_side_by_side
-from shoal.study.tables import read_study
+from shoal.study.summary import read_side_by_side
 from shoal.trials.records import CONFIRM, Outcome, SearchKey
 from tests.storage.small_study import ERROR, KEY, OTHER, write_study, write_trial
 
@@ -119,7 +118,7 @@ def test_a_study_that_was_run_says_what_it_is(tmp_path):
     again = analyse_archive(tmp_path / "again", goals=spec.goals, resamples=0)
     assert again.parameters == {"heavy": ("lr", "momentum")}
     assert again.settings.budget.feasible == 2
-    assert again.main.rows[0].steps == conclude.analysed(tmp_path / "study")[2].main.rows[0].steps
+    assert again.main.rows[0].steps == summary.analysed(tmp_path / "study")[2].main.rows[0].steps
     both = read_side_by_side([tmp_path / "study", tmp_path / "again"], goals=spec.goals)
     assert list(both) == ["small one", "digits_mlp/small_one"]
 

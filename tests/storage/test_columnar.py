@@ -15,7 +15,7 @@ from shoal.errors import UsageError
 from shoal.storage import columnar, statements, store
 from shoal.storage.columnar import compact
 from shoal.storage.study_rows import StudyWriter
-from shoal.study.tables import read_study
+from shoal.study.analysis.tables import read_study
 from tests.storage.small_study import ERROR, KEY, OTHER, evaluation, shown, write_study, write_trial
 
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from shoal._support import journal
 from shoal.errors import UsageError
 from shoal.storage.study_rows import StudyWriter, packed, unpacked
-from shoal.study.tables import read_study
+from shoal.study.analysis.tables import read_study
 from tests.storage.small_study import KEY, evaluation, shown, trial, write_study
 
 EVALUATIONS = 500

@@ -14,10 +14,10 @@ from pathlib import Path
 import numpy as np
 
 from shoal.storage.study_rows import StudyWriter
+from shoal.study.analysis.search_summary import AnalysisSettings
+from shoal.study.analysis.tables import SearchData, StudyTables
+from shoal.study.execution.search import Search
 from shoal.study.grid import Grid
-from shoal.study.search import Search
-from shoal.study.search_summary import AnalysisSettings
-from shoal.study.tables import SearchData, StudyTables
 from shoal.trials.records import (
     CONFIRM,
     Budget,
@@ -197,7 +197,7 @@ class Planted:
                     _write(rows, data)
 
     def best(self, found: Sequence[SearchData], curve: str, batch: int) -> Trial:
-        from shoal.study.search_summary import summarise
+        from shoal.study.analysis.search_summary import summarise
         from shoal.trials.records import hardest
 
         rows = [

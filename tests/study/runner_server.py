@@ -13,8 +13,8 @@ import scipy.stats.qmc  # noqa: F401  (imported on use, for a second each, by ev
 import sklearn.datasets  # noqa: F401
 import torch
 
-from shoal.study import search_run
-from shoal.study.runner import main
+from shoal.study.execution import search_run
+from shoal.study.execution.runner import main
 
 # Short lives must leave something behind.
 search_run.PAUSE_SHARE = 0.5

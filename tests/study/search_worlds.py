@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from hypothesis import strategies as st
 
-from shoal.study.search import Search
+from shoal.study.execution.search import Search
 from shoal.trials.records import Budget, Evaluation, Goal, Measured
 
 Points = list[tuple[int, float, bool]]

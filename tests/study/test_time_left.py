@@ -7,8 +7,8 @@ from collections.abc import Mapping
 import pytest
 
 from shoal.study import Budget, CurveSpec, Goal, Log, Space, StudySpec
-from shoal.study.plan import assumed_steps
-from shoal.study.time_left import Begun, Ended, Point, TimeLeft, time_left
+from shoal.study.planning.plan import assumed_steps
+from shoal.study.status import Begun, Ended, Point, TimeLeft, time_left
 
 KAPPA, TRIALS, BUDGET = 2.0, 10, 3000
 CURVE = CurveSpec(optimizer="sgd", space=Space({"lr": Log(min=0.1, max=1.0)}))

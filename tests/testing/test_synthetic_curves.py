@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from shoal.study import Budget, CurveSpec, Goal, Grid, Log, Space, StudySpec
-from shoal.study.edges import Place, cell_edges
-from shoal.study.fit import TradeoffFit, fit_curve
-from shoal.study.intervals import repeated_steps
-from shoal.study.regimes import regimes
-from shoal.study.search_summary import AnalysisSettings, SearchSummary, summarise
-from shoal.study.steps_to_result import Reach
+from shoal.study.analysis.boundaries import Place, cell_edges
+from shoal.study.analysis.fit import TradeoffFit, fit_curve
+from shoal.study.analysis.intervals import repeated_steps
+from shoal.study.analysis.regimes import regimes
+from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, summarise
+from shoal.study.analysis.steps_to_result import Reach
 from shoal.testing.synthetic_curves import (
     SyntheticCurves,
     SyntheticEngine,

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from shoal.study import StudySpec
-from shoal.study.analysis import StudyAnalysis, analyse, searched_parameters, settings_of
+from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parameters, settings_of
+from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.design import draws
-from shoal.study.search import Search, State
-from shoal.study.tables import SearchData, StudyTables
+from shoal.study.execution.search import Search, State
 from shoal.testing.synthetic_curves import SyntheticCurves
 from shoal.trials.records import SearchKey
 

@@ -59,10 +59,10 @@ def plan(
 ) -> None:
     """Say what a study would train and how long it would take, before anything runs."""
     with one_line("plan"):
-        from shoal.study.device import places
-        from shoal.study.pilot import Pilot, read_pilot
-        from shoal.study.plan import plan as planned
-        from shoal.study.plan import render
+        from shoal.study.execution.device import places
+        from shoal.study.planning.pilot import Pilot, read_pilot
+        from shoal.study.planning.plan import plan as planned
+        from shoal.study.planning.plan import render
 
         spec, there = _spec(study, full=full)
         known = Pilot() if there is None else read_pilot(there)
@@ -108,11 +108,11 @@ def run(
 ) -> None:
     """Run a study, or go on with it: after Ctrl-C or a kill the same command continues."""
     with one_line("run"):
-        from shoal.study.conclude import conclude
-        from shoal.study.device import places, settled
         from shoal.study.directory import StudyDirectory
+        from shoal.study.execution.device import places, settled
+        from shoal.study.progress import Onlooker
         from shoal.study.run import Running, run_study
-        from shoal.study.screen import Onlooker
+        from shoal.study.summary import conclude
 
         spec, there = _spec(study, full=full)
         directory = out or there or Path("studies") / spec.name
@@ -140,8 +140,8 @@ def run(
 def status(study: DirectoryArgument, as_json: JsonOption = False) -> None:
     """Say how far a study is, without disturbing who works on it."""
     with one_line("status"):
+        from shoal.study.progress import lines, title
         from shoal.study.run import open_study
-        from shoal.study.screen import lines, title
         from shoal.study.status import seconds_left, status_of
 
         directory, spec = open_study(study)
@@ -198,8 +198,8 @@ def curve(
     """Analyse what a study has measured so far, and write its page, figures and tables."""
     with one_line("curve"):
         from shoal.errors import UsageError
-        from shoal.study.conclude import conclude, conclude_archive, is_archive, parse_goal
         from shoal.study.run import open_study
+        from shoal.study.summary import conclude, conclude_archive, is_archive, parse_goal
 
         if is_archive(study):
             concluded = conclude_archive(

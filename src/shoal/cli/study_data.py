@@ -23,9 +23,9 @@ def export(
     """Write a study's measurements in the layout of the paper's released archive, or as plain CSV."""
     with one_line("export"):
         from shoal.storage.plain_csv import export_csv
-        from shoal.study.archive_export import export as export_archive
+        from shoal.study.analysis.tables import read_study
+        from shoal.study.archive.export import export as export_archive
         from shoal.study.run import open_study
-        from shoal.study.tables import read_study
 
         directory, _ = open_study(study)
         if as_csv:
@@ -95,8 +95,8 @@ def recenter(
     """Propose the next version of a study whose optima lay at the boundary of their ranges."""
     with one_line("recenter"):
         from shoal.errors import UsageError
-        from shoal.study.conclude import analysed
-        from shoal.study.recentred import as_toml, proposals, recentred
+        from shoal.study.planning.recenter import as_toml, proposals, recentred
+        from shoal.study.summary import analysed
 
         directory, spec, analysis = analysed(study)
         found = proposals(spec, analysis, how="widen" if widen else "move")
@@ -155,9 +155,8 @@ def compare(
     """Compare the curves of several studies: verdicts, or why there are none, and a page side by side."""
     with one_line("compare"):
         from shoal.report.study_page import write_comparison
-        from shoal.study.compare_studies import compare_studies
-        from shoal.study.conclude import parse_goal
-        from shoal.study.side_by_side import read_side_by_side
+        from shoal.study.analysis.compare_studies import compare_studies
+        from shoal.study.summary import parse_goal, read_side_by_side
 
         found = read_side_by_side(
             studies,

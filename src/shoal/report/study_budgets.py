@@ -21,7 +21,7 @@ from shoal.report.study_style import (
     power_axis,
     title,
 )
-from shoal.study.analysis import StudyAnalysis
+from shoal.study.analysis.results import StudyAnalysis
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -20,7 +20,7 @@ from shoal.report.study_style import (
     panels,
     power_axis,
 )
-from shoal.study.analysis import GoalAnalysis, StudyAnalysis
+from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from shoal.report.wording import count
-from shoal.study.analysis import StudyAnalysis
-from shoal.study.edges import Place
+from shoal.study.analysis.boundaries import Place
+from shoal.study.analysis.results import StudyAnalysis
 
 
 def notes_of(study: StudyAnalysis) -> list[str]:

@@ -21,9 +21,9 @@ from shoal.report.study_style import (
     power_axis,
     title,
 )
-from shoal.study.analysis import GoalAnalysis, StudyAnalysis
-from shoal.study.finding import number
-from shoal.study.fit import TradeoffFit
+from shoal.study.analysis.finding import number
+from shoal.study.analysis.fit import TradeoffFit
+from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -35,9 +35,9 @@ from shoal.report.study_text import (
     validation_table,
 )
 from shoal.report.templates import environment, require_packages
-from shoal.study.analysis import GoalAnalysis, StudyAnalysis
-from shoal.study.curve_table import as_csv, cell
-from shoal.study.noise_scale import NoiseScale
+from shoal.study.analysis.curve_table import as_csv, cell
+from shoal.study.analysis.noise_scale import NoiseScale
+from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 
 
 def study_figures(study: StudyAnalysis) -> list[StudyFigure]:
@@ -65,7 +65,7 @@ def write_study_report(
     """Write ``report.html``, and under ``figures/`` each figure as SVG with its table as CSV beside it.
 
     Args:
-        study: what :func:`shoal.study.analysis.analyse` returned.
+        study: what :func:`shoal.study.analysis.results.analyse` returned.
         out_dir: made if it is not there; files of the same names are replaced, each at once.
         noise_scales: by curve, where a replay measured them.
 

@@ -24,11 +24,11 @@ from shoal.report.study_style import (
     power_axis,
     title,
 )
-from shoal.study.analysis import GoalAnalysis, StudyAnalysis
-from shoal.study.budgets import ScatterPoint, scatter, share_within, usual_budgets
-from shoal.study.edges import INNER, Place
-from shoal.study.optima import effective_lr, learning_rate, momentum_of, monotone, rule
-from shoal.study.search_summary import SearchSummary, cells
+from shoal.study.analysis.boundaries import INNER, Place
+from shoal.study.analysis.budgets import ScatterPoint, scatter, share_within, usual_budgets
+from shoal.study.analysis.optima import effective_lr, learning_rate, momentum_of, monotone, rule
+from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
+from shoal.study.analysis.search_summary import SearchSummary, cells
 from shoal.trials.records import Outcome
 
 if TYPE_CHECKING:

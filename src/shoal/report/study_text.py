@@ -7,14 +7,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from shoal.report.wording import count, decimal
-from shoal.study.analysis import GoalAnalysis, StudyAnalysis
-from shoal.study.confirmed import Confirmed
-from shoal.study.edges import Place
-from shoal.study.finding import number
-from shoal.study.fit import Estimate, TradeoffFit
-from shoal.study.intervals import Interval
-from shoal.study.noise_scale import NoiseScale
-from shoal.study.regimes import Border
+from shoal.study.analysis.boundaries import Place
+from shoal.study.analysis.confirmation import Confirmed
+from shoal.study.analysis.finding import number
+from shoal.study.analysis.fit import Estimate, TradeoffFit
+from shoal.study.analysis.intervals import Interval
+from shoal.study.analysis.noise_scale import NoiseScale
+from shoal.study.analysis.regimes import Border
+from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,8 +2,8 @@
 
 Everything is read as it is: directories named by integers and sorted as such, columns that some files
 lack, trials that are INCOMPLETE, ``train_steps`` 0. What is broken is named and the rest imported.
-:mod:`shoal.study.archive_export` writes the layout, :mod:`shoal.storage.queries` analyses the tables,
-``shoal.study.tables.read_archive`` gives them to the study's analysis.
+:mod:`shoal.study.archive.export` writes the layout, :mod:`shoal.storage.queries` analyses the tables,
+``shoal.study.analysis.tables.read_archive`` gives them to the study's analysis.
 """
 
 from __future__ import annotations

@@ -19,11 +19,11 @@ from typing import Any
 import torch
 
 from shoal.errors import UsageError
-from shoal.study.confirm import FEWEST_SEEDS
-from shoal.study.device import DeviceName, noted, places, settled
+from shoal.study.confirmation import FEWEST_SEEDS
 from shoal.study.directory import FORMAT, StudyDirectory
-from shoal.study.grown import FIRST_TRIALS, first_trials
-from shoal.study.runners import STOPPED, Runners, RunnersStopped
+from shoal.study.execution.device import DeviceName, noted, places, settled
+from shoal.study.execution.extension import FIRST_TRIALS, first_trials
+from shoal.study.execution.runner_pool import STOPPED, Runners, RunnersStopped
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import load_spec, spec_from_canonical
 
@@ -169,7 +169,7 @@ def _in_processes(
 
 
 def _in_this_process(directory: StudyDirectory, spec: StudySpec) -> None:
-    from shoal.study.runner import Runner
+    from shoal.study.execution.runner import Runner
 
     with _interruptible() as interrupted:
         runner = Runner(

@@ -30,8 +30,8 @@ import torch
 from torch import Tensor, nn
 
 from shoal.engines.contract import Engine, SavedTrial
-from shoal.study.evaluation import SampleOutcomes
-from shoal.study.search_tools import Measuring
+from shoal.study.execution.evaluation import SampleOutcomes
+from shoal.study.execution.search_run import Measuring
 from shoal.trials.records import Curve, Evaluation, Measured, SearchKey, Trial
 from shoal.workloads.study_workload import Workload, classification_error, cross_entropy
 

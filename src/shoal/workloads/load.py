@@ -17,7 +17,7 @@ from shoal.workloads.study_registry import REGISTRY, registered_factory
 from shoal.workloads.study_workload import (
     Workload,
 )
-from shoal.workloads.users_code import users_code
+from shoal.workloads.user_errors import users_code
 
 
 def load_workload(

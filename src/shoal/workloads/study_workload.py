@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from shoal.errors import UsageError
-from shoal.workloads.source_text import source_of
+from shoal.workloads.fingerprint import source_of
 from shoal.workloads.study_ghost_norm import GhostBatchNorm
-from shoal.workloads.users_code import users_code
+from shoal.workloads.user_errors import users_code
 
 Split: TypeAlias = tuple[Tensor, Tensor]
 """Inputs [n, ...] and targets [n, ...] of the same samples."""

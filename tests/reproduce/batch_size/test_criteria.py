@@ -10,7 +10,7 @@ from shoal.reproduce.batch_size.studies import GOALS, Measured, digits_spec, rec
 from shoal.reproduce.claims import Claim, Verdict
 from shoal.reproduce.problems.quadratic_study import Optimum
 from shoal.study import Budget, Grid, Log, Space, StudySpec
-from shoal.study.analysis import StudyAnalysis
+from shoal.study.analysis.results import StudyAnalysis
 from shoal.testing.synthetic_curves import SyntheticCurves
 from tests.workloads.synthetic_study import analysed
 

@@ -17,10 +17,10 @@ from shoal.reproduce.batch_size.run import Options, run, run_batch_size
 from shoal.reproduce.claims import Verdict
 from shoal.reproduce.problems.quadratic_study import Optimum
 from shoal.study import Budget, Log, ReverseLog, Space, StudySpec, load_workload
+from shoal.study.analysis.tables import MetricColumn, read_study
 from shoal.study.directory import StudyDirectory
+from shoal.study.execution.runner import Runner
 from shoal.study.run import begin, run_study
-from shoal.study.runner import Runner
-from shoal.study.tables import MetricColumn, read_study
 from shoal.testing.synthetic_curves import SyntheticCurves, SyntheticWorkshop
 
 # Its fixtures are made once, on one worker.

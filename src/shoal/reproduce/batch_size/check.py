@@ -12,8 +12,8 @@ from shoal.reproduce.batch_size.full import SAMPLE_BUDGETS, STEP_BUDGETS
 from shoal.reproduce.batch_size.rederive import Derived, Place, RawTrial
 from shoal.reproduce.batch_size.studies import METRIC, Measured
 from shoal.reproduce.claims import Claim
-from shoal.study.analysis import GoalAnalysis
-from shoal.study.budgets import best_errors, complete_trials
+from shoal.study.analysis.budgets import best_errors, complete_trials
+from shoal.study.analysis.results import GoalAnalysis
 
 _SHOWN = 3
 

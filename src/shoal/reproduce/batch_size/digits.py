@@ -15,8 +15,8 @@ from shoal.reproduce.batch_size.studies import (
     steps_of,
 )
 from shoal.reproduce.claims import Claim, Statement
-from shoal.study.analysis import StudyAnalysis
-from shoal.study.fit import TradeoffFit
+from shoal.study.analysis.fit import TradeoffFit
+from shoal.study.analysis.results import StudyAnalysis
 
 SMALL = (1, 2, 4)
 

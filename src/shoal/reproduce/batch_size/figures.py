@@ -10,8 +10,8 @@ import numpy as np
 
 from shoal.reproduce.batch_size.full import Spread
 from shoal.reproduce.batch_size.quadratic import QuadraticStudy, fit
-from shoal.study.analysis import StudyAnalysis
-from shoal.study.budgets import Unit
+from shoal.study.analysis.budgets import Unit
+from shoal.study.analysis.results import StudyAnalysis
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

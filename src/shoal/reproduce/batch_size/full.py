@@ -12,11 +12,11 @@ import numpy as np
 from shoal.reproduce.batch_size import criteria
 from shoal.reproduce.batch_size.studies import GOALS, HEAVY, METRIC, Measured
 from shoal.reproduce.claims import Claim
-from shoal.study.budgets import Unit, best_errors, complete_trials, scatter, share_within
-from shoal.study.fit import TradeoffFit, fit_curve
-from shoal.study.intervals import pooled_spread
-from shoal.study.search_summary import summarise
-from shoal.study.tables import SearchData
+from shoal.study.analysis.budgets import Unit, best_errors, complete_trials, scatter, share_within
+from shoal.study.analysis.fit import TradeoffFit, fit_curve
+from shoal.study.analysis.intervals import pooled_spread
+from shoal.study.analysis.search_summary import summarise
+from shoal.study.analysis.tables import SearchData
 from shoal.trials.records import Goal
 
 STEP_BUDGETS = (100, 300, 1_000)

@@ -21,12 +21,12 @@ from shoal.reproduce.claims import Claim
 from shoal.reproduce.result import Table
 from shoal.reproduce.side_by_side import usable_cores
 from shoal.study import Budget, CurveSpec, Goal, Grid, Log, ReverseLog, Space, StudySpec
+from shoal.study.analysis.fit import TradeoffFit
+from shoal.study.analysis.tables import read_study
 from shoal.study.directory import StudyDirectory
-from shoal.study.fit import TradeoffFit
+from shoal.study.execution.runner_pool import RunnersStopped
+from shoal.study.progress import Onlooker
 from shoal.study.run import Running, run_study
-from shoal.study.runners import RunnersStopped
-from shoal.study.screen import Onlooker
-from shoal.study.tables import read_study
 
 METRIC = "val/classification_error"
 BATCHES = tuple(2**k for k in range(2, 11))

@@ -11,8 +11,8 @@ from shoal.reproduce.batch_size import criteria
 from shoal.reproduce.batch_size.digits import agree, small_ratios, usable
 from shoal.reproduce.batch_size.studies import HEAVY, NESTEROV, SGD
 from shoal.reproduce.claims import Claim, Verdict
-from shoal.study.analysis import StudyAnalysis
-from shoal.study.fit import TradeoffFit
+from shoal.study.analysis.fit import TradeoffFit
+from shoal.study.analysis.results import StudyAnalysis
 
 HALF = 0.5
 

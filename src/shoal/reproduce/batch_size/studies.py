@@ -11,11 +11,11 @@ from typing import TextIO
 
 from shoal.reproduce.side_by_side import usable_cores
 from shoal.study import Budget, CurveSpec, Goal, Log, ReverseLog, Space, StudySpec
-from shoal.study.analysis import StudyAnalysis, analyse, searched_parameters, settings_of
-from shoal.study.edges import Place, recenter
+from shoal.study.analysis.boundaries import Place, recenter
+from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parameters, settings_of
+from shoal.study.analysis.tables import SearchData, StudyTables, read_study
+from shoal.study.progress import Onlooker
 from shoal.study.run import run_study
-from shoal.study.screen import Onlooker
-from shoal.study.tables import SearchData, StudyTables, read_study
 from shoal.trials.records import SearchKey
 
 METRIC = "val/cross_entropy_error"

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from shoal.reproduce.batch_size.criteria import C9_ARGUED
 from shoal.reproduce.batch_size.full import Spread
 from shoal.reproduce.result import Cell, Table
-from shoal.study.analysis import StudyAnalysis
-from shoal.study.budgets import Unit
+from shoal.study.analysis.budgets import Unit
+from shoal.study.analysis.results import StudyAnalysis
 
 CHOICES = (
     "An evaluation grid of every step to 40 and then 5 % apart, one for all batch sizes: S is a crossing on "

@@ -1,0 +1,1 @@
+"""Compute the results of a study from its stored measurements."""

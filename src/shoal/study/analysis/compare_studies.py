@@ -1,0 +1,154 @@
+"""Curves of several studies compared: a verdict for each quantity that may be compared, or why it may not.
+
+S itself only for one goal, with equal trials, budgets and grids: it is the best of so many, to that error, seen
+there. Shapes of curves only by their fits: divided by its fitted E_min, S is 1/B where scaling is perfect, and
+what is left to compare of two workloads is B_crit.
+
+Source: section 9.10 of the project's notes on Shallue et al. 2019.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, replace
+
+from shoal.errors import UsageError
+from shoal.study.analysis.compare import (
+    Comparison,
+    compare_fits,
+    compare_steps,
+    require_equal_budgets,
+)
+from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
+from shoal.study.analysis.search_summary import SearchSummary
+from shoal.trials.records import SearchKey
+
+
+@dataclass(frozen=True, kw_only=True)
+class CurvesCompared:
+    """Two curves of different studies.
+
+    Args:
+        one: study and curve.
+        two: study and curve.
+        comparisons: what was compared, first over second.
+        refusals: what was not, and why, one line each.
+    """
+
+    one: tuple[str, str]
+    two: tuple[str, str]
+    comparisons: tuple[Comparison, ...]
+    refusals: tuple[str, ...]
+
+    def to_dict(self) -> dict[str, object]:
+        """As JSON values."""
+        return {
+            "one": list(self.one),
+            "two": list(self.two),
+            "comparisons": [
+                {**asdict(found), "verdict": str(found.verdict)} for found in self.comparisons
+            ],
+            "refusals": list(self.refusals),
+        }
+
+    def lines(self) -> list[str]:
+        """For people."""
+        names = " against ".join(": ".join(side) for side in (self.one, self.two))
+        return [
+            names,
+            *(f"  {_line(found)}" for found in self.comparisons),
+            *(f"  not compared: {reason}" for reason in self.refusals),
+        ]
+
+
+def compare_studies(studies: Mapping[str, StudyAnalysis]) -> list[CurvesCompared]:
+    """Every curve of one study against that of another: of the same name, or all if no name is common.
+
+    Args:
+        studies: by name; their first goals count.
+    """
+    found: list[CurvesCompared] = []
+    for one, two in itertools.combinations(studies, 2):
+        refusals = _why_not_steps(studies[one], studies[two])
+        for a, b in _curves(studies[one].main, studies[two].main):
+            found.append(
+                _compared((one, a, studies[one].main), (two, b, studies[two].main), refusals)
+            )
+    return found
+
+
+def _curves(one: GoalAnalysis, two: GoalAnalysis) -> Iterator[tuple[str, str]]:
+    common = [name for name in one.curves if name in two.curves]
+    yield from ((name, name) for name in common)
+    if not common:
+        yield from itertools.product(one.curves, two.curves)
+
+
+def _why_not_steps(one: StudyAnalysis, two: StudyAnalysis) -> list[str]:
+    """Why their S may not be compared; empty if they may."""
+    first, second = one.main.goal, two.main.goal
+    found: list[str] = []
+    if first != second:
+        found.append(
+            f"S: one is to {first.metric} {first.value:g}, the other to {second.metric} {second.value:g}; ask "
+            "both for one goal"
+        )
+    try:
+        require_equal_budgets(one.settings, two.settings)
+    except UsageError as error:
+        found.append(f"S: {error}")
+    return found
+
+
+def _compared(
+    one: tuple[str, str, GoalAnalysis], two: tuple[str, str, GoalAnalysis], refusals: list[str]
+) -> CurvesCompared:
+    said = list(refusals)
+    rows: list[Comparison] = []
+    if not refusals:
+        void = [_renamed(key, study) for study, _, goal in (one, two) for key in goal.void]
+        rows = compare_steps(_named(*one), _named(*two), void=void)
+        if not rows:
+            said.append("S: no batch size was searched in both; add a common one")
+    if one[2].summaries[0].feasible != two[2].summaries[0].feasible:
+        # The best of more trials comes sooner, and not by the same factor at every batch.
+        said.append("B_crit: the same holds of shapes")
+        return CurvesCompared(one=one[:2], two=two[:2], comparisons=(), refusals=tuple(said))
+    fits = [goal.fits.get(curve) for _, curve, goal in (one, two)]
+    missing = [
+        ": ".join(side[:2]) for side, fit in zip((one, two), fits, strict=True) if fit is None
+    ]
+    first, second = fits
+    if first is None or second is None:
+        said.append(f"B_crit: {' and '.join(missing)} cannot be fitted")
+    else:
+        # Samples and steps to a goal are of that goal and search; the shape is left.
+        alike = compare_fits(first, second)
+        rows += alike if not refusals else [row for row in alike if row.what == "B_crit"]
+        for side, fit in zip((one, two), (first, second), strict=True):
+            if not fit.is_usable:
+                said.append(f"B_crit: {': '.join(side[:2])}: {fit.refusal}")
+    return CurvesCompared(one=one[:2], two=two[:2], comparisons=tuple(rows), refusals=tuple(said))
+
+
+def _named(study: str, curve: str, goal: GoalAnalysis) -> list[SearchSummary]:
+    """A curve's searches under a name that no other study has."""
+    return [replace(summary, key=_renamed(summary.key, study)) for summary in goal.of(curve)]
+
+
+def _renamed(key: SearchKey, study: str) -> SearchKey:
+    return replace(key, curve=f"{study}: {key.curve}")
+
+
+def _line(found: Comparison) -> str:
+    said = f"{found.what}: {found.verdict}"
+    if found.ratio is not None:
+        said += f", ratio {found.ratio:.2f}"
+    if found.interval is not None:
+        said += f" ({found.interval.low:.2f} to {found.interval.high:.2f} at 95 %)"
+    if found.is_within_margin and str(found.verdict) == "different":
+        said += "; within a factor of 1.25"
+    if found.repeats_needed:
+        said += f"; {found.repeats_needed} repeats of each would tell"
+    return f"{said}: {found.note}" if found.note else said

@@ -1,0 +1,544 @@
+"""The likelihood of steps to result that are known to lie between two grid points.
+
+With mu_B = ln S_min + ln(1 + B_crit (1/B - 1/n)) the model's ln S and sigma the spread of one search's
+ln S around it, a search with the goal reached in (t_{k-1}, t_k] contributes
+ln[Phi((ln t_k - mu)/sigma) - Phi((ln t_{k-1} - mu)/sigma)], one censored at h
+ln[1 - Phi((ln h - mu)/sigma)].
+
+Source: section 9.8 of the project's notes on Shallue et al. 2019; the form of mu is the steps-examples
+trade-off of McCandlish et al. 2018, section 2.3, with the finite-population term for sampling without
+replacement.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+from scipy.optimize import minimize
+from scipy.special import log_ndtr
+
+from shoal.errors import UsageError
+from shoal.study.analysis.intervals import Interval, pooled_spread
+from shoal.study.analysis.search_summary import SearchSummary
+from shoal.trials.records import SearchKey
+
+Floats = NDArray[np.float64]
+HALF_LOG_TAU = 0.5 * math.log(2 * math.pi)
+REACH = 7.0
+"""B_crit is sought within a factor e^7 of the smallest and largest batch."""
+WIDEST_SIGMA = 3.0
+
+
+class FitPoint(NamedTuple):
+    """One search: its steps to result lie in (above, upto]; ``upto`` is infinite if censored."""
+
+    global_batch: int
+    above: float
+    upto: float
+
+    @property
+    def is_censored(self) -> bool:
+        """Whether only a lower bound is known."""
+        return math.isinf(self.upto)
+
+    @property
+    def log_steps(self) -> float:
+        """The middle of the interval on the log scale; its lower end where censored."""
+        if self.is_censored:
+            return math.log(max(self.above, 0.5))
+        return 0.5 * (math.log(max(self.above, 0.5)) + math.log(self.upto))
+
+
+class Optimum(NamedTuple):
+    """Where the likelihood is largest: natural logs of S_min, B_crit and sigma; and its own log there."""
+
+    log_s_min: float
+    log_b_crit: float
+    log_sigma: float
+    value: float
+
+    @property
+    def log_e_min(self) -> float:
+        """ln E_min, since E_min = S_min B_crit."""
+        return self.log_s_min + self.log_b_crit
+
+
+class Likelihood:
+    """Of a set of searches; maximised freely or with one quantity held fixed.
+
+    Args:
+        points: one per search, at least one.
+        train_samples: n, or None for sampling with replacement.
+        least_sigma: sigma is not sought below it.
+    """
+
+    def __init__(
+        self, points: Sequence[FitPoint], *, train_samples: int | None, least_sigma: float
+    ) -> None:
+        self.batches: Floats = np.array([p.global_batch for p in points], dtype=np.float64)
+        inverse = 0.0 if train_samples is None else 1.0 / train_samples
+        self._per_crit: Floats = np.maximum(1.0 / self.batches - inverse, 0.0)
+        with np.errstate(divide="ignore"):
+            self._low: Floats = np.log(np.array([p.above for p in points], dtype=np.float64))
+            self._high: Floats = np.log(np.array([p.upto for p in points], dtype=np.float64))
+        self._middle: Floats = np.array([p.log_steps for p in points])
+        self._least = math.log(least_sigma)
+
+    def __len__(self) -> int:
+        return len(self.batches)
+
+    @property
+    def bounds(self) -> tuple[float, float]:
+        """Between which ln B_crit is sought."""
+        return math.log(self.batches.min()) - REACH, math.log(self.batches.max()) + REACH
+
+    def mean(self, log_s_min: float, log_b_crit: float) -> Floats:
+        """mu of every point."""
+        return log_s_min + np.log1p(math.exp(log_b_crit) * self._per_crit)
+
+    def value(self, log_s_min: float, log_b_crit: float, log_sigma: float) -> float:
+        """The log-likelihood."""
+        terms, _, _ = interval_terms(
+            self._low, self._high, self.mean(log_s_min, log_b_crit), math.exp(log_sigma)
+        )
+        return float(terms.sum())
+
+    def maximise(
+        self,
+        *,
+        start: Optimum | None = None,
+        s_min: float | None = None,
+        b_crit: float | None = None,
+        e_min: float | None = None,
+    ) -> Optimum:
+        """The largest likelihood, with at most one of the quantities held at a given value.
+
+        Args:
+            start: where to begin; several places over the range of batches by default.
+            s_min: held fixed, > 0.
+            b_crit: held fixed, > 0.
+            e_min: held fixed, > 0.
+        """
+        held = [None if value is None else math.log(value) for value in (s_min, b_crit, e_min)]
+        starts = self._starts() if start is None else [start]
+        return max((self._climb(s, held) for s in starts), key=lambda found: found.value)
+
+    def _starts(self) -> list[Optimum]:
+        low, high = math.log(self.batches.min()), math.log(self.batches.max())
+        found: list[Optimum] = []
+        for log_b_crit in np.linspace(low - 1.0, high + 1.0, 4):
+            shape = self.mean(0.0, float(log_b_crit))
+            log_s_min = float(np.median(self._middle - shape))
+            spread = max(float(np.std(self._middle - shape)), math.exp(self._least))
+            found.append(Optimum(log_s_min, float(log_b_crit), math.log(spread), -math.inf))
+        return found
+
+    def _climb(self, start: Optimum, held: Sequence[float | None]) -> Optimum:
+        """L-BFGS-B over whatever is free; the held quantity leaves one of (a, b) as a function."""
+        log_s_min, log_b_crit, log_e_min = held
+        low, high = self.bounds
+
+        def placed(x: Floats) -> tuple[float, float, Floats]:
+            # Returns a = ln S_min, b = ln B_crit, and d(a, b)/dx for the free location parameters.
+            if log_b_crit is not None:
+                return float(x[0]), log_b_crit, np.array([[1.0, 0.0]])
+            if log_s_min is not None:
+                return log_s_min, float(x[0]), np.array([[0.0, 1.0]])
+            if log_e_min is not None:
+                return log_e_min - float(x[0]), float(x[0]), np.array([[-1.0, 1.0]])
+            return float(x[0]), float(x[1]), np.eye(2)
+
+        def cost(x: Floats) -> tuple[float, Floats]:
+            a, b, chain = placed(x)
+            value, gradient = self._slope(a, b, float(x[-1]))
+            return -value, -np.append(chain @ gradient[:2], gradient[2])
+
+        sigma_box = (self._least, math.log(WIDEST_SIGMA))
+        begin = [min(max(start.log_sigma, sigma_box[0]), sigma_box[1])]
+        box: list[tuple[float | None, float | None]] = [sigma_box]
+        if log_s_min is not None or log_e_min is not None:
+            begin, box = [start.log_b_crit, *begin], [(low, high), *box]
+        elif log_b_crit is not None:
+            begin, box = [self._best_level(log_b_crit), *begin], [(None, None), *box]
+        else:
+            begin = [start.log_s_min, start.log_b_crit, *begin]
+            box = [(None, None), (low, high), *box]
+        found = minimize(cost, np.array(begin), jac=True, method="L-BFGS-B", bounds=box)
+        a, b, _ = placed(found.x)
+        return Optimum(a, b, float(found.x[-1]), -float(found.fun))
+
+    def _best_level(self, log_b_crit: float) -> float:
+        return float(np.median(self._middle - self.mean(0.0, log_b_crit)))
+
+    def _slope(self, a: float, b: float, log_sigma: float) -> tuple[float, Floats]:
+        """The log-likelihood and its gradient by ln S_min, ln B_crit, ln sigma."""
+        sigma = math.exp(log_sigma)
+        scaled = math.exp(b) * self._per_crit
+        terms, by_mean, by_log_sigma = interval_terms(
+            self._low, self._high, a + np.log1p(scaled), sigma
+        )
+        by_b = float((by_mean * scaled / (1.0 + scaled)).sum())
+        return float(terms.sum()), np.array([by_mean.sum(), by_b, by_log_sigma.sum()])
+
+
+def interval_terms(
+    low: Floats, high: Floats, mean: Floats, sigma: float
+) -> tuple[Floats, Floats, Floats]:
+    """ln P(low < N(mean, sigma^2) <= high), and its derivatives by mean and by ln sigma.
+
+    Stable far into both tails: the interval is reflected into the lower one, where ``log_ndtr`` is exact.
+
+    Args:
+        low: lower ends, -inf allowed.
+        high: upper ends, inf allowed.
+        mean: of each.
+        sigma: > 0.
+    """
+    za, zb = (low - mean) / sigma, (high - mean) / sigma
+    flip = za > 0
+    below = np.where(flip, -zb, za)
+    above = np.where(flip, -za, zb)
+    log_above, log_below = log_ndtr(above), log_ndtr(below)
+    with np.errstate(divide="ignore", invalid="ignore", over="ignore"):
+        terms = log_above + np.log(-np.expm1(log_below - log_above))
+        terms = np.maximum(terms, -1e6)
+        density_a = np.exp(-0.5 * za * za - HALF_LOG_TAU - terms)
+        density_b = np.exp(-0.5 * zb * zb - HALF_LOG_TAU - terms)
+        weighted_a = np.where(np.isfinite(za), za * density_a, 0.0)
+        weighted_b = np.where(np.isfinite(zb), zb * density_b, 0.0)
+    return terms, (density_a - density_b) / sigma, weighted_a - weighted_b
+
+
+"""The steps-samples trade-off fitted to a curve: S_min, E_min and B_crit, each with intervals.
+
+S(B) = S_min (1 + B_crit (1/B - 1/n)): at B_crit both the steps and the samples are twice their least (for
+n without end). E_min = S_min B_crit is what the smallest batches need in samples.
+
+Every search is one term of the likelihood, censored ones included; searches that ran short or whose best
+setting lies at the edge of its range are no bound on S and are left out, by name. Intervals: profile
+likelihood, and whole searches drawn again within each batch.
+
+Source: section 9.8 of the project's notes on Shallue et al. 2019; McCandlish et al. 2018, section 2.3.
+Deviates: the profile's threshold is n ln(1 + t^2/(n - 2)) in place of chi-squared, exact for a normal
+model with unknown sigma, since studies have few searches.
+"""
+
+
+LEVEL = 0.95
+RESAMPLES = 200
+
+
+@dataclass(frozen=True, kw_only=True)
+class Estimate:
+    """A fitted quantity.
+
+    Args:
+        value: at the optimum.
+        profile: by profile likelihood; ends may be 0 or infinite.
+        bootstrap: by drawing whole searches again; None where a batch has one search only.
+    """
+
+    value: float
+    profile: Interval
+    bootstrap: Interval | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class LackOfFit:
+    """Whether the curve's form explains the means, given how repeats scatter.
+
+    Args:
+        ratio: mean square of (batch mean - fit) over that within batches.
+        p_value: chance of a larger ratio if the form is right.
+        spread: the sd of ln S within batches.
+    """
+
+    ratio: float
+    p_value: float
+    spread: float
+
+    @property
+    def is_evident(self) -> bool:
+        """Whether the form is refuted at 1 %."""
+        return self.p_value < 0.01
+
+
+@dataclass(frozen=True, kw_only=True)
+class TradeoffFit:
+    """One curve's fit.
+
+    Args:
+        curve: its name.
+        refusal: why B_crit and what follows from it must not be used; empty if they may.
+        s_min: least steps, of an endless batch (of the whole data, with a train_samples).
+        e_min: least samples.
+        b_crit: their ratio.
+        sigma: sd of one search's ln S around the fit, or the resolution of the grid if that is more.
+        rms: root mean square of ln S - fit over the searches that reached the goal.
+        lack_of_fit: None where no batch was repeated.
+        batches: measured batches in use, rising: at least one search reached the goal there.
+        searches: how many searches were used.
+        censored: how many of them are censored.
+        left_out: reason by search.
+        train_samples: n of the finite-population term, or None.
+    """
+
+    curve: str
+    refusal: str
+    s_min: Estimate
+    e_min: Estimate
+    b_crit: Estimate
+    sigma: float
+    rms: float
+    lack_of_fit: LackOfFit | None
+    batches: tuple[int, ...]
+    searches: int
+    censored: int
+    left_out: Mapping[str, str] = field(default_factory=dict)
+    train_samples: int | None = None
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether B_crit is inside what was measured."""
+        return not self.refusal
+
+    def steps(self, global_batch: float) -> float:
+        """S at a batch, by the fit."""
+        inverse = 0.0 if self.train_samples is None else 1.0 / self.train_samples
+        return self.s_min.value * (1 + self.b_crit.value * (1 / global_batch - inverse))
+
+
+def fit_curve(
+    summaries: Iterable[SearchSummary],
+    *,
+    edge_limited: Mapping[SearchKey, str] | None = None,
+    train_samples: int | None = None,
+    resamples: int = RESAMPLES,
+    seed: int = 0,
+) -> TradeoffFit | None:
+    """Fit one curve's searches.
+
+    Args:
+        summaries: of one curve and one goal.
+        edge_limited: searches whose best setting lies at the edge of its range, and why that is said.
+        train_samples: n, when samples are drawn without replacement.
+        resamples: how often whole searches are drawn again; 0 leaves the bootstrap out.
+        seed: of that drawing.
+
+    Returns:
+        The fit, with a ``refusal`` unless a measured batch lies above B_crit and one below B_crit/4.
+        None if fewer than three batches have a search that reached the goal: nothing can be fitted.
+
+    Raises:
+        UsageError: several curves or goals, or a batch larger than ``train_samples``.
+    """
+    rows = list(summaries)
+    if len({(s.key.curve, s.goal) for s in rows}) > 1:
+        raise UsageError("summaries = of several curves or goals; a fit is of one; split them")
+    points, left_out = fit_points(rows, edge_limited or {})
+    batches = sorted({p.global_batch for _, p in points if not p.is_censored})
+    if len(batches) < 3:
+        return None
+    if train_samples is not None and batches[-1] > train_samples:
+        raise UsageError(
+            f"train_samples = {train_samples}; batches without replacement are no larger, but "
+            f"{batches[-1]} was measured; give the number of training samples, or None"
+        )
+    return _fit(rows[0].key.curve, points, batches, left_out, train_samples, resamples, seed)
+
+
+def fit_points(
+    rows: Sequence[SearchSummary], edge_limited: Mapping[SearchKey, str]
+) -> tuple[list[tuple[SearchKey, FitPoint]], dict[str, str]]:
+    """The likelihood's terms, and why the other searches have none."""
+    points: list[tuple[SearchKey, FitPoint]] = []
+    left_out: dict[str, str] = {}
+    for row in rows:
+        if row.is_short:
+            left_out[str(row.key)] = row.result.words
+        elif row.key in edge_limited:
+            left_out[str(row.key)] = edge_limited[row.key]
+        elif row.steps is not None and row.steps > 0:
+            points.append((row.key, FitPoint(row.key.global_batch, row.previous, row.steps)))
+        elif row.is_censored:
+            above = float(row.censored_at)
+            points.append((row.key, FitPoint(row.key.global_batch, above, math.inf)))
+        else:
+            left_out[str(row.key)] = (
+                "nothing was measured yet" if row.steps is None else "met at step 0"
+            )
+    return points, left_out
+
+
+def _fit(
+    curve: str,
+    keyed: Sequence[tuple[SearchKey, FitPoint]],
+    batches: Sequence[int],
+    left_out: Mapping[str, str],
+    train_samples: int | None,
+    resamples: int,
+    seed: int,
+) -> TradeoffFit:
+    points = [point for _, point in keyed]
+    likelihood = Likelihood(points, train_samples=train_samples, least_sigma=least_sigma(points))
+    best = likelihood.maximise()
+    drawn = _bootstrap(points, best, train_samples, resamples, seed)
+    threshold = profile_threshold(len(points))
+    value = {
+        "s_min": math.exp(best.log_s_min),
+        "b_crit": math.exp(best.log_b_crit),
+        "e_min": math.exp(best.log_e_min),
+    }
+    estimates = {
+        name: Estimate(
+            value=value[name],
+            profile=_profile(likelihood, best, name, value[name], threshold),
+            bootstrap=_percentiles(drawn, name),
+        )
+        for name in value
+    }
+    reached = [p for p in points if not p.is_censored]
+    mean = {p.global_batch: m for p, m in zip(points, likelihood.mean(*best[:2]), strict=True)}
+    residuals = np.array([p.log_steps - mean[p.global_batch] for p in reached])
+    return TradeoffFit(
+        curve=curve,
+        refusal=refusal(value["b_crit"], batches),
+        s_min=estimates["s_min"],
+        e_min=estimates["e_min"],
+        b_crit=estimates["b_crit"],
+        sigma=math.exp(best.log_sigma),
+        rms=float(np.sqrt(np.mean(residuals**2))),
+        lack_of_fit=_lack_of_fit(points, mean),
+        batches=tuple(batches),
+        searches=len(points),
+        censored=len(points) - len(reached),
+        left_out=dict(left_out),
+        train_samples=train_samples,
+    )
+
+
+def refusal(b_crit: float, batches: Sequence[int]) -> str:
+    """Why a fitted B_crit must not be used, given the measured batches; empty if it may."""
+    low, high = batches[0], batches[-1]
+    if high <= b_crit:
+        return (
+            f"B_crit is not resolved: no measured batch lies above the fitted {b_crit:,.0f} "
+            f"(the largest that reached the goal is {high:,}); measure larger batches"
+        )
+    if low >= b_crit / 4:
+        return (
+            f"B_crit is not resolved: no measured batch lies below a quarter of the fitted {b_crit:,.1f} "
+            f"(the smallest that reached the goal is {low:,}); measure smaller batches"
+        )
+    return ""
+
+
+def least_sigma(points: Sequence[FitPoint]) -> float:
+    """The least spread that is sought: a quarter of the median grid step, at least 0.1 %."""
+    widths = [math.log(p.upto / p.above) for p in points if not p.is_censored and p.above > 0]
+    return max(0.25 * float(np.median(widths)), 1e-3) if widths else 1e-2
+
+
+def profile_threshold(count: int, level: float = LEVEL) -> float:
+    """How far twice the log-likelihood may fall within the interval, for ``count`` searches."""
+    from scipy.stats import t as student
+
+    freedom = max(count - 2, 1)
+    quantile = float(student.ppf(0.5 + level / 2, freedom))
+    return count * math.log1p(quantile**2 / freedom)
+
+
+def _profile(
+    likelihood: Likelihood, best: Optimum, name: str, value: float, threshold: float
+) -> Interval:
+    """Where the likelihood, maximised over the rest, has fallen by the threshold."""
+
+    def fallen(log_value: float) -> float:
+        held = likelihood.maximise(start=best, **{name: math.exp(log_value)})
+        return 2 * (best.value - held.value) - threshold
+
+    centre = math.log(value)
+    return Interval(
+        _crossing(fallen, centre, -1, default=0.0), _crossing(fallen, centre, 1, default=math.inf)
+    )
+
+
+def _crossing(
+    fallen: Callable[[float], float], centre: float, side: int, *, default: float
+) -> float:
+    """The root on one side of the optimum, sought in growing strides; ``default`` beyond e^8."""
+    from scipy.optimize import brentq
+
+    inside, stride = centre, 0.05
+    while abs(inside - centre) < 8.0:
+        outside = inside + side * stride
+        if fallen(outside) > 0:
+            low, high = sorted((inside, outside))
+            return math.exp(float(brentq(fallen, low, high, xtol=1e-4)))  # type: ignore[arg-type]
+        inside, stride = outside, stride * 2
+    return default
+
+
+def _bootstrap(
+    points: Sequence[FitPoint],
+    best: Optimum,
+    train_samples: int | None,
+    resamples: int,
+    seed: int,
+) -> list[Optimum]:
+    """Optima of studies whose searches are drawn again within each batch; none without repeats."""
+    groups: dict[int, list[FitPoint]] = {}
+    for point in points:
+        groups.setdefault(point.global_batch, []).append(point)
+    if min(map(len, groups.values())) < 2:
+        return []
+    random = np.random.default_rng(seed)
+    found: list[Optimum] = []
+    for _ in range(resamples):
+        again = [
+            group[place]
+            for group in groups.values()
+            for place in random.integers(len(group), size=len(group))
+        ]
+        if all(p.is_censored for p in again):
+            continue
+        again_likelihood = Likelihood(
+            again, train_samples=train_samples, least_sigma=least_sigma(points)
+        )
+        found.append(again_likelihood.maximise(start=best))
+    return found
+
+
+def _percentiles(drawn: Sequence[Optimum], name: str) -> Interval | None:
+    if not drawn:
+        return None
+    logs = [getattr(optimum, f"log_{name}") for optimum in drawn]
+    low, high = np.quantile(logs, [(1 - LEVEL) / 2, (1 + LEVEL) / 2])
+    return Interval(math.exp(low), math.exp(high))
+
+
+def _lack_of_fit(points: Sequence[FitPoint], mean: Mapping[int, float]) -> LackOfFit | None:
+    """F test of batch means against the repeats' variance, over batches without a censored search."""
+    from scipy.stats import f as fisher
+
+    groups: dict[int, list[FitPoint]] = {}
+    for point in points:
+        groups.setdefault(point.global_batch, []).append(point)
+    whole = {
+        b: [p.log_steps for p in g] for b, g in groups.items() if not any(p.is_censored for p in g)
+    }
+    spread = pooled_spread(whole.values())
+    if spread is None or len(whole) < 3 or spread.sd == 0:
+        return None
+    squares = sum(len(v) * (float(np.mean(v)) - mean[b]) ** 2 for b, v in whole.items())
+    ratio = squares / (len(whole) - 2) / spread.sd**2
+    return LackOfFit(
+        ratio=float(ratio),
+        p_value=float(fisher.sf(ratio, len(whole) - 2, spread.freedom)),
+        spread=spread.sd,
+    )

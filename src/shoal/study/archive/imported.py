@@ -1,0 +1,379 @@
+"""Imported archives as studies: what :func:`shoal.storage.archive.import_archive` made, for the analysis."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import os
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from shoal.errors import UsageError
+from shoal.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, space_facts
+from shoal.storage.archive_views import KIND, metrics, shown
+from shoal.storage.statements import quoted, text
+from shoal.storage.store import arrays
+from shoal.study.analysis.fit import RESAMPLES
+from shoal.study.analysis.results import StudyAnalysis, analyse
+from shoal.study.analysis.search_summary import AnalysisSettings
+from shoal.study.analysis.tables import (
+    ABSENT,
+    Ending,
+    SearchData,
+    StudyArrays,
+    StudyTables,
+    TrialRow,
+    code_of_kind,
+    filled,
+    with_non_finite,
+)
+from shoal.trials.records import CONFIRM, Budget, Goal, Outcome, SearchKey, Trial
+from shoal.trials.space import SCALES
+
+if TYPE_CHECKING:
+    import duckdb
+
+
+def archived_studies(directory: str | os.PathLike[str]) -> list[str]:
+    """Names of the studies (``[group/]dataset/model``) in an imported archive, sorted."""
+    with shown(directory) as connection:
+        found = connection.execute("SELECT DISTINCT study FROM searches ORDER BY study").fetchall()
+    return [name for (name,) in found]
+
+
+def read_archive(
+    directory: str | os.PathLike[str],
+    study: str | None = None,
+    *,
+    goal: Goal | None = None,
+    first_n_complete: int | None = None,
+) -> StudyTables:
+    """One study of an imported archive.
+
+    Args:
+        directory: the one given to ``import_archive`` as ``out``.
+        study: which, as :func:`archived_studies` names it; None where there is only one.
+        goal: decides for COMPLETE trials of released archives whether they reached it, and for all
+            curves: None leaves them without an outcome.
+        first_n_complete: take per search only trials up to the so many-th COMPLETE one by id, and of those
+            only COMPLETE ones; None takes all.
+
+    Returns:
+        Its tables. An INFEASIBLE trial counts as diverged at its last evaluation, where the archive does
+        not say when. Trials have the unit coordinates that the archive's search space gives their
+        parameters.
+
+    Raises:
+        UsageError: no imported archive, or no such study in it.
+    """
+    with shown(directory) as connection:
+        found = connection.execute("SELECT DISTINCT study FROM searches ORDER BY study").fetchall()
+        names = [name for (name,) in found]
+        if study is None and len(names) == 1:
+            study = names[0]
+        if study is None or study not in names:
+            some = ", ".join(names[:8]) + (", ..." if len(names) > 8 else "")
+            raise UsageError(
+                f"study = {study or 'not given'}; the archive has {some}; name one of them"
+            )
+        facts, endings = _searches(connection, study)
+        rows, places, diverged_at = _trials(connection, study, facts, first_n_complete)
+        names = metrics(Path(directory) / "tables")
+        arrays = _arrays(connection, names, rows, places, diverged_at)
+    arrays.endings.update(endings)
+
+    def search(key: SearchKey) -> SearchData:
+        places = arrays.keys[key]
+        rows = [arrays.rows[place] for place in places]
+        curves = [arrays.curve(place) for place in places]
+        ended: list[Outcome | None] = []
+        for row, curve in zip(rows, curves, strict=True):
+            if row.outcome is None and goal is not None:
+                reached = curve.crossing(goal) is not None
+                ended.append(Outcome.REACHED if reached else Outcome.NOT_REACHED)
+            else:
+                ended.append(row.outcome)
+        ending = arrays.endings[str(key)]
+        return SearchData(
+            key=key,
+            trials=[row.trial for row in rows],
+            curves=curves,
+            outcomes=ended,
+            engines=[row.engine for row in rows],
+            attempts=[row.attempt for row in rows],
+            end=ending.end,
+            state=ending.state,
+            draws=ending.draws,
+        )
+
+    return StudyTables(
+        spec={"name": study, "curves": facts},
+        searches=sorted(arrays.keys),
+        load=search,
+        load_metric=arrays.metric,
+    )
+
+
+Facts = dict[str, dict[str, object]]
+
+
+def _searches(connection: duckdb.DuckDBPyConnection, study: str) -> tuple[Facts, dict[str, Ending]]:
+    """Curves with their spaces, in the form ``study.json`` has, and how each search ended."""
+    facts: Facts = {}
+    endings: dict[str, Ending] = {}
+    for curve, batch, repeat, optimizer, steps, configs, extra, draws in connection.execute(
+        "SELECT curve, global_batch, repeat, optimizer, train_steps, parameter_configs, extra, "
+        "(SELECT count(*) FROM trial_rows t WHERE t.search = s.search) FROM searches s "
+        f"WHERE study = {text(study)} ORDER BY curve, global_batch, repeat"
+    ).fetchall():
+        entry = facts.setdefault(curve, {"optimizer": optimizer, "space_at": {}})
+        at = entry["space_at"]
+        assert isinstance(at, dict)
+        at[str(batch)] = space_facts(configs)
+        ours = json.loads(extra) if extra else {"end": steps or None, "state": "done"}
+        key = SearchKey(curve=curve, global_batch=batch, repeat=repeat)
+        endings[str(key)] = Ending(ours["state"], ours["end"], ours.get("draws", draws))
+    return facts, endings
+
+
+def _trials(
+    connection: duckdb.DuckDBPyConnection, study: str, facts: Facts, first_n_complete: int | None
+) -> tuple[list[TrialRow], list[int], dict[int, list[int] | None]]:
+    """Trials, their places in the archive, and where each diverged: None if it is not known where."""
+    rows: list[TrialRow] = []
+    places: list[int] = []
+    diverged_at: dict[int, list[int] | None] = {}
+    complete: Counter[SearchKey] = Counter()
+    for curve, batch, repeat, number, status, names, values, extra, place in connection.execute(
+        "SELECT s.curve, s.global_batch, s.repeat, t.trial, t.status, map_keys(t.parameters), "
+        "map_values(t.parameters), t.extra, t.place FROM trial_rows t JOIN searches s USING (search) "
+        f"WHERE s.study = {text(study)} ORDER BY s.curve, s.global_batch, s.repeat, t.trial"
+    ).fetchall():
+        key = SearchKey(curve=curve, global_batch=batch, repeat=repeat)
+        if first_n_complete is not None:
+            if status != COMPLETE or complete[key] >= first_n_complete:
+                continue
+            complete[key] += 1
+        ours = json.loads(extra) if extra else {}
+        parameters = dict(zip(names, values, strict=True))
+        space = facts[curve]["space_at"]
+        assert isinstance(space, dict)
+        trial = Trial(
+            search=key,
+            id=number,
+            unit=tuple(ours["unit"]) if ours else _unit(space[str(batch)], parameters),
+            parameters=parameters,
+            seed=ours.get("seed", 0),
+            address=ours.get("address", ""),
+        )
+        outcome = ours["outcome"] if ours else _OUTCOMES.get(status)
+        rows.append(
+            TrialRow(
+                trial,
+                ours.get("attempt", ""),
+                ours.get("engine", ""),
+                None if outcome is None else Outcome(outcome),
+            )
+        )
+        places.append(place)
+        diverged_at[place] = ours["diverged_at"] if ours else None if status == INFEASIBLE else []
+    return rows, places, diverged_at
+
+
+_OUTCOMES = {INFEASIBLE: "diverged", INCOMPLETE: "preempted"}
+
+
+def _unit(
+    space: Mapping[str, Mapping[str, object]], parameters: Mapping[str, float]
+) -> tuple[float, ...]:
+    """The coordinates that give a trial's parameters; NaN where the space does not say."""
+    unit: list[float] = []
+    for name, facts in space.items():
+        given = {key: value for key, value in facts.items() if key != "scale"}
+        coordinate = math.nan
+        with contextlib.suppress(KeyError, TypeError, ValueError, ZeroDivisionError):
+            coordinate = SCALES[str(facts["scale"])](**given).unit(parameters[name])
+        unit.append(coordinate)
+    return tuple(unit)
+
+
+def _arrays(
+    connection: duckdb.DuckDBPyConnection,
+    names: list[str],
+    rows: list[TrialRow],
+    places: list[int],
+    diverged_at: Mapping[int, list[int] | None],
+) -> StudyArrays:
+    keys: dict[SearchKey, range] = {}
+    for i, row in enumerate(rows):
+        key = row.trial.search
+        keys[key] = range(keys[key].start if key in keys else i, i + 1)
+    order = {place: i for i, place in enumerate(places)}
+    columns = ["place", "step"]
+    for i, name in enumerate(names):
+        kind = quoted(name + KIND)
+        columns.append(f"{quoted(name)} AS v{i}")
+        code = code_of_kind(kind)
+        columns.append(
+            f"CASE WHEN {quoted(name)} IS NULL AND {kind} IS NULL THEN -1 ELSE {code} END AS k{i}"
+        )
+    found = arrays(
+        connection,
+        f"SELECT {', '.join(columns)} FROM evaluation_rows "
+        f"WHERE place BETWEEN {min(places, default=0)} AND {max(places, default=-1)}",
+    )
+    mine = np.array([order.get(place, -1) for place in found["place"].tolist()], dtype=np.int64)
+    by_trial = np.lexsort((filled(found["step"], 0), mine))
+    by_trial = by_trial[mine[by_trial] >= 0]
+    taken = {name: np.ma.asarray(column)[by_trial] for name, column in found.items()}
+    step = filled(taken["step"], 0)
+    first = np.searchsorted(mine[by_trial], np.arange(len(rows) + 1))
+    diverged = np.zeros(step.size, dtype=bool)
+    for i, place in enumerate(places):
+        part = slice(int(first[i]), int(first[i + 1]))
+        flagged = diverged_at[place]
+        if flagged is None:
+            diverged[part.stop - 1 : part.stop] = part.stop > part.start
+        elif flagged:
+            diverged[part] = np.isin(step[part], flagged)
+    value, kind = {}, {}
+    for i, name in enumerate(names):
+        kind[name] = filled(taken[f"k{i}"], ABSENT).astype(np.int8)
+        value[name] = with_non_finite(filled(taken[f"v{i}"], np.nan), kind[name])
+    return StudyArrays(
+        rows=rows, keys=keys, first=first, step=step, diverged=diverged, value=value, kind=kind
+    )
+
+
+"""The analysis of imported archives: other people's trials, each evaluated at steps of its own.
+
+S is then the released code's: the first crossing by the first N complete trials by id. What needs a common
+grid or a search's own early stop (S on every second point, unfinished searches) is left out.
+
+Source: Shallue et al. 2019, the released loader and figures, as restated in sections 1.3 and 4 of the project's
+notes; one value of a parameter at a time is how its label-smoothing figure slices a search.
+"""
+
+
+MOST_TRIALS = 100
+"""What the paper takes where there are as many."""
+_COMPLETE = (Outcome.REACHED, Outcome.NOT_REACHED)
+
+
+def analyse_archive(
+    directory: str | os.PathLike[str],
+    study: str | None = None,
+    *,
+    goals: Sequence[Goal],
+    trials: int | None = None,
+    split_by: str | None = None,
+    train_samples: int | None = None,
+    resamples: int = RESAMPLES,
+) -> StudyAnalysis:
+    """Analyse one study of an imported archive.
+
+    Args:
+        directory: of the import.
+        study: which; None where there is only one.
+        goals: the first is the headline's; all of one metric.
+        trials: N per search; by default 100, or the fewest complete ones of those searches that have any if
+            that is less. Searches with fewer than N are short and compared with nothing.
+        split_by: a parameter; each of its values becomes a curve of its own (``label_smoothing``).
+        train_samples: n, where samples were drawn without replacement.
+        resamples: of the fits' bootstrap.
+
+    Raises:
+        UsageError: no such study; no search with as many complete trials as ``trials``, or with any; a
+            ``split_by`` that trials do not have.
+    """
+    if not goals:
+        raise UsageError(
+            "goals = none; an archive holds measurements and no goals; give one: --goal 'val/...<0.1'"
+        )
+    tables = read_archive(directory, study, goal=goals[0])
+    parameters = _parameters(tables)
+    name = str(tables.spec.get("name", ""))
+    if split_by is not None:
+        tables, parameters = _split(tables, split_by, parameters)
+    complete = {data.key: _complete(data) for data in tables if data.key.repeat != CONFIRM}
+    if not any(complete.values()):
+        raise UsageError(
+            f"study = {name}; no search has a complete trial, so there is nothing to analyse"
+        )
+    fewest = min(filter(None, complete.values()))
+    count = min(MOST_TRIALS, fewest) if trials is None else trials
+    richest = max(complete, key=complete.__getitem__)
+    if not 1 <= count <= complete[richest]:
+        raise UsageError(
+            f"trials = {count}; {richest} has {complete[richest]} complete ones, and no search has more; use "
+            f"1 to {complete[richest]}"
+        )
+    last = max(curve.step for data in tables for curve in data.curves)
+    draws = max(len(data.trials) for data in tables)
+    settings = AnalysisSettings(
+        goals=tuple(goals),
+        budget=Budget(feasible=count, draws=max(draws, count), steps=max(last, 1), full=True),
+        grid=None,
+        train_samples=train_samples,
+    )
+    return analyse(tables, settings, name=name, parameters=parameters, resamples=resamples)
+
+
+def _complete(data: SearchData) -> int:
+    return sum(outcome in _COMPLETE for outcome in data.outcomes)
+
+
+def _parameters(tables: StudyTables) -> dict[str, list[str]]:
+    """By curve, the names of the searched parameters in the order of the unit coordinates."""
+    found: dict[str, list[str]] = {}
+    curves = tables.spec.get("curves", {})
+    assert isinstance(curves, Mapping)
+    for curve in tables.curves():
+        spaces = curves[curve]["space_at"]
+        orders = {tuple(space) for space in spaces.values()}
+        # Where the spaces of a curve hold different parameters, no coordinate means one thing.
+        found[curve] = list(orders.pop()) if len(orders) == 1 else []
+    return found
+
+
+def _split(
+    tables: StudyTables, split_by: str, parameters: Mapping[str, Sequence[str]]
+) -> tuple[StudyTables, dict[str, list[str]]]:
+    """Each value of a parameter as a curve, ``CURVE_NAME=VALUE``; ids and order are kept."""
+    found: list[SearchData] = []
+    names: dict[str, list[str]] = {}
+    for data in tables:
+        values = {t.parameters.get(split_by) for t in data.trials}
+        if None in values:
+            raise UsageError(
+                f"split_by = {split_by!r}; trials of {data.key} have {', '.join(data.trials[0].parameters)}; "
+                "name one of these"
+            )
+        for value in sorted(v for v in values if v is not None):
+            curve = f"{data.key.curve}_{split_by}={value:g}"
+            key = replace(data.key, curve=curve)
+            chosen = [i for i, t in enumerate(data.trials) if t.parameters[split_by] == value]
+            names[curve] = list(parameters[data.key.curve])
+            found.append(
+                replace(
+                    data,
+                    key=key,
+                    trials=[_moved(data.trials[i], key) for i in chosen],
+                    curves=[data.curves[i] for i in chosen],
+                    outcomes=[data.outcomes[i] for i in chosen],
+                    engines=(),
+                    attempts=(),
+                    draws=len(chosen),
+                )
+            )
+    return StudyTables.of(found, tables.spec), names
+
+
+def _moved(trial: Trial, key: SearchKey) -> Trial:
+    return replace(trial, search=key)

@@ -1,0 +1,1 @@
+"""Run the searches of a study in cooperating processes."""

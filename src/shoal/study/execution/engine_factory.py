@@ -1,0 +1,79 @@
+"""Engines and evaluators for the searches of one study, made as each needs them."""
+
+from __future__ import annotations
+
+import hashlib
+
+import torch
+
+from shoal.engines.build import build_engine
+from shoal.engines.contest import Choice, computing_with, contest, kept
+from shoal.engines.contract import Engine
+from shoal.engines.task import Task
+from shoal.study.directory import StudyDirectory
+from shoal.study.execution.evaluation import Evaluator
+from shoal.study.planning.plan import assumed_steps
+from shoal.study.spec import StudySpec
+from shoal.trials.records import CONFIRM, SearchKey
+
+
+class Workshop:
+    """Makes what searches are carried out with.
+
+    Args:
+        directory: of the study, where the chosen engines are noted.
+        spec: of the study.
+        device: that trains and evaluates.
+    """
+
+    def __init__(
+        self,
+        directory: StudyDirectory,
+        spec: StudySpec,
+        device: torch.device = torch.device("cpu"),  # noqa: B008  (a value)
+    ) -> None:
+        self._directory = directory
+        self._spec = spec
+        self._device = device
+
+    def engine(self, key: SearchKey) -> Engine:
+        """A fresh engine for a search: the one noted for its curve and batch, or the winner of a contest."""
+        task = Task(
+            workload=self._spec.resolved,
+            curve=self._spec.curves[key.curve],
+            global_batch=key.global_batch,
+            device=self._device,
+        )
+        return build_engine(task, self._choice(key, task).candidate)
+
+    def measuring(self, key: SearchKey) -> Evaluator:
+        """A fresh evaluator for a search."""
+        full = self._spec.budget.full and key.repeat != CONFIRM
+        return Evaluator(self._spec.resolved, self._spec.goals, full=full, device=self._device)
+
+    def _choice(self, key: SearchKey, task: Task) -> Choice:
+        """The one noted by whoever was first; elsewhere the same, once it was found equal there too."""
+        curve, batch, here = key.curve, key.global_batch, computing_with(self._device)
+        first = self._directory.engine_of(curve, batch)
+        elsewhere = None if first is None else Choice.from_json(first)
+        if elsewhere is not None and elsewhere.made_with == here:
+            return elsewhere
+        place = "" if first is None else hashlib.sha256(here.encode()).hexdigest()[:8]
+        noted = self._directory.engine_of(curve, batch, place)
+        if noted is None:
+            choice = None if elsewhere is None else kept(task, elsewhere)
+            choice = choice or contest(
+                task, search_steps=self._expected_steps(key), trials=self._spec.budget.feasible
+            )
+            values = {"engine": choice.candidate.engine, **choice.as_json()}
+            # Another runner may have been faster: one engine per curve and batch, whoever measured it.
+            noted = self._directory.write_engine(curve, batch, values, place)
+        choice = Choice.from_json(noted)
+        # One that another kind of machine noted meanwhile has still to be looked at here.
+        return choice if place or choice.made_with == here else self._choice(key, task)
+
+    def _expected_steps(self, key: SearchKey) -> float:
+        """Of all trials of one search together, as the plan guesses it."""
+        spec = self._spec
+        steps = min(spec.steps, spec.budget.kappa * assumed_steps(spec, key.global_batch))
+        return spec.budget.feasible * steps

@@ -1,0 +1,381 @@
+"""A workload's model with weights from elsewhere, in evaluation mode and without gradients."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import partial, reduce
+from typing import cast
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from shoal.errors import UsageError
+from shoal.trials.records import Measured
+from shoal.workloads.study_workload import PerSample, Workload, classification_error, cross_entropy
+
+_PROBE_SAMPLES = 64
+_TOLERANCE = 1e-5
+_WINDOWS = (2, 3)
+"""Sizes of windows whose maxima are taken slice by slice."""
+
+
+class Forward:
+    """Evaluates models that are given as named tensors.
+
+    The tensors themselves stand in for the module's own. Only what the forward pass could write (buffers,
+    if it does) and the weights of convolutions are copied: those run channels last, which on a CPU takes
+    less than half the time, if their outputs then agree with the usual layout's. ``MaxPool2d`` over windows
+    side by side is taken as maxima of slices there, the same numbers in a tenth of the time.
+
+    Args:
+        workload: whose model and data it is.
+        device: that evaluates; the processor when None.
+    """
+
+    def __init__(self, workload: Workload, *, device: torch.device | None = None) -> None:
+        self._workload = workload
+        self._device = device or torch.device("cpu")
+        self._model = workload.build(0).to(self._device).eval().requires_grad_(False)
+        named = [*self._model.named_parameters(), *self._model.named_buffers()]
+        names = {id(tensor): name for name, tensor in named}
+        self._buffers = {name for name, _ in self._model.named_buffers()}
+        self._places: list[tuple[dict[str, Tensor | None], str, str]] = []
+        for module in self._model.modules():
+            for kind in cast(
+                "list[dict[str, Tensor | None]]", [module._parameters, module._buffers]
+            ):
+                for key, tensor in kind.items():
+                    if tensor is not None:
+                        self._places.append((kind, key, names[id(tensor)]))
+        if self._device.type == "cpu":
+            _pool_by_slices(self._model)
+        self._writes_buffers = self._probe_buffers()
+        self._is_channels_last = self._probe_layout()
+
+    def prepared(self, split: str, rows: Tensor | None = None) -> tuple[Tensor, Tensor]:
+        """Inputs and targets of a split, or of some ``rows`` of it, on the device."""
+        x, y = self._workload.split(split)
+        if rows is not None:
+            x, y = x[rows], y[rows]
+        return x.to(self._device), y.to(self._device)
+
+    def bind(self, weights: Mapping[str, Tensor]) -> None:
+        """Evaluate these weights from now on. They are read, never written."""
+        for kind, key, name in self._places:
+            tensor = weights[name]
+            if self._writes_buffers and name in self._buffers:
+                tensor = tensor.clone()
+            elif self._is_channels_last and tensor.dim() == 4:
+                tensor = tensor.contiguous(memory_format=torch.channels_last)
+            kind[key] = tensor
+
+    @torch.inference_mode()
+    def __call__(self, data: tuple[Tensor, Tensor], rows: slice | Tensor) -> tuple[Tensor, Tensor]:
+        """Outputs and targets of some samples of ``prepared`` data."""
+        x, y = data
+        if isinstance(rows, Tensor):
+            rows = rows.to(self._device)
+            return self._model(x.index_select(0, rows)), y.index_select(0, rows)
+        return self._model(x[rows]), y[rows]
+
+    def _weights(self) -> dict[str, Tensor]:
+        return dict((*self._model.named_parameters(), *self._model.named_buffers()))
+
+    def _probe_buffers(self) -> bool:
+        """Whether the forward pass writes buffers even in evaluation mode."""
+        before = {name: buffer.clone() for name, buffer in self._model.named_buffers()}
+        if not before:
+            return False
+        data = self.prepared("val", torch.arange(min(2, self._workload.samples("val"))))
+        self(data, slice(None))
+        return any(not torch.equal(b, before[n]) for n, b in self._model.named_buffers())
+
+    def _probe_layout(self) -> bool:
+        """Whether convolutions may run channels last."""
+        self._is_channels_last = False
+        has_convolution = any(isinstance(m, torch.nn.Conv2d) for m in self._model.modules())
+        if not has_convolution or self._device.type != "cpu":
+            return False
+        weights = self._weights()
+        data = self.prepared(
+            "val", torch.arange(min(_PROBE_SAMPLES, self._workload.samples("val")))
+        )
+        usual, _ = self(data, slice(None))
+        self._is_channels_last = True
+        self.bind(weights)
+        other, _ = self(data, slice(None))
+        difference = float((other.double() - usual.double()).norm())
+        return difference <= _TOLERANCE * float(usual.double().norm())
+
+
+def _pool_by_slices(model: torch.nn.Module) -> None:
+    """Let a model's maxima over small windows side by side be computed slice by slice."""
+    for module in model.modules():
+        if type(module) is torch.nn.MaxPool2d:
+            across = _square(module.kernel_size)
+            plain = not (module.ceil_mode or module.return_indices)
+            plain &= _square(module.padding) == 0 and _square(module.dilation) == 1
+            if plain and across in _WINDOWS and _square(module.stride) == across:
+                # Of this copy alone; what else a forward reads of the layer stays as it is.
+                vars(module)["forward"] = partial(_maxima, across)
+
+
+def _square(size: object) -> int | None:
+    """The one size of both directions; None where they differ."""
+    if isinstance(size, tuple):
+        first, second = cast("tuple[int, int]", size)
+        return first if first == second else None
+    return cast(int, size)
+
+
+def _maxima(across: int, images: Tensor) -> Tensor:
+    """Maxima over windows of ``across`` times ``across``; what is left over at the far edges is dropped."""
+    height, width = (size // across * across for size in images.shape[-2:])
+    images = images[..., :height, :width]
+    rows = [images[..., start::across, :] for start in range(across)]
+    highest = reduce(torch.maximum, rows)
+    return reduce(torch.maximum, [highest[..., start::across] for start in range(across)])
+
+
+"""One way through a validation set that ends as soon as its result is decided.
+
+With a non-negative metric m_i per sample and a threshold T, the sum over all samples is at least T once
+the sum over some of them is. Which samples come first is a matter of cost alone; a pass that is not ended
+takes all of them in their order, by the same matrix products whatever was tried before.
+"""
+
+
+BLOCK_SAMPLES = 256
+"""Validation samples that are always evaluated: the first ones."""
+
+_CHUNK = 512
+_MARGIN = 1e-5
+"""Single results depend a little on the batch they are computed in; a bound leaves room for that."""
+
+Values = npt.NDArray[np.float64]
+Split = tuple[Tensor, Tensor]
+
+
+class Meter:
+    """Measures metrics of a workload's samples by the weights that ``forward`` is bound to.
+
+    Args:
+        workload: whose metrics they are.
+        metric: the goals', without its split.
+        forward: evaluates.
+    """
+
+    def __init__(self, workload: Workload, metric: str, forward: Forward) -> None:
+        self.workload, self.metric, self.forward = workload, metric, forward
+        self.val = forward.prepared("val")
+        self.samples = len(self.val[0])
+        self.block = min(BLOCK_SAMPLES, self.samples)
+
+    def means(self, split: str, data: Split) -> dict[str, Measured]:
+        """Every metric over all of ``data``, by ``split/name``."""
+        found: dict[str, list[Values]] = {name: [] for name in self.workload.metrics}
+        for start in range(0, len(data[0]), _CHUNK):
+            output, target = self.forward(data, slice(start, start + _CHUNK))
+            for name, values in self.per_sample(output, target).items():
+                found[name].append(values)
+        return {
+            f"{split}/{name}": Measured(float(np.concatenate(v).mean()))
+            for name, v in found.items()
+        }
+
+    def per_sample(self, output: Tensor, target: Tensor) -> dict[str, Values]:
+        """Every metric of each sample.
+
+        Raises:
+            UsageError: a metric is negative for one.
+        """
+        return {
+            name: self.checked(name, metric(output, target))
+            for name, metric in self.workload.metrics.items()
+        }
+
+    def goal_values(self, rows: npt.NDArray[np.int64]) -> Values:
+        """The goals' metric of some validation samples."""
+        output, target = self.forward(self.val, torch.from_numpy(rows))
+        return self.checked(self.metric, self.workload.metrics[self.metric](output, target))
+
+    def checked(self, name: str, values: Tensor) -> Values:
+        """A metric's values in double precision.
+
+        Raises:
+            UsageError: one is negative.
+        """
+        array = values.detach().double().cpu().numpy()
+        if array.size and array.min() < 0:
+            raise UsageError(
+                f"metrics[{name!r}] = {array.min():g} for a sample; a metric is an error, never negative, "
+                "so that an evaluation may stop early; measure 1 - accuracy instead of accuracy"
+            )
+        return array
+
+    def blocks(self, outputs: Tensor, target: Tensor) -> list[Block]:
+        """What the outputs (trials, samples, ...) on the block say about each trial."""
+        with torch.inference_mode():
+            losses = _stacked(self.workload.loss, outputs, target)
+            metric = self.workload.metrics[self.metric]
+            is_loss = metric is self.workload.loss
+            goal = losses if is_loss else _stacked(metric, outputs, target)
+            means = losses.double().mean(1).tolist()
+        values = self.checked(self.metric, goal)
+        rows = zip(outputs.unbind(0), means, values, values.sum(1), values.max(1), strict=True)
+        return [
+            Block(output=o, target=target, loss=m, values=v, total=float(t), largest=float(x))
+            for o, m, v, t, x in rows
+        ]
+
+
+def _stacked(function: PerSample, outputs: Tensor, target: Tensor) -> Tensor:
+    """A loss or metric of outputs (trials, samples, ...), (trials, samples).
+
+    Of several trials, the two usual ones are computed over samples side by side, three times as fast. Where
+    the largest output is shared, a class may count as right that whole passes count as wrong: bounds stay
+    bounds.
+    """
+    count, samples = outputs.shape[:2]
+    if count > 1 and outputs.dim() == 3 and target.dim() == 1:
+        across, wanted = outputs.transpose(1, 2), target.expand(count, -1)
+        if function is cross_entropy:
+            return functional.cross_entropy(across, wanted, reduction="none")
+        if function is classification_error:
+            own = across.gather(1, wanted.unsqueeze(1)).squeeze(1)
+            return (own < across.amax(1)).to(outputs.dtype)
+    targets = target.repeat(count, *[1] * (target.dim() - 1)) if count > 1 else target
+    return function(outputs.flatten(0, 1), targets).view(count, samples)
+
+
+@dataclass(kw_only=True)
+class Memory:
+    """What is remembered of a trial.
+
+    Args:
+        block_loss: on the validation block at step 0.
+        heavy: samples whose value was above the easiest goal when last seen.
+        heavy_mean: mean value of those seen heavy the last time.
+        met: goals already met, as numbers in the evaluator's list.
+        kept: points near each goal so far, those at which it met one for the first time left out.
+    """
+
+    block_loss: float
+    heavy: npt.NDArray[np.bool_]
+    heavy_mean: float = 1.0
+    met: set[int] = field(default_factory=set[int])
+    kept: list[int] = field(default_factory=list[int])
+
+
+@dataclass(frozen=True, kw_only=True)
+class Block:
+    """What the always evaluated block says about one trial.
+
+    Args:
+        output: of the model, sample by sample.
+        target: of these samples.
+        loss: mean.
+        values: the goal's metric of each sample.
+        total: their sum.
+        largest: of them.
+    """
+
+    output: Tensor
+    target: Tensor
+    loss: float
+    values: Values
+    total: float
+    largest: float
+
+
+def needed(largest: float, threshold: float) -> float:
+    """The partial sum that settles it, rounding and one sample on the brink aside."""
+    return threshold * (1 + _MARGIN) + largest
+
+
+def decides(total: float, largest: float, threshold: float) -> bool:
+    """Whether the whole must come to the threshold."""
+    return math.isfinite(total) and total >= needed(largest, threshold)
+
+
+class Pass:
+    """One evaluation's way through the validation set beyond the block.
+
+    Args:
+        meter: measures; the trial's weights are bound.
+        block: evaluated before.
+    """
+
+    def __init__(self, meter: Meter, block: Block) -> None:
+        self._of = meter
+        self._block = block
+        self.values: dict[str, Values] = {}
+        count = meter.samples
+        self._seen = np.zeros(count, dtype=bool)
+        self._goal_values = np.zeros(count)
+        self._see(np.arange(len(block.values)), block.values)
+
+    def screened(self, memory: Memory, threshold: float) -> float | None:
+        """The sum over a part of the samples if it suffices to reach ``threshold``, else None.
+
+        After the block come the samples that weighed most the last time. Where too few are known, as
+        at first, the others follow in their order.
+        """
+        of = self._of
+        total, largest = self._block.total, self._block.largest
+        if not math.isfinite(threshold) or not math.isfinite(total):
+            return None
+        known = np.flatnonzero(memory.heavy & ~self._seen)
+        missing = needed(largest, threshold) - total
+        enough = len(known) * memory.heavy_mean >= 1.1 * missing
+        rows = known if enough else np.flatnonzero(~self._seen)
+        count = math.ceil(1.2 * missing / memory.heavy_mean) + 8 if enough else _CHUNK
+        if not enough and self._is_near(memory, missing, len(known)):
+            return None
+        while rows.size:
+            part, rows = rows[:count], rows[count:]
+            values = of.goal_values(part)
+            self._see(part, values)
+            total, largest = total + float(values.sum()), max(largest, float(values.max()))
+            if decides(total, largest, threshold):
+                return total
+            count = max(64, count // 4) if enough else count
+        return None
+
+    def _is_near(self, memory: Memory, missing: float, known: int) -> bool:
+        """Whether the rest is expected to stay below ``missing``: then the whole is needed anyway."""
+        of, block = self._of, self._block
+        rest = of.samples - len(block.values)
+        expected = max(block.total / len(block.values) * rest, known * memory.heavy_mean)
+        return expected < 1.5 * missing
+
+    def whole(self) -> dict[str, Measured]:
+        """All samples in their order, for every metric; the block need not be done again."""
+        of = self._of
+        with torch.inference_mode():
+            block = of.per_sample(self._block.output, self._block.target)
+        found = {name: [values] for name, values in block.items()}
+        for start in range(len(self._block.values), of.samples, _CHUNK):
+            output, target = of.forward(of.val, slice(start, min(start + _CHUNK, of.samples)))
+            for name, values in of.per_sample(output, target).items():
+                found[name].append(values)
+        self.values = {name: np.concatenate(parts) for name, parts in found.items()}
+        self._see(np.arange(of.samples), self.values[of.metric])
+        return {f"val/{n}": Measured(float(values.mean())) for n, values in self.values.items()}
+
+    def _see(self, rows: npt.NDArray[np.int64], values: Values) -> None:
+        self._seen[rows] = True
+        self._goal_values[rows] = values
+
+    def remember(self, memory: Memory, easiest: float) -> None:
+        """Note which samples weighed much."""
+        heavy = self._goal_values > easiest
+        memory.heavy[self._seen] = heavy[self._seen]
+        if heavy.any():
+            mean = float(self._goal_values[heavy].mean())
+            memory.heavy_mean = mean if math.isfinite(mean) else 1.0

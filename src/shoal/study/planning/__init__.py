@@ -1,0 +1,1 @@
+"""Estimate the cost of a study and check its design before it runs."""

@@ -1,0 +1,127 @@
+"""S_conf beside S: the median over fresh seeds, misses and divergences included."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from shoal.study.analysis.confirmation import confirmed, median_interval
+from shoal.study.analysis.curve_table import curve_table
+from shoal.study.analysis.search_summary import summarise
+from shoal.study.analysis.tables import SearchData
+from shoal.trials.records import CONFIRM, Curve, Goal, Outcome, SearchKey
+from tests.study.planted import METRIC, Planted, Truth
+
+STUDY = Planted(truths={"sgd": Truth(luck=0.3)}, batches=(8, 64), repeats=2)
+
+
+def test_the_winners_setting_takes_longer_with_fresh_luck():
+    tables = STUDY.tables()
+    goal = STUDY.goals[0]
+    rows = [summarise(d, goal, STUDY.settings) for d in tables]
+    best = {
+        b: min((r for r in rows if r.key.global_batch == b), key=lambda r: r.steps) for b in (8, 64)
+    }
+    again = [STUDY.confirmation(best[b].winner.trial, seeds=20) for b in (8, 64)]
+    found = confirmed([*again, *tables], goal, rows)
+    assert [(c.curve, c.global_batch) for c in found] == [("sgd", 8), ("sgd", 64)]
+    for entry in found:
+        row = best[entry.global_batch]
+        assert entry.search_steps == row.steps
+        assert entry.steps == np.median(entry.steps_of_seeds)
+        assert entry.has_enough_seeds and entry.ratio > 1.1
+        assert entry.interval is not None and entry.interval.holds(entry.steps)
+    table = curve_table(rows, confirmations=found)
+    with_confirmation = {(r.global_batch, r.repeat) for r in table if r.steps_confirmed is not None}
+    assert with_confirmation == {(b, best[b].key.repeat) for b in (8, 64)}
+
+
+def test_misses_and_divergences_are_longer_than_everything():
+    goal = STUDY.goals[0]
+    row = summarise(
+        STUDY.search(SearchKey(curve="sgd", global_batch=8, repeat=0)), goal, STUDY.settings
+    )
+    data = STUDY.confirmation(row.winner.trial, seeds=10)
+    curves = list(data.curves)
+    outcomes = list(data.outcomes)
+    for place in range(5):
+        cut = Curve(evaluations=curves[place].evaluations[:2])
+        curves[place], outcomes[place] = cut, Outcome.NOT_REACHED
+    missed = SearchData(key=data.key, trials=data.trials, curves=curves, outcomes=outcomes)
+    (entry,) = confirmed([missed], goal, [row])
+    assert entry.steps_of_seeds.count(None) == 5
+    assert entry.steps is None and entry.ratio is None and entry.search_steps == row.steps
+    under_way = SearchData(
+        key=data.key, trials=data.trials, curves=curves, outcomes=[None] * 5 + outcomes[5:]
+    )
+    (entry,) = confirmed([under_way], goal, [row])
+    assert len(entry.steps_of_seeds) == 5 and entry.steps is not None
+    assert not entry.has_enough_seeds
+
+
+def test_only_the_winner_for_a_goal_speaks_of_it():
+    goal = STUDY.goals[0]
+    rows = [summarise(d, goal, STUDY.settings) for d in STUDY.tables() if d.key.global_batch == 8]
+    best, other = sorted(rows, key=lambda r: r.steps)
+    assert best.steps < other.steps
+    second = STUDY.confirmation(other.winner.trial)
+    assert confirmed([second], goal, rows) == []
+    first = STUDY.confirmation(best.winner.trial)
+    both = SearchData(
+        key=first.key,
+        trials=[*first.trials, *(replace(t, id=t.id + 10) for t in second.trials)],
+        curves=[*first.curves, *second.curves],
+        outcomes=[*first.outcomes, *second.outcomes],
+    )
+    assert confirmed([both], goal, rows) == confirmed([first], goal, rows)
+    (entry,) = confirmed([both], goal, [other])
+    assert (entry.search_steps, entry.repeat) == (other.steps, other.key.repeat)
+    assert entry.steps_of_seeds == tuple(second.crossings(goal))
+
+
+def test_seeds_that_stopped_at_an_easier_goal_say_nothing_of_a_harder_one():
+    easy, hard = STUDY.goals[0], Goal(metric=METRIC, value=0.09)
+    data = STUDY.search(SearchKey(curve="sgd", global_batch=8, repeat=0))
+    row = summarise(data, hard, STUDY.settings)
+    assert row.winner is not None
+    short = STUDY.confirmation(row.winner.trial)
+    assert None in short.crossings(hard) and None not in short.crossings(easy)
+    assert confirmed([short], hard, [row]) == []
+    further = replace(STUDY, goals=(easy, hard)).confirmation(row.winner.trial)
+    (entry,) = confirmed([further], hard, [row])
+    assert entry.steps_of_seeds == tuple(further.crossings(hard)) and entry.steps is not None
+    grown = SearchData(
+        key=further.key,
+        trials=[*further.trials, *(replace(t, id=t.id + 10) for t in short.trials)],
+        curves=[*further.curves, *short.curves],
+        outcomes=[*further.outcomes, *short.outcomes],
+        draws=10,
+    )
+    assert confirmed([grown], hard, [row]) == [entry], "what an earlier confirmation left"
+
+
+def test_the_interval_of_a_median_covers():
+    assert median_interval([1, 2, 3, 4, 5]) is None
+    assert median_interval([1, 2, 3, 4, 5, 6]) == (1, 6)
+    assert median_interval(list(range(1, 11))) == (2, 9)
+    assert median_interval([*range(1, 10), None]) == (2, 9)
+    low, high = median_interval([*range(1, 9), None, None])
+    assert low == 2 and math.isinf(high)
+    random = np.random.default_rng(0)
+    hits = 0
+    for _ in range(1000):
+        interval = median_interval([int(s) for s in random.integers(1, 10**6, 15)])
+        hits += interval.holds(500_000)
+    assert hits >= 930
+
+
+def test_searches_that_are_no_confirmation_are_passed_over():
+    tables = STUDY.tables()
+    assert confirmed(list(tables), STUDY.goals[0], []) == []
+    with pytest.raises(ValueError, match="re-runs one setting"):
+        key = SearchKey(curve="sgd", global_batch=8, repeat=CONFIRM)
+        data = SearchData(key=key, trials=[], curves=[], outcomes=[])
+        summarise(data, STUDY.goals[0], STUDY.settings)

@@ -1,0 +1,139 @@
+"""Where a study is trained: chosen once, one runner for each GPU."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from shoal.cli import main
+from shoal.doctor.machine import cores
+from shoal.errors import UsageError
+from shoal.study.directory import StudyDirectory
+from shoal.study.execution.device import computing_on, noted, places, settled
+from shoal.study.execution.engine_factory import Workshop
+from shoal.study.execution.runner_pool import Runners
+from shoal.study.run import begin, run_study
+from tests.study.test_run import spec
+
+
+@pytest.fixture
+def two_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+
+
+@pytest.mark.usefixtures("two_gpus")
+def test_a_study_keeps_the_device_it_was_begun_on(tmp_path: Path) -> None:
+    new = StudyDirectory(tmp_path / "new")
+    assert [settled(asked, new) for asked in (None, "auto", "cpu", "cuda")] == [
+        "cpu", "cuda", "cpu", "cuda",
+    ]  # fmt: skip
+    for began, other in (("cpu", "cuda"), ("cuda", "cpu")):
+        directory = StudyDirectory(tmp_path / began)
+        begin(directory, spec(), confirm_seeds=0, device=began)
+        assert [settled(asked, directory) for asked in (None, "auto", began)] == [began] * 3
+        with pytest.raises(UsageError, match=f"was begun on {began}"):
+            settled(other, directory)
+
+
+def test_without_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    directory = StudyDirectory(tmp_path / "study")
+    assert settled("auto", directory) == "cpu"
+    with pytest.raises(UsageError, match="finds no GPU here"):
+        run_study(spec(), directory.path, device="cuda")
+    assert not directory.path.exists()
+    begin(directory, spec(), confirm_seeds=0, device="cuda")
+    with pytest.raises(UsageError, match="finds no GPU here"):
+        settled(None, directory)
+    with pytest.raises(UsageError, match="known are auto, cpu, cuda"):
+        settled("gpu", directory)
+
+
+def test_a_directory_that_does_not_say_was_trained_on_a_processor(tmp_path: Path) -> None:
+    directory = StudyDirectory(tmp_path)
+    begin(directory, spec(), confirm_seeds=0)
+    content = json.loads((tmp_path / "study.json").read_text())
+    del content["device"]
+    (tmp_path / "study.json").write_text(json.dumps(content))
+    assert noted(directory) == "cpu"
+    begin(directory, spec(), confirm_seeds=0)
+
+
+@pytest.mark.usefixtures("two_gpus")
+def test_each_gpu_has_one_runner_and_a_killed_ones_goes_to_its_successor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started: list[str] = []
+
+    class Process:
+        def __init__(self, command: list[str], **_: Any) -> None:
+            started.append(command[command.index("--device") + 1])
+            self.status = -9 if len(started) == 2 else 0
+
+        def poll(self) -> int:
+            return self.status
+
+    monkeypatch.setattr("shoal.study.execution.runner_pool.subprocess.Popen", Process)
+    monkeypatch.setattr("shoal.study.execution.runner_pool._POLL_SECONDS", 0.0)
+    with Runners(tmp_path, processes=places("cuda"), device="cuda") as runners:
+        runners.wait(lambda: None)
+    assert started == ["cuda:0", "cuda:1", "cuda:1"]
+    with pytest.raises(UsageError, match="processes = 3 on 2 GPUs"):
+        run_study(spec(), tmp_path / "out", processes=3, device="cuda")
+    assert places("cpu") == cores()
+
+
+def test_engines_and_evaluations_are_on_the_device(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = StudyDirectory(tmp_path)
+    begin(directory, spec(), confirm_seeds=0)
+    chosen = {"engine": "pool", "candidate": {"engine": "pool"}, "speedup": 1.0, "step_seconds": {}}
+    directory.write_engine("sgd", 64, {**chosen, "refusals": {}, "seconds": 0.0})
+    built: list[torch.device] = []
+    monkeypatch.setattr(
+        "shoal.study.execution.engine_factory.build_engine",
+        lambda task, candidate: built.append(task.inputs.device),
+    )
+    device, key = torch.device("meta"), spec().searches()[0]
+    workshop = Workshop(directory, spec(), device)
+    workshop.engine(key)
+    assert built == [device] and workshop.measuring(key).block_inputs.device == device
+
+
+def test_a_gpu_computes_exactly_while_a_study_is_trained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "device", lambda _: nullcontext())
+    monkeypatch.delenv("CUBLAS_WORKSPACE_CONFIG", raising=False)
+
+    def settings() -> tuple[object, ...]:
+        return (
+            torch.get_float32_matmul_precision(),
+            torch.backends.cudnn.allow_tf32,
+            torch.backends.cudnn.deterministic,
+            torch.are_deterministic_algorithms_enabled(),
+        )
+
+    torch.set_float32_matmul_precision("high")
+    before = settings()
+    with computing_on(torch.device("cuda", 0)):
+        assert settings() == ("highest", False, True, True)
+        assert os.environ["CUBLAS_WORKSPACE_CONFIG"] == ":4096:8"
+    assert settings() == before
+    torch.set_float32_matmul_precision("highest")
+
+
+def test_the_command_says_it_in_one_line(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    toml = Path(__file__).parents[3] / "examples" / "study_quick.toml"
+    assert main(["study", "run", str(toml), "--out", str(tmp_path / "o"), "--device", "tpu"]) == 2
+    said = capsys.readouterr().err
+    assert said.count("\n") == 1 and "device = 'tpu'" in said
+    assert not (tmp_path / "o").exists()
