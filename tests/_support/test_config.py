@@ -1,0 +1,35 @@
+"""TOML parsing and typed access."""
+
+import pytest
+
+from shoal._support.config import ConfigTable, parse_toml
+from shoal.errors import UsageError
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["a = " + "[" * 5000 + "]" * 5000, "a." * 100 + "a = 1", "a = " + "9" * 5000, "a ="],
+    ids=["deep arrays", "deep keys", "huge integer", "syntax"],
+)
+def test_invalid_toml_names_the_source(text):
+    with pytest.raises(UsageError, match=r"^spec: "):
+        parse_toml(text, "spec")
+
+
+def test_values_are_not_converted():
+    assert repr(ConfigTable({"lr": 1}).pick(lr=float, seed=int)) == "{'lr': 1}"
+
+
+@pytest.mark.parametrize(
+    ("read", "message"),
+    [
+        (lambda t: t.require("seed", int), r"runs\[0\].seed must be an integer"),
+        (lambda t: t.require("name", str), r"Missing .*runs\[0\].name"),
+        (lambda t: t.list_of("sizes", int), r"sizes\[1\] must be an integer"),
+        (lambda t: t.check_keys(["seeds", "sizes"]), "Did you mean seeds"),
+    ],
+)
+def test_errors_name_the_full_key(read, message):
+    (table,) = ConfigTable({"runs": [{"seed": True, "sizes": [1, 2.0]}]}).tables("runs")
+    with pytest.raises(UsageError, match=message):
+        read(table)
