@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.elastic_launches import set_pause, shoal_run
-from shoal.distributed.ranking import rank_order
+from shoal.distributed.election import rank_order
 
 HERE = Path(__file__).parent
 

@@ -21,7 +21,7 @@ import torch
 from torch.nn import functional
 
 import shoal
-from shoal.distributed.elastic.reconfiguration import Ahead
+from shoal.distributed.elastic.reconfiguration import BackgroundReconfiguration
 from step_worker import LAYERS, LOCAL_BATCH, data, mlp
 
 
@@ -47,15 +47,20 @@ class Signals:
 
     def watch(self, world: Any) -> None:
         """Time every ``start_step`` that brings another membership, and what was prepared for it before."""
-        start_step, prepare, workers, beside = world.start_step, Ahead._prepare, 0, 0.0
+        start_step, prepare, workers, beside = (
+            world.start_step,
+            BackgroundReconfiguration._prepare,
+            0,
+            0.0,
+        )
 
-        def prepared(ahead: Ahead) -> None:
+        def prepared(ahead: BackgroundReconfiguration) -> None:
             nonlocal beside
             begun = time.time()
             prepare(ahead)
             beside = time.time() - begun
 
-        Ahead._prepare = prepared
+        BackgroundReconfiguration._prepare = prepared
 
         def timed(**how: Any) -> Any:
             nonlocal workers, beside

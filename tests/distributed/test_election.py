@@ -7,11 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal.distributed.base import Position
-from shoal.distributed.elastic.admission import admitted
-from shoal.distributed.elastic.changes import changes_between
+from shoal.distributed.elastic.membership import changes_between, select_members
 from shoal.distributed.elastic.quorum import Ballot, peers_of
-from shoal.distributed.election import elect
-from shoal.distributed.ranking import rank_order
+from shoal.distributed.election import elect, rank_order
 from shoal.errors import UsageError
 
 NAMES = st.builds("{}{}".format, st.sampled_from("wx"), st.integers(0, 12))
@@ -142,7 +140,7 @@ def everybody_admits(*ballots: Ballot) -> list[str]:
     verdicts: dict[str, list[str]] = {}
     for name, me in peers.items():
         try:
-            verdicts[name] = list(admitted(me, peers))
+            verdicts[name] = list(select_members(me, peers))
         except UsageError:
             assert me.last == "", "only a newcomer gives up"
     agreed = {tuple(names) for names in verdicts.values()}
@@ -159,7 +157,7 @@ def test_a_newcomer_of_other_versions_is_left_out_by_all_and_gives_up_itself() -
     assert everybody_admits(*old, *strangers, ballot("x5")) == ["w1", "w2", "x5"]
     peers = {one.name: one for one in (*old, *strangers)}
     with pytest.raises(UsageError, match=r"'w0' runs .*0\.1\.9, worker 'w1' runs .*0\.2\.0"):
-        admitted(strangers[0], peers)
+        select_members(strangers[0], peers)
 
 
 def test_at_a_start_the_versions_of_most_are_the_fleets() -> None:

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from shoal.distributed.base import Position, Tree, World
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import ExchangeFailed
 from shoal.testing import processes
 from shoal.testing.links import BoardLink
@@ -31,7 +31,7 @@ from shoal.transfer.serialization import state_hash
 
 POSITIONS = 8_000
 BUCKET = 4_000
-FAST = Timing(
+FAST = ElasticTimeouts(
     probe_seconds=0.1,
     form_seconds=3.0,
     knock_seconds=0.4,
@@ -197,7 +197,7 @@ def train(
     die_at: Sequence[object] = (),
     fail_at: int = -1,
     min_workers: int = 1,
-    timing: Timing = FAST,
+    timing: ElasticTimeouts = FAST,
     evaluate_from: int = -1,
     evaluate_until: int = -1,
     die_while_healing: bool = False,
@@ -221,7 +221,7 @@ def train(
     somebody has knocked since commit 20. With ``has_gpus`` the journal says what the worker had been
     given when its GPU was connected.
     """
-    from shoal.distributed.elastic import gloo_endpoint, nccl
+    from shoal.distributed.elastic import nccl, process_group
     from shoal.distributed.elastic.world import ElasticWorld
 
     logging.basicConfig(
@@ -292,7 +292,7 @@ def train(
     if die_serving:
         toy.on_snapshot = lambda count: die() if count == 2 else None
     if die_connecting:
-        gloo_endpoint.Door.connect = lambda *_: die()
+        process_group.Door.connect = lambda *_: die()
     trainer.at = at
     if die_while_healing:
         toy.on_restore = die

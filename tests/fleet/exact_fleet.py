@@ -11,7 +11,7 @@ from torch import nn
 
 import shoal
 from shoal.distributed.base import World
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.testing import processes
 from tests.fleet.real_fleet import HOLD_SECONDS, ReadyLink, dawdle
@@ -25,7 +25,7 @@ def in_turn(board: str, slot: int, sizes: Sequence[int], slow_seconds: float) ->
     The board of the fleet of k workers is ``{board}{k}``; smaller fleets than ``slot`` + 1 go by without
     this worker. The last fleet, on ``board``, changes: the test says when this worker enters it.
     """
-    timing = Timing(patience_seconds=60.0)
+    timing = ElasticTimeouts(patience_seconds=60.0)
     for size in sizes:
         if slot < size:
             link = ReadyLink(f"{board}{size}", slot=slot)

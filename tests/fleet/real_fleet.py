@@ -22,7 +22,7 @@ from torch import nn
 
 import shoal
 from shoal._support.journal import Journal
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.testing import processes
 from shoal.testing.links import BoardLink
@@ -110,7 +110,9 @@ def train(
     torch.manual_seed(slot)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     link = ReadyLink(board, slot=slot)
-    world = ElasticWorld(link, timing=Timing(**{"patience_seconds": 30.0, **dict(timing or {})}))
+    world = ElasticWorld(
+        link, timing=ElasticTimeouts(**{"patience_seconds": 30.0, **dict(timing or {})})
+    )
     model = Counter(samples, slot)
     rule = scaling or shoal.scaling.Unscaled()
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
@@ -266,7 +268,9 @@ def train_mlp(
     """Train :func:`mlp_task` in a real fleet, or in ``world``; returns weights and memberships."""
     torch.set_num_threads(1)
     if board is not None:
-        world = ElasticWorld(ReadyLink(board, slot=slot), timing=Timing(patience_seconds=30.0))
+        world = ElasticWorld(
+            ReadyLink(board, slot=slot), timing=ElasticTimeouts(patience_seconds=30.0)
+        )
     model, optimizer, data = mlp_task()
     fleet = shoal.init(
         model,

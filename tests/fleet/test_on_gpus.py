@@ -17,7 +17,7 @@ from shoal.fleet.step.device import to_device
 from shoal.scaling import AdaScale
 from shoal.sync import Lookahead, PowerSGD
 from shoal.testing.threads import run_workers
-from shoal.transfer.variable import View
+from shoal.transfer.variable import VariableState
 from tests.fleet.small_fleet import Run, classes, classifier, same_bits, train
 from tests.pretended_gpu import CPU, GPU, pretended_gpu
 
@@ -161,6 +161,6 @@ def test_a_server_variable_that_is_handed_over_lies_in_the_hosts_memory() -> Non
     with pretended_gpu():
         there = torch.ones(1, 3, device="cuda")
         seat = ServerSeat(value=there)
-        seat.inherit(View(value=2 * there, visits=1), met=0)
+        seat.inherit(VariableState(value=2 * there, visits=1), met=0)
         assert seat.add("somebody", 1, torch.ones(1, 3)) == 2
         assert seat.value is not None and seat.value.tolist() == [[3.0, 3.0, 3.0]]

@@ -14,7 +14,7 @@ import torch
 
 import shoal
 from shoal._support.journal import read
-from shoal.distributed.single import AloneWorld
+from shoal.distributed.single import SingleWorld
 from shoal.fleet.batch_policy import batch_policy
 from shoal.testing.links import Board
 from shoal.testing.processes import Child, ChildFailed, Herd
@@ -355,7 +355,7 @@ def test_exact_sums_give_the_same_bits_for_any_number_of_processes(tmp_path: Pat
         Path(f"{board}.hurry").touch()
         learned["changing"] = [_told(workers[slot], "changing") for slot in (0, 2, 3)]
         assert workers[1].wait(60) == 0
-    alone = exact_fleet.learn(AloneWorld())
+    alone = exact_fleet.learn(SingleWorld())
     assert alone["trained"]
     for size, results in learned.items():
         assert len(results) == (3 if size == "changing" else size)

@@ -7,7 +7,7 @@ import pytest
 
 from shoal._support.journal import Journal
 from shoal.control.event_script import parse
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import UsageError
 from shoal.launcher.endings import Survivors, classify
 from shoal.launcher.environment import threads_per_worker, worker_environment
@@ -518,5 +518,5 @@ def test_the_line_that_ends_the_run_is_not_passed_on(tmp_path):
 
 
 def test_a_worker_can_close_its_connections_before_its_last_line_counts_as_a_warning():
-    timing = Timing()
+    timing = ElasticTimeouts()
     assert timing.linger_seconds + 2 * timing.connect_seconds < HELD_SECONDS

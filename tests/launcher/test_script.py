@@ -101,10 +101,10 @@ def test_a_script_may_not_leave_the_range_of_workers():
 
 def test_the_examples_hold():
     from shoal.control import event_script
-    from shoal.distributed import ranking
+    from shoal.distributed import election
     from shoal.launcher import environment, settings
 
-    for module in (event_script, settings, environment, ranking):
+    for module in (event_script, settings, environment, election):
         result = doctest.testmod(module)
         assert result.attempted > 0
         assert result.failed == 0

@@ -15,11 +15,9 @@ from torch import Tensor
 
 from shoal.errors import UsageError
 from shoal.transfer.chain import relay, upstream
-from shoal.transfer.client import Connection, Limits
-from shoal.transfer.fetch import Fetched, Superseded, fetch
-from shoal.transfer.serialization import TransferError
+from shoal.transfer.client import Connection, FetchedSnapshot, Limits, Superseded, fetch
+from shoal.transfer.serialization import BLOCK_BYTES, TransferError
 from shoal.transfer.server import WeightServer
-from shoal.transfer.wire import BLOCK_BYTES
 from tests.transfer.faulty import Fault, FaultyServer
 
 TOKEN = "the run's secret"
@@ -36,7 +34,7 @@ class Relays:
     """Relays under way, each in its thread, and their outcomes."""
 
     def __init__(self) -> None:
-        self.outcomes: dict[int, Fetched | Exception] = {}
+        self.outcomes: dict[int, FetchedSnapshot | Exception] = {}
         self._threads: list[threading.Thread] = []
 
     def start(self, rank: int, server: WeightServer, sources: list[str], **more: object) -> None:
@@ -52,10 +50,12 @@ class Relays:
         thread.start()
         self._threads.append(thread)
 
-    def arrived(self) -> dict[int, Fetched]:
+    def arrived(self) -> dict[int, FetchedSnapshot]:
         """Wait for all; none may have failed."""
         self.join()
-        found = {rank: out for rank, out in self.outcomes.items() if isinstance(out, Fetched)}
+        found = {
+            rank: out for rank, out in self.outcomes.items() if isinstance(out, FetchedSnapshot)
+        }
         assert len(found) == len(self.outcomes), self.outcomes
         return found
 

@@ -20,10 +20,9 @@ import torch
 
 from shoal.control.http import split_address
 from shoal.transfer import leftovers
-from shoal.transfer.client import Connection, Limits
-from shoal.transfer.fetch import fetch
+from shoal.transfer.client import Connection, Limits, fetch
+from shoal.transfer.serialization import BLOCK_BYTES
 from shoal.transfer.server import WeightServer
-from shoal.transfer.wire import BLOCK_BYTES
 from tests.transfer.faulty import Fault, FaultyServer
 from tests.transfer.weights_worker import IN_SHARED_MEMORY, TOKEN, vector
 

@@ -24,8 +24,14 @@ from shoal.distributed.elastic.state_server import (
     fetch_where,
 )
 from shoal.errors import UsageError
-from shoal.transfer.serialization import TransferError, decode, encode, joined, state_hash
-from shoal.transfer.wire import BLOCK_BYTES
+from shoal.transfer.serialization import (
+    BLOCK_BYTES,
+    TransferError,
+    decode,
+    encode,
+    joined,
+    state_hash,
+)
 from tests.transfer.faulty import Fault, FaultyServer
 
 TOKEN = "the run's secret"

@@ -10,12 +10,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from shoal.transfer import listener
+from shoal.transfer import server as listener
 from shoal.transfer import server as weights_server
-from shoal.transfer.fetch import fetch
+from shoal.transfer.client import fetch
 from shoal.transfer.serialization import TransferError
 from shoal.transfer.server import WeightServer
-from shoal.transfer.variable import View, Visit
+from shoal.transfer.variable import VariableClient, VariableState
 from tests.transfer.faulty import Fault, FaultyServer
 
 TOKEN = "the run's secret"
@@ -26,19 +26,21 @@ class Kept:
     """A variable without visitors of its own."""
 
     def __init__(self) -> None:
-        self.held = View(value=torch.zeros(1, 4), visits=0)
+        self.held = VariableState(value=torch.zeros(1, 4), visits=0)
 
-    def view(self) -> View:
+    def view(self) -> VariableState:
         return self.held
 
     def gave(self, visits: int) -> None:
         """Nobody asks."""
 
     def add(self, visitor: str, number: int, change: Tensor) -> int:
-        self.held = View(value=self.held.value + change, visits=1, counted={visitor: number})
+        self.held = VariableState(
+            value=self.held.value + change, visits=1, counted={visitor: number}
+        )
         return 1
 
-    def inherit(self, view: View, met: int) -> None:
+    def inherit(self, view: VariableState, met: int) -> None:
         self.held = view
 
 
@@ -60,8 +62,8 @@ def server() -> Iterator[WeightServer]:
     server.close()
 
 
-def visit(server: WeightServer | FaultyServer) -> Visit:
-    return Visit(server.address, TOKEN, wire="fp32", idle_seconds=IDLE_SECONDS)
+def visit(server: WeightServer | FaultyServer) -> VariableClient:
+    return VariableClient(server.address, TOKEN, wire="fp32", idle_seconds=IDLE_SECONDS)
 
 
 def test_checksums_of_a_large_variable_may_take_longer_than_silence(
@@ -84,7 +86,7 @@ def test_those_of_a_large_snapshot_too(
 
 
 def test_a_variable_is_handed_over_whole(server: WeightServer) -> None:
-    given = View(value=torch.rand(1, 4), visits=3, counted={"b": 2})
+    given = VariableState(value=torch.rand(1, 4), visits=3, counted={"b": 2})
     with visit(server) as door:
         door.hand_over(given, met=1)
         view = door.fetch(torch.empty(1, 4))

@@ -15,16 +15,16 @@ import torch
 
 from shoal._support.processes import die_with_parent
 from shoal.errors import ShoalError
-from shoal.transfer import leftovers, lent, shared
+from shoal.transfer import leftovers, shm
 from shoal.transfer.chain import relay
-from shoal.transfer.fetch import Fetched, fetch
+from shoal.transfer.client import FetchedSnapshot, fetch
 from shoal.transfer.leftovers import sweep
-from shoal.transfer.lent import Lender, Lent, borrow
 from shoal.transfer.server import WeightServer
+from shoal.transfer.shm import Lent, SharedTensorPool, borrow
 
 TOKEN = "the run's secret"
-IN_SHARED_MEMORY = (leftovers, lent, shared)
-_lender = Lender(TOKEN)
+IN_SHARED_MEMORY = (leftovers, shm, shm)
+_lender = SharedTensorPool(TOKEN)
 _held: list[torch.Tensor] = []
 
 
@@ -34,7 +34,7 @@ def vector(numbers: int, seed: int = 0) -> dict[str, torch.Tensor]:
     return {"w": torch.randn(numbers, generator=generator), "steps": torch.tensor(seed)}
 
 
-def _told(fetched: Fetched) -> dict[str, object]:
+def _told(fetched: FetchedSnapshot) -> dict[str, object]:
     return {
         "digest": fetched.digest,
         "payload_by_source": fetched.payload_by_source,
@@ -57,7 +57,7 @@ def _obey(server: WeightServer, command: dict[str, object]) -> dict[str, object]
         case {"do": "served"}:
             return {"payload_bytes": server.served().payload_bytes}
         case {"do": "borrow", "lent": lent}:
-            _held.append(borrow(Lent.from_json(lent)))
+            _held.append(borrow(Lent.from_json(shm)))
             return {}
         case {"do": "lend", "numbers": int(numbers), **more}:
             if more.get("dies"):

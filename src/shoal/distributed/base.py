@@ -16,25 +16,14 @@ committed. So an exchange is committed if any surviving worker committed it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
+import torch
 from torch import Tensor
 
-# What travels to a joining worker and into a checkpoint: tensors, numbers, strings, None, and lists and
-# dicts of them. Dict keys are strings or integers.
-Tree = (
-    Tensor
-    | int
-    | float
-    | str
-    | bool
-    | None
-    | Sequence["Tree"]
-    | Mapping[str, "Tree"]
-    | Mapping[int, "Tree"]
-)
+from shoal.transfer.serialization import Tree as Tree
 
 
 @dataclass(frozen=True)
@@ -240,3 +229,35 @@ class MeetingWorld(World, Protocol):
     def receive(self, tensor: Tensor, rank: int) -> Work:
         """Fill ``tensor`` with what another member sends, in the background."""
         ...
+
+
+"""Messages of tensors that lie on a GPU: they leave from the host's memory, and land there.
+
+Gloo reads and writes that memory only. NCCL has messages too, but two workers that send to each other wait for
+ever there, each for the other to receive.
+"""
+
+
+def send_from_host(send: Callable[[Tensor], Work], tensor: Tensor) -> Work:
+    """Send a tensor, wherever it is, by what can send from the host's memory only."""
+    return send(tensor.detach().cpu())
+
+
+def receive_on_host(receive: Callable[[Tensor], Work], tensor: Tensor) -> Work:
+    """Fill a tensor, wherever it is, by what can receive into the host's memory only."""
+    if tensor.device.type == "cpu":
+        return receive(tensor)
+    landed = torch.empty_like(tensor, device="cpu")
+    return _Landing(receive(landed), landed, tensor)
+
+
+class _Landing:
+    __slots__ = ("_landed", "_tensor", "_work")
+
+    def __init__(self, work: Work, landed: Tensor, tensor: Tensor):
+        self._work, self._landed, self._tensor = work, landed, tensor
+
+    def wait(self) -> None:
+        """Block until the message is where it belongs."""
+        self._work.wait()
+        self._tensor.copy_(self._landed)

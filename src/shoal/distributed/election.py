@@ -12,11 +12,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from shoal.distributed.base import Position
-from shoal.distributed.ranking import rank_order
 
 
 @dataclass(frozen=True, kw_only=True)
-class Verdict:
+class ElectionResult:
     """What the members of a quorum do next.
 
     Args:
@@ -35,7 +34,7 @@ class Verdict:
         return self.primaries[0]
 
 
-def elect(positions: Mapping[str, Position]) -> Verdict:
+def elect(positions: Mapping[str, Position]) -> ElectionResult:
     """Choose whose state counts and who sends it to whom.
 
     The state of the members with the most commits counts. If those hold different states (they
@@ -63,4 +62,30 @@ def elect(positions: Mapping[str, Position]) -> Verdict:
         primaries = tuple(sorted(holders, key=rank_order))
     lagging = sorted(set(positions) - set(primaries), key=rank_order)
     sources = {name: primaries[i % len(primaries)] for i, name in enumerate(lagging)}
-    return Verdict(primaries=primaries, starter=starter, sources=sources)
+    return ElectionResult(primaries=primaries, starter=starter, sources=sources)
+
+
+"""The order of a fleet's workers: what decides who has which rank."""
+
+
+def rank_order(name: str) -> tuple[str, int, str]:
+    """The key by which workers are sorted: the text before a name's number, then the number.
+
+    The first in this order has rank 0 and speaks for the fleet: it writes checkpoints and the final
+    weights. ``shoal run`` calls the workers on its own machine ``w0``, ``w1``, ... and those on machines
+    that joined ``x2``, ``x3``, ...: as long as one of its own is there, what is written is written on its
+    machine.
+
+    Args:
+        name: a worker's name.
+
+    Returns:
+        A key for :func:`sorted` and :func:`min`; equal for equal names alone.
+
+    Example:
+        >>> sorted(["x3", "w10", "w2"], key=rank_order)
+        ['w2', 'w10', 'x3']
+    """
+    head = name.rstrip("0123456789")
+    digits = name[len(head) :]
+    return head, int(digits) if digits else -1, name

@@ -10,17 +10,17 @@ from shoal.distributed.base import Change, Meeting, Membership, Note, StateHolde
 from shoal.errors import ShoalError
 
 
-class Done:
+class CompletedWork:
     """A reduction that needed no waiting."""
 
     def wait(self) -> None:
         """Return at once."""
 
 
-DONE = Done()
+DONE = CompletedWork()
 
 
-class AloneWorld:
+class SingleWorld:
     """One worker by itself; what :func:`shoal.init` uses outside ``shoal run``."""
 
     def __init__(self, name: str = "alone", *, started: bool = False) -> None:
@@ -57,7 +57,7 @@ class AloneWorld:
             self._holder.bootstrap()
         return self._membership
 
-    def all_reduce(self, tensor: Tensor) -> Done:
+    def all_reduce(self, tensor: Tensor) -> CompletedWork:
         """The sum over one worker is the tensor itself."""
         return DONE
 
@@ -82,11 +82,11 @@ class AloneWorld:
         """Nobody is there to wait."""
         return False
 
-    def send(self, tensor: Tensor, rank: int) -> Done:
+    def send(self, tensor: Tensor, rank: int) -> CompletedWork:
         """There is nobody to send to."""
         raise ShoalError(f"send to rank {rank}; a world of one has no other member")
 
-    def receive(self, tensor: Tensor, rank: int) -> Done:
+    def receive(self, tensor: Tensor, rank: int) -> CompletedWork:
         """There is nobody to receive from."""
         raise ShoalError(f"receive from rank {rank}; a world of one has no other member")
 

@@ -26,9 +26,10 @@ from shoal.distributed.base import (
     StateHolder,
     Tree,
     Work,
+    receive_on_host,
+    send_from_host,
 )
 from shoal.distributed.election import elect
-from shoal.distributed.host_staging import receive_on_host, send_from_host
 from shoal.errors import ShoalError, UsageError
 from shoal.transfer.serialization import Payload, decode, encode
 
@@ -37,7 +38,7 @@ _HOST_LIMIT = timedelta(seconds=300)
 _VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 
-class FixedWorld:
+class StaticWorld:
     """All ranks of a process group; implements :class:`shoal.distributed.base.World`.
 
     Args:
@@ -70,7 +71,7 @@ class FixedWorld:
     @classmethod
     def from_environment(
         cls, device: torch.device | str = "cpu", *, timeout_seconds: float = 300.0
-    ) -> FixedWorld:
+    ) -> StaticWorld:
         """The world that RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT describe.
 
         Args:

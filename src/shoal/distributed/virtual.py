@@ -17,7 +17,7 @@ from torch import Tensor
 
 from shoal.control import event_script
 from shoal.distributed.base import Change, Membership, StateHolder
-from shoal.distributed.single import DONE, Done
+from shoal.distributed.single import DONE, CompletedWork
 from shoal.errors import ExchangeFailed, ResumableStop, UsageError
 
 KINDS = ("join", "leave", "kill")
@@ -167,7 +167,7 @@ class VirtualWorld:
             token=f"virtual-{self._formed}",
         )
 
-    def all_reduce(self, tensor: Tensor) -> Done | _Broken:
+    def all_reduce(self, tensor: Tensor) -> CompletedWork | _Broken:
         """All shares are in the tensor already."""
         return _Broken() if self._dying else DONE
 

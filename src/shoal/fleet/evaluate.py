@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from shoal.data.draws import Draws
 from shoal.distributed.base import Membership, World
-from shoal.distributed.single import AloneWorld
+from shoal.distributed.single import SingleWorld
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.arguments import check_chunk
 from shoal.fleet.gather import all_gather_bytes
@@ -65,8 +65,8 @@ def over_dataset(
     chunk = check_chunk(local_batch)
     world: World = loop.world
     progress, evaluation = loop.replica.progress, loop.replica.evaluation
-    if (loop.out or is_private) and not isinstance(world, AloneWorld):
-        world = AloneWorld(started=True)
+    if (loop.out or is_private) and not isinstance(world, SingleWorld):
+        world = SingleWorld(started=True)
         world.attach(loop.replica)
         progress, evaluation = Progress(), Evaluation()
     try:

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from shoal.distributed.base import World
-from shoal.distributed.single import AloneWorld
+from shoal.distributed.single import SingleWorld
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import ShoalError, UsageError
 from shoal.fleet.arguments import check_init, check_rule, check_seed, check_sync
@@ -323,16 +323,16 @@ def _world(device: torch.device) -> World:
     if "SHOAL_CONTROL" in os.environ:
         return _join_fleet(device)
     if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
-        from shoal.distributed.static import FixedWorld
+        from shoal.distributed.static import StaticWorld
 
-        return FixedWorld.from_environment(device)
-    return AloneWorld()
+        return StaticWorld.from_environment(device)
+    return SingleWorld()
 
 
 def _join_fleet(device: torch.device) -> World:
     """The elastic world of the run that ``shoal run`` started this process for."""
     from shoal.control.supervisor_client import connect
-    from shoal.distributed.elastic.timeouts import Timing
+    from shoal.distributed.elastic.timeouts import ElasticTimeouts
     from shoal.distributed.elastic.world import ElasticWorld
 
     link = connect()
@@ -341,7 +341,7 @@ def _join_fleet(device: torch.device) -> World:
     warm_up(device)
     return ElasticWorld(
         link,
-        timing=Timing(patience_seconds=link.patience_seconds),
+        timing=ElasticTimeouts(patience_seconds=link.patience_seconds),
         device=str(device),
         min_workers=link.min_workers,
     )

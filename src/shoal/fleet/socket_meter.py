@@ -8,8 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from shoal.distributed.elastic.sockets import own_sockets
-from shoal.transfer.counting import socket_bytes
+from shoal.transfer.sockets import own_sockets, socket_bytes
 
 if TYPE_CHECKING:
     from shoal.distributed.base import World

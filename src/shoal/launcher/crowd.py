@@ -53,7 +53,7 @@ class Crowd:
         """A new worker under a name that was never used in this run.
 
         Workers here are called ``w0``, ``w1``, ..., those on other machines ``x2``, ``x3``, ...: ranks
-        follow the names (:mod:`shoal.distributed.ranking`), so one of ours speaks for the fleet, and
+        follow the names (:mod:`shoal.distributed.election`), so one of ours speaks for the fleet, and
         writes its checkpoints here, as long as there is one.
         """
         with self._changed:

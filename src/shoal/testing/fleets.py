@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 
 import shoal
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.sync.contract import SyncRule
 from shoal.testing.links import Board, BoardLink
@@ -77,7 +77,7 @@ def _train(board: str, slot: int, rule: SyncRule[Any], device: str) -> dict[str,
     link = BoardLink(board, slot=slot)
     world = ElasticWorld(
         link,
-        timing=Timing(patience_seconds=PATIENCE_SECONDS),
+        timing=ElasticTimeouts(patience_seconds=PATIENCE_SECONDS),
         min_workers=2,
         device=device,
     )

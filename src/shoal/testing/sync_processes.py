@@ -27,7 +27,7 @@ import torch
 from torch import Tensor
 
 from shoal.distributed.base import Position, Tree
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.exchange import FleetExchange
@@ -199,7 +199,7 @@ def work(board: str, slot: int, workers: int, jobs: Sequence[Job], result: str) 
     torch.set_num_threads(1)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     link = BoardLink(board, slot=slot)
-    timing = Timing(patience_seconds=60.0)
+    timing = ElasticTimeouts(patience_seconds=60.0)
     world = ElasticWorld(link, timing=timing, min_workers=workers)
     carrier = HttpCarrier(link.advertise, link.token, idle_seconds=timing.transfer_idle_seconds)
     worker = _Worker(world, carrier)

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
@@ -130,7 +130,7 @@ def work(board: str, slot: int, workers: int, jobs: Sequence[Job], result: str) 
     """The body of a worker's process: all jobs in turn; what came of them goes to the file ``result``."""
     torch.set_num_threads(1)
     link = BoardLink(board, slot=slot)
-    world = ElasticWorld(link, timing=Timing(patience_seconds=60.0), min_workers=workers)
+    world = ElasticWorld(link, timing=ElasticTimeouts(patience_seconds=60.0), min_workers=workers)
     carrier = HttpCarrier(link.advertise, link.token, idle_seconds=10.0)
     worker = _Worker(world, carrier)
     try:

@@ -17,13 +17,20 @@ from collections.abc import Callable, Mapping, Sequence
 from torch import Tensor
 
 from shoal.errors import UsageError
-from shoal.transfer.client import Broken, Connection, Limits, Stalled
-from shoal.transfer.counting import SocketBytes
-from shoal.transfer.fetch import WAIT_SHARE, Download, Fetched
-from shoal.transfer.lent import Lent, borrow
+from shoal.transfer.client import (
+    WAIT_SHARE,
+    Broken,
+    Connection,
+    ConnectionStalled,
+    Download,
+    FetchedSnapshot,
+    Limits,
+)
+from shoal.transfer.serialization import About, Flat, checked_key
 from shoal.transfer.server import WeightServer
-from shoal.transfer.snapshot_store import Absent, Snapshot
-from shoal.transfer.wire import About, Flat, checked_key
+from shoal.transfer.shm import Lent, borrow
+from shoal.transfer.snapshot_store import MissingSnapshot, Snapshot
+from shoal.transfer.sockets import SocketBytes
 
 _log = logging.getLogger(__name__)
 
@@ -59,7 +66,7 @@ def relay(
     tries: int = 3,
     keep: int = 2,
     stop: Callable[[], bool] | None = None,
-) -> Fetched:
+) -> FetchedSnapshot:
     """Fetch ``key`` and serve it to others at the same time.
 
     Whoever asks this server for ``key`` meanwhile is sent each block as soon as it is verified here.
@@ -69,7 +76,7 @@ def relay(
     Args:
         server: this worker's.
         key: the snapshot's name.
-        upstream_sources: ``HOST:PORT`` as for :func:`~shoal.transfer.fetch.fetch`, in the order of
+        upstream_sources: ``HOST:PORT`` as for :func:`~shoal.transfer.client.fetch`, in the order of
             :func:`upstream`.
         token: the run's token.
         out: as for ``fetch``; and it must not change while the snapshot is served, since it is served
@@ -111,11 +118,11 @@ def relay(
         for snapshot in passing:
             snapshot.fail()
         if passing or not server.shelf.serves(key):
-            server.shelf.take_down(key, Absent.FAILED)
+            server.shelf.take_down(key, MissingSnapshot.FAILED)
         raise
 
 
-def read_beside(
+def map_from_publisher(
     server: WeightServer,
     key: str,
     name: str,
@@ -148,13 +155,13 @@ def read_beside(
             text = connection.body(head, 4096)
             socket = connection.counted()
         if head.status == 404:  # it has been waited for
-            raise Stalled(f"{source} has not published {key}")
+            raise ConnectionStalled(f"{source} has not published {key}")
         told = json.loads(text) if head.status == 200 else None
         if told is None:
             return None, socket
         lent = Lent.from_json(told)
         tensor = borrow(lent)
-    except Stalled:
+    except ConnectionStalled:
         raise
     except (Broken, OSError, ValueError, KeyError, TypeError) as error:
         _log.debug("%s is not read where it lies: %s", key, error)

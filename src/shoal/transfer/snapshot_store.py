@@ -10,16 +10,15 @@ from contextlib import contextmanager
 from enum import Enum
 
 from shoal.errors import UsageError
-from shoal.transfer.lent import Lent
-from shoal.transfer.shared import SharedFile
-from shoal.transfer.wire import About, Flat
+from shoal.transfer.serialization import About, Flat
+from shoal.transfer.shm import Lent, SharedFile
 
 _log = logging.getLogger(__name__)
 # Names of snapshots served no more are remembered, so that who asks hears why; not without end.
 _REMEMBERED = 1024
 
 
-class Absent(Enum):
+class MissingSnapshot(Enum):
     """Why there is no snapshot under a key."""
 
     UNKNOWN = "no such snapshot"
@@ -134,7 +133,7 @@ class Shelf:
         self._snapshots: dict[str, Snapshot] = {}
         self._own: deque[str] = deque()
         self._passed_on: deque[str] = deque()
-        self._gone: dict[str, Absent] = {}
+        self._gone: dict[str, MissingSnapshot] = {}
         self._making: set[str] = set()
         self._closed = False
 
@@ -164,16 +163,18 @@ class Shelf:
             line.append(snapshot.key)
             self._snapshots[snapshot.key] = snapshot
             self._gone.pop(snapshot.key, None)
-            dropped = [self._forget(line[0], Absent.SUPERSEDED) for _ in range(len(line) - keep)]
+            dropped = [
+                self._forget(line[0], MissingSnapshot.SUPERSEDED) for _ in range(len(line) - keep)
+            ]
             self._changed.notify_all()
         for old in dropped:
             old.drop()
 
-    def take_down(self, key: str, why: Absent = Absent.SUPERSEDED) -> None:
+    def take_down(self, key: str, why: MissingSnapshot = MissingSnapshot.SUPERSEDED) -> None:
         """Serve ``key`` no more, and say why to those who ask; harmless if it is not here."""
         with self._changed:
             snapshot = self._forget(key, why) if key in self._snapshots else None
-            if snapshot is None and why is Absent.FAILED:
+            if snapshot is None and why is MissingSnapshot.FAILED:
                 self._remember(key, why)
             self._changed.notify_all()
         if snapshot is not None:
@@ -201,7 +202,7 @@ class Shelf:
         with self._changed:
             return key in self._snapshots
 
-    def find(self, key: str, seconds: float) -> Snapshot | Absent:
+    def find(self, key: str, seconds: float) -> Snapshot | MissingSnapshot:
         """The snapshot under ``key``; waits for it, unless it is known not to come."""
 
         def is_known() -> bool:
@@ -210,7 +211,7 @@ class Shelf:
         with self._changed:
             self._changed.wait_for(is_known, seconds)
             self._changed.wait_for(lambda: is_known() or key not in self._making)
-            return self._snapshots.get(key) or self._gone.get(key, Absent.UNKNOWN)
+            return self._snapshots.get(key) or self._gone.get(key, MissingSnapshot.UNKNOWN)
 
     def close(self) -> None:
         """Serve nothing any more; nobody waits."""
@@ -218,20 +219,20 @@ class Shelf:
             self._closed = True
             snapshots = list(self._snapshots.values())
             for snapshot in snapshots:
-                self._forget(snapshot.key, Absent.SUPERSEDED)
+                self._forget(snapshot.key, MissingSnapshot.SUPERSEDED)
             self._changed.notify_all()
         for snapshot in snapshots:
             snapshot.fail()
             snapshot.drop()
 
-    def _forget(self, key: str, why: Absent) -> Snapshot:
+    def _forget(self, key: str, why: MissingSnapshot) -> Snapshot:
         for line in (self._own, self._passed_on):
             if key in line:
                 line.remove(key)
         self._remember(key, why)
         return self._snapshots.pop(key)
 
-    def _remember(self, key: str, why: Absent) -> None:
+    def _remember(self, key: str, why: MissingSnapshot) -> None:
         self._gone[key] = why
         while len(self._gone) > _REMEMBERED:
             del self._gone[next(iter(self._gone))]

@@ -22,10 +22,9 @@ from typing import Protocol, TypeVar
 import torch
 from torch import Tensor
 
-from shoal.transfer.client import Broken, Connection, Head, Limits, Stalled
-from shoal.transfer.counting import SocketBytes
-from shoal.transfer.serialization import TransferError
-from shoal.transfer.wire import Flat
+from shoal.transfer.client import Broken, Connection, ConnectionStalled, Head, Limits
+from shoal.transfer.serialization import Flat, TransferError
+from shoal.transfer.sockets import SocketBytes
 
 T = TypeVar("T")
 
@@ -36,7 +35,7 @@ _PAUSE_SECONDS = 0.02
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class View:
+class VariableState:
     """A variable as somebody saw it.
 
     Args:
@@ -50,14 +49,14 @@ class View:
     counted: Mapping[str, int] = field(default_factory=dict[str, int])
 
 
-class Elsewhere(Exception):
+class VariableMoved(Exception):
     """The variable is not kept here."""
 
 
-class Variable(Protocol):
+class ServedVariable(Protocol):
     """What a server gives to visitors, from its threads."""
 
-    def view(self) -> View | None:
+    def view(self) -> VariableState | None:
         """As it is; None if there is none."""
         ...
 
@@ -73,7 +72,7 @@ class Variable(Protocol):
         """
         ...
 
-    def inherit(self, view: View, met: int) -> None:
+    def inherit(self, view: VariableState, met: int) -> None:
         """Keep it from now on: the worker that did leaves.
 
         Args:
@@ -93,7 +92,7 @@ def on_wire(value: Tensor, wire: str) -> Tensor:
     return value.detach().to("cpu", kind).contiguous()
 
 
-def landing(like: Tensor, wire: str) -> Tensor:
+def allocate_wire_buffer(like: Tensor, wire: str) -> Tensor:
     """Memory for what travels of such a tensor."""
     return torch.empty(like.shape, dtype=on_wire(like[:0], wire).dtype)
 
@@ -103,19 +102,19 @@ def checksum(flat: Flat) -> str:
     return str(flat.checksum(0, flat.length_bytes))
 
 
-def described(view: View) -> dict[str, str]:
+def state_to_headers(view: VariableState) -> dict[str, str]:
     """What is told of a view beside its bytes."""
     counted = json.dumps(dict(view.counted), separators=(",", ":"))
     return {"Shoal-Visits": str(view.visits), "Shoal-Counted": counted}
 
 
-def seen(value: Tensor, headers: Mapping[str, str]) -> View:
-    """The inverse of :func:`described`; ``headers``: names in lower case."""
+def state_from_headers(value: Tensor, headers: Mapping[str, str]) -> VariableState:
+    """The inverse of :func:`state_to_headers`; ``headers``: names in lower case."""
     visits, counted = int(headers["shoal-visits"]), json.loads(headers["shoal-counted"])
-    return View(value=value, visits=visits, counted=counted)
+    return VariableState(value=value, visits=visits, counted=counted)
 
 
-class Visit:
+class VariableClient:
     """One worker's requests to the worker that keeps a variable; a context manager.
 
     They go over one connection. When it breaks they are made again over another one.
@@ -138,7 +137,7 @@ class Visit:
         self.pushed_bytes = self.fetched_bytes = 0
         self.socket = SocketBytes()
 
-    def fetch(self, like: Tensor) -> View:
+    def fetch(self, like: Tensor) -> VariableState:
         """The variable as it is now.
 
         Args:
@@ -148,10 +147,10 @@ class Visit:
             TransferError: it cannot be had there.
         """
 
-        def ask(connection: Connection) -> View:
+        def ask(connection: Connection) -> VariableState:
             head = connection.get(PATH, {"Shoal-Wire": self._wire})
             self._require(connection, head)
-            landed = landing(like, self._wire)
+            landed = allocate_wire_buffer(like, self._wire)
             flat = Flat([landed])
             if head.length != flat.length_bytes:
                 raise TransferError(
@@ -162,7 +161,7 @@ class Visit:
             self.fetched_bytes += flat.length_bytes
             if checksum(flat) != head.headers.get("shoal-checksum"):
                 raise Broken("the variable arrived damaged")
-            return seen(landed.to(like), head.headers)
+            return state_from_headers(landed.to(like), head.headers)
 
         return self._tried(ask)
 
@@ -183,13 +182,13 @@ class Visit:
         named = {"Shoal-Visitor": visitor, "Shoal-Number": str(number)}
         return self._send("POST", named, change)
 
-    def hand_over(self, view: View, met: int) -> None:
-        """Let the variable be kept there from now on; see :meth:`Variable.inherit`.
+    def hand_over(self, view: VariableState, met: int) -> None:
+        """Let the variable be kept there from now on; see :meth:`ServedVariable.inherit`.
 
         Raises:
             TransferError: it may not be.
         """
-        self._send("PUT", {**described(view), "Shoal-Met": str(met)}, view.value)
+        self._send("PUT", {**state_to_headers(view), "Shoal-Met": str(met)}, view.value)
 
     def _send(self, method: str, named: Mapping[str, str], value: Tensor) -> int:
         """Send a tensor; how often the variable has been added to."""
@@ -211,7 +210,7 @@ class Visit:
             self.socket += connection.counted()
             connection.close()
 
-    def __enter__(self) -> Visit:
+    def __enter__(self) -> VariableClient:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -226,7 +225,7 @@ class Visit:
                 return request(self._connection)
             except Broken as error:
                 self.close()
-                if failures == _TRIES or isinstance(error, Stalled):
+                if failures == _TRIES or isinstance(error, ConnectionStalled):
                     raise TransferError(
                         f"{self._address} has no variable for us: {error}"
                     ) from error

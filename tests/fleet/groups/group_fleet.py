@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 import shoal
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.fleet.groups.link import FleetLink
 from shoal.testing import processes
@@ -110,7 +110,7 @@ def train(
     torch.manual_seed(group)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     link = GroupBoardLink(boards, fleet_address, group=group, slot=slot, name=f"w{slot}")
-    world = ElasticWorld(link, timing=Timing(patience_seconds=30.0))
+    world = ElasticWorld(link, timing=ElasticTimeouts(patience_seconds=30.0))
     # Whoever does not begin the run has wrong weights: it has to be given the state.
     model = Model(samples, 1.0 if (group, slot) == (0, 0) else 77.0, float(group != best))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)

@@ -14,7 +14,7 @@ from torch import nn
 import shoal
 from shoal.data.draws import Draws
 from shoal.distributed.base import Meeting, Membership
-from shoal.distributed.single import AloneWorld
+from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
 from shoal.fleet.groups.agenda import Agenda
 from shoal.fleet.groups.aside import HeldBeside, HeldWeights
@@ -181,13 +181,13 @@ def test_what_is_written_aside_is_not_in_the_model() -> None:
 def test_all_members_count_what_one_of_them_has_sent_in_a_round() -> None:
     def member() -> GroupRounds:
         _, flat, _, beside = task()
-        world, sent = AloneWorld(), SentToGroups()
+        world, sent = SingleWorld(), SentToGroups()
         rule = shoal.sync.Leader(sync_every=4)
         return GroupRounds(rule, flat=flat, beside=beside, world=world, carrier=sent, wire="full")
 
     one, other = member(), member()
     for _ in range(2):
-        own = one.aside(flat=one.flat, beside=one.beside, world=AloneWorld(), carrier=one.carrier)
+        own = one.aside(flat=one.flat, beside=one.beside, world=SingleWorld(), carrier=one.carrier)
         own.traffic.nodes.update({0: 0, 1: 0, 2: 1})
         before = one.traffic.total_bytes()
         own.traffic.add(Transfer(kind="broadcast", workers=(0, 1, 2), size=100, source=0))
@@ -207,7 +207,7 @@ def test_what_several_seats_have_sent_is_one_sum() -> None:
         carrier: Any = SimpleNamespace(
             sent_bytes=0, received_bytes=0, shared_bytes=0, socket_sent_bytes=0
         )
-        world: Any = AloneWorld()
+        world: Any = SingleWorld()
         meter = SeatMeter(world, carrier, total)
         for sent in (10, 30):
             carrier.sent_bytes, carrier.received_bytes, carrier.socket_sent_bytes = (
@@ -278,7 +278,7 @@ def test_tied_weights_are_stored_under_each_of_their_names() -> None:
 
 
 def test_a_group_of_one_tells_itself() -> None:
-    world = AloneWorld(started=True)
+    world = SingleWorld(started=True)
     membership = Membership(("w0",), (0,), "t")
     blob = packed({"x": torch.arange(5.0), "words": ["a", 1, None]})
     word, flags = tell(world, membership, on_errand=True, was_seen=False, blob=blob)
@@ -352,4 +352,4 @@ def test_only_a_run_with_several_groups_takes_this_path() -> None:
     several = OneLink(2)
     assert group_link(LinkedWorld(several)) is several  # type: ignore[arg-type]
     assert group_link(LinkedWorld(OneLink(1))) is None  # type: ignore[arg-type]
-    assert group_link(AloneWorld()) is None
+    assert group_link(SingleWorld()) is None

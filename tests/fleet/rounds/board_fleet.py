@@ -21,7 +21,7 @@ from torch import nn
 
 import shoal
 from shoal.control.supervisor_client import HttpLink
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.launcher.control import ControlServer, Verbs
 from shoal.launcher.roster import Roster
@@ -62,7 +62,7 @@ def enter(address: str, name: str) -> ElasticWorld:
     torch.set_num_threads(1)
     os.environ["SHOAL_WORKER"] = name
     link = HttpLink(address, TOKEN, name, "127.0.0.1")
-    timing = Timing(patience_seconds=60.0, transfer_idle_seconds=4.0)
+    timing = ElasticTimeouts(patience_seconds=60.0, transfer_idle_seconds=4.0)
     return ElasticWorld(link, timing=timing, min_workers=1)
 
 

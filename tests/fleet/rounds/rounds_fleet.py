@@ -19,7 +19,7 @@ import torch
 from torch import nn
 
 import shoal
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.rounds import goodbye
@@ -27,9 +27,9 @@ from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.sync import SyncRule
 from shoal.testing import processes
 from shoal.testing.links import BoardLink
-from shoal.transfer import lent
-from shoal.transfer.lent import Lender
+from shoal.transfer import shm
 from shoal.transfer.serialization import state_hash
+from shoal.transfer.shm import SharedTensorPool
 from tests.fleet.real_fleet import FailsOnce
 
 HOLD_SECONDS = 30.0
@@ -179,7 +179,7 @@ def take_part(board: str, slot: int, job: Job, workers: int) -> dict[str, Any]:
         _await(Path(f"{board}.enter{slot}"))
     link = MeetLink(board, slot=slot, first=[n for n in range(workers) if n not in job.enters])
     needed = 1 if job.is_changing or job.is_told else workers
-    timing = Timing(patience_seconds=job.patience_seconds, transfer_idle_seconds=4.0)
+    timing = ElasticTimeouts(patience_seconds=job.patience_seconds, transfer_idle_seconds=4.0)
     world = ElasticWorld(link, timing=timing, min_workers=needed)
     model, optimizer = make(job, slot)
     if job.dies_in_sum is not None and job.dies_in_sum[0] == slot:
@@ -427,16 +427,16 @@ def _at_sum(world: ElasticWorld, number: int, act: Callable[[], Any]) -> None:
 
 def _die_lending(number: int) -> None:
     """SIGKILL when this worker has written its weights of that broadcast for the others, all but their mark."""
-    lend, calls = Lender.lend, 0
+    lend, calls = SharedTensorPool.lend, 0
 
-    def deadly(self: Lender, tensor: torch.Tensor) -> Any:
+    def deadly(self: SharedTensorPool, tensor: torch.Tensor) -> Any:
         nonlocal calls
         calls += 1
         if calls == number:
-            lent.secrets.token_bytes = lambda _: os.kill(os.getpid(), signal.SIGKILL)  # type: ignore
+            shm.secrets.token_bytes = lambda _: os.kill(os.getpid(), signal.SIGKILL)  # type: ignore
         return lend(self, tensor)
 
-    Lender.lend = deadly  # type: ignore[method-assign]
+    SharedTensorPool.lend = deadly  # type: ignore[method-assign]
 
 
 def _die_in_transfer(number: int) -> None:

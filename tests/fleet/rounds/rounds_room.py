@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.distributed.base import Meeting, Membership
-from shoal.distributed.single import Done
+from shoal.distributed.single import CompletedWork
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
@@ -46,21 +46,21 @@ class RoomWorld:
     def __init__(self, room: Room, rank: int) -> None:
         self._room, self._rank = room, rank
 
-    def all_reduce(self, tensor: Tensor) -> Done:
+    def all_reduce(self, tensor: Tensor) -> CompletedWork:
         self._room.given[self._rank] = tensor.clone()
         self._room.barrier.wait()
         total = torch.stack(self._room.given).sum(0)
         self._room.barrier.wait()
         tensor.copy_(total)
-        return Done()
+        return CompletedWork()
 
-    def send(self, tensor: Tensor, rank: int) -> Done:
+    def send(self, tensor: Tensor, rank: int) -> CompletedWork:
         self._room.sent[self._rank, rank].put(tensor.clone())
-        return Done()
+        return CompletedWork()
 
-    def receive(self, tensor: Tensor, rank: int) -> Done:
+    def receive(self, tensor: Tensor, rank: int) -> CompletedWork:
         tensor.copy_(self._room.sent[rank, self._rank].get(timeout=_SECONDS))
-        return Done()
+        return CompletedWork()
 
 
 class Worker:

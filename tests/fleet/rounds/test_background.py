@@ -14,7 +14,7 @@ import torch
 from shoal.control.coordination_client import PostedRow
 from shoal.control.leases import Leases
 from shoal.distributed.base import Meeting, Membership
-from shoal.distributed.single import AloneWorld
+from shoal.distributed.single import SingleWorld
 from shoal.errors import DivergedError, ResumableStop
 from shoal.fleet.batch_policy import batch_policy
 from shoal.fleet.record import Recorder
@@ -30,7 +30,7 @@ from shoal.fleet.step.norm import RunningStatistics
 from shoal.fleet.step.plan import Batching
 from shoal.sync import Independent, Leader
 from shoal.sync.traffic import SCORE_BYTES
-from shoal.transfer.pull import Puller
+from shoal.transfer.client import BackgroundFetcher
 from shoal.transfer.server import WeightServer
 from tests.fleet.rounds.rounds_fleet import Net
 from tests.launcher.supervised import until
@@ -62,7 +62,7 @@ class Worker:
         optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.9)
         self.model(torch.ones(4, 6) + int(name[1:])).sum().backward()
         optimizer.step()
-        world = AloneWorld()
+        world = SingleWorld()
         self.rounds = Rounds(
             rule,
             flat=self.flat,
@@ -75,7 +75,7 @@ class Worker:
         exchange = self.rounds.exchange(meeting, frozenset(), "key")
         self.rounds.settle_in(exchange, frozenset(), is_new=False)
         self.server = WeightServer("127.0.0.1", TOKEN, 5.0)
-        self.puller = Puller(TOKEN, idle_seconds=5.0)
+        self.puller = BackgroundFetcher(TOKEN, idle_seconds=5.0)
         self.follower = Follower(self.rounds, Rows(rows.kept, name), self.server, self.puller, name)
 
     def turn(self, weight: float, loss: float) -> list[str]:
@@ -97,7 +97,7 @@ class Worker:
 class ArrivesAfterTheLook:
     """A puller that is through just after it was first asked for what has arrived."""
 
-    def __init__(self, puller: Puller) -> None:
+    def __init__(self, puller: BackgroundFetcher) -> None:
         self._puller, self._looks = puller, 0
 
     @property
@@ -268,7 +268,7 @@ def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
         here,
         stepper,
         Progress(samples=samples),
-        Recorder(AloneWorld(), name="w0", run_dir=None, owns_events=False),
+        Recorder(SingleWorld(), name="w0", run_dir=None, owns_events=False),
         period=16,
         lost="again",
         patience_seconds=1.0,

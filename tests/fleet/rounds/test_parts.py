@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 import shoal
 from shoal.distributed.base import Meeting, Membership, Note
-from shoal.distributed.single import AloneWorld
+from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
 from shoal.fleet.describe import learning_rate
 from shoal.fleet.rounds.exchange import FleetExchange
@@ -73,7 +73,7 @@ def test_a_leaders_weights_enter_each_host_once() -> None:
             return row
 
     for rank in range(5):
-        world, traffic = AloneWorld(), Traffic(nodes={})
+        world, traffic = SingleWorld(), Traffic(nodes={})
         exchange = FleetExchange(
             world,
             Meeting(Membership(names=names, ranks=(rank,), token="t"), notes),

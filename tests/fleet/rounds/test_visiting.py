@@ -12,7 +12,7 @@ import torch
 
 from shoal.control.coordination_client import PostedRow
 from shoal.distributed.base import Meeting, Membership
-from shoal.distributed.single import AloneWorld
+from shoal.distributed.single import SingleWorld
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
@@ -51,7 +51,7 @@ class Worker:
         self.model(torch.randn(4, 6)).sum().backward()
         self.optimizer.step()
         self.flat.write(torch.zeros_like(self.flat.x))
-        world = AloneWorld()
+        world = SingleWorld()
         self.carrier = HttpCarrier("127.0.0.1", TOKEN, idle_seconds=2.0)
         self.rounds = Rounds(
             rule,

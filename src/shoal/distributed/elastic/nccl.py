@@ -34,7 +34,7 @@ _CONNECT_SECONDS = 120.0
 _LOOK_SECONDS = 0.05
 
 
-class Work(Protocol):
+class NcclWork(Protocol):
     """What is used of torch's handle of a reduction."""
 
     def is_completed(self) -> bool:
@@ -133,7 +133,7 @@ class NcclEngine:
     def __init__(self, engine: Any, device: torch.device):
         self._engine, self._device = engine, device
         # Each holds its tensor: memory that a kernel writes to is not free.
-        self._under_way: list[Work] = []
+        self._under_way: list[NcclWork] = []
         self._ending = threading.Lock()
         self._is_over = False
         self.aborted = False
@@ -157,7 +157,7 @@ class NcclEngine:
         self._under_way.append(work)
         return NcclPending(work, lambda: self.aborted, monotonic() + limit_seconds)
 
-    def _reduce(self, tensor: Tensor) -> Work:
+    def _reduce(self, tensor: Tensor) -> NcclWork:
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.SUM  # pyright: ignore - stubs lack it
         return self._engine.allreduce([tensor], options)
@@ -198,7 +198,7 @@ class NcclPending:
 
     __slots__ = ("_aborted", "_deadline", "_work")
 
-    def __init__(self, work: Work, aborted: Callable[[], bool], deadline: float):
+    def __init__(self, work: NcclWork, aborted: Callable[[], bool], deadline: float):
         self._work = work
         self._aborted = aborted
         self._deadline = deadline

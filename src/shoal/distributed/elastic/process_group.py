@@ -21,6 +21,7 @@ import contextlib
 import logging
 import os
 import socket
+import threading
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
@@ -34,10 +35,17 @@ from torch._C import _distributed_c10d as dist
 
 from shoal.control.http import join_address, listen, split_address
 from shoal.distributed.elastic import nccl, threads
-from shoal.distributed.elastic.gloo_endpoint import Door
-from shoal.distributed.elastic.members import FormFailed, Lookout, Member
-from shoal.distributed.elastic.sockets import is_closed, let_go, shut_down
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.peers import FormFailed, Lookout, Member
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
+from shoal.errors import ExchangeFailed
+from shoal.transfer.sockets import (
+    connections_of,
+    is_closed,
+    let_go,
+    listening_ports,
+    own_sockets,
+    shut_down,
+)
 
 _log = logging.getLogger(__name__)
 _PAUSE_SECONDS = 0.01
@@ -77,7 +85,7 @@ class Ground:
         UsageError: this machine does not have that address.
     """
 
-    def __init__(self, host: str, device: str, timing: Timing):
+    def __init__(self, host: str, device: str, timing: ElasticTimeouts):
         self.timing = timing
         listening = listen(host)
         port = int(listening.getsockname()[1])
@@ -248,7 +256,7 @@ class Group:
         return self._sockets.values()
 
 
-def form(
+def form_group(
     *,
     ground: Ground,
     members: Sequence[Member],
@@ -365,3 +373,197 @@ def _let_go() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_let_go)
+
+"""Where the members of one group connect to each other.
+
+Every group has listening sockets of its own, so that an attempt which was given up while it connected, and may
+go on for some seconds, has nothing in common with the next one.
+"""
+
+
+class Door:
+    """This worker's Gloo device for one group.
+
+    Args:
+        host: the address to listen at.
+        limit_seconds: for connecting.
+
+    Attributes:
+        port: where it listens, 0 if that cannot be known.
+    """
+
+    def __init__(self, host: str, limit_seconds: float):
+        self._options = dist.ProcessGroupGloo._Options()  # pyright: ignore - stubs lack it
+        self._options._threads = 2
+        self._options._timeout = timedelta(seconds=limit_seconds)
+        ports: set[int] = set()
+        while len(ports) != 1:  # another thread may have begun to listen in the same moment
+            self._before = frozenset(own_sockets().values())
+            device = dist.ProcessGroupGloo.create_device(hostname=host, lazy_init=False)
+            found = own_sockets().items()
+            ports = listening_ports({at for at, name in found if name not in self._before}) or {0}
+            self._options._devices = [device]
+        self.port = ports.pop()
+
+    def connect(
+        self, store: dist.Store, rank: int, size: int, look: Callable[[], None]
+    ) -> dist.ProcessGroupGloo:
+        """Connect to all members, in a thread.
+
+        A thread that is left behind ends by its time limit, and its connections with it.
+
+        Args:
+            store: where the members find each other's doors.
+            rank: this worker's.
+            size: number of members.
+            look: called while it lasts; what it raises is raised here.
+
+        Raises:
+            FormFailed: the members could not connect.
+        """
+        outcome: list[dist.ProcessGroupGloo | BaseException] = []
+        done = threading.Event()
+
+        def connect() -> None:
+            try:
+                outcome.append(dist.ProcessGroupGloo(store, rank, size, self._options))
+            except BaseException as error:
+                outcome.append(error)
+            done.set()
+
+        threads.start(connect, "shoal-connect")
+        while not done.wait(_PAUSE_SECONDS):
+            look()
+        engine = outcome.pop()
+        if isinstance(engine, BaseException):
+            raise FormFailed(f"the members could not connect: {engine}") from engine
+        return engine
+
+    def connections(self, peers: set[int]) -> dict[int, str]:
+        """Connections with the doors at these ports, as descriptor → identity."""
+        found = connections_of(self.port, peers).items()
+        # One that was there before goes to another host, where that port is something else.
+        return {place: identity for place, identity in found if identity not in self._before}
+
+
+"""Handles of reductions under way, as the fleet waits for them."""
+
+
+_LOOK = timedelta(seconds=0.25)
+
+
+class Reduction:
+    """A reduction in a group.
+
+    Gloo has a gap: a reduction that was about to send when its peer's connection closed can wait for
+    its whole time limit, although nobody is there. So a wait that lasts looks at the connections
+    from time to time, and leaves a reduction that cannot end any more to itself. It holds its own
+    reference to the tensor, and writes nothing without a connection.
+
+    Args:
+        pending: torch's handle.
+        group: the group in which it runs.
+        fail: told of the first error; gives what is to be raised.
+    """
+
+    __slots__ = ("_fail", "_group", "_pending")
+
+    def __init__(
+        self, pending: Pending, group: Group, fail: Callable[[BaseException], ExchangeFailed]
+    ):
+        self._pending = pending
+        self._group = group
+        self._fail = fail
+
+    def wait(self) -> None:
+        """Block until the tensor holds the sum.
+
+        Raises:
+            ExchangeFailed: a peer was lost, or the time limit passed.
+        """
+        pending = self._pending
+        broken = False
+        while True:
+            # Asked before the wait: it may end well just after that has run out of patience.
+            is_over = pending.is_completed()
+            try:
+                pending.wait(_LOOK)
+                return
+            except RuntimeError as error:
+                # Broken twice in a row: what had arrived before the end has been worked off by now.
+                if is_over or broken:
+                    raise self._fail(error) from error
+                broken = self._group.broken()
+
+
+class Message:
+    """A message between two members.
+
+    Its wait is one wait: Gloo takes one that runs out for the end of all connections. A peer that dies
+    closes its own, which ends the wait at once.
+
+    Args:
+        pending: torch's handle.
+        limit_seconds: the longest wait.
+        fail: as :class:`Reduction`'s.
+    """
+
+    __slots__ = ("_fail", "_limit", "_pending")
+
+    def __init__(
+        self,
+        pending: Pending,
+        limit_seconds: float,
+        fail: Callable[[BaseException], ExchangeFailed],
+    ):
+        self._pending = pending
+        self._limit = timedelta(seconds=limit_seconds)
+        self._fail = fail
+
+    def wait(self) -> None:
+        """Block until the message is there, or has gone.
+
+        Raises:
+            ExchangeFailed: the peer was lost, or the time limit passed.
+        """
+        try:
+            self._pending.wait(self._limit)
+        except RuntimeError as error:
+            raise self._fail(error) from error
+
+
+def barrier(group: Group, limit_seconds: float) -> None:
+    """Wait until all members have come to a group.
+
+    Raises:
+        FormFailed: one will not come, or the time limit has passed.
+    """
+    try:
+        pending = group.all_reduce(torch.zeros(1), limit_seconds)
+        Reduction(pending, group, lambda error: ExchangeFailed(str(error))).wait()
+    except (RuntimeError, ExchangeFailed) as error:
+        raise FormFailed(f"the members did not all come: {error}") from error
+
+
+class LostReduction:
+    """A reduction that was never started, because its exchange had failed before."""
+
+    __slots__ = ("_cause",)
+
+    def __init__(self, cause: BaseException):
+        self._cause = cause
+
+    def wait(self) -> None:
+        """Raise ExchangeFailed."""
+        raise ExchangeFailed(f"a peer was lost during an exchange: {self._cause}")
+
+
+class _Done:
+    __slots__ = ()
+
+    def wait(self) -> None:
+        """Nothing to wait for."""
+
+
+DONE = _Done()
+"""The reduction of a world of one: the tensor is its own sum."""

@@ -24,10 +24,10 @@ from urllib.parse import urlsplit
 from shoal.control.base import Link
 from shoal.distributed.base import Position
 from shoal.distributed.elastic import threads
-from shoal.distributed.elastic.sockets import connections_of, shut_down
-from shoal.distributed.elastic.timeouts import Patience, Timing
-from shoal.distributed.ranking import rank_order
+from shoal.distributed.elastic.timeouts import ElasticTimeouts, Patience
+from shoal.distributed.election import rank_order
 from shoal.errors import ResumableStop
+from shoal.transfer.sockets import connections_of, shut_down
 
 # torchft reads it once, when it is imported; its default writes lines for every connection.
 os.environ.setdefault("RUST_LOG", "warn")
@@ -133,7 +133,7 @@ class Coordinator:
         timing: time constants.
     """
 
-    def __init__(self, link: Link, timing: Timing):
+    def __init__(self, link: Link, timing: ElasticTimeouts):
         self._link = link
         self._timing = timing
         self._heart: ManagerServer | None = None

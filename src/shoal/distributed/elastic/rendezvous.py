@@ -8,26 +8,31 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Callable, Mapping, Set
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from time import monotonic, sleep
 
 from shoal.control.base import Link
 from shoal.control.client import versions
-from shoal.control.http import join_address
+from shoal.control.http import join_address, split_address
 from shoal.distributed.base import Change, Membership, StateHolder
-from shoal.distributed.elastic.admission import admitted, refusal
-from shoal.distributed.elastic.changes import changes_between
-from shoal.distributed.elastic.connectivity import Ways
-from shoal.distributed.elastic.members import FormFailed, Member, asks_anew, first_alive
-from shoal.distributed.elastic.opening import Opening
-from shoal.distributed.elastic.pending_membership import Prospect, check_beside, elected, remaining
-from shoal.distributed.elastic.process_group import Ground, Group, form
+from shoal.distributed.elastic.membership import (
+    Prospect,
+    changes_between,
+    check_beside,
+    plan_membership,
+    plan_shrink,
+    rejection_reason,
+    select_members,
+)
+from shoal.distributed.elastic.peers import FormFailed, Member, asks_anew, first_alive
+from shoal.distributed.elastic.process_group import Ground, Group, barrier, form_group
 from shoal.distributed.elastic.quorum import Ballot, Coordinator
-from shoal.distributed.elastic.reductions import gather
-from shoal.distributed.elastic.state_server import StateServer, await_settled
-from shoal.distributed.elastic.state_transfer import hand_over
-from shoal.distributed.elastic.timeouts import Patience, Timing
-from shoal.errors import ResumableStop
+from shoal.distributed.elastic.state_server import StateServer, await_settled, fetch_state, reaches
+from shoal.distributed.elastic.timeouts import ElasticTimeouts, Patience
+from shoal.distributed.elastic.world import Opening
+from shoal.distributed.election import rank_order
+from shoal.errors import ResumableStop, UsageError
 from shoal.transfer.serialization import TransferError
 
 _log = logging.getLogger(__name__)
@@ -58,7 +63,7 @@ class Enrolment:
     def __init__(
         self,
         link: Link,
-        timing: Timing,
+        timing: ElasticTimeouts,
         device: str,
         min_workers: int,
         wants_to_leave: Callable[[], bool],
@@ -150,14 +155,14 @@ class Enrolment:
             )
             if peers is not None:
                 # Whoever is there and left out, by all alike, is not waited for.
-                here, peers = peers, admitted(ballot, peers)
-                refused = refusal(ballot.name, peers, self._min_workers)
+                here, peers = peers, select_members(ballot, peers)
+                refused = rejection_reason(ballot.name, peers, self._min_workers)
                 is_awaited = False
                 if not refused and (note or monotonic() - started < timing.shrink_doubt_seconds):
                     refused = self._doubt(here, answer_seconds)
                     is_awaited = refused != ""
                 if not refused:
-                    prospect = elected(peers, self.membership, knocks)
+                    prospect = plan_membership(peers, self.membership, knocks)
                     try:
                         self._ways.check(peers)
                         healing = self.enter(prospect, self.form(prospect))
@@ -239,7 +244,7 @@ class Enrolment:
     def without(self, leavers: Set[str]) -> Prospect:
         """The membership that remains when some have left in order."""
         assert self.membership is not None
-        return remaining(self.membership, self._members, leavers, self.knocks)
+        return plan_shrink(self.membership, self._members, leavers, self.knocks)
 
     def shrink(self, leavers: Set[str]) -> bool:
         """Go on without those that left in order.
@@ -276,11 +281,11 @@ class Enrolment:
         peers = self._coordinator.ask(ballot, patience, lambda waited: None, knock=False)
         if peers is None:
             raise FormFailed("the coordinator did not answer in time")
-        peers = admitted(ballot, peers)
-        refused = refusal(ballot.name, peers, self._min_workers)
+        peers = select_members(ballot, peers)
+        refused = rejection_reason(ballot.name, peers, self._min_workers)
         if refused:
             raise FormFailed(refused)
-        prospect = elected(peers, self.membership, knocks)
+        prospect = plan_membership(peers, self.membership, knocks)
         check_beside(prospect, peers, self._members, ballot.standing)
         return prospect
 
@@ -297,7 +302,7 @@ class Enrolment:
                 # The quorum has answered a request made before they were cut.
                 raise FormFailed("the standing membership has lost its connections")
             return self.group
-        return form(
+        return form_group(
             ground=self._ground,
             members=list(prospect.members.values()),
             me=self._link.name,
@@ -322,7 +327,7 @@ class Enrolment:
         if not prospect.stands:
             self._begin(prospect, group)
             assert self.holder is not None, "attach() comes before start_step()"
-            hand_over(
+            transfer_state(
                 prospect,
                 self._link.name,
                 self.holder,
@@ -332,7 +337,7 @@ class Enrolment:
                 interrupt=lambda: self._while_waiting(0.0, stays=False),
             )
             if group is not None and group.has_gpus:
-                gather(group, self._timing.heal_seconds)
+                barrier(group, self._timing.heal_seconds)
                 group.connect_gpus()
         self._ways.entered()
         self._members = dict(prospect.members)
@@ -412,3 +417,151 @@ class Enrolment:
         self._coordinator.close()
         self.cut()
         self._server.close()
+
+
+"""How a state comes to those that need it when a membership begins."""
+
+
+def transfer_state(
+    prospect: Prospect,
+    me: str,
+    holder: StateHolder,
+    server: StateServer,
+    *,
+    secret: str,
+    idle_seconds: float,
+    interrupt: Callable[[], None],
+) -> None:
+    """Start the run, serve the snapshot, or fetch it, as the verdict says.
+
+    Args:
+        prospect: the membership that begins.
+        me: this worker's name.
+        holder: has the state, or is given it.
+        server: this worker's.
+        secret: the run's token.
+        idle_seconds: a transfer may stand still for this long.
+        interrupt: called about every second while the source has not come to it yet: it may be in a long
+            step. What it raises is raised here.
+
+    Raises:
+        TransferError: the state could not be fetched.
+    """
+    verdict, token = prospect.verdict, prospect.token
+    if verdict.starter == me:
+        holder.bootstrap()
+    if me in verdict.sources.values():
+        host = _host(prospect, me)
+        shared = any(
+            source == me and _host(prospect, name) == host
+            for name, source in verdict.sources.items()
+        )
+        server.publish(token, holder.snapshot(), shared=shared)
+    if me in verdict.sources:
+        source = prospect.members[verdict.sources[me]]
+        started = monotonic()
+        tree = fetch_state(
+            source.state,
+            token,
+            secret,
+            idle_seconds,
+            expected_nonce=source.nonce,
+            interrupt=interrupt,
+        )
+        if not isinstance(tree, dict):
+            raise TransferError(f"the state of {source.name} is no dict")
+        holder.restore(tree)  # pyright: ignore[reportArgumentType] - keys were checked
+        _log.info("took the state of %s in %.3f s", source.name, monotonic() - started)
+
+
+def _host(prospect: Prospect, name: str) -> str:
+    return split_address(prospect.members[name].state)[0]
+
+
+"""Whether the workers of a quorum reach each other, and who goes if two of them do not.
+
+The coordinator sees whoever reaches *it*. A worker behind a firewall, or with an address that means something
+else on the other machines, would be in every quorum and come to none, and all others would stand still for it.
+So a newcomer asks the members before it takes part, and so does a member after a quorum that led to nothing. Of
+two that do not reach each other the newer one goes.
+"""
+
+
+_REACH_SECONDS = 2.0
+
+
+class Ways:
+    """This worker's side of it. Workers of one address are not asked: they reach each other.
+
+    Args:
+        me: this worker's name.
+        address: ``HOST:PORT`` of its state server.
+        secret: the run's token.
+        timing: a member goes when it was cut off for ``silent_peer_seconds``, a newcomer at once.
+    """
+
+    def __init__(self, me: str, address: str, secret: str, timing: ElasticTimeouts):
+        self._me, self._address, self._secret, self._timing = me, address, secret, timing
+        self._is_doubtful, self._is_new = True, True
+        self._blocked, self._since = "", 0.0
+
+    def failed(self) -> None:
+        """A quorum led to no membership: the next one's members are asked."""
+        self._is_doubtful = True
+
+    def entered(self) -> None:
+        """All is well."""
+        self._is_doubtful = self._is_new = False
+        self._blocked = ""
+
+    def check(self, peers: Mapping[str, Ballot]) -> None:
+        """Ask the members of a quorum, if there is reason to.
+
+        Raises:
+            FormFailed: one of them is not reached; it may have died just now, so the next quorum tells.
+            UsageError: it was not reached in two quorums, and this worker is new.
+            ResumableStop: it was not reached for too long.
+        """
+        blocked = self._look(peers) if self._is_doubtful else ""
+        if not blocked:
+            return
+        if blocked != self._blocked:
+            self._blocked, self._since = blocked, monotonic()
+            # Long enough for the heartbeats of a dead one to expire.
+            sleep(2 * self._timing.heartbeat_timeout_seconds)
+        elif self._is_new:
+            raise UsageError(
+                f"{blocked}; workers connect to each other on any port: open these machines' firewalls for "
+                "each other, or give with --advertise the address under which the others reach this one"
+            )
+        elif monotonic() - self._since > self._timing.silent_peer_seconds:
+            raise ResumableStop(f"{blocked}; the others go on without this worker")
+        raise FormFailed(blocked)
+
+    def _look(self, peers: Mapping[str, Ballot]) -> str:
+        """The first member senior to this worker that it does not reach, or that does not reach it."""
+        host = split_address(self._address)[0]
+        mine = _seniority(peers[self._me])
+        far = [
+            peer
+            for peer in peers.values()
+            if _seniority(peer) < mine and split_address(peer.state)[0] != host
+        ]
+        if not far:
+            return ""
+        with ThreadPoolExecutor(len(far)) as threads:
+            found = threads.map(self._ask, far)
+            return next((text for text in found if text), "")
+
+    def _ask(self, peer: Ballot) -> str:
+        answer = reaches(peer.state, self._address, self._secret, _REACH_SECONDS)
+        if answer is None:
+            return f"worker {self._me} does not reach {peer.name} at {split_address(peer.state)[0]}"
+        if not answer:
+            here = split_address(self._address)[0]
+            return f"worker {self._me} is not reached by {peer.name} at {here}"
+        return ""
+
+
+def _seniority(peer: Ballot) -> tuple[bool, tuple[str, int, str]]:
+    return peer.last == "", rank_order(peer.name)

@@ -30,7 +30,7 @@ from time import monotonic, sleep
 from shoal.control.http import REQUEST_SECONDS, BoundedServer, listen, split_address
 from shoal.distributed.base import Tree
 from shoal.distributed.elastic import threads
-from shoal.transfer.fetch import fetch
+from shoal.transfer.client import fetch
 from shoal.transfer.serialization import TransferError, encode, joined
 from shoal.transfer.server import WeightServer
 from shoal.transfer.snapshot_store import Snapshot

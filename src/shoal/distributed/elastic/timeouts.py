@@ -18,7 +18,7 @@ _FEW = 4
 
 
 @dataclass(frozen=True, kw_only=True)
-class Timing:
+class ElasticTimeouts:
     """Time constants, in seconds.
 
     The lighthouse has its own two, which whoever starts it sets: its heartbeat timeout must be
@@ -100,7 +100,7 @@ class Pace:
         timing: the constants; the limit starts at ``first_exchange_seconds``.
     """
 
-    def __init__(self, timing: Timing):
+    def __init__(self, timing: ElasticTimeouts):
         self._timing = timing
         self._recent: deque[float] = deque(maxlen=_RECENT)
         self._last: float | None = None

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from shoal.distributed.base import World
-from shoal.distributed.single import AloneWorld
+from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.groups.link import GroupLink
@@ -119,7 +119,7 @@ def group_parts(
         rule,
         flat=flat,
         beside=AuxiliaryStateView(flat, optimizer, stepper.norm, stepper.buffers),
-        world=AloneWorld(),
+        world=SingleWorld(),
         carrier=sent,
         wire="bf16" if options.wire == "bf16" else "full",
     )

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from shoal.distributed.base import Position, Tree
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
 from shoal.fleet.groups.agenda import Agenda, told
@@ -121,7 +121,7 @@ class Seat:
     ) -> None:
         self.link = FleetLink(link, number)
         self.world = ElasticWorld(
-            self.link, timing=Timing(patience_seconds=_PATIENCE_SECONDS), device=device
+            self.link, timing=ElasticTimeouts(patience_seconds=_PATIENCE_SECONDS), device=device
         )
         self.world.attach(holder)
         self.carrier = HttpCarrier(

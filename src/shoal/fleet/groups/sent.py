@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from shoal.distributed.single import AloneWorld
+from shoal.distributed.single import SingleWorld
 from shoal.fleet.rounds.transport import ChainCarrier
 from shoal.fleet.socket_meter import SocketMeter
 
@@ -17,7 +17,7 @@ class SentToGroups(ChainCarrier):
     """The carrier of a worker's own rounds, which carries nothing: its seats do, and it has their sums."""
 
     def __init__(self) -> None:
-        super().__init__(AloneWorld())
+        super().__init__(SingleWorld())
         self._socket_bytes = self._shared_bytes = 0
 
     @property

@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from shoal.distributed.base import MeetingWorld, World
-from shoal.distributed.single import AloneWorld
-from shoal.distributed.static import FixedWorld
+from shoal.distributed.single import SingleWorld
+from shoal.distributed.static import StaticWorld
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.loop import Loop
@@ -113,13 +113,13 @@ def round_parts(
         trigger=_trigger(options.trigger, meeting_world),
         lost="again" if options.lost == "again" else "discard",
     )
-    if options.trigger == "background" and not isinstance(meeting_world, AloneWorld):
+    if options.trigger == "background" and not isinstance(meeting_world, SingleWorld):
         make_loop = _background(rounds, meeting_world, make_loop)
     return RoundParts(replica=replica, rounds=rounds, make_loop=make_loop)
 
 
 def _meets(world: World, rule: SyncRule[Any]) -> MeetingWorld:
-    if isinstance(world, AloneWorld | FixedWorld) or hasattr(world, "adjourn"):
+    if isinstance(world, SingleWorld | StaticWorld) or hasattr(world, "adjourn"):
         return world  # pyright: ignore[reportReturnType] - these have its methods
     raise UsageError(
         f"sync = {type(rule).__name__} in {type(world).__name__}, whose workers share one replica; use "
@@ -128,7 +128,7 @@ def _meets(world: World, rule: SyncRule[Any]) -> MeetingWorld:
 
 
 def _carrier(world: MeetingWorld) -> Carrier:
-    if isinstance(world, AloneWorld | FixedWorld):
+    if isinstance(world, SingleWorld | StaticWorld):
         return ChainCarrier(world)
     from shoal.distributed.elastic.world import ElasticWorld
 
@@ -139,9 +139,9 @@ def _carrier(world: MeetingWorld) -> Carrier:
 
 
 def _trigger(name: str, world: MeetingWorld) -> Trigger:
-    if name == "fixed" or isinstance(world, AloneWorld):
+    if name == "fixed" or isinstance(world, SingleWorld):
         return TotalCount(None) if name == "total-count" else Fixed()
-    if isinstance(world, FixedWorld):
+    if isinstance(world, StaticWorld):
         raise UsageError(
             f"trigger = {name!r} in a fleet of fixed size, which has no board for workers that do not meet; "
             "start the workers with `shoal run`, or use trigger='fixed'"
@@ -163,7 +163,7 @@ def _background(
     from shoal.fleet.rounds.parameter_server_client import Visitor
     from shoal.fleet.rounds.snapshots import Follower
     from shoal.fleet.strategies.asynchronous import BackgroundLoop
-    from shoal.transfer.pull import Puller
+    from shoal.transfer.client import BackgroundFetcher
 
     assert isinstance(world, ElasticWorld)
     if rounds.rule.statistics_policy == "mean":
@@ -182,6 +182,6 @@ def _background(
     if rounds.rule.center_at == "server":
         own = Visitor(rounds, carrier, world.board, world.name, world.secret, idle_seconds=idle)
     else:
-        puller = Puller(world.secret, idle_seconds=idle)
+        puller = BackgroundFetcher(world.secret, idle_seconds=idle)
         own = Follower(rounds, world.board, carrier.server, puller, world.name, carrier.count)
     return functools.partial(BackgroundLoop, board=world.board, own=own, **loop.keywords)

@@ -9,15 +9,14 @@ from torch import Tensor
 from shoal.control.http import split_address
 from shoal.distributed.base import Meeting
 from shoal.fleet.rounds.transport import LeaderLost
-from shoal.transfer.chain import read_beside, relay, upstream
-from shoal.transfer.client import Stalled
-from shoal.transfer.counting import SocketBytes
-from shoal.transfer.fetch import Fetched
-from shoal.transfer.lent import LENT_FROM_BYTES
+from shoal.transfer.chain import map_from_publisher, relay, upstream
+from shoal.transfer.client import ConnectionStalled, FetchedSnapshot
 from shoal.transfer.serialization import TransferError
 from shoal.transfer.server import WeightServer
-from shoal.transfer.snapshot_store import Absent
-from shoal.transfer.variable import Visit
+from shoal.transfer.shm import MIN_SHARED_BYTES
+from shoal.transfer.snapshot_store import MissingSnapshot
+from shoal.transfer.sockets import SocketBytes
+from shoal.transfer.variable import VariableClient
 
 # A meeting has up to two pulls, and statistics and momentum follow, each for every type of number.
 _KEPT = 16
@@ -91,10 +90,10 @@ class HttpCarrier:
         try:
             try:
                 held = self._beside(key, first, row)
-            except Stalled:
+            except ConnectionStalled:
                 sources.remove(first)
             if not sources:
-                self.server.shelf.take_down(key, Absent.FAILED)
+                self.server.shelf.take_down(key, MissingSnapshot.FAILED)
                 raise TransferError(f"{first} is silent")
             if held is None:
                 fetched = relay(
@@ -110,9 +109,9 @@ class HttpCarrier:
     def _beside(self, key: str, source: str, row: Tensor) -> Tensor | None:
         """The row as it lies, if its source is on this host and lends it."""
         is_beside = split_address(source)[0] == split_address(self.address)[0]
-        if not is_beside or row.nbytes < LENT_FROM_BYTES:
+        if not is_beside or row.nbytes < MIN_SHARED_BYTES:
             return None
-        found, socket = read_beside(
+        found, socket = map_from_publisher(
             self.server, key, "x", source, self._token, idle_seconds=self._idle, keep=_KEPT
         )
         self._received = self._received + socket
@@ -121,13 +120,13 @@ class HttpCarrier:
             self.shared_bytes += found.nbytes
         return found
 
-    def count(self, fetched: Fetched) -> None:
+    def count(self, fetched: FetchedSnapshot) -> None:
         """Weights have come."""
         self.received_bytes += fetched.payload_bytes
         self.shared_bytes += fetched.payload_bytes if fetched.shared else 0
         self._received = self._received + fetched.socket
 
-    def visited(self, visit: Visit) -> None:
+    def visited(self, visit: VariableClient) -> None:
         """This worker was at another one's variable."""
         self.received_bytes += visit.fetched_bytes
         self._pushed_bytes += visit.pushed_bytes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from zlib import crc32
 
-from shoal.distributed.ranking import rank_order
+from shoal.distributed.election import rank_order
 
 _FAMILY = 1_000_000
 

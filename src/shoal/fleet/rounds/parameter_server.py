@@ -12,7 +12,7 @@ from torch import Tensor
 
 from shoal.distributed.base import Meeting, MeetingWorld
 from shoal.sync.soundness import finite_rows
-from shoal.transfer.variable import Elsewhere, View
+from shoal.transfer.variable import VariableMoved, VariableState
 
 _FETCH, _PUSH = 0, 1
 
@@ -42,20 +42,20 @@ class ServerSeat:
     given: int = 0
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 
-    def view(self) -> View | None:
+    def view(self) -> VariableState | None:
         """As it is now."""
         with self._lock:
             if self.value is None:
                 return None
-            return View(value=self.value, visits=self.visits, counted=self.counted)
+            return VariableState(value=self.value, visits=self.visits, counted=self.counted)
 
-    def take(self, view: View, *, is_kept: bool = False) -> None:
+    def take(self, view: VariableState, *, is_kept: bool = False) -> None:
         """Take over what was seen, or the variable itself."""
         with self._lock:
             self._set(view)
             self.is_kept = is_kept
 
-    def saw(self, view: View) -> None:
+    def saw(self, view: VariableState) -> None:
         """A visit has brought a view; the variable itself, which may have come meanwhile, is newer."""
         with self._lock:
             if not self.is_kept:
@@ -66,19 +66,19 @@ class ServerSeat:
         with self._lock:
             self.is_kept = is_kept
 
-    def release(self) -> View | None:
+    def release(self) -> VariableState | None:
         """Keep the variable no more: as it is now, for another worker; None if it was not kept."""
         with self._lock:
             if not self.is_kept or self.value is None:
                 return None
             self.is_kept = False
-            return View(value=self.value, visits=self.visits, counted=self.counted)
+            return VariableState(value=self.value, visits=self.visits, counted=self.counted)
 
-    def inherit(self, view: View, met: int) -> None:
-        """Another worker's variable; see :class:`~shoal.transfer.variable.Variable`."""
+    def inherit(self, view: VariableState, met: int) -> None:
+        """Another worker's variable; see :class:`~shoal.transfer.variable.ServedVariable`."""
         with self._lock:
             if met != self.met:
-                raise Elsewhere
+                raise VariableMoved
             if not self.is_kept:  # or it comes again, after an answer that was lost
                 # Like a view of this worker it may lie on the GPU; what is visited does not.
                 self._set(replace(view, value=view.value.cpu()))
@@ -89,10 +89,10 @@ class ServerSeat:
         self.given = max(self.given, visits)
 
     def add(self, visitor: str, number: int, change: Tensor) -> int:
-        """A visitor's push; see :class:`~shoal.transfer.variable.Variable`."""
+        """A visitor's push; see :class:`~shoal.transfer.variable.ServedVariable`."""
         with self._lock:
             if not self.is_kept or self.value is None:
-                raise Elsewhere
+                raise VariableMoved
             if number > self.counted.get(visitor, 0):
                 self.counted = {**self.counted, visitor: number}
                 if bool(finite_rows(change).all()):
@@ -118,7 +118,7 @@ class ServerSeat:
             self.is_kept = False
             self.given = 0
 
-    def _set(self, view: View) -> None:
+    def _set(self, view: VariableState) -> None:
         self.value, self.visits, self.counted = view.value, view.visits, view.counted
 
 

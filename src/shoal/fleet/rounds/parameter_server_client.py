@@ -26,7 +26,7 @@ from shoal.sync.apart import Apart
 from shoal.sync.contract import Event
 from shoal.sync.traffic import Transfer
 from shoal.transfer.serialization import TransferError
-from shoal.transfer.variable import Elsewhere, View, Visit
+from shoal.transfer.variable import VariableClient, VariableMoved, VariableState
 
 
 class ServerLost(Exception):
@@ -36,7 +36,7 @@ class ServerLost(Exception):
 class _Door(Protocol):
     """Requests to whoever keeps the variable."""
 
-    def fetch(self, like: Tensor) -> View: ...
+    def fetch(self, like: Tensor) -> VariableState: ...
 
     def push(self, visitor: str, number: int, change: Tensor) -> int: ...
 
@@ -47,10 +47,10 @@ class _Here:
     def __init__(self, seat: ServerSeat) -> None:
         self._seat = seat
 
-    def fetch(self, like: Tensor) -> View:
+    def fetch(self, like: Tensor) -> VariableState:
         view = self._seat.view()
         assert view is not None, "a rule places its variable in init"
-        return View(value=view.value.to(like), visits=view.visits, counted=view.counted)
+        return VariableState(value=view.value.to(like), visits=view.visits, counted=view.counted)
 
     def push(self, visitor: str, number: int, change: Tensor) -> int:
         return self._seat.add(visitor, number, change.detach().cpu())
@@ -222,7 +222,7 @@ class Visitor:
         try:
             with self._at_server():
                 events = self._rounds.visit(self._under_way)
-        except (TransferError, Elsewhere) as error:
+        except (TransferError, VariableMoved) as error:
             raise ServerLost(str(error)) from error
         self._under_way = None
         return events
@@ -275,14 +275,14 @@ class Visitor:
         try:
             with self._at_server():
                 visits = self._door.push(self._visitor, self._number, self._sent)
-        except (TransferError, Elsewhere) as error:
+        except (TransferError, VariableMoved) as error:
             raise ExchangeFailed(f"the last push could not be made again: {error}") from error
         self.pushed_as = self._custody.heard = visits
 
     @contextmanager
-    def _visit(self, worker: str, address: str, *, wire: str) -> Iterator[Visit]:
+    def _visit(self, worker: str, address: str, *, wire: str) -> Iterator[VariableClient]:
         """Another worker's server; the bytes are counted."""
-        door = Visit(address, self._token, wire=wire, idle_seconds=self._idle)
+        door = VariableClient(address, self._token, wire=wire, idle_seconds=self._idle)
         try:
             yield door
         finally:

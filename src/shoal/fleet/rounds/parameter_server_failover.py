@@ -21,7 +21,7 @@ from shoal.fleet.rounds.snapshots import RowBoard
 from shoal.fleet.strategies.sync_point import whole
 from shoal.sync.contract import Event
 from shoal.transfer.serialization import TransferError
-from shoal.transfer.variable import View, Visit
+from shoal.transfer.variable import VariableClient, VariableState
 
 
 class Custody:
@@ -46,7 +46,7 @@ class Custody:
         board: RowBoard,
         name: str,
         *,
-        visit: Callable[[str, str], AbstractContextManager[Visit]],
+        visit: Callable[[str, str], AbstractContextManager[VariableClient]],
         push_again: Callable[[], None],
     ) -> None:
         self._seat, self._board, self._name = seat, board, name
@@ -135,10 +135,10 @@ class Custody:
         """Keep what ``source`` has; that one lets go of it when all know that it has come."""
         view = self._seat.view() if source == self._name else self._fetched(source, exchange)
         assert view is not None, "a rule places its variable in init"
-        own = View(value=view.value.cpu(), visits=view.visits, counted=view.counted)
+        own = VariableState(value=view.value.cpu(), visits=view.visits, counted=view.counted)
         self._seat.take(own, is_kept=True)
 
-    def _fetched(self, source: str, exchange: FleetExchange) -> View:
+    def _fetched(self, source: str, exchange: FleetExchange) -> VariableState:
         """The variable, or a view of it, from another worker."""
         view = self._seat.view()
         assert view is not None, "every worker was given a view when it came"

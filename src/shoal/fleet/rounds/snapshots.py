@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 import torch
 
-from shoal.distributed.ranking import rank_order
+from shoal.distributed.election import rank_order
 from shoal.errors import DivergedError
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
@@ -19,8 +19,7 @@ from shoal.fleet.rounds.names import nodes_of, worker_number
 from shoal.sync.choice import choose
 from shoal.sync.contract import Event
 from shoal.sync.traffic import SCORE_BYTES, Transfer
-from shoal.transfer.fetch import Fetched
-from shoal.transfer.pull import Puller
+from shoal.transfer.client import BackgroundFetcher, FetchedSnapshot
 from shoal.transfer.server import WeightServer
 
 _log = logging.getLogger(__name__)
@@ -88,9 +87,9 @@ class Follower:
         rounds: Rounds,
         board: RowBoard,
         server: WeightServer,
-        puller: Puller,
+        puller: BackgroundFetcher,
         name: str,
-        count: Callable[[Fetched], None] = lambda _: None,
+        count: Callable[[FetchedSnapshot], None] = lambda _: None,
     ) -> None:
         self._rounds, self._board = rounds, board
         self._server, self._puller, self._name = server, puller, name
@@ -205,7 +204,7 @@ class Follower:
         """End the thread."""
         self._puller.close()
 
-    def _hold(self, call: Choice, fetched: Fetched | None) -> tuple[Event, ...]:
+    def _hold(self, call: Choice, fetched: FetchedSnapshot | None) -> tuple[Event, ...]:
         rounds = self._rounds
         self.names = {worker_number(name): name for name in call.names}
         exchange = LateExchange(

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from shoal.distributed.single import AloneWorld
+from shoal.distributed.single import SingleWorld
 from shoal.fleet.state import Progress, child
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.header import LOSS, SAMPLES, summed_weight
@@ -99,7 +99,7 @@ class LocalStepExecutor(StepExecutor):
         super().__init__(
             model,
             optimizer,
-            world=AloneWorld(started=True),
+            world=SingleWorld(started=True),
             rule=rule,
             progress=clock,  # pyright: ignore[reportArgumentType] - it stands in for the fleet's
             sync=AllReduce(),

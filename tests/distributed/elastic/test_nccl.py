@@ -190,7 +190,7 @@ def test_buckets_are_nobodys_when_a_group_is_closed(
     engine.all_reduce(torch.ones(3), 10.0)
     beside: list[Callable[[], None]] = []
     monkeypatch.setattr(
-        "shoal.distributed.elastic.process_group.beside.start",
+        "shoal.distributed.elastic.process_group.threads.start",
         lambda work, name: beside.append(work),
     )
     group = Group(SimpleNamespace(), {}, 0, lambda is_lost: engine)  # type: ignore[arg-type]

@@ -196,10 +196,10 @@ def test_kills_at_random_moments_and_replacements(fleet: Fleet) -> None:
 
 def test_children_of_a_killed_worker_do_not_keep_its_connections(fleet: Fleet) -> None:
     """A loader's worker, forked in the middle of training, outlives its parent here."""
-    from shoal.distributed.elastic.timeouts import Timing
+    from shoal.distributed.elastic.timeouts import ElasticTimeouts
 
     # Nothing but the closed connection can tell the survivor within the time of this test.
-    timing = Timing(silent_peer_seconds=300.0, exchange_floor_seconds=300.0)
+    timing = ElasticTimeouts(silent_peer_seconds=300.0, exchange_floor_seconds=300.0)
     fleet.shut()
     workers = [
         fleet.start(until=300, timing=timing, fork_at=20 if slot == 0 else -2) for slot in range(2)
@@ -396,9 +396,9 @@ def test_a_source_that_dies_while_it_serves(fleet: Fleet) -> None:
 
 def test_a_joiner_that_dies_while_it_connects(fleet: Fleet) -> None:
     """The others go on without having noticed; the limit of connecting is longer than this test."""
-    from shoal.distributed.elastic.timeouts import Timing
+    from shoal.distributed.elastic.timeouts import ElasticTimeouts
 
-    timing = Timing(form_seconds=300.0, knock_seconds=0.4, probe_seconds=0.1)
+    timing = ElasticTimeouts(form_seconds=300.0, knock_seconds=0.4, probe_seconds=0.1)
     fleet.shut()
     workers = [fleet.start(until=10**6, timing=timing) for _ in range(2)]
     fleet.open()
@@ -414,9 +414,9 @@ def test_a_joiner_that_dies_while_it_connects(fleet: Fleet) -> None:
 
 
 def test_a_member_slower_than_the_time_limit_is_waited_for_in_the_end(fleet: Fleet) -> None:
-    from shoal.distributed.elastic.timeouts import Timing
+    from shoal.distributed.elastic.timeouts import ElasticTimeouts
 
-    timing = Timing(exchange_floor_seconds=0.4, exchange_factor=1.0, knock_seconds=0.4)
+    timing = ElasticTimeouts(exchange_floor_seconds=0.4, exchange_factor=1.0, knock_seconds=0.4)
     fleet.shut()
     workers = [
         fleet.start(until=300, timing=timing, slow=(30, 32, 1.0) if slot == 1 else (0, 0, 0.0))
@@ -530,9 +530,9 @@ def test_nobody_is_let_in_during_an_evaluation(fleet: Fleet) -> None:
 
 
 def test_below_the_minimum_the_fleet_waits_then_stops(fleet: Fleet) -> None:
-    from shoal.distributed.elastic.timeouts import Timing
+    from shoal.distributed.elastic.timeouts import ElasticTimeouts
 
-    patient = Timing(patience_seconds=5.0, knock_seconds=0.3, probe_seconds=0.1)
+    patient = ElasticTimeouts(patience_seconds=5.0, knock_seconds=0.3, probe_seconds=0.1)
     fleet.shut()
     workers = [fleet.start(until=10**6, min_workers=2, timing=patient) for _ in range(2)]
     fleet.open()

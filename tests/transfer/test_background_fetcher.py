@@ -8,8 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 import torch
 
-from shoal.transfer.fetch import Fetched
-from shoal.transfer.pull import Puller
+from shoal.transfer.client import BackgroundFetcher, FetchedSnapshot
 from shoal.transfer.server import WeightServer
 from tests.transfer.faulty import Fault, FaultyServer
 
@@ -24,8 +23,8 @@ def server() -> Iterator[WeightServer]:
 
 
 @pytest.fixture
-def puller() -> Iterator[Puller]:
-    puller = Puller(TOKEN, idle_seconds=2.0)
+def puller() -> Iterator[BackgroundFetcher]:
+    puller = BackgroundFetcher(TOKEN, idle_seconds=2.0)
     yield puller
     assert puller.close()
     assert puller.close()
@@ -43,14 +42,14 @@ def wait_until(condition: Callable[[], bool]) -> None:
         time.sleep(0.005)
 
 
-def taken(puller: Puller) -> Fetched:
+def taken(puller: BackgroundFetcher) -> FetchedSnapshot:
     wait_until(lambda: not puller.busy)
     fetched = puller.take()
     assert fetched is not None, puller.pulls()
     return fetched
 
 
-def test_what_arrived_is_taken_once(server: WeightServer, puller: Puller) -> None:
+def test_what_arrived_is_taken_once(server: WeightServer, puller: BackgroundFetcher) -> None:
     assert puller.take() is None
     puller.request([server.address], publish(server, 1))
     fetched = taken(puller)
@@ -62,7 +61,7 @@ def test_what_arrived_is_taken_once(server: WeightServer, puller: Puller) -> Non
 
 
 def test_memory_is_used_again_but_never_what_the_caller_has(
-    server: WeightServer, puller: Puller
+    server: WeightServer, puller: BackgroundFetcher
 ) -> None:
     places: set[int] = set()
     held = None
@@ -79,7 +78,9 @@ def test_memory_is_used_again_but_never_what_the_caller_has(
     assert puller.pulls().overtaken == 4
 
 
-def test_snapshots_of_another_shape_come_again(server: WeightServer, puller: Puller) -> None:
+def test_snapshots_of_another_shape_come_again(
+    server: WeightServer, puller: BackgroundFetcher
+) -> None:
     for i in range(2):
         puller.request([server.address], publish(server, i))
         taken(puller)
@@ -91,7 +92,9 @@ def test_snapshots_of_another_shape_come_again(server: WeightServer, puller: Pul
     assert set(taken(puller).tensors) == {"x", "m"}
 
 
-def test_the_latest_request_wins_and_nobody_waits(server: WeightServer, puller: Puller) -> None:
+def test_the_latest_request_wins_and_nobody_waits(
+    server: WeightServer, puller: BackgroundFetcher
+) -> None:
     keys = [publish(server, i) for i in range(1)]
     with FaultyServer(server.address, [Fault(pause=500_000)]) as slow:
         puller.request([slow.address], keys[0])
@@ -106,7 +109,9 @@ def test_the_latest_request_wins_and_nobody_waits(server: WeightServer, puller: 
     assert (pulls.asked, pulls.replaced, pulls.arrived, pulls.overtaken) == (4, 2, 2, 1)
 
 
-def test_failures_are_counted_and_change_nothing(server: WeightServer, puller: Puller) -> None:
+def test_failures_are_counted_and_change_nothing(
+    server: WeightServer, puller: BackgroundFetcher
+) -> None:
     puller.request([server.address], publish(server, 1))
     wait_until(lambda: not puller.busy)
     for i in range(2, 5):
@@ -127,7 +132,7 @@ def test_failures_are_counted_and_change_nothing(server: WeightServer, puller: P
 
 def test_closing_cuts_what_is_under_way(server: WeightServer) -> None:
     with FaultyServer(server.address, [Fault(stall=500_000)]) as silent:
-        puller = Puller(TOKEN, idle_seconds=60)
+        puller = BackgroundFetcher(TOKEN, idle_seconds=60)
         puller.request([silent.address], publish(server, 1))
         assert silent.reached.wait(10)
         assert puller.close(10)
@@ -136,7 +141,7 @@ def test_closing_cuts_what_is_under_way(server: WeightServer) -> None:
 
 def test_a_pull_may_take_only_so_long(server: WeightServer) -> None:
     with FaultyServer(server.address, [Fault(trickle=True)]) as slow:
-        puller = Puller(TOKEN, idle_seconds=60, pull_seconds=0.3)
+        puller = BackgroundFetcher(TOKEN, idle_seconds=60, pull_seconds=0.3)
         puller.request([slow.address], publish(server, 1))
         wait_until(lambda: not puller.busy)
         assert "deadline" in puller.pulls().last_error

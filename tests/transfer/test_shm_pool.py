@@ -18,18 +18,17 @@ import pytest
 import torch
 from torch import Tensor
 
-from shoal.transfer import leftovers, shared
-from shoal.transfer import lent as lending
-from shoal.transfer.chain import read_beside
-from shoal.transfer.client import Stalled
-from shoal.transfer.fetch import fetch
-from shoal.transfer.lent import LENT_FROM_BYTES, Lender, Lent, borrow
+from shoal.transfer import leftovers, shm
+from shoal.transfer import shm as lending
+from shoal.transfer.chain import map_from_publisher
+from shoal.transfer.client import ConnectionStalled, fetch
+from shoal.transfer.serialization import Flat
 from shoal.transfer.server import WeightServer
-from shoal.transfer.wire import Flat
+from shoal.transfer.shm import MIN_SHARED_BYTES, Lent, SharedTensorPool, borrow
 from tests.transfer.test_processes import Worker, own_shared_memory
 
 TOKEN = "the run's secret"
-NUMBERS = LENT_FROM_BYTES // 4 + 5
+NUMBERS = MIN_SHARED_BYTES // 4 + 5
 
 
 def vector(seed: int = 0) -> Tensor:
@@ -37,8 +36,8 @@ def vector(seed: int = 0) -> Tensor:
 
 
 @pytest.fixture
-def lender() -> Iterator[Lender]:
-    lender = Lender(TOKEN)
+def lender() -> Iterator[SharedTensorPool]:
+    lender = SharedTensorPool(TOKEN)
     yield lender
     lender.close()
     assert not files()
@@ -63,14 +62,14 @@ def files() -> list[Path]:
     return [path for path in Path("/dev/shm").glob("shoal-weights-*") if mark in path.name]
 
 
-def lend(lender: Lender, tensor: Tensor) -> tuple[Lent, Tensor]:
+def lend(lender: SharedTensorPool, tensor: Tensor) -> tuple[Lent, Tensor]:
     found = lender.lend(tensor)
     assert found is not None
     return found
 
 
 def beside(server: WeightServer, source: WeightServer, key: str = "k") -> Tensor | None:
-    return read_beside(server, key, "x", source.address, TOKEN, idle_seconds=2.0)[0]
+    return map_from_publisher(server, key, "x", source.address, TOKEN, idle_seconds=2.0)[0]
 
 
 def test_followers_read_the_leaders_copy_and_receive_nothing(crew) -> None:
@@ -92,14 +91,14 @@ def test_followers_read_the_leaders_copy_and_receive_nothing(crew) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64, torch.int64])
-def test_every_type_of_number_is_lent(lender: Lender, dtype: torch.dtype) -> None:
+def test_every_type_of_number_is_lent(lender: SharedTensorPool, dtype: torch.dtype) -> None:
     weights = (vector() * 100).to(dtype).view(-1, 1)
     place, held = lend(lender, weights)
     assert torch.equal(held, weights)
     assert torch.equal(borrow(Lent.from_json(place.to_json())), weights)
 
 
-def test_a_copy_that_is_read_is_never_written_over(lender: Lender) -> None:
+def test_a_copy_that_is_read_is_never_written_over(lender: SharedTensorPool) -> None:
     place, held = lend(lender, vector(0))
     reader = borrow(place)[1:]  # a view is enough
     del held
@@ -111,7 +110,7 @@ def test_a_copy_that_is_read_is_never_written_over(lender: Lender) -> None:
     assert lend(lender, vector(7))[0].name == place.name
 
 
-def test_a_later_copy_is_not_taken_for_the_one_that_was_announced(lender: Lender) -> None:
+def test_a_later_copy_is_not_taken_for_the_one_that_was_announced(lender: SharedTensorPool) -> None:
     stale, _ = lend(lender, vector(0))
     _ = None
     fresh, _ = lend(lender, vector(1))
@@ -121,7 +120,7 @@ def test_a_later_copy_is_not_taken_for_the_one_that_was_announced(lender: Lender
     assert torch.equal(borrow(fresh), vector(1))
 
 
-def test_what_a_reader_writes_by_mistake_is_its_own(lender: Lender) -> None:
+def test_what_a_reader_writes_by_mistake_is_its_own(lender: SharedTensorPool) -> None:
     place, held = lend(lender, vector())
     borrow(place).zero_()
     assert torch.equal(held, vector()) and torch.equal(borrow(place), vector())
@@ -137,7 +136,7 @@ def test_what_a_reader_writes_by_mistake_is_its_own(lender: Lender) -> None:
         {"edition": "00" * 16},
     ],
 )
-def test_nothing_else_is_read(lender: Lender, harm: dict[str, Any]) -> None:
+def test_nothing_else_is_read(lender: SharedTensorPool, harm: dict[str, Any]) -> None:
     place, _ = lend(lender, vector())
     with pytest.raises(OSError):
         borrow(replace(place, **harm))
@@ -145,14 +144,14 @@ def test_nothing_else_is_read(lender: Lender, harm: dict[str, Any]) -> None:
 
 def test_without_shared_memory_the_network_does(crew, monkeypatch, tmp_path: Path) -> None:
     leader, follower = crew(2)
-    for module in (lending, shared, leftovers):
+    for module in (lending, shm, leftovers):
         monkeypatch.setattr(module, "FOLDER", tmp_path / "none")
     held = leader.publish_copy("k", "x", vector())
     assert torch.equal(held, vector()) and beside(follower, leader) is None
     assert torch.equal(fetch([leader.address], "k", TOKEN, idle_seconds=2.0).tensors["x"], held)
 
 
-def test_a_full_one_leaves_nothing_behind(lender: Lender, monkeypatch) -> None:
+def test_a_full_one_leaves_nothing_behind(lender: SharedTensorPool, monkeypatch) -> None:
     def full(descriptor: int, start: int, length: int) -> None:
         raise OSError(28, "No space left on device")
 
@@ -162,19 +161,19 @@ def test_a_full_one_leaves_nothing_behind(lender: Lender, monkeypatch) -> None:
 
 @pytest.mark.parametrize(("free", "fits"), [(0.45, False), (0.95, True)])
 def test_a_small_one_is_left_to_a_data_loaders_workers(
-    free: float, fits: bool, lender: Lender, monkeypatch: pytest.MonkeyPatch
+    free: float, fits: bool, lender: SharedTensorPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They hand their batches over in it, and are killed where it is full."""
-    blocks = 4 * LENT_FROM_BYTES // 4096
+    blocks = 4 * MIN_SHARED_BYTES // 4096
     there = SimpleNamespace(f_frsize=4096, f_blocks=blocks, f_bavail=int(free * blocks))
     monkeypatch.setattr(os, "statvfs", lambda _: there)
     assert (lender.lend(vector()) is not None) == fits
     flat = Flat([vector()])
     with nullcontext() if fits else pytest.raises(OSError, match="too little to others"):
-        shared.SharedFile(flat, TOKEN).remove()
+        shm.SharedFile(flat, TOKEN).remove()
 
 
-def test_files_of_no_use_are_given_back(lender: Lender) -> None:
+def test_files_of_no_use_are_given_back(lender: SharedTensorPool) -> None:
     lend(lender, vector())
     for _ in range(lending._IDLE_TURNS):
         lender.turn()
@@ -183,7 +182,7 @@ def test_files_of_no_use_are_given_back(lender: Lender) -> None:
     assert not files()
 
 
-def test_many_sizes_do_not_pile_up(lender: Lender) -> None:
+def test_many_sizes_do_not_pile_up(lender: SharedTensorPool) -> None:
     held = [lend(lender, vector()[: NUMBERS - size])[1] for size in range(8)]
     assert len(files()) == lending._FILES
     assert all(torch.equal(one, vector()[: len(one)]) for one in held)
@@ -194,7 +193,7 @@ def test_locks_and_files_of_killed_processes_are_gone() -> None:
     """A follower that dies with the weights, and a leader that dies with all written but the edition."""
     with own_shared_memory():
         reader, writer = Worker(), Worker()
-        lender = Lender(TOKEN)
+        lender = SharedTensorPool(TOKEN)
         try:
             place, held = lend(lender, vector())
             reader.ask("borrow", lent=place.to_json())
@@ -219,7 +218,7 @@ def test_locks_and_files_of_killed_processes_are_gone() -> None:
             writer.close()
 
 
-def test_a_forked_child_keeps_no_lock(lender: Lender) -> None:
+def test_a_forked_child_keeps_no_lock(lender: SharedTensorPool) -> None:
     place, held = lend(lender, vector())
     child = os.fork()
     if child == 0:
@@ -240,16 +239,16 @@ def test_a_large_model_may_take_longer_to_copy_than_silence_is_borne(
     """Followers ask for it at once, and would take the leader for lost."""
     idle = 0.5
     leader, follower = (WeightServer("127.0.0.1", TOKEN, idle_seconds=idle) for _ in range(2))
-    lend = Lender.lend
+    lend = SharedTensorPool.lend
 
-    def late(lender: Lender, tensor: Tensor) -> Any:
+    def late(lender: SharedTensorPool, tensor: Tensor) -> Any:
         time.sleep(2 * idle)
         return lend(lender, tensor) if is_lent else None
 
-    monkeypatch.setattr(Lender, "lend", late)
+    monkeypatch.setattr(SharedTensorPool, "lend", late)
     with ThreadPoolExecutor(1) as training:
         held = training.submit(leader.publish_copy, "k", "x", vector())
-        found = read_beside(follower, "k", "x", leader.address, TOKEN, idle_seconds=idle)[0]
+        found = map_from_publisher(follower, "k", "x", leader.address, TOKEN, idle_seconds=idle)[0]
         if not is_lent:
             assert found is None
             found = fetch([leader.address], "k", TOKEN, idle_seconds=idle).tensors["x"]
@@ -260,8 +259,8 @@ def test_a_large_model_may_take_longer_to_copy_than_silence_is_borne(
 
 def test_a_silent_publisher_is_told_from_one_that_lends_nothing(crew) -> None:
     (server,) = crew(1)
-    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(Stalled):
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(ConnectionStalled):
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        read_beside(server, "k", "x", address, TOKEN, idle_seconds=0.3)
-    with pytest.raises(Stalled, match="has not published k"):
-        read_beside(server, "k", "x", server.address, TOKEN, idle_seconds=0.3)
+        map_from_publisher(server, "k", "x", address, TOKEN, idle_seconds=0.3)
+    with pytest.raises(ConnectionStalled, match="has not published k"):
+        map_from_publisher(server, "k", "x", server.address, TOKEN, idle_seconds=0.3)

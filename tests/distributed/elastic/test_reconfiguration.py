@@ -11,14 +11,14 @@ import pytest
 import torch
 
 from shoal.distributed.base import Membership, Position
-from shoal.distributed.elastic import agreement
-from shoal.distributed.elastic.agreement import Agreement
-from shoal.distributed.elastic.members import FormFailed
-from shoal.distributed.elastic.pending_membership import Prospect
+from shoal.distributed.elastic import reconfiguration
+from shoal.distributed.elastic.membership import Prospect
+from shoal.distributed.elastic.peers import FormFailed
 from shoal.distributed.elastic.quorum import Ballot
+from shoal.distributed.elastic.reconfiguration import Agreement
 from shoal.distributed.elastic.rendezvous import Enrolment
-from shoal.distributed.elastic.timeouts import Timing
-from shoal.distributed.election import Verdict
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
+from shoal.distributed.election import ElectionResult
 
 SHORT, LONG = 0.001, 10.0
 
@@ -38,7 +38,10 @@ class Desk:
     def _prospect(self, names: Sequence[str]) -> Prospect:
         members = cast(Any, dict.fromkeys(names))
         return Prospect(
-            members=members, verdict=Verdict(primaries=("w0",)), token="+".join(names), knocks=0
+            members=members,
+            verdict=ElectionResult(primaries=("w0",)),
+            token="+".join(names),
+            knocks=0,
         )
 
     def without(self, leavers: frozenset[str]) -> Prospect:
@@ -71,7 +74,7 @@ class Trio:
         self.membership = Membership(names=("w0", "w1", "w2"), ranks=(0,), token="trio")
         self.desks = [Desk() for _ in range(3)]
         self.members = [
-            Agreement(name, cast(Enrolment, desk), Timing())
+            Agreement(name, cast(Enrolment, desk), ElasticTimeouts())
             for name, desk in zip(self.membership.names, self.desks, strict=True)
         ]
 
@@ -134,7 +137,7 @@ def test_with_long_steps_a_leaver_goes_at_once(trio: Trio) -> None:
 def test_a_leaver_waits_for_the_others_for_a_limited_time(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(agreement, "_ANNOUNCED_SECONDS", -1.0)
+    monkeypatch.setattr(reconfiguration, "_ANNOUNCED_SECONDS", -1.0)
     trio.exchange(2)
     assert trio.left == [False, False, True]
 
@@ -260,7 +263,7 @@ def enrolment(*answered: Ballot) -> Enrolment:
     """That of w0, beside w1; the coordinator answers with these."""
     desk = SimpleNamespace(
         _link=SimpleNamespace(joins=lambda: 1),
-        _timing=Timing(),
+        _timing=ElasticTimeouts(),
         _coordinator=SimpleNamespace(ask=lambda *_, **__: {b.name: b for b in answered}),
         _min_workers=1,
         _members={"w0": None, "w1": None},

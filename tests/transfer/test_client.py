@@ -11,11 +11,10 @@ import torch
 from torch import Tensor
 
 from shoal.errors import UsageError
-from shoal.transfer import wire
-from shoal.transfer.fetch import Fetched, Superseded, fetch, latest
-from shoal.transfer.serialization import DTYPES, TransferError
+from shoal.transfer import serialization
+from shoal.transfer.client import FetchedSnapshot, Superseded, fetch, latest
+from shoal.transfer.serialization import BLOCK_BYTES, DTYPES, TransferError
 from shoal.transfer.server import WeightServer
-from shoal.transfer.wire import BLOCK_BYTES
 from tests.transfer.faulty import Fault, FaultyServer
 
 TOKEN = "the run's secret"
@@ -45,7 +44,7 @@ def server() -> Iterator[WeightServer]:
     server.close()
 
 
-def get(server: WeightServer | FaultyServer, key: str = "k", **more: object) -> Fetched:
+def get(server: WeightServer | FaultyServer, key: str = "k", **more: object) -> FetchedSnapshot:
     return fetch([server.address], key, TOKEN, idle_seconds=2.0, **more)  # pyright: ignore
 
 
@@ -230,7 +229,7 @@ def test_a_transfer_under_way_outlives_its_key(server: WeightServer) -> None:
     weights = vector()
     snapshot = server.publish("k", weights)
     with FaultyServer(server.address, [Fault(pause=1_000_000)]) as faulty:
-        done: list[Fetched] = []
+        done: list[FetchedSnapshot] = []
         thread = threading.Thread(target=lambda: done.append(get(faulty)))
         thread.start()
         assert faulty.reached.wait(10)
@@ -300,11 +299,14 @@ def test_no_source_no_server_no_patience(server: WeightServer) -> None:
 
 
 def test_a_description_that_contradicts_itself_is_refused() -> None:
-    about = wire.described(
-        "k", "fp32", wire.parts_of(vector(10), "fp32"), wire.Flat(vector(10).values())
+    about = serialization.build_manifest(
+        "k",
+        "fp32",
+        serialization.parts_of(vector(10), "fp32"),
+        serialization.Flat(vector(10).values()),
     )
     text = about.to_json()
-    assert wire.About.from_json(text) == about
+    assert serialization.About.from_json(text) == about
     changes = [
         (b'"w"', b'"v"'),
         (b'"total_bytes":', b'"total_bytes":1'),
@@ -319,7 +321,7 @@ def test_a_description_that_contradicts_itself_is_refused() -> None:
     for old, new in changes:
         assert old in text
         with pytest.raises(TransferError):
-            wire.About.from_json(text.replace(old, new, 1))
+            serialization.About.from_json(text.replace(old, new, 1))
     for length in range(len(text)):
         with pytest.raises(TransferError):
-            wire.About.from_json(text[:length])
+            serialization.About.from_json(text[:length])

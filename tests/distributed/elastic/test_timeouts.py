@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 
 from shoal.distributed.elastic import timeouts
-from shoal.distributed.elastic.reductions import DONE, LostReduction, Reduction
-from shoal.distributed.elastic.timeouts import Pace, Patience, Timing
+from shoal.distributed.elastic.process_group import DONE, LostReduction, Reduction
+from shoal.distributed.elastic.timeouts import ElasticTimeouts, Pace, Patience
 from shoal.errors import ExchangeFailed, UsageError
 
 
@@ -36,7 +36,9 @@ def commits(pace: Pace, clock: Clock, *seconds: float) -> None:
 
 def test_the_limit_follows_the_longest_recent_step(clock: Clock) -> None:
     pace = Pace(
-        Timing(exchange_floor_seconds=1.0, exchange_factor=20.0, first_exchange_seconds=9.0)
+        ElasticTimeouts(
+            exchange_floor_seconds=1.0, exchange_factor=20.0, first_exchange_seconds=9.0
+        )
     )
     assert pace.limit_seconds == 9.0
     commits(pace, clock, 50.0, 1.0, 1.0, 1.0)
@@ -50,17 +52,17 @@ def test_the_limit_follows_the_longest_recent_step(clock: Clock) -> None:
 
 
 def test_the_first_measured_limit_counts_however_near(clock: Clock) -> None:
-    pace = Pace(Timing())
+    pace = Pace(ElasticTimeouts())
     assert pace.limit_seconds == 120.0
     commits(pace, clock, *[0.01] * 6)
     assert pace.limit_seconds == 60.0
-    pace = Pace(Timing())
+    pace = Pace(ElasticTimeouts())
     commits(pace, clock, *[7.0] * 6)
     assert pace.limit_seconds == pytest.approx(140.0)
 
 
 def test_time_spent_otherwise_is_no_step(clock: Clock) -> None:
-    pace = Pace(Timing(exchange_floor_seconds=1.0))
+    pace = Pace(ElasticTimeouts(exchange_floor_seconds=1.0))
     commits(pace, clock, *[0.01] * 6)
     pace.interrupted()
     commits(pace, clock, 500.0, 0.01)
@@ -68,7 +70,7 @@ def test_time_spent_otherwise_is_no_step(clock: Clock) -> None:
 
 
 def test_running_out_of_time_doubles_the_limit(clock: Clock) -> None:
-    pace = Pace(Timing(exchange_floor_seconds=1.0))
+    pace = Pace(ElasticTimeouts(exchange_floor_seconds=1.0))
     commits(pace, clock, *[0.01] * 6)
     pace.timed_out()
     pace.timed_out()
@@ -86,7 +88,7 @@ def test_running_out_of_time_doubles_the_limit(clock: Clock) -> None:
 )
 def test_impossible_times_are_refused(field: str, value: float, text: str) -> None:
     with pytest.raises(UsageError, match=text):
-        Timing(**{field: value})
+        ElasticTimeouts(**{field: value})
 
 
 def test_patience_lasts_while_waiting_is_sure_to_end_well(clock: Clock) -> None:

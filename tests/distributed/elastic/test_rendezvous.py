@@ -12,7 +12,7 @@ from time import sleep
 import pytest
 
 from shoal.distributed.elastic.quorum import Ballot
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.testing.links import Board, BoardLink
 from tests.distributed.toy import FAST, Toy
@@ -20,7 +20,9 @@ from tests.distributed.toy import FAST, Toy
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
 # Shows itself to the coordinator, which forgets it after a second, every two seconds.
-RARELY_SEEN = Timing(heartbeat_seconds=400, heartbeat_timeout_seconds=1000, probe_seconds=2)
+RARELY_SEEN = ElasticTimeouts(
+    heartbeat_seconds=400, heartbeat_timeout_seconds=1000, probe_seconds=2
+)
 
 
 @pytest.fixture
@@ -39,7 +41,7 @@ def enter(tmp_path: Path) -> Iterator[Callable[..., ElasticWorld]]:
     Board.create(tmp_path / "board", workers=4, coordinator=address)
     worlds: list[ElasticWorld] = []
 
-    def world(timing: Timing = FAST) -> ElasticWorld:
+    def world(timing: ElasticTimeouts = FAST) -> ElasticWorld:
         worlds.append(ElasticWorld(BoardLink(tmp_path / "board", slot=len(worlds)), timing=timing))
         worlds[-1].attach(Toy(seed=len(worlds)))
         return worlds[-1]

@@ -7,14 +7,16 @@ import pytest
 
 from shoal.control.http import join_address, listen
 from shoal.distributed.base import Position
-from shoal.distributed.elastic.connectivity import Ways
-from shoal.distributed.elastic.members import FormFailed
+from shoal.distributed.elastic.peers import FormFailed
 from shoal.distributed.elastic.quorum import Ballot
+from shoal.distributed.elastic.rendezvous import Ways
 from shoal.distributed.elastic.state_server import StateServer
-from shoal.distributed.elastic.timeouts import Timing
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import ResumableStop, UsageError
 
-TIMING = Timing(heartbeat_seconds=0.001, heartbeat_timeout_seconds=0.002, silent_peer_seconds=1e-6)
+TIMING = ElasticTimeouts(
+    heartbeat_seconds=0.001, heartbeat_timeout_seconds=0.002, silent_peer_seconds=1e-6
+)
 
 
 def nobody(host):

@@ -7,9 +7,9 @@ import threading
 import pytest
 from torch._C import _distributed_c10d as dist
 
-from shoal.distributed.elastic.gloo_endpoint import Door
-from shoal.distributed.elastic.members import FormFailed
-from shoal.distributed.elastic.sockets import is_closed
+from shoal.distributed.elastic.peers import FormFailed
+from shoal.distributed.elastic.process_group import Door
+from shoal.transfer.sockets import is_closed
 
 
 class Attempt:

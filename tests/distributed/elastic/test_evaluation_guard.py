@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from shoal.distributed.elastic.members import Member
-from shoal.distributed.elastic.opening import Opening
+from shoal.distributed.elastic.peers import Member
 from shoal.distributed.elastic.state_server import StateServer
+from shoal.distributed.elastic.world import Opening
 from shoal.errors import UsageError
 
 SCORES, GRADIENTS = torch.zeros(9, dtype=torch.float64), torch.zeros(300)

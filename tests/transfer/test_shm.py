@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from shoal.transfer import leftovers, shared
-from shoal.transfer.fetch import Fetched, fetch
+from shoal.transfer import leftovers, shm
+from shoal.transfer.client import FetchedSnapshot, fetch
+from shoal.transfer.serialization import BLOCK_BYTES, Place
 from shoal.transfer.server import WeightServer
 from shoal.transfer.snapshot_store import Snapshot
-from shoal.transfer.wire import BLOCK_BYTES, Place
 
 TOKEN = "the run's secret"
 
@@ -33,7 +33,7 @@ def server() -> Iterator[WeightServer]:
     server.close()
 
 
-def get(server: WeightServer) -> Fetched:
+def get(server: WeightServer) -> FetchedSnapshot:
     fetched = fetch([server.address], "k", TOKEN, idle_seconds=2.0)
     assert torch.equal(fetched.tensors["w"], vector()["w"])
     return fetched
@@ -94,7 +94,7 @@ def test_a_file_that_is_not_what_was_announced_is_left_alone(
 )
 def test_no_other_file_is_read(name: str) -> None:
     with pytest.raises(OSError):
-        shared.SharedReader(Place(boot=shared.boot_identity(), name=name), 1)
+        shm.SharedReader(Place(boot=shm.boot_identity(), name=name), 1)
 
 
 def test_another_host_goes_by_the_network(server: WeightServer, monkeypatch) -> None:
@@ -109,7 +109,7 @@ def test_another_host_goes_by_the_network(server: WeightServer, monkeypatch) -> 
 def test_without_shared_memory_the_network_does(
     server: WeightServer, monkeypatch, tmp_path
 ) -> None:
-    for module in (shared, leftovers):
+    for module in (shm, leftovers):
         monkeypatch.setattr(module, "FOLDER", tmp_path / "none")
     server.publish("k", vector(), shared=True)
     assert not get(server).shared
@@ -120,7 +120,7 @@ def test_a_full_one_leaves_nothing_behind(server: WeightServer, monkeypatch) -> 
     def full(descriptor: int, data: object) -> int:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(shared.os, "write", full)
+    monkeypatch.setattr(shm.os, "write", full)
     snapshot = server.publish("k", vector(), shared=True)
     before = set(Path("/dev/shm").glob(f"*{leftovers.run_mark(TOKEN)}*"))
     assert snapshot.prepare().place is None

@@ -33,7 +33,7 @@ from shoal.errors import ResumableStop
 from shoal.testing.links import Board, BoardLink
 from shoal.distributed.base import Position
 from shoal.distributed.elastic.quorum import Ballot, Coordinator
-from shoal.distributed.elastic.timeouts import Patience, Timing
+from shoal.distributed.elastic.timeouts import Patience, ElasticTimeouts
 
 class Lasting:
     def __del__(self):
@@ -46,7 +46,7 @@ server = LighthouseServer(
 port = server.address().rpartition(":")[2]
 Board.create(sys.argv[1], workers=1, coordinator=f"http://127.0.0.1:{port}")
 link = BoardLink(sys.argv[1], slot=0)
-timing = Timing(ask_seconds=3.0, knock_seconds=0.1)
+timing = ElasticTimeouts(ask_seconds=3.0, knock_seconds=0.1)
 coordinator = Coordinator(link, timing)
 coordinator.start()
 ballot = Ballot(

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from shoal.distributed.elastic import members
-from shoal.distributed.elastic.members import FormFailed, Lookout, Member, first_alive
+from shoal.distributed.elastic import peers
+from shoal.distributed.elastic.peers import FormFailed, Lookout, Member, first_alive
 
 MANY = 40
 
@@ -21,9 +21,7 @@ def member(number: int) -> Member:
 def told(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, dict[str, str] | None]]:
     """What each member answers, by its address."""
     answers: dict[str, dict[str, str] | None] = {str(n): {"nonce": str(n)} for n in range(MANY)}
-    monkeypatch.setattr(
-        members, "fetch_where", lambda at, secret, seconds, if_busy=None: answers[at]
-    )
+    monkeypatch.setattr(peers, "fetch_where", lambda at, secret, seconds, if_busy=None: answers[at])
     yield answers
 
 
@@ -36,7 +34,7 @@ def test_those_of_a_machine_that_has_vanished_are_waited_for_together(
         all_are_asked.wait(30)
         return {"nonce": "new"} if address in ("7", "9") else None
 
-    monkeypatch.setattr(members, "fetch_where", silent)
+    monkeypatch.setattr(peers, "fetch_where", silent)
     assert first_alive([member(n) for n in range(MANY)], "secret", 0.3) == "w7"
 
 
@@ -49,7 +47,7 @@ def test_whoever_has_left_is_not_alive(told: dict[str, dict[str, str] | None]) -
 def test_a_lookout_comes_to_every_member(
     told: dict[str, dict[str, str] | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(members, "_LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(peers, "_LOOK_SECONDS", 0.0)
     everybody = [member(n) for n in range(MANY)]
     for gone, why in ((31, "is gone"), (3, "is asking for another quorum")):
         look = Lookout("secret", lambda: False)

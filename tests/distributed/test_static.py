@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal.distributed.static import FixedWorld
+from shoal.distributed.static import StaticWorld
 from shoal.errors import ShoalError, UsageError
 from shoal.testing.processes import Child, ChildFailed, Herd
 from shoal.transfer.serialization import state_hash
@@ -35,7 +35,7 @@ def train(
     os.environ.update(
         RANK=str(rank), WORLD_SIZE=str(size), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port)
     )
-    world = FixedWorld.from_environment(timeout_seconds=30)
+    world = StaticWorld.from_environment(timeout_seconds=30)
     toy = Toy(seed=rank + 1, offer=offer, ballast=ballast)
     trainer = Trainer(world, toy, directory / f"w{rank}.steps", pause_seconds=0.0)
     try:
@@ -154,14 +154,14 @@ def test_missing_variables_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
         monkeypatch.delenv(name, raising=False)
     with pytest.raises(UsageError, match="WORLD_SIZE, MASTER_ADDR, MASTER_PORT not set"):
-        FixedWorld.from_environment()
+        StaticWorld.from_environment()
 
 
 def test_a_failed_exchange_cannot_be_settled(tmp_path: Path) -> None:
     store = torch.distributed.HashStore()
     torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
     try:
-        world = FixedWorld()
+        world = StaticWorld()
         world.attach(Toy(seed=1))
         membership = world.start_step()
         assert membership.names == ("rank0",) and membership.token
