@@ -31,7 +31,7 @@ from benchmarks import ledger_pandas
 from benchmarks.ledger_analysis import archive
 from benchmarks.ledger_tables import budgets, goals, key, trials_asked, write_tables
 from benchmarks.pairing import Row, measured, paired
-from shoal._support.journal import Tail
+from shoal._support.journal import JournalTail
 from shoal.storage.archive import import_archive
 from shoal.storage.columnar import compact
 from shoal.study.analysis.tables import read_study
@@ -220,7 +220,7 @@ def writers(place: Path, quick: bool) -> list[Row]:
     ]  # fmt: skip
     seen = polls = 0
     compacted = False
-    tails = [Tail(path) for path in paths]
+    tails = [JournalTail(path) for path in paths]
     try:
         for process in processes:
             assert process.stdout is not None

@@ -16,7 +16,7 @@ def test_workers_come_and_go_while_the_demo_trains(samples_per_epoch, monkeypatc
     import demo
 
     events = event_script.load(EXAMPLES / "demo.toml")
-    assert event_script.counts(events, 1) == [1, 3, 4, 3, 2]
+    assert event_script.worker_counts(events, 1) == [1, 3, 4, 3, 2]
     trained = demo.epochs_of(samples_per_epoch) * samples_per_epoch
     marks = [event.at_samples for event in events]
     assert marks == sorted(marks)

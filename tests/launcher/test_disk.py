@@ -13,12 +13,11 @@ from shoal._support.journal import read
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.launcher import rundir
-from shoal.launcher.kept import KeptJournal
-from shoal.launcher.outputs import Outputs
+from shoal.launcher.config import LaunchConfig
+from shoal.launcher.display import PlainScreen
+from shoal.launcher.outputs import BufferedJournal, RunOutputs
 from shoal.launcher.rundir import find_control
-from shoal.launcher.screen import PlainScreen
-from shoal.launcher.settings import Settings
-from shoal.launcher.summary import build, write_json
+from shoal.launcher.summary import build_summary, write_json
 from tests.launcher.supervised import PRELUDE, TRAIN, WORKER, Run, stop, until
 
 
@@ -46,7 +45,7 @@ def fill_the_disk(pid, size=10):
 def test_rows_wait_until_there_is_room(tmp_path):
     lines = []
     (tmp_path / "in-the-way").write_text("")
-    journal = KeptJournal(tmp_path / "in-the-way" / "events.jsonl", lines.append)
+    journal = BufferedJournal(tmp_path / "in-the-way" / "events.jsonl", lines.append)
     for number in range(3):
         journal.append({"number": number})
     assert len(lines) == 1
@@ -64,7 +63,7 @@ def test_rows_wait_until_there_is_room(tmp_path):
 def test_only_so_many_rows_wait(tmp_path):
     (tmp_path / "in-the-way").write_text("")
     lines = []
-    journal = KeptJournal(tmp_path / "in-the-way" / "rows.jsonl", lines.append, most=2)
+    journal = BufferedJournal(tmp_path / "in-the-way" / "rows.jsonl", lines.append, most=2)
     for number in range(5):
         journal.append({"number": number})
     journal.close()
@@ -73,7 +72,7 @@ def test_only_so_many_rows_wait(tmp_path):
 
 
 def test_the_summary_knows_the_events_that_could_not_be_written(tmp_path):
-    document = build(tmp_path, 0, [{"kind": "respawn", "worker": "w0", "time": 1.0}])
+    document = build_summary(tmp_path, 0, [{"kind": "respawn", "worker": "w0", "time": 1.0}])
     assert document["respawns"] == 1
 
 
@@ -153,7 +152,7 @@ def test_other_verbs_end_in_one_line_too(tmp_path, capsys, monkeypatch):
     def full(*_arguments):
         raise OSError(28, "No space left on device", "somewhere")
 
-    monkeypatch.setattr("shoal.launcher.loop.Supervisor.__init__", full)
+    monkeypatch.setattr("shoal.launcher.supervisor.Supervisor.__init__", full)
     status, error = in_one_line(capsys, "run", "--run-dir", str(tmp_path / "run"), str(train))
     assert (status, error) == (1, "shoal run: somewhere: No space left on device\n")
 
@@ -274,8 +273,8 @@ def test_an_interrupt_while_the_page_is_written_leaves_the_run_as_it_ended(tmp_p
     monkeypatch.setattr("shoal.report.write_run_report", interrupted)
     (tmp_path / "train.py").write_text("")
     shown = io.StringIO()
-    settings = Settings(train_script=tmp_path / "train.py", run_dir=tmp_path / "run")
-    out = Outputs(settings, shown, made=())
+    settings = LaunchConfig(train_script=tmp_path / "train.py", run_dir=tmp_path / "run")
+    out = RunOutputs(settings, shown, made=())
     out.record("start")
     out.finish(75, None)
     assert json.loads(out.summary_path.read_text())["resumable"]

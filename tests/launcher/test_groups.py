@@ -8,15 +8,14 @@ import pytest
 from shoal._support.journal import Journal
 from shoal.cli import main
 from shoal.control.client import ControlClient, versions
-from shoal.control.supervisor_client import HttpLink
+from shoal.control.supervisor_client import HttpSupervisorClient
 from shoal.launcher import grouping
-from shoal.launcher.control import ControlServer, Verbs
-from shoal.launcher.environment import worker_environment
-from shoal.launcher.member import Member
-from shoal.launcher.roster import Roster
-from shoal.launcher.screen import Progress, event_line, live_table, progress_line
-from shoal.launcher.settings import Settings
-from shoal.launcher.summary import build
+from shoal.launcher.config import LaunchConfig
+from shoal.launcher.display import RunStatusTracker, event_line, live_table, progress_line
+from shoal.launcher.registry import WorkerRecord, WorkerRegistry
+from shoal.launcher.server import ControlHandlers, ControlServer
+from shoal.launcher.summary import build_summary
+from shoal.launcher.worker_group import worker_environment
 
 from tests.launcher.supervised import until  # isort: skip
 
@@ -25,7 +24,7 @@ TOKEN = "a token"
 
 def fleet(start=4, groups=2, **more):
     """A roster with as many workers as it begins with, all of which have trained."""
-    roster = Roster(start=start, groups=groups, **more)
+    roster = WorkerRegistry(start=start, groups=groups, **more)
     for _ in range(start):
         train(roster, roster.add())
     return roster
@@ -51,7 +50,7 @@ def test_workers_are_dealt_to_the_smallest_group_and_replacements_too():
 
 
 def test_without_groups_nobody_has_one():
-    roster = Roster(start=2, coordinator="http://c")
+    roster = WorkerRegistry(start=2, coordinator="http://c")
     member = roster.add()
     assert member.group is None
     assert member.group_field == {}
@@ -64,7 +63,7 @@ def test_without_groups_nobody_has_one():
 
 
 def test_each_group_has_a_barrier_of_its_own():
-    roster = Roster(start=4, groups=2)
+    roster = WorkerRegistry(start=4, groups=2)
     for _ in range(4):
         roster.add()
     assert not roster.wait_ready("w0", 0.0)
@@ -105,7 +104,7 @@ def test_leases_begin_anew_only_when_all_groups_are_lost():
 
 
 def test_knocks_and_training_are_heard_within_the_group():
-    roster = Roster(start=4, groups=2)
+    roster = WorkerRegistry(start=4, groups=2)
     for _ in range(4):
         roster.add()
     roster.group_coordinators, roster.coordinator = ["http://g0", "http://g1"], "http://f"
@@ -161,7 +160,7 @@ def test_a_worker_of_another_machine_moves_when_the_group_has_no_other():
     roster.ended("x3", -9)
     roster.grow(-1)
     assert roster.even_out()[0].name == "w0"
-    far = Roster(start=0, groups=2)
+    far = WorkerRegistry(start=0, groups=2)
     far.admit(4, "far")
     for name in ("x0", "x2"):
         far.ended(name, -9)
@@ -172,7 +171,9 @@ def test_a_worker_of_another_machine_moves_when_the_group_has_no_other():
 
 
 def test_sizes_count_who_stays():
-    members = [Member(name=f"w{i}", index=i, host="", started=0.0, group=i % 3) for i in range(5)]
+    members = [
+        WorkerRecord(name=f"w{i}", index=i, host="", started=0.0, group=i % 3) for i in range(5)
+    ]
     members[0].leave = members[4].killed = 1.0
     assert grouping.sizes(members, 3) == [1, 1, 1]
 
@@ -181,12 +182,12 @@ def test_sizes_count_who_stays():
 
 
 def test_links_know_their_group_and_its_coordinator():
-    roster = Roster(start=2, groups=2, coordinator="http://f")
+    roster = WorkerRegistry(start=2, groups=2, coordinator="http://f")
     roster.group_coordinators = ["http://g0", "http://g1"]
-    server = ControlServer("127.0.0.1", 0, TOKEN, Verbs(roster, dict, dict))
+    server = ControlServer("127.0.0.1", 0, TOKEN, ControlHandlers(roster, dict, dict))
     server.serve()
     address = f"127.0.0.1:{server.port}"
-    links = [HttpLink(address, TOKEN, roster.add().name, "127.0.0.1") for _ in range(2)]
+    links = [HttpSupervisorClient(address, TOKEN, roster.add().name, "127.0.0.1") for _ in range(2)]
     client = ControlClient(address, TOKEN)
     try:
         assert [link.group for link in links] == [0, 1]
@@ -246,7 +247,7 @@ def test_groups_that_cannot_be_are_refused_in_one_line(tmp_path, capsys, options
 def settings(tmp_path, **fields):
     train_script = tmp_path / "train.py"
     train_script.write_text("")
-    return Settings(**{"train_script": train_script, "run_dir": tmp_path / "run", **fields})
+    return LaunchConfig(**{"train_script": train_script, "run_dir": tmp_path / "run", **fields})
 
 
 def test_ports_and_the_environment_of_groups(tmp_path, monkeypatch):
@@ -261,14 +262,14 @@ def test_ports_and_the_environment_of_groups(tmp_path, monkeypatch):
 
 def test_groups_are_shown():
     members = [
-        Member(name=f"w{i}", index=i, host="", started=0.0, group=i % 2, row={"commits": c})
+        WorkerRecord(name=f"w{i}", index=i, host="", started=0.0, group=i % 2, row={"commits": c})
         for i, c in enumerate((3, 3, 3, 0))
     ]
-    view = Progress(2).view(members, 0.0)
+    view = RunStatusTracker(2).view(members, 0.0)
     assert "workers 3 in groups of 2, 1 +1 starting" in progress_line(view)
     table = live_table(view, "run")
     assert [column.header for column in table.columns][:2] == ["worker", "group"]
-    assert "groups" not in progress_line(Progress().view(members, 0.0))
+    assert "groups" not in progress_line(RunStatusTracker().view(members, 0.0))
     row = {"kind": "kill", "group": 1, "step": 7, "workers_before": 2, "workers_after": 1}
     assert event_line(row).startswith("[kill] group 1 · step 7 · ")
     del row["group"]
@@ -297,7 +298,7 @@ def test_the_summary_tells_groups_apart(tmp_path):
     theirs = [step("x", None, 1, 0, 10.0), step("y", "x", 2, 8, 11.0), step("z", "y", 3, 16, 12.0)]
     write(tmp_path / "metrics" / "w1.jsonl", *theirs)
     write(tmp_path / "metrics" / "w4.jsonl", step("n", "b", 2, 16, 60.0))  # it had b's state
-    summary = build(tmp_path, 0)
+    summary = build_summary(tmp_path, 0)
     assert summary["steps"] == 3
     zero, one = summary["groups"]
     assert zero == {
@@ -312,4 +313,4 @@ def test_the_summary_tells_groups_apart(tmp_path):
     }
     assert (one["workers"], one["times_empty"]) == (["w1", "w3", "w4"], 1)
     assert (one["steps"], one["samples_used"], one["loss"]) == (3, 24, 16.0)  # a, b, n
-    assert "groups" not in build(tmp_path / "metrics", 0)
+    assert "groups" not in build_summary(tmp_path / "metrics", 0)

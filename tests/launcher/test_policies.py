@@ -9,14 +9,18 @@ from shoal._support.journal import Journal
 from shoal.control.event_script import parse
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import UsageError
-from shoal.launcher.endings import Survivors, classify
-from shoal.launcher.environment import threads_per_worker, worker_environment
-from shoal.launcher.follow import HELD_SECONDS, LogFollower
-from shoal.launcher.member import Member
-from shoal.launcher.notice import NoticeFile
+from shoal.launcher.config import LaunchConfig, parse_workers
+from shoal.launcher.display import HELD_SECONDS, LogFollower
+from shoal.launcher.exit_handler import RunShutdown
+from shoal.launcher.file_watchers import PreemptionNoticeFile, ScriptChangeWatcher
 from shoal.launcher.processes import last_line, last_traceback
-from shoal.launcher.replacements import Mistakes, Replacements
-from shoal.launcher.roster import NO_LIMIT
+from shoal.launcher.registry import NO_LIMIT, WorkerRecord
+from shoal.launcher.restart_policy import (
+    RepeatedErrorDetector,
+    RestartPolicy,
+    SurvivorFailureTracker,
+    classify_exit,
+)
 from shoal.launcher.rundir import (
     RunLock,
     check_fresh,
@@ -26,35 +30,33 @@ from shoal.launcher.rundir import (
     is_shared,
     latest_dir,
 )
-from shoal.launcher.script_watch import ScriptWatch
-from shoal.launcher.settings import Settings, parse_workers
-from shoal.launcher.stopping import Stop
-from shoal.launcher.watchdog import Watchdog
+from shoal.launcher.watchdog import HangWatchdog
+from shoal.launcher.worker_group import threads_per_worker, worker_environment
 from shoal.launcher.worker_main import DIVERGED
 
 
 def member(**fields):
-    return Member(**{"name": "w0", "index": 0, "host": "", "started": 0.0, **fields})
+    return WorkerRecord(**{"name": "w0", "index": 0, "host": "", "started": 0.0, **fields})
 
 
 # ---- replacing -----------------------------------------------------------------------------------
 
 
 def test_deaths_without_progress_wait_longer_and_longer_and_end():
-    policy = Replacements(max_restarts=5, window_seconds=300.0)
+    policy = RestartPolicy(max_restarts=5, window_seconds=300.0)
     due = [policy.died(0.0, took_part=False, fleet_commits=-1) for _ in range(6)]
     assert due == [0.0, 0.5, 1.0, 2.0, 4.0, None]
 
 
 def test_the_wait_is_bounded_and_old_deaths_are_forgotten():
-    policy = Replacements(max_restarts=20, window_seconds=300.0)
+    policy = RestartPolicy(max_restarts=20, window_seconds=300.0)
     waits = [policy.died(0.0, took_part=False, fleet_commits=-1) for _ in range(15)]
     assert max(waits) == 30.0
     assert policy.died(301.0, took_part=False, fleet_commits=-1) == 301.0
 
 
 def test_a_fleet_that_goes_on_replaces_at_once_and_for_ever():
-    policy = Replacements(max_restarts=2, window_seconds=300.0)
+    policy = RestartPolicy(max_restarts=2, window_seconds=300.0)
     for step in range(50):
         assert policy.died(float(step), took_part=True, fleet_commits=step) == float(step)
     # The same step again and again is no progress: a sample that kills every worker.
@@ -63,19 +65,19 @@ def test_a_fleet_that_goes_on_replaces_at_once_and_for_ever():
 
 
 def test_max_restarts_0_never_replaces():
-    policy = Replacements(max_restarts=0, window_seconds=300.0)
+    policy = RestartPolicy(max_restarts=0, window_seconds=300.0)
     assert policy.died(0.0, took_part=True, fleet_commits=5) is None
 
 
 def test_exceptions_before_any_commit_are_the_scripts():
-    policy = Replacements(max_restarts=10, window_seconds=300.0)
+    policy = RestartPolicy(max_restarts=10, window_seconds=300.0)
     tries = [policy.is_hopeless(by_exception=True, ever_committed=False) for _ in range(3)]
     assert tries == [False, False, True]
     assert not policy.is_hopeless(by_exception=True, ever_committed=True)
 
 
 def test_a_mistake_of_the_script_is_known_the_second_time():
-    mistakes = Mistakes()
+    mistakes = RepeatedErrorDetector()
     assert not mistakes.is_again("KeyError: 'a'", samples=400, step=16)
     assert not mistakes.is_again("KeyError: 'b'", samples=400, step=16)
     assert mistakes.is_again("KeyError: 'a'", samples=416, step=16)
@@ -97,7 +99,7 @@ def test_a_mistake_of_the_script_is_known_the_second_time():
     ],
 )
 def test_what_a_machine_may_do_once_is_no_mistake_of_the_script(error):
-    mistakes = Mistakes()
+    mistakes = RepeatedErrorDetector()
     assert not any(mistakes.is_again(error, samples=0, step=16) for _ in range(3))
 
 
@@ -114,7 +116,7 @@ def phases(watchdog, workers, now):
 
 
 def test_the_culprit_is_found_and_its_victims_are_not():
-    watchdog = Watchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0, 100.0)
     culprit, victim = member(hello=0.0), member(name="w1", hello=0.0)
     for now in range(0, 12):
         hears(culprit, float(now), seconds=float(now))
@@ -125,7 +127,7 @@ def test_the_culprit_is_found_and_its_victims_are_not():
 
 
 def test_a_stopped_process_is_found_by_its_silence():
-    watchdog = Watchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0, 100.0)
     stopped, victim = member(hello=0.0), member(name="w1", hello=0.0)
     hears(stopped, 0.0, phase="exchange")
     for now in range(0, 12):
@@ -136,7 +138,7 @@ def test_a_stopped_process_is_found_by_its_silence():
 
 
 def test_a_worker_that_is_slow_by_nature_is_left_alone():
-    watchdog = Watchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0, 100.0)
     slow = member(hello=0.0)
     now = 0.0
     for step in range(1, 4):  # steps of 9 seconds
@@ -153,7 +155,7 @@ def test_a_worker_that_is_slow_by_nature_is_left_alone():
 
 
 def test_the_first_step_and_the_users_own_code_get_longer():
-    watchdog = Watchdog(10.0, 1000.0)
+    watchdog = HangWatchdog(10.0, 1000.0)
     first, own = member(hello=0.0), member(name="w1", hello=0.0)
     for now in range(0, 102):
         hears(first, float(now), seconds=float(now), step=0)
@@ -163,7 +165,7 @@ def test_the_first_step_and_the_users_own_code_get_longer():
 
 
 def test_after_the_training_a_script_may_take_as_long_as_it_likes():
-    watchdog = Watchdog(10.0, 1000.0)
+    watchdog = HangWatchdog(10.0, 1000.0)
     tests, stuck = member(hello=0.0), member(name="w1", hello=0.0)
     hears(stuck, 0.0, phase="user")
     for now in range(0, 300):
@@ -173,7 +175,7 @@ def test_after_the_training_a_script_may_take_as_long_as_it_likes():
 
 
 def test_waiting_below_the_minimum_is_no_hang():
-    watchdog = Watchdog(2.0, 20.0)
+    watchdog = HangWatchdog(2.0, 20.0)
     waits = member(hello=0.0)
     for now in range(0, 300):
         hears(waits, float(now), phase="quorum", seconds=float(now))
@@ -181,7 +183,7 @@ def test_waiting_below_the_minimum_is_no_hang():
 
 
 def test_a_first_evaluation_gets_longer_and_a_later_one_goes_by_the_first():
-    watchdog = Watchdog(10.0, 1000.0)
+    watchdog = HangWatchdog(10.0, 1000.0)
     worker = member(hello=0.0)
     now = 0.0
     for age in range(0, 99):  # one chunk takes ten times what a step may take
@@ -198,7 +200,7 @@ def test_a_first_evaluation_gets_longer_and_a_later_one_goes_by_the_first():
 
 
 def test_nobody_is_judged_for_the_supervisors_own_sleep():
-    watchdog = Watchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0, 100.0)
     worker = member(hello=0.0)
     hears(worker, 0.0)
     assert phases(watchdog, [worker], 0.0) == []
@@ -210,7 +212,7 @@ def test_nobody_is_judged_for_the_supervisors_own_sleep():
 
 
 def test_silence_means_nothing_before_the_first_report_and_after_the_last():
-    watchdog = Watchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0, 100.0)
     at_work, done, dead = (
         member(hello=1.0),
         member(closed=True, heard=0.0),
@@ -250,7 +252,7 @@ def test_silence_means_nothing_before_the_first_report_and_after_the_last():
     ],
 )
 def test_what_an_end_means(fields, code, stopping, reason, replace, stop_code):
-    ending = classify(member(**fields), code, stopping=stopping, others_train=False)
+    ending = classify_exit(member(**fields), code, stopping=stopping, others_train=False)
     assert (ending.reason, ending.replace, ending.stop_code) == (reason, replace, stop_code)
 
 
@@ -265,7 +267,9 @@ def test_what_an_end_means(fields, code, stopping, reason, replace, stop_code):
     ],
 )
 def test_a_newcomer_does_not_end_a_healthy_run(commits, code, replace, stop_code):
-    ending = classify(member(row={"commits": commits}), code, stopping=False, others_train=True)
+    ending = classify_exit(
+        member(row={"commits": commits}), code, stopping=False, others_train=True
+    )
     assert (ending.replace, ending.stop_code) == (replace, stop_code)
 
 
@@ -293,11 +297,14 @@ def test_a_newcomer_does_not_end_a_healthy_run(commits, code, replace, stop_code
     ],
 )
 def test_whose_end_an_elastic_run_must_not_have(fields, reason, counts):
-    assert Survivors().counts(member(**{"row": {"commits": 5}, **fields}), reason) is counts
+    assert (
+        SurvivorFailureTracker().counts(member(**{"row": {"commits": 5}, **fields}), reason)
+        is counts
+    )
 
 
 def test_a_divergence_during_a_drain_is_no_orderly_stop():
-    end = Stop()
+    end = RunShutdown()
     end.begin(75, 60.0)
     assert end.fail(1, "the loss is nan", already_stopping=True)
     assert not end.fail(1, "the same again", already_stopping=True)
@@ -305,7 +312,7 @@ def test_a_divergence_during_a_drain_is_no_orderly_stop():
 
 
 def test_of_several_killed_in_one_stall_at_most_one_hung():
-    survivors = Survivors()
+    survivors = SurvivorFailureTracker()
     assert [survivors.hung(commits) for commits in (7, 7, 7, 9, 9)] == [
         *(False, True, True),
         *(False, True),
@@ -346,7 +353,7 @@ def test_workers_are_a_number_or_a_range():
 def settings(tmp_path, **fields):
     train = tmp_path / "train.py"
     train.write_text("")
-    return Settings(**{"train_script": train, "run_dir": tmp_path / "run", **fields})
+    return LaunchConfig(**{"train_script": train, "run_dir": tmp_path / "run", **fields})
 
 
 def test_settings_that_cannot_work_are_refused(tmp_path):
@@ -446,7 +453,7 @@ def test_a_run_is_found_by_its_control_file_alone(tmp_path):
 def test_a_script_that_changes_on_disk_is_noticed_once_each_time(tmp_path):
     script = tmp_path / "train.py"
     script.write_text("one")
-    watch = ScriptWatch(script)
+    watch = ScriptChangeWatcher(script)
     at_start = watch.sha256
     assert watch.change(0.0) is None
     script.write_text("one")  # saved again as it was
@@ -470,7 +477,7 @@ def test_a_script_that_changes_on_disk_is_noticed_once_each_time(tmp_path):
 
 def test_a_notice_is_taken_once_and_again_when_written_anew(tmp_path):
     path = tmp_path / "notice"
-    notice = NoticeFile(path)
+    notice = PreemptionNoticeFile(path)
     assert notice.take() is None
     path.write_text("w1 w2\n")
     assert notice.take() == ["w1", "w2"]
@@ -479,7 +486,7 @@ def test_a_notice_is_taken_once_and_again_when_written_anew(tmp_path):
     (tmp_path / "next").write_text("")
     (tmp_path / "next").rename(path)
     assert notice.take() == []
-    assert NoticeFile(None).take() is None
+    assert PreemptionNoticeFile(None).take() is None
 
 
 def test_the_first_workers_lines_are_passed_on_without_its_traceback(tmp_path):

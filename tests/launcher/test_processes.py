@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from shoal.control.client import Refused
-from shoal.doctor.machine import look
+from shoal.control.client import RequestRejected
+from shoal.doctor.machine import inspect_machine
 from shoal.errors import UsageError
 from shoal.launcher import guard_main, worker_main
-from shoal.launcher.settings import Settings
+from shoal.launcher.config import LaunchConfig
 from tests.launcher.supervised import PRELUDE, TRAIN, WORKER, Run, is_running, stop, until
 
 pytestmark = pytest.mark.processes
@@ -46,7 +46,7 @@ def test_a_run_from_its_barrier_to_its_files(run, tmp_path):
     until(lambda: "hello from w0" in one.out, "what w0 prints is shown")
     control = one.run_dir / "control.json"
     assert stat.S_IMODE(control.stat().st_mode) == 0o600
-    reachable = look(one.run_dir, json.loads(control.read_text())).reachable
+    reachable = inspect_machine(one.run_dir, json.loads(control.read_text())).reachable
     assert {name: answers for name, (_, answers) in reachable.items()} == {
         "control": True,
         "coordinator": True,
@@ -436,23 +436,27 @@ def test_a_worker_with_another_token_is_refused(run):
 
 
 def test_what_is_in_use_is_refused_and_nothing_is_written(run, tmp_path):
-    from shoal.launcher.loop import Supervisor
+    from shoal.launcher.supervisor import Supervisor
 
     one = run(TRAIN)
     one.until_at_work("w0")
     free = tmp_path / "other"
     with pytest.raises(UsageError, match="another supervisor runs in this directory"):
-        Supervisor(Settings(train_script=tmp_path / "train.py", run_dir=one.run_dir), io.StringIO())
+        Supervisor(
+            LaunchConfig(train_script=tmp_path / "train.py", run_dir=one.run_dir), io.StringIO()
+        )
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         for option in ("port", "coordinator_port"):
             with pytest.raises(UsageError, match=f"port {port}: cannot listen there"):
                 Supervisor(
-                    Settings(train_script=tmp_path / "train.py", run_dir=free, **{option: port}),
+                    LaunchConfig(
+                        train_script=tmp_path / "train.py", run_dir=free, **{option: port}
+                    ),
                     io.StringIO(),
                 )
             assert not free.exists()
     # The refused ones disturbed nobody.
     assert one.control("status")["workers"] == 1
-    with pytest.raises(Refused, match="no verb 'destroy'"):
+    with pytest.raises(RequestRejected, match="no verb 'destroy'"):
         one.control("destroy")

@@ -428,7 +428,7 @@ def test_csv_files_that_do_not_fit_together_are_named(tmp_path):
 def test_csv_in_another_code_page_is_refused(tmp_path):
     for name, text in (("evaluations.csv", EVALUATIONS), ("trials.csv", TRIALS)):
         (tmp_path / name).write_bytes(text.replace("mnist", "größe").encode("latin-1"))
-        with pytest.raises(UsageError, match=f"{name}.*save it as UTF-8"):
+        with pytest.raises(UsageError, match=f"{name}.*[Ss]ave it as UTF-8"):
             import_csv(tmp_path, tmp_path / "out")
         (tmp_path / name).write_text(text)
 

@@ -142,7 +142,7 @@ def test_a_cut_at_every_byte_loses_at_most_the_last_line(tmp_path):
         target.write_bytes(content[:cut])
         kept = sum(end <= cut for end in ends)
         assert repr(journal.read(target)) == repr(rows[:kept])
-        tail = journal.Tail(target)
+        tail = journal.JournalTail(target)
         assert repr(tail.rows()) == repr(rows[:kept])
         target.write_bytes(content)
         assert repr(tail.rows()) == repr(rows[kept:])

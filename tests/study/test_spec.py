@@ -353,7 +353,7 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
             TOML.lstrip().replace("small", "größe", 1).encode(encoding)
         )
         with pytest.raises(
-            UsageError, match=r"bytes\.toml: is not UTF-8 \(line 1\); save it as UTF-8"
+            UsageError, match=r"bytes\.toml: is not UTF-8 \(line 1\)\. Save it as UTF-8"
         ):
             load_spec(tmp_path / "bytes.toml")
 

@@ -104,7 +104,7 @@ class Journal:
             os.ftruncate(self._fd, self._end)
 
 
-class Tail:
+class JournalTail:
     """The reading side of a journal that is being written: each call gives the rows added since.
 
     Args:

@@ -34,7 +34,7 @@ def die_with_parent(parent: int | None = None) -> None:
         os._exit(1)
 
 
-def let_go_of(descriptors: Iterable[int]) -> None:
+def release_descriptors(descriptors: Iterable[int]) -> None:
     """Put the null device in the place of inherited descriptors.
 
     A connection ends for its peer only when the last copy is closed. The numbers stay taken, so whatever

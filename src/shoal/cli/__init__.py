@@ -85,7 +85,7 @@ def _complain(text: str) -> None:
 
 def _flush() -> None:
     """Get rid of what nobody reads any more: at exit it would be an error and another status."""
-    from shoal._support.processes import let_go_of
+    from shoal._support.processes import release_descriptors as let_go_of
 
     for stream in (sys.stdout, sys.stderr):
         try:

@@ -16,7 +16,7 @@ def resize(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
     """Change the number of workers of a running fleet: joins, or orderly leaves of the newest."""
-    from shoal.control.client import ControlClient, Refused
+    from shoal.control.client import ControlClient, RequestRejected
     from shoal.errors import UsageError
     from shoal.launcher.rundir import find_control
 
@@ -24,7 +24,7 @@ def resize(
     client = ControlClient(address, token)
     try:
         reply = client.call("resize", {"workers": workers})
-    except Refused as error:
+    except RequestRejected as error:
         raise UsageError(f"{run}: {error}") from None
     except OSError as error:
         raise UsageError(f"{run}: not running any more ({error}); see its summary.json") from None

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 if TYPE_CHECKING:
-    from shoal.launcher.settings import Settings
+    from shoal.launcher.config import LaunchConfig
 
 
 def _option(text: str, metavar: str | None = None, **more: Any) -> Any:
@@ -136,7 +136,7 @@ def run(
     raise typer.Exit(_start(settings, as_json, join, token_file))
 
 
-def _start(settings: Settings, as_json: bool, join: str | None, token_file: Path | None) -> int:
+def _start(settings: LaunchConfig, as_json: bool, join: str | None, token_file: Path | None) -> int:
     if join is None:
         return _supervise(settings, as_json)
     if settings.groups is not None:
@@ -149,23 +149,23 @@ def _start(settings: Settings, as_json: bool, join: str | None, token_file: Path
     return _join(settings, join, token_file, as_json)
 
 
-def _settings(workers: str, script: Path | None, **fields: Any) -> Settings:
+def _settings(workers: str, script: Path | None, **fields: Any) -> LaunchConfig:
     """The settings of a run; what the command line writes otherwise is read here."""
     from shoal.control import event_script as scripts
     from shoal.launcher import rundir
-    from shoal.launcher.settings import Settings, parse_workers
+    from shoal.launcher.config import LaunchConfig, parse_workers
 
     start, minimum, maximum = parse_workers(workers)
     fields["events"] = scripts.load(script) if script is not None else ()
     if fields["run_dir"] is None:
         find = rundir.latest_dir if fields["resume"] else rundir.default_dir
         fields["run_dir"] = find(fields["train_script"])
-    return Settings(start=start, minimum=minimum, maximum=maximum, **fields)
+    return LaunchConfig(start=start, minimum=minimum, maximum=maximum, **fields)
 
 
-def _supervise(settings: Settings, as_json: bool) -> int:
-    from shoal.launcher.loop import Supervisor
-    from shoal.launcher.summary import as_text
+def _supervise(settings: LaunchConfig, as_json: bool) -> int:
+    from shoal.launcher.summary import to_json
+    from shoal.launcher.supervisor import Supervisor
 
     supervisor = Supervisor(settings, sys.stderr if as_json else sys.stdout)
     code = supervisor.run()
@@ -173,23 +173,23 @@ def _supervise(settings: Settings, as_json: bool) -> int:
     # Whether or not anybody reads it, the run ended as it did.
     with contextlib.suppress(OSError):
         if as_json and document is not None:
-            typer.echo(as_text(document))
+            typer.echo(to_json(document))
         elif path is not None:
             typer.echo(f"summary: {path}")
     return code
 
 
-def _join(settings: Settings, address: str, token_file: Path | None, as_json: bool) -> int:
-    from shoal.launcher.joiner import Joiner
-    from shoal.launcher.summary import as_text
-    from shoal.launcher.tokens import read_token
+def _join(settings: LaunchConfig, address: str, token_file: Path | None, as_json: bool) -> int:
+    from shoal.launcher.agent import NodeAgent
+    from shoal.launcher.rundir import read_token
+    from shoal.launcher.summary import to_json
 
     lines = sys.stderr if as_json else sys.stdout
-    joiner = Joiner(settings, address, read_token(token_file), lines)
+    joiner = NodeAgent(settings, address, read_token(token_file), lines)
     code = joiner.run()
     if as_json:
         with contextlib.suppress(OSError):
-            typer.echo(as_text(joiner.summary))
+            typer.echo(to_json(joiner.summary))
     return code
 
 

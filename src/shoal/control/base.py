@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Protocol
 
 
-class Link(Protocol):
+class SupervisorClient(Protocol):
     """This worker's side of the supervisor's control endpoint."""
 
     @property

@@ -22,11 +22,11 @@ BYTE_ORDER = "byte order"
 SOURCE = "shoal source"
 # Where the code is that decides what workers exchange, and in which order.
 _EXCHANGING = ("control", "data", "distributed", "fleet", "scaling", "sync", "transfer")
-LAST_PORT = 65535
+MAX_PORT = 65535
 PATIENCE_SECONDS = 10.0  # a reply later than this: the connection is given up and opened again
 
 
-class Refused(ShoalError):
+class RequestRejected(ShoalError):
     """The control endpoint answered, and said no; ``status`` is the HTTP status."""
 
     def __init__(self, status: int, message: str) -> None:
@@ -105,7 +105,7 @@ class ControlClient:
 
     def __init__(self, address: str, token: str, timeout_seconds: float = PATIENCE_SECONDS) -> None:
         host, _, port = address.rpartition(":")
-        if not host or not port.isdecimal() or int(port) > LAST_PORT:
+        if not host or not port.isdecimal() or int(port) > MAX_PORT:
             raise UsageError(
                 f"control address = {address!r}; it must be HOST:PORT, e.g. 10.0.0.1:29600"
             )
@@ -143,7 +143,7 @@ class ControlClient:
                 f"{self._host}:{self._port} is not a shoal control endpoint"
             ) from error
         if status != 200:
-            raise Refused(status, str(reply.get("error", f"HTTP status {status}")))
+            raise RequestRejected(status, str(reply.get("error", f"HTTP status {status}")))
         return reply
 
     def _exchange(

@@ -17,9 +17,8 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import TypeVar
 
-from shoal.control.client import ControlClient, Refused
+from shoal.control.client import ControlClient, RequestRejected
 from shoal.control.leases import Account, Lease
-from shoal.control.round_progress import OwnRound, whole
 from shoal.errors import ResumableStop, ShoalError, UsageError
 
 WAIT_SECONDS = 10.0  # how long one wait for a round may take
@@ -50,7 +49,7 @@ class _Asked:
     fail: Callable[[ShoalError], None]
 
 
-class BoardClient:
+class CoordinationClient:
     """This worker's view of the board. Its methods are for one thread, the training thread.
 
     Args:
@@ -61,7 +60,7 @@ class BoardClient:
 
     def __init__(self, address: str, token: str, name: str) -> None:
         self._address, self._token, self._name = address, token, name
-        self._round: OwnRound | None = None
+        self._round: RoundProgress | None = None
         self._row: tuple[int, dict[str, object]] = (0, {})
         self._rows: tuple[float, dict[str, PostedRow]] = (-math.inf, {})
         self._wants_rows = False
@@ -92,7 +91,7 @@ class BoardClient:
             members: who is there as it begins. When one of them ends, the round is due as well once each
                 of the others has made ``target / len(members)`` steps.
         """
-        self._round = OwnRound(key, target, members)
+        self._round = RoundProgress(key, target, members)
         self._wake.set()
 
     def count(self, steps: int) -> None:
@@ -293,7 +292,7 @@ class BoardClient:
                 reply = client.call(
                     asked.verb, {"name": self._name, "drawn": self._drawn, **asked.body}
                 )
-            except Refused as error:
+            except RequestRejected as error:
                 self._asked.popleft().fail(UsageError(str(error)) if error.status == 400 else error)
             else:
                 self._asked.popleft().finish(reply)
@@ -390,11 +389,81 @@ def _posted_rows(reply: Row) -> dict[str, PostedRow]:
 
 def _lease(reply: Row) -> Lease:
     epoch, start, stop, outstanding = (
-        whole(reply, key) for key in ("epoch", "start", "stop", "outstanding")
+        _integer(reply, key) for key in ("epoch", "start", "stop", "outstanding")
     )
     return Lease(epoch=epoch, start=start, stop=stop, outstanding=outstanding)
 
 
 def _account(reply: Row) -> Account:
     keys = ("drawn", "used", "discarded", "pending", "returned")
-    return Account(**{key: whole(reply, key) for key in keys})
+    return Account(**{key: _integer(reply, key) for key in keys})
+
+
+"""How far a round that is due at a number of steps has come, as one worker knows it. No torch, no torchft."""
+
+
+POST_SECONDS = 0.002  # step counts are posted at most this often
+REPEAT_SECONDS = 0.5  # and repeated this often, for a board that was lost
+
+
+class RoundProgress:
+    """Steps of one round: this worker's own, and of all others what the board said last.
+
+    ``steps`` is the training thread's, the rest the two threads' of
+    :class:`~shoal.control.coordination_client.CoordinationClient`.
+
+    Args:
+        key: of the round.
+        target: steps of all workers at which it is due.
+        members: who is there as it begins.
+    """
+
+    def __init__(self, key: str, target: int, members: Sequence[str]) -> None:
+        self.key, self.target, self.members = key, target, tuple(members)
+        self.steps = 0
+        self.posted = -1  # steps the board has, -1 before it knows of this worker
+        self.posted_at = -math.inf
+        self.others = 0  # steps of all others, as far as known
+        self.ended: tuple[str, ...] = ()
+        self.was_told = False  # by the board, that it is due
+        self.due_unposted = 1  # so many steps are worth a post
+        self._lock = threading.Lock()
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the target is reached, by what is known here."""
+        return self.was_told or self.steps + self.others >= self.target
+
+    def next_post_at(self) -> float:
+        """When the number of steps is to be posted, unless it grows."""
+        if self.posted < 0:
+            return -math.inf
+        worth_it = self.steps - self.posted >= self.due_unposted
+        return self.posted_at + (POST_SECONDS if worth_it else REPEAT_SECONDS)
+
+    def hear(self, reply: Mapping[str, object]) -> None:
+        """Take the board's answer."""
+        if reply.get("known") is not True:
+            self.posted = -1  # the board was lost, or this worker has gone on
+            return
+        ended = reply.get("ended")
+        with self._lock:
+            self.others = max(self.others, _integer(reply, "total") - _integer(reply, "mine"))
+            self.ended = tuple(map(str, ended)) if isinstance(ended, list) else ()
+            # What all workers together have not posted yet stays below what is missing, so that
+            # nobody makes steps that are not wanted any more.
+            missing = self.target - self.others - self.steps
+            self.due_unposted = max(1, missing // (4 * _integer(reply, "workers")))
+            self.was_told = self.was_told or reply.get("is_due") is True
+
+
+def _integer(reply: Mapping[str, object], key: str) -> int:
+    """A whole number of an answer.
+
+    Raises:
+        ShoalError: there is none.
+    """
+    value = reply.get(key)
+    if not isinstance(value, int):
+        raise ShoalError(f"the supervisor's answer holds no {key}: {dict(reply)}")
+    return value

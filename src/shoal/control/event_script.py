@@ -31,7 +31,7 @@ _MARKS = ("at_step", "at_samples")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Event:
+class ScriptedEvent:
     """One scripted event.
 
     Args:
@@ -81,7 +81,7 @@ class Event:
         return {"join": self.count, "leave": -self.count, "kill": -self.count}.get(self.action, 0)
 
 
-def parse(text: str, source: str = "script") -> tuple[Event, ...]:
+def parse(text: str, source: str = "script") -> tuple[ScriptedEvent, ...]:
     """The events of a script, in the order of the file.
 
     Args:
@@ -103,7 +103,7 @@ def parse(text: str, source: str = "script") -> tuple[Event, ...]:
     return tuple(_event(table, f"{source}: event {i}") for i, table in enumerate(tables, start=1))
 
 
-def load(path: str | Path) -> tuple[Event, ...]:
+def load(path: str | Path) -> tuple[ScriptedEvent, ...]:
     """:func:`parse` of a file.
 
     Raises:
@@ -116,7 +116,7 @@ def load(path: str | Path) -> tuple[Event, ...]:
     return parse(text, str(path))
 
 
-def counts(events: Iterable[Event], start: int) -> list[int]:
+def worker_counts(events: Iterable[ScriptedEvent], start: int) -> list[int]:
     """Numbers of workers, ``start`` and that after each event.
 
     Events are taken in the order of the file, which is the order of their marks in any sane script.
@@ -130,14 +130,14 @@ def counts(events: Iterable[Event], start: int) -> list[int]:
 
 
 def check(
-    events: Sequence[Event], start: int, minimum: int, maximum: int, source: str = "script"
+    events: Sequence[ScriptedEvent], start: int, minimum: int, maximum: int, source: str = "script"
 ) -> None:
     """Refuse a script that would leave the range of workers.
 
     Raises:
         UsageError: after some event there would be too few or too many workers.
     """
-    for number, workers in enumerate(counts(events, start)[1:], start=1):
+    for number, workers in enumerate(worker_counts(events, start)[1:], start=1):
         event = events[number - 1]
         if not minimum <= workers <= maximum:
             raise UsageError(
@@ -146,7 +146,7 @@ def check(
             )
 
 
-def _event(table: dict[str, object], where: str) -> Event:
+def _event(table: dict[str, object], where: str) -> ScriptedEvent:
     unknown = sorted(set(table) - {*ACTIONS, *_MARKS, "name"})
     if unknown:
         raise UsageError(
@@ -169,7 +169,7 @@ def _event(table: dict[str, object], where: str) -> Event:
         raise UsageError(f'{where}: name = {name!r}; it is a worker\'s name in quotes, e.g. "w0"')
     marks = {key: _whole(table, key, where) for key in _MARKS if key in table}
     try:
-        return Event(action=action, count=count, name=name, **marks)
+        return ScriptedEvent(action=action, count=count, name=name, **marks)
     except ValueError as error:
         raise UsageError(f"{where}: {error}") from None
 

@@ -2,7 +2,7 @@
 
 Two background threads do all the talking: one waits for news (a long poll), the other delivers
 the newest report and the queued events and, by doing so, shows that this process is alive. So
-every call of :class:`HttpLink` but ``ready`` answers from memory. Importing this module imports
+every call of :class:`HttpSupervisorClient` but ``ready`` answers from memory. Importing this module imports
 neither torch nor torchft.
 """
 
@@ -20,8 +20,8 @@ import time
 from collections import deque
 from collections.abc import Mapping
 
-from shoal.control.client import ControlClient, Refused, versions
-from shoal.control.coordination_client import BoardClient
+from shoal.control.client import ControlClient, RequestRejected, versions
+from shoal.control.coordination_client import CoordinationClient
 from shoal.errors import ResumableStop, UsageError
 
 REPORT_SECONDS = 0.25  # a changed report is posted at most this often
@@ -31,8 +31,8 @@ CLOSE_SECONDS = 5.0  # how long close() tries to deliver what is queued
 EVENTS_PER_POST = 64
 
 
-class HttpLink:
-    """The :class:`~shoal.control.base.Link` of a worker started by ``shoal run``.
+class HttpSupervisorClient:
+    """The :class:`~shoal.control.base.SupervisorClient` of a worker started by ``shoal run``.
 
     Args:
         address: ``HOST:PORT`` of the control endpoint.
@@ -56,7 +56,7 @@ class HttpLink:
         client = ControlClient(address, token)
         try:
             reply = client.call("hello", hello)
-        except Refused as error:
+        except RequestRejected as error:
             raise UsageError(f"worker {name}: refused by the supervisor: {error}") from None
         except OSError as error:
             raise UsageError(
@@ -77,7 +77,7 @@ class HttpLink:
         self._closed = False
         self._closed_at = math.inf
         self._outbox = threading.Condition()
-        self._board: BoardClient | None = None
+        self._board: CoordinationClient | None = None
         self._watcher = ControlClient(address, token)
         self._threads = [
             threading.Thread(target=self._watch, name="shoal-watch", daemon=True),
@@ -140,10 +140,10 @@ class HttpLink:
         return _number(self._news, "patience_seconds")
 
     @property
-    def board(self) -> BoardClient:
+    def board(self) -> CoordinationClient:
         """What workers post for each other; its threads start with the first use."""
         if self._board is None:
-            self._board = BoardClient(self._address, self._token, self._name)
+            self._board = CoordinationClient(self._address, self._token, self._name)
         return self._board
 
     def ready(self) -> None:
@@ -157,7 +157,7 @@ class HttpLink:
             while True:
                 try:
                     reply = client.call("ready", {"name": self._name}, wait_seconds=WATCH_SECONDS)
-                except (OSError, Refused) as error:
+                except (OSError, RequestRejected) as error:
                     raise ResumableStop(
                         f"worker {self._name}: lost the supervisor: {error}"
                     ) from None
@@ -264,7 +264,7 @@ class HttpLink:
                 news = client.call("watch", body, wait_seconds=WATCH_SECONDS)
                 self._news = {**self._news, **news}
                 pause = 0.05
-            except (OSError, Refused):
+            except (OSError, RequestRejected):
                 with self._outbox:
                     if not self._closed:
                         self._outbox.wait(pause)
@@ -299,7 +299,7 @@ class HttpLink:
                     client.call("progress", body)
                     posted_report, posted_at = count, now
                 pause = REPORT_SECONDS
-            except (OSError, Refused) as error:
+            except (OSError, RequestRejected) as error:
                 # Events are worth some tries more, unless nobody is there to take them.
                 if closing and (isinstance(error, ConnectionRefusedError) or self._is_late()):
                     break
@@ -307,7 +307,7 @@ class HttpLink:
                 time.sleep(0.05 if closing else pause)
                 continue
             if closing and not self._events:
-                with contextlib.suppress(OSError, Refused):
+                with contextlib.suppress(OSError, RequestRejected):
                     client.call("bye", {"name": self._name})
                 break
         client.close()
@@ -329,7 +329,7 @@ def _number(row: Mapping[str, object], key: str) -> float:
     return value if isinstance(value, int | float) else -math.inf
 
 
-def connect() -> HttpLink:
+def connect() -> HttpSupervisorClient:
     """The link of this process, from the environment that ``shoal run`` gives its workers.
 
     Raises:
@@ -342,7 +342,7 @@ def connect() -> HttpLink:
         raise UsageError(
             f"{', '.join(missing)} unset; a worker of a fleet is started by `shoal run`"
         )
-    return HttpLink(
+    return HttpSupervisorClient(
         os.environ["SHOAL_CONTROL"],
         os.environ["SHOAL_TOKEN"],
         os.environ["SHOAL_WORKER"],

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from shoal._support.processes import die_with_parent, internet_sockets, let_go_of
+from shoal._support.processes import die_with_parent, internet_sockets, release_descriptors
 from shoal.data.order import Indices, Order
 from shoal.data.parts import PartedOrder
 from shoal.data.sources import Source
@@ -184,6 +184,6 @@ class LoaderProcessSetup:
         if self.inherits:
             # With copies here, the other workers would not notice that this one closed its
             # connections, or was killed.
-            let_go_of(internet_sockets())
+            release_descriptors(internet_sockets())
         if self.user is not None:
             self.user(number)

@@ -8,11 +8,9 @@ from pathlib import Path
 
 from shoal._support import journal
 from shoal.doctor.findings import Check, worst
-from shoal.doctor.machine import Machine, look
-from shoal.doctor.machine_checks import directory_checks, machine_checks
-from shoal.doctor.outlook import Outlook, outlook
+from shoal.doctor.machine import Machine, directory_checks, inspect_machine, machine_checks
 from shoal.doctor.run_config import Config, configuration
-from shoal.doctor.training_checks import config_checks
+from shoal.doctor.training import Outlook, config_checks, outlook
 from shoal.errors import UsageError
 
 __all__ = ["Check", "Machine", "Outlook", "examine", "outlook", "read_run", "worst"]
@@ -32,9 +30,9 @@ def examine(run: Path | None = None, *, machine: Machine | None = None) -> list[
         UsageError: ``run`` is not a run directory, or its files cannot be read.
     """
     if run is None:
-        return machine_checks(machine or look())
+        return machine_checks(machine or inspect_machine())
     config, control = read_run(run)
-    facts = machine or look(run, control)
+    facts = machine or inspect_machine(run, control)
     workers = config.get("workers")
     checks = machine_checks(
         facts,

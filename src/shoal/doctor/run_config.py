@@ -37,13 +37,13 @@ def configuration(document: Config, events: Iterable[Config] = ()) -> Config:
     return {**described, **asked}
 
 
-def part(config: Config, key: str) -> Config:
+def get_section(config: Config, key: str) -> Config:
     """An object inside the configuration; empty where it is missing."""
     value = config.get(key)
     return value if isinstance(value, Mapping) else {}
 
 
-def whole(config: Config, key: str, *, least: int = 1) -> int:
+def get_integer(config: Config, key: str, *, least: int = 1) -> int:
     """A whole number of the configuration.
 
     Raises:

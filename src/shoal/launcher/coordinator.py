@@ -10,8 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from shoal.errors import ShoalError, UsageError
-from shoal.launcher.processes import Nursery, Process, last_line
-from shoal.launcher.settings import Settings, bracketed
+from shoal.launcher.config import LaunchConfig, bracketed
+from shoal.launcher.processes import ChildProcess, ProcessManager, last_line
 
 QUORUM_TICK_MS = 20
 START_SECONDS = 20.0
@@ -36,7 +36,7 @@ def check_port(bind: str, port: int) -> None:
             raise UsageError(f"{what}({error.strerror or error}); {cure}") from None
 
 
-class Coordinator:
+class LighthouseProcess:
     """One lighthouse on one port for the whole run.
 
     Args:
@@ -49,7 +49,9 @@ class Coordinator:
         UsageError: the port is in use, or torchft is not installed.
     """
 
-    def __init__(self, settings: Settings, nursery: Nursery, log: Path, port: int) -> None:
+    def __init__(
+        self, settings: LaunchConfig, nursery: ProcessManager, log: Path, port: int
+    ) -> None:
         self._settings, self._nursery, self._log = settings, nursery, log
         self._port = port or _free_port(settings.bind)
         self._retry_at = 0.0
@@ -78,7 +80,7 @@ class Coordinator:
         self._process = self._start()
         return True
 
-    def _start(self) -> Process:
+    def _start(self) -> ChildProcess:
         settings = self._settings
         arguments = [
             f"--bind={bracketed(settings.bind)}:{self._port}",
@@ -117,7 +119,7 @@ class Coordinator:
         raise ShoalError(f"the coordinator did not answer on port {self._port}; see {self._log}")
 
 
-class Coordinators:
+class LighthouseSet:
     """The fleet's lighthouse, and in a run with groups one more for each group.
 
     Args:
@@ -126,14 +128,16 @@ class Coordinators:
         log: where the output of one of that name goes.
 
     Raises:
-        UsageError: as :class:`Coordinator`.
+        UsageError: as :class:`LighthouseProcess`.
     """
 
-    def __init__(self, settings: Settings, nursery: Nursery, log: Callable[[str], Path]) -> None:
+    def __init__(
+        self, settings: LaunchConfig, nursery: ProcessManager, log: Callable[[str], Path]
+    ) -> None:
         ports = iter(settings.coordinator_ports)
-        self._fleet = Coordinator(settings, nursery, log("coordinator"), next(ports))
+        self._fleet = LighthouseProcess(settings, nursery, log("coordinator"), next(ports))
         self._groups = [
-            Coordinator(settings, nursery, log(f"coordinator-{group}"), port)
+            LighthouseProcess(settings, nursery, log(f"coordinator-{group}"), port)
             for group, port in enumerate(ports)
         ]
 

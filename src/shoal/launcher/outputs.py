@@ -5,23 +5,22 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TextIO
 
+from shoal._support.journal import Journal
 from shoal.errors import UsageError
 from shoal.launcher import summary
-from shoal.launcher.follow import LogFollower
-from shoal.launcher.kept import KeptJournal
-from shoal.launcher.rundir import log_file, unmake
-from shoal.launcher.screen import View, event_line, open_screen
-from shoal.launcher.settings import Settings
+from shoal.launcher.config import LaunchConfig
+from shoal.launcher.display import LogFollower, RunStatus, event_line, open_screen
+from shoal.launcher.rundir import log_file, remove_created
 
 # Long, or many: one for each change of the membership, or each round.
 SILENT_KINDS = ("describe", "round", "account", "rounds")
 
 
-class Outputs:
+class RunOutputs:
     """The only writer of ``events.jsonl``, ``run.json``, ``summary.json`` and ``report.html``.
 
     Also of the metrics of workers on other machines, which write them there first. A disk that fails
@@ -40,11 +39,11 @@ class Outputs:
         UsageError: ``events.jsonl`` cannot be written.
     """
 
-    def __init__(self, settings: Settings, stream: TextIO, *, made: Sequence[Path]) -> None:
+    def __init__(self, settings: LaunchConfig, stream: TextIO, *, made: Sequence[Path]) -> None:
         self._settings, self._made = settings, made
         self._run_dir = settings.run_dir
         self._said: set[str] = set()
-        self._journal = KeptJournal(self._run_dir / "events.jsonl", self.line)
+        self._journal = BufferedJournal(self._run_dir / "events.jsonl", self.line)
         try:
             self._journal.open()
             self._journal_start = self._journal.path.stat().st_size
@@ -59,7 +58,7 @@ class Outputs:
         self._screen = open_screen(stream, title)
         self._follower = LogFollower(self._screen.line)
         self._logs: dict[str, Path] = {}
-        self._metrics: dict[str, KeptJournal] = {}
+        self._metrics: dict[str, BufferedJournal] = {}
 
     def log(self, name: str) -> Path:
         """The log file of a process."""
@@ -87,10 +86,10 @@ class Outputs:
         for name, row in rows:
             if name not in self._metrics:
                 path = self._run_dir / "metrics" / f"{name}.jsonl"
-                self._metrics[name] = KeptJournal(path, self.line)
+                self._metrics[name] = BufferedJournal(path, self.line)
             self._metrics[name].append(row)
 
-    def show(self, view: View, leading: str | None) -> None:
+    def show(self, view: RunStatus, leading: str | None) -> None:
         """Show the present state, and what the leading worker printed."""
         self._screen.show(view)
         if leading is not None:
@@ -132,7 +131,7 @@ class Outputs:
     def _write_summary(self, exit_code: int) -> None:
         path = self._run_dir / "summary.json"
         try:
-            self.summary = summary.build(self._run_dir, exit_code, self._journal.unwritten)
+            self.summary = summary.build_summary(self._run_dir, exit_code, self._journal.unwritten)
             summary.write_json(path, self.summary)
             self.summary_path = path
         except (OSError, UsageError) as error:
@@ -150,7 +149,7 @@ class Outputs:
 
     def _undo(self) -> None:
         if self._made:
-            unmake(self._made)
+            remove_created(self._made)
             return
         if self._journal_start == 0:
             self._journal.path.unlink()
@@ -176,3 +175,74 @@ class Outputs:
             )
         except Exception as error:
             self._screen.line(f"no report.html: {type(error).__name__}: {error}")
+
+
+"""A journal that outlives its disk: what cannot be written waits in memory."""
+
+
+MAX_BUFFERED_ROWS = 10_000
+
+
+class BufferedJournal:
+    """Appends rows in order and raises for no disk that is full or gone.
+
+    Every further row is a new attempt at those that wait, so that nothing is missing once there is room
+    again.
+
+    Args:
+        path: the file; made by the first row.
+        say: shows a line: once when writing fails, and once more if rows are lost in the end.
+        most: how many rows may wait; later ones are lost.
+    """
+
+    def __init__(
+        self, path: Path, say: Callable[[str], None], most: int = MAX_BUFFERED_ROWS
+    ) -> None:
+        self.path = path
+        self.unwritten: list[Mapping[str, object]] = []
+        self._say, self._most = say, most
+        self._journal: Journal | None = None
+        self._lost = 0
+        self._has_failed = False
+
+    def open(self) -> None:
+        """Open the file now.
+
+        Raises:
+            OSError: that cannot be done.
+        """
+        self._journal = self._journal or Journal(self.path)
+
+    def append(self, row: Mapping[str, object]) -> None:
+        """Add a row, now or as soon as possible."""
+        if len(self.unwritten) < self._most:
+            self.unwritten.append(row)
+        else:
+            self._lost += 1
+        try:
+            self._write()
+        except OSError as error:
+            if not self._has_failed:
+                self._has_failed = True
+                self._say(
+                    f"{self.path.name}: not recorded any more ({error.strerror or error}); training "
+                    "goes on, and what is missing is written if there is room again"
+                )
+
+    def close(self) -> None:
+        """Try once more, then close the file."""
+        with contextlib.suppress(OSError):
+            self._write()
+        if self._journal is not None:
+            with contextlib.suppress(OSError):
+                self._journal.close()
+        missing = len(self.unwritten) + self._lost
+        if missing:
+            self._say(f"{missing} rows of {self.path.name} could not be written")
+
+    def _write(self) -> None:
+        while self.unwritten:
+            self.open()
+            assert self._journal is not None
+            self._journal.append(self.unwritten[0])
+            del self.unwritten[0]

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from types import FrameType
 from typing import IO
 
 from shoal.launcher.worker_main import PARENT_VARIABLE
@@ -23,7 +25,7 @@ from shoal.transfer.leftovers import sweep
 HERE = Path(__file__).parent
 
 
-class Process:
+class ChildProcess:
     """One child in a process group of its own."""
 
     def __init__(self, popen: subprocess.Popen[bytes]) -> None:
@@ -60,7 +62,7 @@ class Process:
                 os.killpg(self.pid, signal.SIGKILL)
 
 
-class Nursery:
+class ProcessManager:
     """Starts children and keeps the guard informed. To be used from the main thread alone.
 
     The parent-death signal fires when the *thread* that started the child ends, so the starting
@@ -77,7 +79,7 @@ class Nursery:
         assert threading.current_thread() is threading.main_thread()
         self._python = python
         self.say: Callable[[str], None] = lambda _text: None
-        self._children: list[Process] = []
+        self._children: list[ChildProcess] = []
         self._guard = subprocess.Popen(
             [sys.executable, "-I", "-S", str(HERE / "guard_main.py")],
             stdin=subprocess.PIPE,
@@ -87,7 +89,7 @@ class Nursery:
 
     def start(
         self, program: str, arguments: Sequence[str], environment: Mapping[str, str], log: Path
-    ) -> Process:
+    ) -> ChildProcess:
         """Start ``program`` (a file beside this one) with both outputs appended to ``log``.
 
         Raises:
@@ -102,12 +104,12 @@ class Nursery:
                 env={**environment, PARENT_VARIABLE: str(os.getpid())},
                 start_new_session=True,
             )
-        process = Process(popen)
+        process = ChildProcess(popen)
         self._children.append(process)
         self._tell("+", process.pid)
         return process
 
-    def forget(self, process: Process) -> None:
+    def forget(self, process: ChildProcess) -> None:
         """The process has ended and its status was taken; what it left in shared memory is removed."""
         if process in self._children:
             self._children.remove(process)
@@ -166,3 +168,58 @@ def _tail(log: Path, size: int = 1 << 16) -> str:
             return file.read().decode(errors="replace")
     except OSError:
         return ""
+
+
+"""Signals as a queue that a loop reads, and a way for other threads to wake that loop."""
+
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+class SignalQueue:
+    """Installs handlers for the stop signals and the end of children. Main thread only.
+
+    Handlers only note the signal's number; a byte in a pipe ends the loop's wait. No lock is taken,
+    so a signal may come at any moment.
+    """
+
+    def __init__(self) -> None:
+        self._read, self._write = os.pipe()
+        os.set_blocking(self._read, False)
+        os.set_blocking(self._write, False)
+        self._taken: list[int] = []
+        self._old_wakeup = signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
+        self._old = {number: signal.signal(number, self._note) for number in STOP_SIGNALS}
+        self._old[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
+
+    def wake(self) -> None:
+        """End the loop's wait; from any thread."""
+        # A full pipe wakes as well; a closed one has nobody to wake.
+        with contextlib.suppress(OSError):
+            os.write(self._write, b"\0")
+
+    def wait(self, seconds: float) -> None:
+        """Wait for a signal, an ended child or a :meth:`wake`, at most ``seconds``."""
+        select.select([self._read], [], [], seconds)
+        with contextlib.suppress(BlockingIOError):
+            while os.read(self._read, 4096):
+                pass
+
+    def take(self) -> list[int]:
+        """Stop signals since the last call, oldest first."""
+        taken: list[int] = []
+        while self._taken:
+            taken.append(self._taken.pop(0))
+        return taken
+
+    def close(self) -> None:
+        """Restore what was there before."""
+        for number, handler in self._old.items():
+            signal.signal(number, handler)
+        signal.set_wakeup_fd(self._old_wakeup)
+        read, write, self._write = self._read, self._write, -1
+        os.close(read)
+        os.close(write)
+
+    def _note(self, number: int, _frame: FrameType | None) -> None:
+        self._taken.append(number)

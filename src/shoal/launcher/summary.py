@@ -6,19 +6,18 @@ import contextlib
 import json
 import math
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 
 from shoal._support.journal import read
-from shoal.launcher.endings import RESUMABLE
-from shoal.launcher.lineage import committed, coverage
+from shoal.launcher.restart_policy import RESUMABLE
 
 Row = Mapping[str, object]
 MEMBERSHIP_KINDS = ("join", "leave", "kill")
 NEW_STARTS = ("start", "fleet_lost")  # all workers after it go on from a checkpoint
 
 
-def build(run_dir: Path, exit_code: int, more: Iterable[Row] = ()) -> dict[str, object]:
+def build_summary(run_dir: Path, exit_code: int, more: Iterable[Row] = ()) -> dict[str, object]:
     """The summary of the run in ``run_dir``, over all its starts and resumptions.
 
     Args:
@@ -37,9 +36,9 @@ def build(run_dir: Path, exit_code: int, more: Iterable[Row] = ()) -> dict[str, 
     by_worker = {path.stem: _rows([path]) for path in sorted((run_dir / "metrics").glob("*.jsonl"))}
     metrics = [row for rows in by_worker.values() for row in rows]
     since = max(begun, default=0.0)
-    chain = committed(metrics, since=since)
+    chain = committed_rows(metrics, since=since)
     expected = _expected(events)
-    used, repeated, missed = coverage(chain, expected)
+    used, repeated, missed = sample_coverage(chain, expected)
     account = _account(events, since)
     if account and expected is not None:
         used, repeated, missed = account["used"], 0, max(0, expected - account["used"])
@@ -102,8 +101,8 @@ def by_group(
     found: list[dict[str, object]] = []
     for group, names in sorted(workers.items()):
         ends = {row["row"] for name in names for row in metrics.get(name, [])}
-        chain = committed(rows, since=max([since, *lost.get(group, [])]), ends=ends)
-        used, repeated, missed = coverage(chain, expected)
+        chain = committed_rows(rows, since=max([since, *lost.get(group, [])]), ends=ends)
+        used, repeated, missed = sample_coverage(chain, expected)
         found.append(
             {
                 "group": group,
@@ -129,7 +128,7 @@ def write_json(path: Path, document: Mapping[str, object], mode: int = 0o644) ->
     fd = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
     try:
         with os.fdopen(fd, "w", encoding="utf-8") as file:
-            file.write(as_text(document) + "\n")
+            file.write(to_json(document) + "\n")
             file.flush()
             os.fsync(file.fileno())
         os.replace(partial, path)
@@ -139,7 +138,7 @@ def write_json(path: Path, document: Mapping[str, object], mode: int = 0o644) ->
         raise
 
 
-def as_text(document: Mapping[str, object]) -> str:
+def to_json(document: Mapping[str, object]) -> str:
     """The document as :func:`write_json` writes it."""
     return json.dumps(_finite(document), indent=2, allow_nan=False)
 
@@ -201,4 +200,83 @@ def _finite(value: object) -> object:
         return {str(key): _finite(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
         return [_finite(inner) for inner in value]
+    return value
+
+
+"""Which steps count: the chain of committed steps behind the newest state. Pure functions on rows.
+
+Every worker writes one row per step that it committed, so a step of four workers has four rows
+with one id. A worker that was lost, or overwritten by a peer's state, leaves rows that are no part
+of the history of the final state. They are told apart by walking back from the newest row.
+"""
+
+
+Row = Mapping[str, object]
+
+
+def committed_rows(
+    rows: Iterable[Row], since: float = 0.0, ends: Container[object] | None = None
+) -> list[Row]:
+    """The rows of the steps behind the newest state, oldest first, one per step.
+
+    Starts at the row with the most ``commits`` (of several, the latest ``time``) and follows
+    ``parent_row`` to the rows whose ``row`` it names, until a row has no parent or it is not there.
+
+    Args:
+        rows: the rows of all workers, in any order.
+        since: when the fleet was last started, in unix seconds: steps of an earlier start that the
+            checkpoint did not hold are no part of the history, however many they were. The newest
+            row is looked for from then on; where there is none, among all rows.
+        ends: ids of rows among which the newest is looked for; None for all.
+    """
+    by_id: dict[object, Row] = {}
+    newest: Row | None = None
+    for row in rows:
+        by_id.setdefault(row["row"], row)
+        if ends is not None and row["row"] not in ends:
+            continue
+        if newest is None or _rank(row, since) > _rank(newest, since):
+            newest = row
+    chain: list[Row] = []
+    seen: set[object] = set()
+    while newest is not None and newest["row"] not in seen:
+        seen.add(newest["row"])
+        chain.append(newest)
+        newest = by_id.get(newest.get("parent_row"))
+    chain.reverse()
+    return chain
+
+
+def sample_coverage(chain: Iterable[Row], n_total: int | None) -> tuple[int, int, int]:
+    """How the samples of a run were used: (used, repeated, missed).
+
+    A row covers the positions ``from`` (included) to ``to`` (excluded), counted from the start of the
+    run on through all epochs.
+
+    Args:
+        chain: rows of :func:`committed_rows`.
+        n_total: samples the run was to train, over all epochs; None where it is not known: then
+            only gaps before the last position count as missed.
+
+    Returns:
+        positions trained at least once; how often positions were trained again; positions never
+        trained.
+    """
+    used = trained = end = 0
+    for first, last in sorted((_position(row, "from"), _position(row, "to")) for row in chain):
+        trained += last - first
+        used += max(0, last - max(first, end))
+        end = max(end, last)
+    return used, trained - used, max(0, (end if n_total is None else n_total) - used)
+
+
+def _rank(row: Row, since: float) -> tuple[bool, float, float]:
+    commits, time = row["commits"], row.get("time", 0.0)
+    assert isinstance(commits, int | float) and isinstance(time, int | float)
+    return time >= since, commits, time
+
+
+def _position(row: Row, key: str) -> int:
+    value = row[key]
+    assert isinstance(value, int)
     return value

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from shoal.launcher.member import Member, number
+from shoal.launcher.registry import WorkerRecord, get_number
 
 WAITING_PHASES = frozenset({"exchange", "quorum"})
 # Code of the user's outside of the loop over the batches (a plot, an evaluation of its own) may take
@@ -23,7 +23,7 @@ SLOWDOWN = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Hang:
+class HungWorker:
     """A worker that hangs: its name, the phase it reported last, and for how long."""
 
     name: str
@@ -31,7 +31,7 @@ class Hang:
     seconds: float
 
 
-class Watchdog:
+class HangWatchdog:
     """Finds hung workers; remembers how long a worker's own phases took before.
 
     Args:
@@ -48,7 +48,9 @@ class Watchdog:
         self._last_look: float | None = None
         self._asleep_until = 0.0
 
-    def look(self, members: Iterable[Member], now: float, *, is_over: bool = False) -> list[Hang]:
+    def look(
+        self, members: Iterable[WorkerRecord], now: float, *, is_over: bool = False
+    ) -> list[HungWorker]:
         """The workers that hang at ``now`` (monotonic seconds).
 
         Once the training ``is_over`` nobody waits for a worker, and a script's own code may take as long as it
@@ -63,18 +65,18 @@ class Watchdog:
         hangs = [self._judge(member, now, is_over) for member in members if member.alive]
         return [hang for hang in hangs if hang is not None] if now >= self._asleep_until else []
 
-    def _judge(self, member: Member, now: float, is_over: bool) -> Hang | None:
+    def _judge(self, member: WorkerRecord, now: float, is_over: bool) -> HungWorker | None:
         if member.killed is not None or member.closed:
             return None
         if member.heard is None:
             # Before its first report a worker imports, loads data or stands at the start barrier.
             waited = now - member.started
             if member.hello is None and not member.host and waited > self.start_seconds:
-                return Hang(name=member.name, phase="start", seconds=waited)
+                return HungWorker(name=member.name, phase="start", seconds=waited)
             return None
         silent = now - member.heard
         if silent > self.hang_seconds:
-            return Hang(name=member.name, phase="silent", seconds=silent)
+            return HungWorker(name=member.name, phase="silent", seconds=silent)
         phase = str(member.row.get("phase", ""))
         seconds = member.heard - member.progressed
         self._remember(member, phase, seconds)
@@ -82,11 +84,11 @@ class Watchdog:
             return None
         if not phase or phase in WAITING_PHASES or seconds <= self._limit(member.name, phase):
             return None
-        return Hang(name=member.name, phase=phase, seconds=seconds)
+        return HungWorker(name=member.name, phase=phase, seconds=seconds)
 
-    def _remember(self, member: Member, phase: str, seconds: float) -> None:
+    def _remember(self, member: WorkerRecord, phase: str, seconds: float) -> None:
         """Note how long a phase took once it is over; one that goes on proves nothing."""
-        step = number(member.row, "step", 0)
+        step = get_number(member.row, "step", 0)
         if step > 0:
             self._stepped.add(member.name)
         moment = (phase, step)

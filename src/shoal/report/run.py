@@ -187,13 +187,12 @@ def _read_journal(path: Path, notes: list[str]) -> list[Row]:
 
 def _committed(rows: Sequence[Row], events: Sequence[Row]) -> tuple[list[Row], list[Row]]:
     """The committed steps, one row each and oldest first; and the rows of all workers for them."""
-    from shoal.launcher.lineage import committed
-    from shoal.launcher.summary import NEW_STARTS
+    from shoal.launcher.summary import NEW_STARTS, committed_rows
 
     whole = [row for row in rows if "row" in row and math.isfinite(number(row.get("commits")))]
     begun = [number(row.get("time")) for row in events if row.get("kind") in NEW_STARTS]
     since = max((time for time in begun if math.isfinite(time)), default=0.0)
-    chain = committed(whole, since)
+    chain = committed_rows(whole, since)
     ids = {row["row"] for row in chain}
     return chain, [row for row in whole if row["row"] in ids]
 

@@ -14,7 +14,7 @@ import socket
 import struct
 from dataclasses import dataclass
 
-from shoal._support.processes import INTERNET, let_go_of
+from shoal._support.processes import INTERNET, release_descriptors
 
 _DESCRIPTORS = "/proc/self/fd"
 
@@ -105,7 +105,7 @@ def shut_down(descriptor: int, identity: str) -> None:
 def let_go(ports: set[int], identities: set[str]) -> None:
     """Close the sockets of some local ports, and some connections besides.
 
-    See :func:`shoal._support.processes.let_go_of` for what becomes of the descriptors.
+    See :func:`shoal._support.processes.release_descriptors` for what becomes of the descriptors.
     """
     doomed: list[int] = []
     for descriptor, identity in own_sockets().items():
@@ -118,7 +118,7 @@ def let_go(ports: set[int], identities: set[str]) -> None:
         with handle, contextlib.suppress(OSError):
             if handle.family in INTERNET and int(handle.getsockname()[1]) in ports:
                 doomed.append(descriptor)
-    let_go_of(doomed)
+    release_descriptors(doomed)
 
 
 """How many bytes really went through a socket: the kernel's own counts.

@@ -20,11 +20,11 @@ import torch
 from torch import nn
 
 import shoal
-from shoal.control.supervisor_client import HttpLink
+from shoal.control.supervisor_client import HttpSupervisorClient
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.launcher.control import ControlServer, Verbs
-from shoal.launcher.roster import Roster
+from shoal.launcher.registry import WorkerRegistry
+from shoal.launcher.server import ControlHandlers, ControlServer
 from shoal.sync import SyncRule
 from shoal.testing import sync_processes
 from shoal.testing.processes import Child, Herd
@@ -61,7 +61,7 @@ def enter(address: str, name: str) -> ElasticWorld:
     """In a worker's process: its place in the fleet of this control endpoint."""
     torch.set_num_threads(1)
     os.environ["SHOAL_WORKER"] = name
-    link = HttpLink(address, TOKEN, name, "127.0.0.1")
+    link = HttpSupervisorClient(address, TOKEN, name, "127.0.0.1")
     timing = ElasticTimeouts(patience_seconds=60.0, transfer_idle_seconds=4.0)
     return ElasticWorld(link, timing=timing, min_workers=1)
 
@@ -121,8 +121,8 @@ class Place:
         life: Callable[[str, str, Task, str], dict[str, Any]] = take_part,
     ) -> None:
         self.directory, self.task, self._life = directory, task, life
-        self.roster = Roster(start=workers)
-        self.server = ControlServer("127.0.0.1", 0, TOKEN, Verbs(self.roster, dict, dict))
+        self.roster = WorkerRegistry(start=workers)
+        self.server = ControlServer("127.0.0.1", 0, TOKEN, ControlHandlers(self.roster, dict, dict))
         self.server.serve()
         self.herd = Herd(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"})
         coordinator = self.herd.start(sync_processes.coordinate, [0], name="coordinator")

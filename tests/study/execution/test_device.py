@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import torch
 
+from shoal._support.cpu import available_cpus
 from shoal.cli import main
-from shoal.doctor.machine import cores
 from shoal.errors import UsageError
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.device import computing_on, noted, places, settled
@@ -87,7 +87,7 @@ def test_each_gpu_has_one_runner_and_a_killed_ones_goes_to_its_successor(
     assert started == ["cuda:0", "cuda:1", "cuda:1"]
     with pytest.raises(UsageError, match="processes = 3 on 2 GPUs"):
         run_study(spec(), tmp_path / "out", processes=3, device="cuda")
-    assert places("cpu") == cores()
+    assert places("cpu") == available_cpus()
 
 
 def test_engines_and_evaluations_are_on_the_device(

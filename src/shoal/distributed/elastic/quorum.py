@@ -21,7 +21,7 @@ from datetime import timedelta
 from time import monotonic
 from urllib.parse import urlsplit
 
-from shoal.control.base import Link
+from shoal.control.base import SupervisorClient
 from shoal.distributed.base import Position
 from shoal.distributed.elastic import threads
 from shoal.distributed.elastic.timeouts import ElasticTimeouts, Patience
@@ -133,7 +133,7 @@ class Coordinator:
         timing: time constants.
     """
 
-    def __init__(self, link: Link, timing: ElasticTimeouts):
+    def __init__(self, link: SupervisorClient, timing: ElasticTimeouts):
         self._link = link
         self._timing = timing
         self._heart: ManagerServer | None = None

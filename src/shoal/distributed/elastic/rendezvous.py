@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from time import monotonic, sleep
 
-from shoal.control.base import Link
+from shoal.control.base import SupervisorClient
 from shoal.control.client import versions
 from shoal.control.http import join_address, split_address
 from shoal.distributed.base import Change, Membership, StateHolder
@@ -62,7 +62,7 @@ class Enrolment:
 
     def __init__(
         self,
-        link: Link,
+        link: SupervisorClient,
         timing: ElasticTimeouts,
         device: str,
         min_workers: int,

@@ -25,8 +25,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from shoal.control.base import Link
-from shoal.control.coordination_client import BoardClient
+from shoal.control.base import SupervisorClient
+from shoal.control.coordination_client import CoordinationClient
 from shoal.control.http import split_address
 from shoal.distributed.base import (
     Change,
@@ -61,7 +61,7 @@ class ElasticWorld:
 
     def __init__(
         self,
-        link: Link,
+        link: SupervisorClient,
         *,
         timing: ElasticTimeouts | None = None,
         device: str = "cpu",
@@ -94,7 +94,7 @@ class ElasticWorld:
         return self._link.name
 
     @property
-    def link(self) -> Link:
+    def link(self) -> SupervisorClient:
         """This worker's side of the supervisor's control endpoint."""
         return self._link
 
@@ -109,7 +109,7 @@ class ElasticWorld:
         return self._link.token
 
     @property
-    def board(self) -> BoardClient:
+    def board(self) -> CoordinationClient:
         """Where workers that do not meet count together; the supervisor's.
 
         Raises:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from shoal.control.base import Link
+from shoal.control.base import SupervisorClient
 from shoal.distributed.base import World
 
 
-class GroupLink(Link, Protocol):
+class GroupLink(SupervisorClient, Protocol):
     """A worker's link in a run with groups; ``coordinator`` and what it hears of others are its group's."""
 
     @property
@@ -44,7 +44,7 @@ def group_link(world: World) -> GroupLink | None:
 
 
 class FleetLink:
-    """The :class:`~shoal.control.base.Link` of a worker that speaks for its group.
+    """The :class:`~shoal.control.base.SupervisorClient` of a worker that speaks for its group.
 
     Args:
         link: this worker's own.

@@ -9,7 +9,7 @@ from typing import Any, Literal, get_args
 
 import torch
 
-from shoal.doctor.machine import cores
+from shoal._support.cpu import available_cpus
 from shoal.errors import UsageError
 from shoal.study.directory import StudyDirectory
 
@@ -59,7 +59,7 @@ def places(device: str) -> int:
     """How many runner processes this machine has room for: one for each core it may use, or each GPU."""
     if device == "cuda":
         return torch.cuda.device_count()
-    return cores()
+    return available_cpus()
 
 
 @contextmanager
