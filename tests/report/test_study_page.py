@@ -14,10 +14,9 @@ from pathlib import Path
 import pytest
 
 from shoal.errors import UsageError
+from shoal.report.html import render_figures
 from shoal.report.study_notes import by_curve, notes_of
 from shoal.report.study_page import (
-    render_study,
-    rows_as_csv,
     study_figures,
     write_comparison,
     write_study_report,
@@ -349,15 +348,18 @@ def test_steps_too_few_to_resolve_are_told_in_the_end(study: StudyAnalysis):
     assert line.startswith("sgd at batch 4, 64: fewer than 20 steps") and "harder goal" in line
 
 
-def test_validation_noise_and_noise_scale_get_their_tables(study: StudyAnalysis):
+def test_validation_noise_and_noise_scale_get_their_tables(
+    study: StudyAnalysis, written, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("shoal.report.html.render_figures", lambda figures: [])
     noise = CurveNoise(curve="sgd", common=0.123, between=0.04, samples=386, searches=10)
     more = replace(study, curve_noise=(noise,))
     assert validation_table(more).rows == [["sgd", "386", "0.12", "0.04", "10"]]
     scale = NoiseScale(value=30.0, interval=Interval(20.0, 44.0), bins=(), measurements=40)
-    text = render_study(more, [], noise_scales={"sgd": scale})
+    text = write_study_report(more, tmp_path, noise_scales={"sgd": scale}).read_text()
     assert 'id="validation"' in text and 'id="noise-scale"' in text
     assert "within a decade" in text
-    assert 'id="noise-scale"' not in render_study(study, [])
+    assert 'id="noise-scale"' not in written.read_text()
 
 
 def test_workloads_are_laid_side_by_side(study: StudyAnalysis, tmp_path: Path):
@@ -400,6 +402,7 @@ def test_a_missing_package_is_named(
     assert not (tmp_path / "none").exists()
 
 
-def test_small_texts():
+def test_small_texts(full: StudyAnalysis):
     assert plain(65536.0) == "65,536" and plain(1e-6) == "1e-06"
-    assert rows_as_csv([{"a": 1}, {"a": 2.5, "b": None}]) == "a,b\n1,\n2.5,\n"
+    figure = replace(figure_named(full, "samples"), rows=[{"a": 1}, {"a": 2.5, "b": None}])
+    assert render_figures([figure])[0].table == "a,b\n1,\n2.5,\n"

@@ -44,8 +44,8 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     import torch
 
     from shoal.launcher.rundir import check_writable
+    from shoal.report.html import require_packages
     from shoal.report.simulation_page import summary_lines, write_simulation
-    from shoal.report.templates import require_packages
     from shoal.simulation.recipe import read_recipe
     from shoal.simulation.simulate import simulate as simulated
 

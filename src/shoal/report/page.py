@@ -2,63 +2,46 @@
 
 from __future__ import annotations
 
-import base64
-import csv
-import io
 import math
-import os
-import re
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from html import escape
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
+from shoal._support.names import format_csv
 from shoal.report.columns import COLUMNS, Row, number
+from shoal.report.figures import overview
+from shoal.report.html import (
+    NARROW_INCHES,
+    WIDE_INCHES,
+    render_svg,
+    write_page,
+)
 from shoal.report.run import MEMBERSHIP, Run, load_run
 from shoal.report.series import sample_range
-from shoal.report.templates import environment
 from shoal.report.wording import clock, count, decimal, duration, headline
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 CSV_ROWS = 20_000
-WIDE, NARROW = 9.2, 4.1
 
 
 def write(directory: Path, run: Run | None = None) -> Path:
-    """Write ``directory/report.html``, of ``run`` if it has been loaded already.
-
-    See :func:`shoal.report.write_run_report`.
-    """
+    """Write ``directory/report.html``. Pass ``run`` if it is already loaded."""
     run = run if run is not None else load_run(directory)
-    text = render(run)
-    path = directory / "report.html"
-    partial = path.with_suffix(f".html.{os.getpid()}.tmp")
-    try:
-        partial.write_text(text, encoding="utf-8")
-        partial.replace(path)
-    finally:
-        partial.unlink(missing_ok=True)
-    return path
 
-
-def render(run: Run) -> str:
-    """The whole page as text.
-
-    Raises:
-        UsageError: matplotlib or jinja2 is not installed.
-    """
-    pages = environment()
-    from shoal.report.figures import overview
+    def draw(width: float) -> Figure:
+        return overview(run, width=width)
 
     lead, rest = _sentences(headline(run))
     titles = [event_title(row) for row in run.events]
-    return pages.get_template("run.html.j2").render(
+    return write_page(
+        directory,
+        "run.html.j2",
         name=run.name,
         lead=lead,
         rest=rest,
@@ -66,10 +49,10 @@ def render(run: Run) -> str:
         dataset=str(run.summary.get("dataset") or ""),
         began=_began(run),
         notes=run.notes,
-        wide=svg(overview(run, width=WIDE), "wide", titles, headline(run)),
-        narrow=svg(overview(run, width=NARROW), "narrow", titles, headline(run)),
+        wide=render_svg(draw, WIDE_INCHES, "wide", headline(run), titles),
+        narrow=render_svg(draw, NARROW_INCHES, "narrow", headline(run), titles),
         has_steps=len(run.steps) > 0,
-        csv=_data_uri(steps_csv(run)),
+        csv=steps_csv(run),
         csv_every=_csv_every(run),
         events=[_event(row) for row in run.events if row["kind"] != "checkpoint"],
         checkpoints=_checkpoints(run),
@@ -78,8 +61,6 @@ def render(run: Run) -> str:
         rounds=_rounds(run),
         workers=_workers(run),
         config=_config(run.config),
-        version=_version(),
-        written=time.strftime("%Y-%m-%d %H:%M", time.localtime()),
     )
 
 
@@ -87,40 +68,6 @@ def _sentences(text: str) -> tuple[str, str]:
     """The headline's first clause and the rest of it, each as a sentence of its own."""
     lead, _, rest = text.rstrip(".").partition("; ")
     return f"{lead}.", f"{rest[:1].upper()}{rest[1:]}." if rest else ""
-
-
-def svg(figure: Figure, prefix: str, titles: Sequence[str], label: str) -> str:
-    """A figure as inline SVG that scales with the page and shares no id with another one.
-
-    Args:
-        figure: any matplotlib figure.
-        prefix: put before every id, since two inline drawings in one page share one space of ids.
-        titles: text shown when a pointer rests on the mark of the event with that number.
-        label: what the drawing shows, for those who cannot see it.
-    """
-    import matplotlib
-
-    buffer = io.StringIO()
-    settings: dict[Any, Any] = {
-        "svg.fonttype": "none",
-        "svg.hashsalt": prefix,
-        "path.simplify": True,
-    }
-    with matplotlib.rc_context(settings):
-        figure.savefig(buffer, format="svg", metadata={"Date": None, "Creator": None})
-    text = buffer.getvalue()
-    text = text[text.index("<svg") :]
-    text = re.sub(r"<metadata>.*?</metadata>\s*", "", text, flags=re.DOTALL)
-    text = re.sub(r'\bid="', f'id="{prefix}-', text)
-    text = re.sub(r'(href="#|url\(#)', rf"\1{prefix}-", text)
-    text = re.sub(
-        rf'<g id="{prefix}-event-(\d+)-[^"]*">',
-        lambda found: f"{found[0]}<title>{escape(titles[int(found[1])])}</title>",
-        text,
-    )
-    text = re.sub(r'(<svg\b[^>]*?)\s(?:width|height)="[^"]*"', r"\1", text, count=1)
-    text = re.sub(r'(<svg\b[^>]*?)\s(?:width|height)="[^"]*"', r"\1", text, count=1)
-    return text.replace("<svg", f'<svg role="img" aria-label="{escape(label)}"', 1).strip()
 
 
 def event_title(row: Row) -> str:
@@ -140,21 +87,13 @@ def event_title(row: Row) -> str:
 
 def steps_csv(run: Run) -> str:
     """The table behind the figures, one row per committed step (thinned evenly when very long)."""
-    buffer = io.StringIO()
-    writer = csv.writer(buffer, lineterminator="\n")
-    writer.writerow(COLUMNS)
     columns = [getattr(run.steps, name)[:: _csv_every(run)] for name in COLUMNS]
-    for values in zip(*columns, strict=True):
-        writer.writerow(["" if np.isnan(value) else f"{value:.10g}" for value in values])
-    return buffer.getvalue()
+    cells = [["" if np.isnan(value) else f"{value:.10g}" for value in column] for column in columns]
+    return format_csv([COLUMNS, *zip(*cells, strict=True)])
 
 
 def _csv_every(run: Run) -> int:
     return max(1, math.ceil(len(run.steps) / CSV_ROWS))
-
-
-def _data_uri(text: str) -> str:
-    return "data:text/csv;base64," + base64.b64encode(text.encode()).decode()
 
 
 def _standing(run: Run) -> str:
@@ -315,12 +254,3 @@ def _value(value: object) -> str:
     if isinstance(value, (list, tuple)):
         return ", ".join(_value(part) for part in value)
     return str(value)
-
-
-def _version() -> str:
-    from importlib.metadata import PackageNotFoundError, version
-
-    try:
-        return version("shoal")
-    except PackageNotFoundError:
-        return ""

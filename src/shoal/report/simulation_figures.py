@@ -6,11 +6,11 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from shoal.report.html import PageFigure
 from shoal.report.marks import FAINT, MARKS
 from shoal.report.study_style import (
     COLOURS,
     Row,
-    StudyFigure,
     is_narrow,
     legend,
     looks,
@@ -53,7 +53,7 @@ def models_of(run: SimulatedRun) -> list[str]:
     return list(dict.fromkeys(name for e in run.evaluations for name in e.scores))
 
 
-def error_figure(runs: Runs) -> StudyFigure:
+def error_figure(runs: Runs) -> PageFigure:
     """Error against samples, bytes and virtual seconds; with one run a line for each of its models."""
     metric = metric_of(runs)
     lines = _lines(runs, metric)
@@ -93,7 +93,7 @@ def error_figure(runs: Runs) -> StudyFigure:
         return figure
 
     rows: list[Row] = [row for found in lines.values() for row in found]
-    return StudyFigure(
+    return PageFigure(
         name="error",
         title="Error against samples, bytes and virtual time",
         caption=_error_caption(runs, target),
@@ -146,7 +146,7 @@ def bytes_in_words(value: float, _: object = None) -> str:
     return f"{value:.0f} B"
 
 
-def idle_figure(runs: Runs) -> StudyFigure:
+def idle_figure(runs: Runs) -> PageFigure:
     """How each worker spent its time."""
     rows: list[Row] = [
         {
@@ -187,7 +187,7 @@ def idle_figure(runs: Runs) -> StudyFigure:
     )
     if many > _MOST_BARS:
         caption += f" The first {_MOST_BARS} of {many} workers; the table has all."
-    return StudyFigure(
+    return PageFigure(
         name="idle", title="How workers spent their time", caption=caption, draw=draw, rows=rows
     )
 
@@ -203,7 +203,7 @@ def _whole_ticks(axes: Axes, numbers: Sequence[int]) -> None:
     axes.set_xticks(places, [str(numbers[place]) for place in places])
 
 
-def membership_figure(runs: Runs) -> StudyFigure:
+def membership_figure(runs: Runs) -> PageFigure:
     """When each worker was there, and who led."""
     rows: list[Row] = [
         {
@@ -230,7 +230,7 @@ def membership_figure(runs: Runs) -> StudyFigure:
         legend(figure, axes[0])
         return figure
 
-    return StudyFigure(
+    return PageFigure(
         name="membership",
         title="Who was there, and who led",
         caption=(

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import math
-import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from shoal._support.fs import write_json
+from shoal.report.html import (
+    PageTable,
+    write_page,
+)
 from shoal.report.simulation_figures import (
     Runs,
     bytes_in_words,
@@ -17,15 +20,6 @@ from shoal.report.simulation_figures import (
     metric_of,
     models_of,
 )
-from shoal.report.study_page import (
-    Drawn,
-    drawn,
-    write_figures,
-    write_whole,
-)
-from shoal.report.study_style import StudyFigure
-from shoal.report.study_text import Table
-from shoal.report.templates import FOLDER, environment
 from shoal.report.wording import count, decimal, duration
 from shoal.simulation.record import SIMULATED, SimulatedRun
 
@@ -52,51 +46,26 @@ def write_simulation(name: str, runs: Mapping[str, SimulatedRun], out_dir: Path)
         UsageError: matplotlib or jinja2 is not installed.
         OSError: it cannot be written.
     """
-    figures = [drawn(figure) for figure in simulation_figures(runs)]
-    page = render_simulation(name, runs, figures)
     document = {
         "name": name,
         "simulated": SIMULATED,
         "runs": {key: run.to_dict() for key, run in runs.items()},
     }
-    write_whole(out_dir / "result.json", json.dumps(document, indent=1, allow_nan=False) + "\n")
-    write_figures(figures, out_dir / "figures")
-    return write_whole(out_dir / "report.html", page)
-
-
-def simulation_figures(runs: Runs) -> list[StudyFigure]:
-    """Every figure, in the order of the page."""
-    return [error_figure(runs), idle_figure(runs), membership_figure(runs)]
-
-
-def render_simulation(name: str, runs: Runs, figures: Sequence[Drawn] | None = None) -> str:
-    """The whole page as text.
-
-    Args:
-        name: of the recipe.
-        runs: by name.
-        figures: those of :func:`simulation_figures` by default.
-
-    Raises:
-        UsageError: matplotlib or jinja2 is not installed.
-    """
-    pages = environment()
-    study = (FOLDER / "study.html.j2").read_text(encoding="utf-8")
-    style = study[study.index("<style>") : study.index("</style>") + len("</style>")]
-    chosen = [drawn(f) for f in simulation_figures(runs)] if figures is None else figures
-    return pages.get_template("simulation.html.j2").render(
+    write_json(out_dir / "result.json", document, indent=1)
+    return write_page(
+        out_dir,
+        "simulation.html.j2",
         name=name,
-        style=style,
         lead=_lead(runs),
-        simulated=SIMULATED[0].upper() + SIMULATED[1:] + ".",
         findings=summary_lines(runs) if len(runs) > 1 else [],
-        notes=[f"{key}: {note}" for key, run in runs.items() for note in run.notes],
-        figures=chosen,
+        notes=[
+            f"{SIMULATED[0].upper()}{SIMULATED[1:]}.",
+            *(f"{key}: {note}" for key, run in runs.items() for note in run.notes),
+        ],
+        figures=[error_figure(runs), idle_figure(runs), membership_figure(runs)],
         tables=[cost_table(runs), score_table(runs), account_table(runs), *_reached_tables(runs)],
         limits=_LIMITS,
         settings={key: _flat(run.settings) for key, run in runs.items()},
-        written=time.strftime("%Y-%m-%d %H:%M", time.localtime()),
-        version=_version(),
     )
 
 
@@ -127,7 +96,7 @@ def _lead(runs: Runs) -> str:
     return f"{len(runs)} simulated runs of up to {many} virtual workers."
 
 
-def cost_table(runs: Runs) -> Table:
+def cost_table(runs: Runs) -> PageTable:
     """Time, idle shares and bytes of each run."""
     rows = [
         [
@@ -144,7 +113,7 @@ def cost_table(runs: Runs) -> Table:
         ]
         for name, run in runs.items()
     ]
-    return Table(
+    return PageTable(
         id="costs",
         title="What it cost (simulated)",
         head=[
@@ -164,7 +133,7 @@ def cost_table(runs: Runs) -> Table:
     )
 
 
-def score_table(runs: Runs) -> Table:
+def score_table(runs: Runs) -> PageTable:
     """The last evaluation of every model."""
     rows: list[list[str]] = []
     metrics: list[str] = []
@@ -172,7 +141,7 @@ def score_table(runs: Runs) -> Table:
         for model, scores in run.evaluations[-1].scores.items() if run.evaluations else ():
             metrics = metrics or list(scores)
             rows.append([name, model.replace("_", " "), *(decimal(scores[m], 4) for m in metrics)])
-    return Table(
+    return PageTable(
         id="scores",
         title="Models at the end",
         head=["Run", "Model", *(m.replace("_", " ") for m in metrics)],
@@ -184,7 +153,7 @@ def score_table(runs: Runs) -> Table:
     )
 
 
-def account_table(runs: Runs) -> Table:
+def account_table(runs: Runs) -> PageTable:
     """Samples drawn, used, discarded; rounds lost; pulls in the background."""
     rows = [
         [
@@ -201,7 +170,7 @@ def account_table(runs: Runs) -> Table:
         ]
         for name, run in runs.items()
     ]
-    return Table(
+    return PageTable(
         id="account",
         title="Samples and rounds",
         head=[
@@ -221,7 +190,7 @@ def account_table(runs: Runs) -> Table:
     )
 
 
-def _reached_tables(runs: Runs) -> list[Table]:
+def _reached_tables(runs: Runs) -> list[PageTable]:
     targets = {run.target for run in runs.values() if run.target is not None}
     if not targets:
         return []
@@ -240,7 +209,7 @@ def _reached_tables(runs: Runs) -> list[Table]:
         f"{metric.replace('_', ' ')} ≤ {value:g}" for metric, value in sorted(targets)
     )
     return [
-        Table(
+        PageTable(
             id="reached",
             title=f"When the target was reached: {words}",
             head=["Run", "Model", "Samples", "Virtual time", "Bytes"],
@@ -270,12 +239,3 @@ def _flat(values: Mapping[str, object], under: str = "") -> list[tuple[str, str]
             text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
             found.append((f"{under}{key}".replace("_", " "), text))
     return found
-
-
-def _version() -> str:
-    from importlib.metadata import PackageNotFoundError, version
-
-    try:
-        return version("shoal")
-    except PackageNotFoundError:
-        return ""

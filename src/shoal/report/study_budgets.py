@@ -8,26 +8,18 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from shoal.report.html import PageFigure
 from shoal.report.marks import INK
 from shoal.report.study_curves import BATCH
 from shoal.report.study_notes import by_curve
-from shoal.report.study_style import (
-    Row,
-    StudyFigure,
-    legend,
-    looks,
-    name_axes,
-    panels,
-    power_axis,
-    title,
-)
+from shoal.report.study_style import Row, legend, looks, name_axes, panels, power_axis, title
 from shoal.study.analysis.results import StudyAnalysis
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-def trials_figure(study: StudyAnalysis) -> StudyFigure:
+def trials_figure(study: StudyAnalysis) -> PageFigure:
     """S from fewer trials, and the expected best of n."""
     goal = study.main
     keys = {str(s.key): s.key for s in goal.summaries}
@@ -58,7 +50,7 @@ def trials_figure(study: StudyAnalysis) -> StudyFigure:
         for e in goal.expected
     ]
     warned = by_curve(study.still_falls)
-    return StudyFigure(
+    return PageFigure(
         name="trials",
         title="Would more trials help?",
         caption=(
@@ -133,11 +125,11 @@ def _draw_trials(study: StudyAnalysis, width: float) -> Figure:
     return figure
 
 
-def budget_figure(study: StudyAnalysis) -> StudyFigure | None:
+def budget_figure(study: StudyAnalysis) -> PageFigure | None:
     """Best error against the batch under step and sample budgets; None unless the study was full."""
     if not study.best_errors:
         return None
-    return StudyFigure(
+    return PageFigure(
         name="budgets",
         title="The best error a budget buys",
         caption=(

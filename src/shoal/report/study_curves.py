@@ -9,17 +9,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from shoal.report.html import PageFigure
 from shoal.report.marks import INK, MUTED
-from shoal.report.study_style import (
-    Look,
-    Row,
-    StudyFigure,
-    legend,
-    looks,
-    name_axes,
-    panels,
-    power_axis,
-)
+from shoal.report.study_style import Look, Row, legend, looks, name_axes, panels, power_axis
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 
 if TYPE_CHECKING:
@@ -29,14 +21,14 @@ if TYPE_CHECKING:
 STEPS, BATCH = "steps to the goal, S", "batch (samples)"
 
 
-def steps_figures(study: StudyAnalysis) -> list[StudyFigure]:
+def steps_figures(study: StudyAnalysis) -> list[PageFigure]:
     """S against the batch, a figure per curve, for the first goal."""
-    found: list[StudyFigure] = []
+    found: list[PageFigure] = []
     styles = looks(study.main.curves)
     for curve in study.main.curves:
         goal = study.main
         found.append(
-            StudyFigure(
+            PageFigure(
                 name=f"steps-{curve}",
                 title=f"Steps to the goal: {curve}",
                 caption=(

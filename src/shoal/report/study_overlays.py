@@ -9,18 +9,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from shoal.report.html import PageFigure
 from shoal.report.marks import FAINT, MUTED
 from shoal.report.study_curves import BATCH, STEPS, draw_points, perfect_level, say
-from shoal.report.study_style import (
-    Row,
-    StudyFigure,
-    legend,
-    looks,
-    name_axes,
-    panels,
-    power_axis,
-    title,
-)
+from shoal.report.study_style import Row, legend, looks, name_axes, panels, power_axis, title
 from shoal.study.analysis.finding import number
 from shoal.study.analysis.fit import TradeoffFit
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
@@ -29,7 +21,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-def goals_figure(study: StudyAnalysis) -> StudyFigure | None:
+def goals_figure(study: StudyAnalysis) -> PageFigure | None:
     """S for every goal, a panel per curve; None with one goal."""
     if len(study.goals) < 2:
         return None
@@ -44,7 +36,7 @@ def goals_figure(study: StudyAnalysis) -> StudyFigure | None:
         for goal in study.goals
         for cell in goal.cells
     ]
-    return StudyFigure(
+    return PageFigure(
         name="goals",
         title="Other goals",
         caption=(
@@ -82,16 +74,16 @@ def _draw_goals(study: StudyAnalysis, width: float) -> Figure:
     return figure
 
 
-def overlay_figures(study: StudyAnalysis) -> list[StudyFigure]:
+def overlay_figures(study: StudyAnalysis) -> list[PageFigure]:
     """All curves on one pair of axes: as they are, and normalised; none with one curve."""
     if len(study.main.curves) < 2:
         return []
     return [optimizers_figure(study.main), comparison_figure({"": study.main}, name="comparison")]
 
 
-def optimizers_figure(goal: GoalAnalysis) -> StudyFigure:
+def optimizers_figure(goal: GoalAnalysis) -> PageFigure:
     """S of every curve of one goal, not normalised."""
-    return StudyFigure(
+    return PageFigure(
         name="optimizers",
         title="Side by side",
         caption=(
@@ -129,7 +121,7 @@ def _draw_optimizers(goal: GoalAnalysis, width: float) -> Figure:
     return figure
 
 
-def comparison_figure(goals: Mapping[str, GoalAnalysis], *, name: str) -> StudyFigure:
+def comparison_figure(goals: Mapping[str, GoalAnalysis], *, name: str) -> PageFigure:
     """Curves of one or several studies, each divided by its least samples.
 
     Args:
@@ -156,7 +148,7 @@ def comparison_figure(goals: Mapping[str, GoalAnalysis], *, name: str) -> StudyF
                     "censored": len(cell.censored_at),
                 }
             )
-    return StudyFigure(
+    return PageFigure(
         name=name,
         title="Normalised",
         caption=(
@@ -196,7 +188,7 @@ def _draw_comparison(entries: Sequence[tuple[str, GoalAnalysis, str]], width: fl
     return figure
 
 
-def samples_figure(study: StudyAnalysis) -> StudyFigure:
+def samples_figure(study: StudyAnalysis) -> PageFigure:
     """Samples against steps, with each curve's fitted hyperbola and its borders marked."""
     goal = study.main
     rows: list[Row] = [
@@ -216,7 +208,7 @@ def samples_figure(study: StudyAnalysis) -> StudyFigure:
         for curve, fit in goal.fits.items()
         if fit is not None and fit.is_usable
     )
-    return StudyFigure(
+    return PageFigure(
         name="samples",
         title="What a step costs in samples",
         caption=(

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from shoal.report.html import PageFigure
 from shoal.report.marks import FAINT, INK, MUTED
 from shoal.report.study_curves import BATCH, say
 from shoal.report.study_style import (
@@ -16,7 +17,6 @@ from shoal.report.study_style import (
     MISSED,
     REACHED,
     Row,
-    StudyFigure,
     legend,
     looks,
     name_axes,
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-def optima_figures(study: StudyAnalysis) -> list[StudyFigure]:
+def optima_figures(study: StudyAnalysis) -> list[PageFigure]:
     """Best effective learning rate, learning rate and momentum against the batch, a figure per curve."""
     goal = study.main
-    found: list[StudyFigure] = []
+    found: list[PageFigure] = []
     for curve in goal.curves:
         points = [o for o in goal.optima if o.curve == curve]
         if not points:
@@ -60,7 +60,7 @@ def optima_figures(study: StudyAnalysis) -> list[StudyFigure]:
             if s.winner is not None
         ]
         found.append(
-            StudyFigure(
+            PageFigure(
                 name=f"optima-{curve}",
                 title=f"Best settings: {curve}",
                 caption=(
@@ -174,10 +174,10 @@ def _draw_rules(axes: Axes, batches: Sequence[float], best: Sequence[float]) -> 
         axes.plot(batches, values, color=MUTED, linewidth=1.0, linestyle=style, label=label)
 
 
-def scatter_figures(study: StudyAnalysis) -> list[StudyFigure]:
+def scatter_figures(study: StudyAnalysis) -> list[PageFigure]:
     """Every trial's setting and how it ended, per curve; per budget too where the study was full."""
     goal = study.main
-    found: list[StudyFigure] = []
+    found: list[PageFigure] = []
     for curve in goal.curves:
         searches = goal.of(curve)
         points = [p for s in searches for p in scatter(s)]
@@ -198,8 +198,8 @@ def _scatter_figure(
     points: Sequence[ScatterPoint],
     suffix: str,
     words: str,
-) -> StudyFigure:
-    return StudyFigure(
+) -> PageFigure:
+    return PageFigure(
         name=f"scatter-{curve}{suffix}",
         title=f"Where trials ended {words}: {curve}",
         caption=(
@@ -296,10 +296,10 @@ def _draw_outcomes(axes: Axes, points: Sequence[ScatterPoint], *, flat: bool) ->
     )
 
 
-def space_figures(study: StudyAnalysis) -> list[StudyFigure]:
+def space_figures(study: StudyAnalysis) -> list[PageFigure]:
     """Whether ranges were wide enough: steps of every crossing trial over each searched coordinate."""
     goal = study.main
-    found: list[StudyFigure] = []
+    found: list[PageFigure] = []
     for curve, names in study.parameters.items():
         searches = goal.of(curve)
         for axis, name in enumerate(names):
@@ -322,7 +322,7 @@ def space_figures(study: StudyAnalysis) -> list[StudyFigure]:
                 if t.is_feasible and t.has_crossed and len(t.trial.unit) > axis
             ]
             found.append(
-                StudyFigure(
+                PageFigure(
                     name=f"space-{curve}-{name}",
                     title=f"Was the range wide enough: {name} of {curve}",
                     caption=(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -20,25 +20,6 @@ REACHED, MISSED, DIVERGED, BEST = "#2369bd", "#c8281e", "#1b1b1b", "#f2c230"
 Row = Mapping[str, object]
 
 _FEW_TICKS = 3
-
-
-@dataclass(frozen=True, kw_only=True)
-class StudyFigure:
-    """One figure of a study's page.
-
-    Args:
-        name: of its files and in the page's addresses: letters, digits, ``-`` and ``_``.
-        title: above it.
-        caption: what is drawn and how it was computed.
-        draw: makes it at a width in inches; below 6 laid out for a phone.
-        rows: the tidy table behind it.
-    """
-
-    name: str
-    title: str
-    caption: str
-    draw: Callable[[float], Figure]
-    rows: Sequence[Row]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
+from shoal.report.html import (
+    PageTable,
+)
 from shoal.report.wording import count, decimal
 from shoal.study.analysis.boundaries import Place
 from shoal.study.analysis.confirmation import Confirmed
@@ -17,26 +19,7 @@ from shoal.study.analysis.regimes import Border
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 
 
-@dataclass(frozen=True, kw_only=True)
-class Table:
-    """A table as texts; the first column is words, the others numbers.
-
-    Args:
-        id: of its section.
-        title: above it.
-        head: names of the columns.
-        rows: texts, as many as ``head``.
-        note: under it; may be empty.
-    """
-
-    id: str
-    title: str
-    head: Sequence[str]
-    rows: Sequence[Sequence[str]]
-    note: str = ""
-
-
-def steps_table(goal: GoalAnalysis) -> Table:
+def steps_table(goal: GoalAnalysis) -> PageTable:
     """S and S_conf at every curve and batch."""
     confirmed = {(c.curve, c.global_batch): c for c in goal.confirmed}
     void = {(key.curve, key.global_batch, key.repeat) for key in goal.void}
@@ -62,7 +45,7 @@ def steps_table(goal: GoalAnalysis) -> Table:
                 "; ".join(flags) or "–",
             ]
         )
-    return Table(
+    return PageTable(
         id="steps",
         title="Steps to the goal",
         head=[
@@ -122,9 +105,9 @@ def _mean_of(values: Sequence[int | None]) -> str:
     return count(math.exp(sum(map(math.log, known)) / len(known)))
 
 
-def audit_table(study: StudyAnalysis) -> Table:
+def audit_table(study: StudyAnalysis) -> PageTable:
     """S of trials feasible at S beside S of those feasible over the whole budget."""
-    return Table(
+    return PageTable(
         id="audit",
         title="Trials that diverge after S",
         head=["Search", "S, feasible at S", "S, feasible over the budget", "Trials that last"],
@@ -144,7 +127,7 @@ def audit_table(study: StudyAnalysis) -> Table:
     )
 
 
-def fit_table(goal: GoalAnalysis) -> Table:
+def fit_table(goal: GoalAnalysis) -> PageTable:
     """The fit and the borders of every curve."""
     rows: list[list[str]] = []
     reasons: list[str] = []
@@ -170,7 +153,7 @@ def fit_table(goal: GoalAnalysis) -> Table:
                 _lack(fit),
             ]
         )
-    return Table(
+    return PageTable(
         id="fit",
         title="The trade-off",
         head=[
@@ -231,7 +214,7 @@ def _lack(fit: TradeoffFit) -> str:
     return f"{word}\n(p = {fit.lack_of_fit.p_value:.2g})"
 
 
-def comparison_table(goal: GoalAnalysis) -> Table:
+def comparison_table(goal: GoalAnalysis) -> PageTable:
     """Every pair of curves: the ratio, its interval, the verdict."""
     rows: list[list[str]] = []
     for (one, two), found in goal.comparisons.items():
@@ -251,7 +234,7 @@ def comparison_table(goal: GoalAnalysis) -> Table:
                     verdict,
                 ]
             )
-    return Table(
+    return PageTable(
         id="comparison",
         title="Different, equivalent, or not resolved",
         head=["Curves", "What", "Ratio", "95 % interval", "Verdict"],
@@ -263,9 +246,9 @@ def comparison_table(goal: GoalAnalysis) -> Table:
     )
 
 
-def validation_table(study: StudyAnalysis) -> Table:
+def validation_table(study: StudyAnalysis) -> PageTable:
     """What another validation set of the same size would do to S."""
-    return Table(
+    return PageTable(
         id="validation",
         title="Another validation set",
         head=[
@@ -287,7 +270,7 @@ def validation_table(study: StudyAnalysis) -> Table:
     )
 
 
-def noise_scale_table(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> Table:
+def noise_scale_table(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> PageTable:
     """The gradient noise scale beside the measured B_crit."""
     rows: list[list[str]] = []
     for curve, scale in scales.items():
@@ -308,7 +291,7 @@ def noise_scale_table(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> T
                 verdict,
             ]
         )
-    return Table(
+    return PageTable(
         id="noise-scale",
         title="The gradient noise scale",
         head=["Curve", "B_simple", "95 % interval", "B_crit", "Measurements", "Verdict"],
@@ -321,7 +304,7 @@ def noise_scale_table(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> T
     )
 
 
-def edge_table(goal: GoalAnalysis) -> Table:
+def edge_table(goal: GoalAnalysis) -> PageTable:
     """Where the best settings lie in their ranges."""
     rows = [
         [
@@ -336,7 +319,7 @@ def edge_table(goal: GoalAnalysis) -> Table:
         for (curve, batch), edges in goal.edges.items()
         for edge in edges
     ]
-    return Table(
+    return PageTable(
         id="edges",
         title="Ranges",
         head=[
