@@ -22,7 +22,6 @@ from shoal.simulation.crew import Crew, Member
 from shoal.simulation.pricing import messages, price_of
 from shoal.sync.apart import Apart, check_apart
 from shoal.sync.contract import Outcome, Signals, SyncRule
-from shoal.sync.leader import Leader
 from shoal.sync.policies import merge_momentum
 from shoal.sync.traffic import SCORE_BYTES, Transfer
 
@@ -111,7 +110,7 @@ def check_background(rule: SyncRule[Any]) -> None:
         UsageError: the rule's rounds take all workers together, or a policy needs more than a snapshot.
     """
     check_apart(rule)
-    if not isinstance(rule, Leader):
+    if not rule.capabilities.follows_leader:
         return
     if rule.momentum_policy == "interpolate" or rule.statistics_policy == "mean":
         raise UsageError(
@@ -119,9 +118,9 @@ def check_background(rule: SyncRule[Any]) -> None:
             f"{rule.statistics_policy!r}; snapshots hold weights and a leader's statistics; use 'keep' or "
             "'reset', and 'own', 'leader' or 'recompute'"
         )
-    if rule.anchor > 0:
+    if rule.capabilities.anchored:
         raise UsageError(
-            f"trigger = 'background' with anchor = {rule.anchor:g}; an anchor is kept between rounds that all "
+            f"trigger = 'background' with {rule!r}; an anchor is kept between rounds that all "
             "hold together; use anchor = 0, or trigger = 'fixed'"
         )
 
@@ -220,7 +219,7 @@ class BackgroundRun(Alone):
         stack = self.crew.stack
         item = 2 if self.crew.setup.wire == "bf16" else stack.parameters.element_size()
         size = stack.layout.numbers * item
-        if getattr(self.rule, "statistics_policy", "own") == "leader":
+        if self.rule.statistics_policy == "leader":
             size += sum(b[0].numel() * b.element_size() for b in stack.buffers.values())
         return size
 
@@ -284,7 +283,7 @@ class BackgroundRun(Alone):
         crew, number = self.crew, self.crew.members[row].number
         return replace(
             self.signals[number],
-            scores=crew.scores(getattr(self.rule, "score", "own"), row),
+            scores=crew.scores(self.rule.capabilities.score, row),
             judge=self._judge(row),
         )
 

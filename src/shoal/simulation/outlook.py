@@ -75,7 +75,7 @@ def outlook(rule: SyncRule[Any], state: Counters, x: Tensor, exchange: Stacked) 
 
 def reduces(rule: SyncRule[Any], state: Counters, x: Tensor, exchange: Stacked) -> bool:
     """Whether the rule exchanges gradients in the next step."""
-    if type(rule).reduce_gradients is SyncRule.reduce_gradients:
+    if not rule.reduces_gradients:
         return False
     if rule.period is None:
         return True

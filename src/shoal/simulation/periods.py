@@ -24,7 +24,7 @@ class Periods:
 
     def __init__(self, crew: Crew) -> None:
         self._crew = crew
-        self.delay: int = getattr(crew.setup.rule, "delay", 0)
+        self.delay: int = crew.setup.rule.capabilities.delay
         self.arrivals: Mapping[int, float] = {}
         self._carried_over = 0
 

@@ -18,7 +18,7 @@ from shoal.simulation.periods import Periods
 from shoal.simulation.record import SimulatedRun
 from shoal.simulation.training import Work
 from shoal.sync.choice import ScoreName
-from shoal.sync.contract import Outcome, Signals, SyncRule
+from shoal.sync.contract import Outcome, Signals
 from shoal.sync.policies import Carried as Held
 from shoal.sync.policies import carry as follow
 from shoal.sync.stacked import Stacked
@@ -106,7 +106,7 @@ class Rounds:
 
     @property
     def _is_gradient_rule(self) -> bool:
-        return type(self.rule).reduce_gradients is not SyncRule.reduce_gradients
+        return self.rule.reduces_gradients
 
     # -- arithmetic ---------------------------------------------------------------------------------
 
@@ -285,7 +285,7 @@ class Rounds:
 
     def _signals(self) -> Signals:
         crew, rule = self.crew, self.rule
-        asked: ScoreName = getattr(rule, "score", "own")
+        asked: ScoreName = rule.capabilities.score
         scores = crew.scores(asked)
         return Signals(
             lr=crew.lr,

@@ -215,7 +215,7 @@ class Setup:
     @property
     def group_count(self) -> int:
         """Groups the workers form."""
-        return getattr(self.rule, "groups", 1) if self.groups is None else self.groups
+        return self.rule.capabilities.groups if self.groups is None else self.groups
 
     @property
     def capacity(self) -> int:

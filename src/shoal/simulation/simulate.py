@@ -8,7 +8,6 @@ from shoal.simulation.record import SimulatedRun
 from shoal.simulation.rounds import Rounds
 from shoal.simulation.server import ServerRun
 from shoal.simulation.setup import Setup
-from shoal.sync.independent import Independent
 
 
 def simulate(setup: Setup) -> SimulatedRun:
@@ -48,4 +47,4 @@ def run_crew(crew: Crew) -> SimulatedRun:
     check_background(rule)
     if rule.center_at == "server":
         return ServerRun(crew).run()
-    return (Rounds if isinstance(rule, Independent) else BackgroundRun)(crew).run()
+    return (BackgroundRun if rule.capabilities.follows_leader else Rounds)(crew).run()

@@ -2,7 +2,7 @@
 
 from shoal.sync.allreduce import AllReduce
 from shoal.sync.bmuf import BMUF
-from shoal.sync.contract import Event, Exchange, Outcome, Pull, Signals, SyncRule
+from shoal.sync.contract import Event, Exchange, Outcome, Pull, RuleCapabilities, Signals, SyncRule
 from shoal.sync.diloco import DiLoCo
 from shoal.sync.downpour import Downpour
 from shoal.sync.eamsgd import EAMSGD
@@ -37,6 +37,7 @@ __all__ = [
     "Outcome",
     "PowerSGD",
     "Pull",
+    "RuleCapabilities",
     "ShippedRule",
     "Signals",
     "SlowMo",

@@ -83,7 +83,12 @@ def check_apart(rule: SyncRule[Any]) -> None:
     Raises:
         UsageError: the rule has no leader to follow, and no server to visit.
     """
-    if rule.name in ("leader", "independent") or rule.center_at == "server":
+    if rule.capabilities.follows_leader and type(rule).own_scores is SyncRule.own_scores:
+        raise UsageError(
+            f"{type(rule).__name__} must implement own_scores() to follow a leader with "
+            "trigger='background', because workers publish their scores before a round."
+        )
+    if rule.capabilities.supports_async or rule.center_at == "server":
         return
     raise UsageError(
         f"trigger = 'background' with sync = {type(rule).__name__}, whose rounds take all workers together; "

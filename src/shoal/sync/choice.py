@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from math import fsum, inf, isfinite, nan
-from typing import Literal
 
 import torch
 from torch import Tensor
 
 from shoal.errors import DivergedError, UsageError
-
-ScoreName = Literal["auto", "own", "probe", "held_out"]
+from shoal.sync.contract import ScoreName
 
 LOCK_IN_SHARE = 0.8
 """Above this share of all rounds one worker leads too often."""

@@ -33,6 +33,7 @@ from shoal.sync.states import Counters, StateValue, counted, from_values, to_val
 
 StateT = TypeVar("StateT", bound=Counters)
 
+ScoreName = Literal["auto", "own", "probe", "held_out"]
 CenterPlace = Literal["state", "server"]
 MomentumPolicy = Literal["keep", "reset", "interpolate"]
 StatisticsPolicy = Literal["own", "leader", "mean", "recompute"]
@@ -206,6 +207,51 @@ class Outcome(Generic[StateT]):
     is_round: bool = False
 
 
+@dataclass(frozen=True, kw_only=True)
+class RuleCapabilities:
+    """What a sync rule can do, and what it needs from the training loop or simulator.
+
+    Attributes:
+        default_output: The model that a run evaluates and saves by default. With ``"leader"``,
+            checkpoints and joining workers also get the best worker's weights.
+        follows_leader: A round moves workers toward the one with the lowest ``own_scores``.
+        recovers_nonfinite: Workers share no averaged state, so one worker's non-finite weights do not
+            spread and the run continues. A rule that also follows a leader must score such weights
+            as ``inf`` and replace them with the leader's.
+        supports_async: The rule works with ``trigger="background"``, where a round can call only
+            ``scores`` and ``from_workers``. Rules with ``center_at == "server"`` need not declare it.
+        supports_groups: The rule works between the groups of ``shoal run --groups``.
+        score: Which loss ranks the workers. Anything but ``"own"`` requests ``Signals.scores``.
+        verify: The rule needs ``Signals.judge``.
+        groups: Number of groups that ``Exchange.group_of`` should form.
+        warmup_steps: A rule with rounds exchanges gradients only in this many initial steps.
+            None means every step, if the rule overrides ``reduce_gradients``.
+        fragments: Number of rounds it takes to exchange the whole model.
+        delay: Steps between a round and the use of its result.
+        anchored: Between rounds, workers keep moving toward the last leader they received.
+        pulls: Pull fractions to log at the start of a run, by name.
+    """
+
+    default_output: Literal["leader", "mean"] = "mean"
+    follows_leader: bool = False
+    recovers_nonfinite: bool = False
+    supports_async: bool = False
+    supports_groups: bool = True
+    score: ScoreName = "own"
+    verify: bool = False
+    groups: int = 1
+    warmup_steps: int | None = None
+    fragments: int = 1
+    delay: int = 0
+    anchored: bool = False
+    pulls: Mapping[str, float] = field(default_factory=dict[str, float])
+
+    @property
+    def replaces_nonfinite(self) -> bool:
+        """Whether a round overwrites non-finite weights with the leader's."""
+        return self.follows_leader and self.recovers_nonfinite
+
+
 class SyncRule(ABC, Generic[StateT]):
     """A sync rule; see the module text for the order of calls.
 
@@ -236,6 +282,45 @@ class SyncRule(ABC, Generic[StateT]):
         places, and each worker may visit it by itself.
         """
         return None
+
+    @property
+    def capabilities(self) -> RuleCapabilities:
+        """What the rule supports and needs.
+
+        Override this with a property or an unannotated class attribute. A dataclass field would
+        become part of :meth:`settings`, which must match the checkpoint's. By default, capabilities
+        are read from the rule's settings of the same name.
+        """
+        names = ("score", "verify", "groups", "warmup_steps", "fragments", "delay")
+        found = {name: getattr(self, name) for name in names if hasattr(self, name)}
+        pulls = ("pull", "global_pull") if found.get("groups", 1) != 1 else ("pull",)
+        # Rules written before capabilities existed opted in by reusing a built-in name.
+        keeps_replicas_apart = self.name in ("leader", "independent")
+        return RuleCapabilities(
+            default_output="leader" if keeps_replicas_apart else "mean",
+            follows_leader=self.name == "leader",
+            recovers_nonfinite=keeps_replicas_apart,
+            supports_async=keeps_replicas_apart,
+            pulls={name: getattr(self, name) for name in pulls if hasattr(self, name)},
+            **found,
+        )
+
+    @property
+    def reduces_gradients(self) -> bool:
+        """Whether the rule overrides :meth:`reduce_gradients`."""
+        return type(self).reduce_gradients is not SyncRule.reduce_gradients
+
+    @property
+    def exchanges_between_rounds(self) -> bool:
+        """Whether gradients, model fragments or delayed results arrive between full rounds."""
+        declared = self.capabilities
+        reduces = self.reduces_gradients and declared.warmup_steps != 0
+        return reduces or declared.fragments > 1 or declared.delay > 0
+
+    @property
+    def needs_lockstep(self) -> bool:
+        """Whether all workers of a synchronous round must have made the same number of steps."""
+        return self.exchanges_between_rounds or type(self).before_step is not SyncRule.before_step
 
     def settings(self) -> dict[str, object]:
         """Its hyper-parameters, in which the workers of a fleet agree, and a run with its checkpoints."""

@@ -9,7 +9,7 @@ import torch
 from torch import Size, Tensor
 
 from shoal.scaling.checks import number_in, whole_number
-from shoal.sync.contract import CenterPlace, Exchange, Outcome, Signals, SyncRule
+from shoal.sync.contract import CenterPlace, Exchange, Outcome, RuleCapabilities, Signals, SyncRule
 from shoal.sync.easgd import elastic_alone
 from shoal.sync.states import PER_ROW, Counters
 
@@ -83,6 +83,11 @@ class EAMSGD(SyncRule[EAMSGDState]):
     def center_at(self) -> CenterPlace:
         """A server has it."""
         return "server"
+
+    @property
+    def capabilities(self) -> RuleCapabilities:
+        """Cannot run between groups, because it moves the weights in every step."""
+        return replace(super().capabilities, supports_groups=False)
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None

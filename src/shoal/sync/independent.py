@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torch import Size, Tensor
 
-from shoal.sync.contract import Exchange, SyncRule
+from shoal.sync.contract import Exchange, RuleCapabilities, SyncRule
 from shoal.sync.states import Counters
 
 
@@ -24,6 +24,16 @@ class Independent(SyncRule[Counters]):
     name = "independent"
     alone = "plain SGD"
     state_type = Counters
+
+    @property
+    def capabilities(self) -> RuleCapabilities:
+        """Workers cannot harm each other, and the best one is the output."""
+        return replace(
+            super().capabilities,
+            default_output="leader",
+            recovers_nonfinite=True,
+            supports_async=True,
+        )
 
     def init(self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None) -> Counters:
         """No state but the count of steps."""

@@ -25,6 +25,7 @@ from shoal.sync.contract import (
     Exchange,
     MomentumPolicy,
     Outcome,
+    RuleCapabilities,
     Signals,
     StatisticsPolicy,
     SyncRule,
@@ -165,6 +166,18 @@ class Leader(SyncRule[LeaderState]):
     def period(self) -> int:
         """``sync_every``."""
         return self.sync_every
+
+    @property
+    def capabilities(self) -> RuleCapabilities:
+        """Follows a leader in every mode, and replaces workers that diverge."""
+        return replace(
+            super().capabilities,
+            default_output="leader",
+            follows_leader=True,
+            recovers_nonfinite=True,
+            supports_async=True,
+            anchored=self.anchor > 0,
+        )
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import isfinite, nan
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from shoal.scaling.checks import number_in
 from shoal.sync.choice import accepts, choose_in_groups
-from shoal.sync.contract import Event, Exchange, Pull
+from shoal.sync.contract import Event, Exchange, Pull, SyncRule
 from shoal.sync.soundness import finite_rows
 
 _PIECE = 2**17
@@ -277,13 +278,12 @@ def pull_scalings(pull: float, lr: float) -> PullScalings:
     return PullScalings(fraction=pull, penalty_weight=pull / lr)
 
 
-def scalings_of(rule: object, lr: float) -> dict[str, PullScalings]:
+def scalings_of(rule: SyncRule[Any], lr: float) -> dict[str, PullScalings]:
     """Every pull of a sync rule toward leaders, by its name; the global one where there are groups.
 
     Args:
         rule: any rule; one without pulls has none.
         lr: learning rate in force; at 0 there is no penalty weight, and nothing is given.
     """
-    names = ("pull", "global_pull") if getattr(rule, "groups", 1) > 1 else ("pull",)
-    pulls = {name: getattr(rule, name) for name in names if hasattr(rule, name)}
+    pulls = rule.capabilities.pulls
     return {name: pull_scalings(float(pull), lr) for name, pull in pulls.items() if lr > 0}

@@ -180,7 +180,7 @@ def check_counter(rule: SyncRule[Any], workers: int) -> None:
     rounds = [number + 1 for number, row in enumerate(rows) if row.is_round]
     if workers == 1 and not rounds:
         return
-    begins = getattr(rule, "warmup_steps", 0)
+    begins = rule.capabilities.warmup_steps or 0
     due = [n for n in range(1, len(rows) + 1) if n > begins and (n - begins) % rule.period == 0]
     _require(rounds == due, rule, f"rounds after steps {rounds}; they are due after {due}")
 
@@ -325,8 +325,8 @@ def check_bytes(
     task, exchange = Task(), Stacked(workers)
     place = begin(rule, task, exchange)
     at_start = exchange.traffic.total_bytes()
-    steps = 4 * (rule.period or 1) * getattr(rule, "fragments", 1)
-    steps += getattr(rule, "warmup_steps", 0)
+    steps = 4 * (rule.period or 1) * rule.capabilities.fragments
+    steps += rule.capabilities.warmup_steps or 0
     walk(rule, task, exchange, place, steps)
     found = exchange.traffic.total_bytes() - at_start
     expected = formula(rule, workers, 4 * NUMBERS, steps)

@@ -121,7 +121,7 @@ class _Worker:
         at, state = rule.before_step(place.state, place.x)
         gradients = task.gradients(at, ranks, place.step)
         signals = task.signals(at, ranks, job.lr)
-        if type(rule).reduce_gradients is not SyncRule.reduce_gradients:
+        if rule.reduces_gradients:
             met = self._meet(None)
             gradients, state = rule.reduce_gradients(state, gradients, met, signals)
         state = rule.observe(state, signals)

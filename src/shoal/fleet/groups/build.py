@@ -50,7 +50,7 @@ def check_between_groups(rule: SyncRule[Any], options: RoundOptions) -> None:
             "sync = AllReduce() in a run with groups; inside a group gradients are averaged anyhow, and "
             "between groups a sync rule acts; pass shoal.init(sync=shoal.sync.Leader(...)), or drop --groups"
         )
-    groups = getattr(rule, "groups", 1)
+    groups = rule.capabilities.groups
     if groups != 1:
         raise UsageError(
             f"sync = {kind}(groups={groups}) in a run with groups; to the rule a group of the run is one "
@@ -71,13 +71,7 @@ def check_between_groups(rule: SyncRule[Any], options: RoundOptions) -> None:
             f"lost = {options.lost!r} in a run with groups; a group trains every sample of its part itself, "
             "whoever of it is lost; leave the argument out"
         )
-    own = type(rule)
-    acts = (
-        own.reduce_gradients is not SyncRule.reduce_gradients
-        and getattr(rule, "warmup_steps", 1) != 0
-    )
-    acts = acts or getattr(rule, "fragments", 1) > 1 or getattr(rule, "delay", 0) > 0
-    if acts or rule.name == "eamsgd":
+    if rule.exchanges_between_rounds or not rule.capabilities.supports_groups:
         raise UsageError(
             f"sync = {rule!r} in a run with groups, where a rule acts in its rounds and not in every step; "
             "use Leader, LocalSGD, SlowMo, DiLoCo without fragments and delay, or EASGD"

@@ -190,7 +190,7 @@ class Delegate:
     ) -> None:
         self.link, self._sent = link, sent
         self._rounds, self._replica, self._device = rounds, replica, device
-        self._holder = FleetHolder(replica, mends=rounds.rule.name in ("leader", "independent"))
+        self._holder = FleetHolder(replica, mends=rounds.rule.capabilities.recovers_nonfinite)
         self._seat: Seat | None = None
         self._seats = 0
         self._meetings = 0
@@ -287,7 +287,7 @@ class Delegate:
             "patient": patient,
             "meetings": self._meetings,
         }
-        if standing.is_blank and self._rounds.rule.name == "leader":
+        if standing.is_blank and self._rounds.rule.capabilities.replaces_nonfinite:
             note["score"] = inf
         meeting = seat.world.meet(note)
         agenda = Agenda(meeting)
@@ -310,7 +310,7 @@ class Delegate:
         tree: dict[str, Any] | None,
     ) -> dict[str, Any]:
         rule = self._rounds.rule
-        replaces = rule.name == "leader" and agenda.has_round
+        replaces = rule.capabilities.replaces_nonfinite and agenda.has_round
         if tree is not None:
             own = self._as_newcomer(tree, seat, unknown=replaces)
         newcomers = agenda.newcomers

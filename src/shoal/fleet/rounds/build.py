@@ -171,7 +171,7 @@ def _background(
             "trigger = 'background' with statistics_policy = 'mean', which is of all workers together; use "
             "'own' or 'leader'"
         )
-    if getattr(rounds.rule, "groups", 1) > 1:
+    if rounds.rule.capabilities.groups > 1:
         raise UsageError(
             f"trigger = 'background' with sync = {rounds.rule!r}; there every worker follows the best of all; "
             "write Leader(groups=1), or use trigger='total-count'"

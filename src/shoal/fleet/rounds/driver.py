@@ -28,8 +28,6 @@ from shoal.sync.stacked import Stacked, Wire
 from shoal.sync.states import BESIDE_WEIGHTS, reseat
 from shoal.sync.traffic import Traffic
 
-# Rules that keep workers apart mend one that is not finite; others spread it.
-_MENDING = ("leader", "independent")
 _LEADERS_TRIED = 2
 
 
@@ -60,7 +58,8 @@ class Rounds:
         """What this worker says of its weights."""
         self.shards = "shared"
         """``"fixed"`` where each worker has its own part of the data."""
-        self._may_reduce = type(rule).reduce_gradients is not SyncRule.reduce_gradients
+        self._may_reduce = rule.reduces_gradients
+        self._warmup_steps = rule.capabilities.warmup_steps
         self.traffic = Traffic(nodes={}, is_listed=False)
         self.led: Led | None = None
         """The model that led in the last round or delivery, for snapshots; None: they hold this worker's."""
@@ -89,7 +88,7 @@ class Rounds:
     @property
     def delivers(self) -> Literal["leader", "mean"]:
         """The model that a fleet under this rule delivers, unless asked for another."""
-        return "leader" if self.rule.name in _MENDING else "mean"
+        return self.rule.capabilities.default_output
 
     @property
     def is_due(self) -> bool:
@@ -99,7 +98,7 @@ class Rounds:
     @property
     def verifies(self) -> bool:
         """Whether followers score a leader themselves."""
-        return self.score.probe is not None and bool(getattr(self.rule, "verify", False))
+        return self.score.probe is not None and self.rule.capabilities.verify
 
     @property
     def reduces(self) -> bool:
@@ -107,7 +106,11 @@ class Rounds:
         if not self._may_reduce or self._state is None:
             return False
         # A rule with rounds may do so in a warm-up only.
-        return self.rule.period is None or self.steps < getattr(self.rule, "warmup_steps", inf)
+        return (
+            self.rule.period is None
+            or self._warmup_steps is None
+            or self.steps < self._warmup_steps
+        )
 
     @property
     def steps_to_round(self) -> int | None:
@@ -175,7 +178,7 @@ class Rounds:
             wire=self._wire,
             traffic=self.traffic,
             key=key,
-            groups=getattr(self.rule, "groups", 1),
+            groups=self.rule.capabilities.groups,
             number=self.number,
         )
 
@@ -220,7 +223,7 @@ class Rounds:
         )
         outcome, carried = self._attempt(exchange, signals)
         exchange.confirm()
-        if self.rule.name not in _MENDING and not bool(finite_rows(outcome.x).all()):
+        if not self.rule.capabilities.recovers_nonfinite and not bool(finite_rows(outcome.x).all()):
             raise DivergedError(
                 f"weights = not finite after the round of {self.rule.name} at step {self.steps}; the rule has "
                 "spread what one worker's were; resume from the last checkpoint with a smaller "

@@ -113,7 +113,7 @@ class WorkerScore:
             check_unprobed(self._rule, has_norm=self._beside.has_norm, shards=shards)
         else:
             signals = replace(signals, judge=self.probe.judge)
-            if getattr(self._rule, "score", "own") != "own":
+            if self._rule.capabilities.score != "own":
                 scores = torch.tensor([self.probe.score()], dtype=torch.float64)
                 signals = replace(signals, scores=scores)
         found = self._rule.own_scores(state, self._flat.x, signals)
@@ -246,13 +246,13 @@ def check_unprobed(rule: SyncRule[Any], *, has_norm: bool, shards: str) -> None:
         UsageError: it scores on them, lets followers judge, or measures statistics.
     """
     call = "call fleet.probe(dataset, loss_fn) before fleet.epochs"
-    asked: ScoreName = getattr(rule, "score", "own")
+    asked: ScoreName = rule.capabilities.score
     if resolve_score(asked, shards=shards) != "own":
         why = "which scores workers on common samples"
         if asked == "auto":
             why = "with shards = 'fixed': by its own loss the worker with the easiest part would always lead"
         raise UsageError(f"sync = {rule!r}, {why}; {call}")
-    if getattr(rule, "verify", False):
+    if rule.capabilities.verify:
         raise UsageError(
             f"sync = {rule!r}: followers score the leader themselves; {call}, so that they have samples for it"
         )

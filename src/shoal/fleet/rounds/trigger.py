@@ -160,17 +160,8 @@ def check_trigger(name: str, rule: SyncRule[Any]) -> None:
         )
     if name == "background":
         check_apart(rule)
-    if name != "total-count":
-        return
-    kind = type(rule)
-    acts = (
-        kind.reduce_gradients is not SyncRule.reduce_gradients
-        and getattr(rule, "warmup_steps", 1) != 0
-    )
-    acts = acts or kind.before_step is not SyncRule.before_step
-    acts = acts or getattr(rule, "fragments", 1) > 1 or getattr(rule, "delay", 0) > 0
-    if acts:
+    if name == "total-count" and rule.needs_lockstep:
         raise UsageError(
-            f"trigger = {name!r} with sync = {kind.__name__}, which acts in every step of all workers, while "
+            f"trigger = {name!r} with sync = {type(rule).__name__}, which acts in every step of all workers, while "
             "here they make unequal numbers of steps; use trigger='fixed'"
         )
