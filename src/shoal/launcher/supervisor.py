@@ -195,7 +195,7 @@ class Supervisor:
             kind = str(row.get("kind", "note"))
             member = self.roster.get(name)
             more = {} if member is None else member.group_field
-            fields = {**more, **{k: v for k, v in row.items() if k != "kind"}, "worker": name}
+            fields = {**more, "worker": name, **{k: v for k, v in row.items() if k != "kind"}}
             self._out.record(kind, **fields)
             if kind == "finish":
                 self._aftermath.finished(name)

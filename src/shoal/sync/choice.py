@@ -182,6 +182,11 @@ class Reign:
         return int(self.led[:, 1].max()) / self.rounds if len(self.led) else 0.0
 
     @property
+    def dominant(self) -> int:
+        """The worker that has led the most rounds."""
+        return int(self.led[self.led[:, 1].argmax(), 0])
+
+    @property
     def is_locked_in(self) -> bool:
         """Whether one worker has led more than 80 % of at least ten rounds."""
         return self.rounds >= LOCK_IN_ROUNDS and self.share > LOCK_IN_SHARE

@@ -332,8 +332,8 @@ class Leader(SyncRule[LeaderState]):
             "share": reign.share,
         }
         events = [Event(kind="round", step=state.steps, values=values)]
-        if reign.is_locked_in and not before.is_locked_in:
-            alarm = {"worker": reign.leader, "share": reign.share, "rounds": reign.rounds}
+        if reign.is_locked_in and not before.is_locked_in and reign.dominant in exchange.members:
+            alarm = {"worker": reign.dominant, "share": reign.share, "rounds": reign.rounds}
             events.append(Event(kind="lock_in", step=state.steps, values=alarm))
         return state, events
 

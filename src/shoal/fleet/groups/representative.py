@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Any, Literal
@@ -23,7 +23,7 @@ from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
 from shoal.fleet.groups.agenda import Agenda, told
 from shoal.fleet.groups.aside import HeldBeside, HeldWeights
-from shoal.fleet.groups.link import FleetLink, GroupLink
+from shoal.fleet.groups.link import FleetLink, GroupLink, group_number
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.groups.rounds import GroupRounds
 from shoal.fleet.groups.sent import SeatMeter, SentToGroups
@@ -335,9 +335,7 @@ class Delegate:
             "cursors": agenda.cursors,
             "held": agenda.held + 1,
             "history": child(agenda.history, agenda.meeting.membership.token, agenda.held + 1),
-            "events": [
-                {"kind": event.kind, "step": event.step, **_plain(event.values)} for event in events
-            ],
+            "events": [_event_row(event, agenda.meeting.membership.names) for event in events],
             "payload_by_link": {
                 link: size - before[link] for link, size in own.traffic.payload_bytes.items()
             },
@@ -388,5 +386,13 @@ class Delegate:
         }
 
 
-def _plain(values: Mapping[str, object]) -> dict[str, Any]:
-    return {key: list(v) if isinstance(v, tuple) else v for key, v in values.items()}
+def _event_row(event: Event, seats: Sequence[str]) -> dict[str, Any]:
+    """Serialize an event. The rule's "worker" is a group number, so name that group's representative."""
+    row = {key: list(v) if isinstance(v, tuple) else v for key, v in event.values.items()}
+    for name in seats:
+        if event.values.get("worker") == group_number(name):
+            row |= {
+                "group": group_number(name),
+                "worker": name.partition(".")[2].rpartition(".")[0],
+            }
+    return {"kind": event.kind, "step": event.step, **row}

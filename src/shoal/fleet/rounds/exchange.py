@@ -11,6 +11,7 @@ from torch import Tensor
 from shoal.distributed.base import Meeting, MeetingWorld
 from shoal.errors import UsageError
 from shoal.fleet.gather import all_gather_bytes
+from shoal.fleet.rounds.bf16_mean import bf16_mean
 from shoal.fleet.rounds.names import nodes_of, worker_number
 from shoal.fleet.rounds.parameter_server import ServerSeat, Visits
 from shoal.fleet.rounds.transport import Carrier
@@ -91,6 +92,9 @@ class FleetExchange:
             return x if weights is None or bool(weights[0] != 0) else torch.zeros_like(x)
         item = 2 if self._wire == "bf16" else x.element_size()
         self._note("mean", (x.shape[1] + (weights is not None)) * item)
+        # An all-reduce of two rows rounds only once, so it is as accurate as bf16_mean.
+        if self._is_short(x) and (self.workers > 2 or weights is not None):
+            return self._bf16_mean(x[0], weights).unsqueeze(0)
         if weights is None:
             return self._summed(x[0]).div_(self.workers).unsqueeze(0)
         share = weights[:1].to(device=x.device, dtype=x.dtype)
@@ -239,6 +243,16 @@ class FleetExchange:
                 )
         self.has_talked = self.has_talked or self.workers > 1
         return self._visits
+
+    def _bf16_mean(self, row: Tensor, weights: Tensor | None) -> Tensor:
+        self.has_talked = True
+        by_rank = torch.ones(self.workers, dtype=torch.float64)
+        if weights is not None:
+            by_rank.zero_()[self._rank] = float(weights[0])
+            self._talk(by_rank)
+        nodes = [self._traffic.nodes[worker] for worker in self.members]
+        mean = bf16_mean(self._world, self._packed(row), self._rank, by_rank.tolist(), nodes)
+        return mean.to(row.dtype)
 
     def _summed(self, row: Tensor) -> Tensor:
         """The sum over all workers of a vector, which is not written to."""

@@ -162,6 +162,6 @@ def check_trigger(name: str, rule: SyncRule[Any]) -> None:
         check_apart(rule)
     if name == "total-count" and rule.needs_lockstep:
         raise UsageError(
-            f"trigger = {name!r} with sync = {type(rule).__name__}, which acts in every step of all workers, while "
-            "here they make unequal numbers of steps; use trigger='fixed'"
+            f"{type(rule).__name__} needs all workers to make the same number of steps, which "
+            f"trigger={name!r} does not ensure. Use trigger='fixed'."
         )
