@@ -1,13 +1,15 @@
 """Leases of positions: each one once unless it went back, and an account that is right at every moment."""
 
 import json
+import subprocess
+import sys
 
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from shoal.control.leases import Account, Leases, caught_up
+from shoal.data.leases import LeaseTable, SampleCounts, advance_checkpoint
 from shoal.errors import UsageError
 
 NAMES = ("w0", "w1", "w2")
@@ -20,7 +22,7 @@ class Model(RuleBasedStateMachine):
     @initialize(samples=st.integers(1, 40))
     def begin(self, samples):
         self.samples = samples
-        self.leases = Leases()
+        self.leases = LeaseTable()
         # (epoch, position) -> name of the holder, "drawn", "used" or "discarded"; missing: free
         self.fate = {}
         self.held = {name: [] for name in NAMES}
@@ -79,7 +81,7 @@ class Model(RuleBasedStateMachine):
     @precondition(lambda self: any(self.held.values()))
     @rule(adopt=st.booleans())
     def a_checkpoint_keeps_what_is_used_and_frees_the_rest(self, adopt):
-        restored = Leases()
+        restored = LeaseTable()
         assert restored.restore(json.loads(json.dumps(self.leases.mark())))
         account = restored.account()
         assert (account.used, account.discarded) == (self.used, self.discarded)
@@ -98,7 +100,7 @@ class Model(RuleBasedStateMachine):
     def the_account_is_right(self):
         account = self.leases.account()
         pending = sum(self.drawn[name] - self.settled[name] for name in NAMES)
-        assert account == Account(
+        assert account == SampleCounts(
             drawn=self.used + self.discarded + pending,
             used=self.used,
             discarded=self.discarded,
@@ -112,7 +114,7 @@ TestModel.settings = settings(max_examples=60, stateful_step_count=30, deadline=
 
 
 def test_a_request_sent_again_is_answered_as_before():
-    leases = Leases()
+    leases = LeaseTable()
     first = leases.lease("w0", epoch=0, samples=10, count=4, request=1)
     assert leases.lease("w0", epoch=0, samples=10, count=4, request=1) == first
     assert leases.lease("w0", epoch=0, samples=10, count=4, request=2).start == 4
@@ -120,12 +122,12 @@ def test_a_request_sent_again_is_answered_as_before():
 
 
 def test_what_a_lost_worker_drew_is_leased_again_if_it_asked_for_that():
-    leases = Leases()
+    leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=20, count=8, again=True)
     leases.settle("w0", 3)
     leases.drew("w0", 6)
     leases.end("w0")
-    assert leases.account() == Account(drawn=3, used=3, discarded=0, pending=0, returned=5)
+    assert leases.account() == SampleCounts(drawn=3, used=3, discarded=0, pending=0, returned=5)
     again = leases.lease("w1", epoch=0, samples=20, count=20)
     assert (again.start, again.stop) == (3, 8)
 
@@ -133,12 +135,12 @@ def test_what_a_lost_worker_drew_is_leased_again_if_it_asked_for_that():
 @pytest.mark.parametrize("is_marked", [True, False])
 def test_an_epoch_that_was_over_is_over_after_a_resume(is_marked):
     """Though the mark in the checkpoint was taken before its end, or never."""
-    leases = Leases()
+    leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=10, count=10)
     leases.settle("w0", 7)
     mark = leases.mark() if is_marked else {}
-    again = Leases()
-    assert again.restore(caught_up(mark, epoch=1, samples=10))
+    again = LeaseTable()
+    assert again.restore(advance_checkpoint(mark, epoch=1, samples=10))
     assert again.account().used == 10
     again.lease("w1", epoch=1, samples=10, count=10)
     again.settle("w1", 10)
@@ -146,7 +148,7 @@ def test_an_epoch_that_was_over_is_over_after_a_resume(is_marked):
 
 
 def test_the_end_of_an_epoch_cuts_and_then_gives_nothing():
-    leases = Leases()
+    leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=10, count=8)
     last = leases.lease("w1", epoch=0, samples=10, count=8)
     assert (last.start, last.stop) == (8, 10)
@@ -159,22 +161,22 @@ def test_the_end_of_an_epoch_cuts_and_then_gives_nothing():
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"count": 0}, "epoch, samples, count = 0, 10, 0"),
-        ({"epoch": -1}, "an epoch is at least 0"),
-        ({"samples": 11}, "samples = 11; epoch 0 has 10"),
+        ({"count": 0}, "got 0, 10 and 0"),
+        ({"epoch": -1}, "epoch >= 0"),
+        ({"samples": 11}, "11 samples, but epoch 0 has 10"),
     ],
 )
 def test_what_cannot_be_leased(fields, message):
-    leases = Leases()
+    leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=10, count=1)
     with pytest.raises(UsageError, match=message):
         leases.lease("w0", **{"epoch": 0, "samples": 10, "count": 1, **fields})
 
 
 def test_nobody_draws_what_it_has_not_leased():
-    leases = Leases()
+    leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=10, count=4)
-    with pytest.raises(UsageError, match="drawn = 5; w0 has leased 4 positions"):
+    with pytest.raises(UsageError, match="draw 5 samples: w0 has leased 4 positions"):
         leases.settle("w0", 5)
 
 
@@ -191,7 +193,18 @@ def test_nobody_draws_what_it_has_not_leased():
     ],
 )
 def test_a_damaged_mark_is_refused_and_changes_nothing(document):
-    leases = Leases()
-    with pytest.raises(UsageError, match="the mark of the leases is damaged"):
+    leases = LeaseTable()
+    with pytest.raises(UsageError, match="lease checkpoint is damaged"):
         leases.restore(document)
     assert leases.is_fresh
+
+
+def test_importing_leases_loads_no_torch_and_keeps_public_functions():
+    script = """
+import sys, shoal.data.leases
+assert not {"torch", "numpy"} & set(sys.modules)
+import shoal.data.order, shoal.data.shares
+from shoal.data import order, shares
+assert callable(order) and callable(shares)
+"""
+    assert subprocess.run([sys.executable, "-c", script], check=False).returncode == 0

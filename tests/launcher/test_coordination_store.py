@@ -9,8 +9,8 @@ import pytest
 from shoal.control import coordination_client
 from shoal.control.client import ControlClient, RequestRejected
 from shoal.control.coordination_client import CoordinationClient, PostedRow
-from shoal.control.leases import Account, Lease
 from shoal.control.supervisor_client import HttpSupervisorClient
+from shoal.data.leases import LeaseGrant, SampleCounts
 from shoal.errors import ResumableStop, ShoalError, UsageError
 from shoal.launcher import server
 from shoal.launcher.coordination_store import CoordinationStore
@@ -345,18 +345,24 @@ def test_rows_come_to_everybody_by_themselves_and_grow_old(place):
 def test_leases_are_answered_in_order_and_accounted_for(place):
     one = place()
     first, second, third = one.boards()
-    assert first.lease(0, 100, 40).result(30) == Lease(epoch=0, start=0, stop=40, outstanding=40)
+    assert first.lease(0, 100, 40).result(30) == LeaseGrant(
+        epoch=0, start=0, stop=40, outstanding=40
+    )
     assert second.lease(0, 100, 40).result(30).start == 40
     first.drew(12)
     first.settle(10)
-    assert first.lease(0, 100, 40).result(30) == Lease(epoch=0, start=80, stop=100, outstanding=88)
+    assert first.lease(0, 100, 40).result(30) == LeaseGrant(
+        epoch=0, start=80, stop=100, outstanding=88
+    )
     second.drew(7)
     until(lambda: third.account().result(30).drawn == 19, "what w1 drew")
     one.roster.ended("w1", -9)
-    assert third.account().result(30) == Account(
+    assert third.account().result(30) == SampleCounts(
         drawn=19, used=10, discarded=7, pending=2, returned=33
     )
-    assert third.lease(0, 100, 40).result(30) == Lease(epoch=0, start=47, stop=80, outstanding=81)
+    assert third.lease(0, 100, 40).result(30) == LeaseGrant(
+        epoch=0, start=47, stop=80, outstanding=81
+    )
     with pytest.raises(UsageError, match="samples = 99; epoch 0 has 100"):
         third.lease(0, 99, 40).result(30)
     with pytest.raises(UsageError, match="drawn = 99; w2 has leased 33"):
@@ -421,7 +427,7 @@ def test_a_fleet_that_was_lost_leases_again_from_its_checkpoints_mark(place):
         one.roster.ended(name, -9)
     assert boards[2].restore(mark).result(30) is True
     assert boards[2].restore(mark).result(30) is False
-    assert boards[2].lease(0, 100, 50).result(30) == Lease(
+    assert boards[2].lease(0, 100, 50).result(30) == LeaseGrant(
         epoch=0, start=20, stop=40, outstanding=20
     )
     assert boards[2].account().result(30).used == 20
@@ -468,7 +474,7 @@ def test_nothing_waits_for_a_supervisor_that_is_gone():
         ("post", {"row": {"a": []}}, "a row holds numbers and short texts"),
         ("lease", {"epoch": 0, "samples": 9, "count": 1, "drawn": 0}, "request is missing"),
         ("settle", {"drawn": 3}, "w0 has leased 0 positions"),
-        ("restore", {"mark": {}}, "the mark of the leases is damaged"),
+        ("restore", {"mark": {}}, "lease checkpoint is damaged"),
     ],
 )
 def test_bad_posts_are_answered_in_one_line(place, verb, body, message):

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from shoal.control.client import ControlClient, RequestRejected
-from shoal.control.leases import Account, Lease
+from shoal.data.leases import LeaseGrant, SampleCounts
 from shoal.errors import ResumableStop, ShoalError, UsageError
 
 WAIT_SECONDS = 10.0  # how long one wait for a round may take
@@ -153,7 +153,9 @@ class CoordinationClient:
 
     # ---- leases -------------------------------------------------------------------------------
 
-    def lease(self, epoch: int, samples: int, count: int, *, again: bool = False) -> Future[Lease]:
+    def lease(
+        self, epoch: int, samples: int, count: int, *, again: bool = False
+    ) -> Future[LeaseGrant]:
         """Ask for the next free positions of an epoch; returns at once.
 
         Args:
@@ -187,7 +189,7 @@ class CoordinationClient:
         self._drawn = max(self._drawn, drawn)
         return self._ask("settle", {"drawn": drawn}, lambda _reply: None)
 
-    def account(self) -> Future[Account]:
+    def account(self) -> Future[SampleCounts]:
         """What became of all that any worker drew; in the order of this worker's other requests."""
         return self._ask("account", {}, _account)
 
@@ -387,16 +389,16 @@ def _posted_rows(reply: Row) -> dict[str, PostedRow]:
     return found
 
 
-def _lease(reply: Row) -> Lease:
+def _lease(reply: Row) -> LeaseGrant:
     epoch, start, stop, outstanding = (
         _integer(reply, key) for key in ("epoch", "start", "stop", "outstanding")
     )
-    return Lease(epoch=epoch, start=start, stop=stop, outstanding=outstanding)
+    return LeaseGrant(epoch=epoch, start=start, stop=stop, outstanding=outstanding)
 
 
-def _account(reply: Row) -> Account:
+def _account(reply: Row) -> SampleCounts:
     keys = ("drawn", "used", "discarded", "pending", "returned")
-    return Account(**{key: _integer(reply, key) for key in keys})
+    return SampleCounts(**{key: _integer(reply, key) for key in keys})
 
 
 """How far a round that is due at a number of steps has come, as one worker knows it. No torch, no torchft."""

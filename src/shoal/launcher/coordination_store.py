@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from shoal.control.coordination_client import check_row
-from shoal.control.leases import Leases
+from shoal.data.leases import LeaseTable
 from shoal.errors import UsageError
 
 
@@ -54,7 +54,7 @@ class CoordinationStore:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.lock = threading.Condition()
-        self.leases = Leases()
+        self.leases = LeaseTable()
         self._clock = clock
         self._rounds: dict[str, _RoundCounter] = {}
         self._in_round: dict[str, str] = {}  # worker -> the round it posted last
@@ -156,7 +156,7 @@ class CoordinationStore:
     # ---- leases ---------------------------------------------------------------------------------
 
     @contextmanager
-    def leases_of(self, name: str) -> Iterator[Leases]:
+    def leases_of(self, name: str) -> Iterator[LeaseTable]:
         """The leases, locked, for a worker's own.
 
         Raises:

@@ -166,7 +166,7 @@ class BackgroundRun(Alone):
     def _round(self, row: int) -> None:
         """Publish, and begin to fetch the best snapshot there is."""
         crew, member = self.crew, self.crew.members[row]
-        crew.leases.settle([member.number])
+        crew.leases.commit_round([member.number])
         signals = self._signals(row)
         mine = crew.x[row : row + 1]
         weights = mine.clone()

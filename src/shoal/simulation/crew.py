@@ -17,7 +17,7 @@ from shoal.errors import UsageError
 from shoal.simulation.clock import Floats, WorkerClock
 from shoal.simulation.faults import Faults
 from shoal.simulation.judging import Judge
-from shoal.simulation.leases import Leases, Shards
+from shoal.simulation.leases import ShardedSampler, SharedSampler
 from shoal.simulation.links import LINKS, Links
 from shoal.simulation.loop import LoopTraining
 from shoal.simulation.measures import Measures
@@ -77,10 +77,10 @@ class Crew:
         self.judge = Judge(workload, self.stack)
         self.links = Links(setup.resolved_network)
         samples = workload.samples("train")
-        self.leases: Leases | Shards = (
-            Shards(samples=samples, seed=setup.seed, workers=setup.workers)
+        self.leases: SharedSampler | ShardedSampler = (
+            ShardedSampler(samples=samples, seed=setup.seed, workers=setup.workers)
             if setup.shards == "fixed"
-            else Leases(
+            else SharedSampler(
                 samples=samples,
                 seed=setup.seed,
                 block=setup.lease_steps * setup.local_batch,
@@ -306,7 +306,7 @@ class Crew:
     def work(self, row: int, steps: int) -> Work:
         """The next steps of a member: its samples are drawn, its learning rates set."""
         member, batch = self.members[row], self.setup.local_batch
-        samples = self.leases.draw(member.number, steps * batch).reshape(steps, batch)
+        samples = self.leases.sample(member.number, steps * batch).reshape(steps, batch)
         if steps:
             member.recent = samples[-_RECENT_STEPS:].reshape(-1)
         first = member.done

@@ -92,7 +92,7 @@ class Rounds:
             self._wait_until(noticed + crew.setup.detection_seconds)
         self._train(work, ahead)
         self._exchange(ahead)
-        crew.leases.settle(member.number for member in crew.members)
+        crew.leases.commit_round(member.number for member in crew.members)
         self._evaluate()
 
     def _wait_until(self, time: float) -> None:

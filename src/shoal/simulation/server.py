@@ -41,7 +41,7 @@ class ServerRun(Alone):
         self.states[member.number] = outcome.state
         self.published[member.number] = mine[0].clone()
         self._carry(self.exchange.traffic.take(), member)
-        crew.leases.settle([member.number])
+        crew.leases.commit_round([member.number])
         crew.record.rounds += 1
         for event in outcome.events:
             crew.happened(event.kind, member.ready, step=event.step, **event.values)

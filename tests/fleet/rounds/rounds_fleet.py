@@ -371,8 +371,8 @@ class Life:
             "sizes": self.sizes,
             "scores": self.scores,
             "hashes_kept": self.hashes_kept,
-            "used": None if pool is None else pool.used,
-            "discarded": None if pool is None else pool.discarded,
+            "used": None if pool is None else pool.allocator.used,
+            "discarded": None if pool is None else pool.allocator.discarded,
         }
         if how == "ended" and job.sync is not None:
             path = Path(f"{self.board}.saved{self.slot}")

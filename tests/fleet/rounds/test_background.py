@@ -12,7 +12,8 @@ import pytest
 import torch
 
 from shoal.control.coordination_client import PostedRow
-from shoal.control.leases import Leases
+from shoal.data.allocator import span_length
+from shoal.data.leases import LeaseTable
 from shoal.distributed.base import Meeting, Membership
 from shoal.distributed.single import SingleWorld
 from shoal.errors import DivergedError, ResumableStop
@@ -22,7 +23,6 @@ from shoal.fleet.rounds.board_accounts import BoardAccounts, answer
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.leading import Led
-from shoal.fleet.rounds.pool import length
 from shoal.fleet.rounds.snapshots import Follower
 from shoal.fleet.rounds.transport import ChainCarrier
 from shoal.fleet.state import Progress
@@ -252,7 +252,7 @@ def test_a_worker_that_is_not_sound_is_replaced_as_soon_as_another_has_published
 
 
 def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
-    leases, samples, size = Leases(), 1003, 8
+    leases, samples, size = LeaseTable(), 1003, 8
     accounts, clock = SimpleNamespace(lease=None), SimpleNamespace(met=lambda token, nominal: None)
 
     def lease(epoch: int, samples: int, count: int, *, again: bool) -> Future[Any]:
@@ -283,7 +283,7 @@ def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
         if accounts.lease.is_over:
             break
         while not accounts.lease.is_over:
-            sizes.append(length(accounts.lease.next_step()))
+            sizes.append(span_length(accounts.lease.next_step()))
             accounts.lease.done += 1
     assert sum(sizes) == samples and set(sizes[:-1]) == {size}
 

@@ -10,14 +10,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from shoal.data.allocator import LostPolicy, take_first
+from shoal.data.leases import ReplicatedLeases
 from shoal.data.parts import PartedOrder
 from shoal.distributed.base import Meeting, Membership
 from shoal.errors import UsageError
 from shoal.fleet.batch_policy import batch_policy
 from shoal.fleet.rounds.dealing import Dealer
-from shoal.fleet.rounds.pool import LostPolicy, Pool, first_of
 from shoal.fleet.step.plan import Batching
-from shoal.simulation.leases import Shards
+from shoal.simulation.leases import ShardedSampler
 
 SEED = 7
 
@@ -27,7 +28,7 @@ class Fleet:
 
     def __init__(self, samples: int, local_batch: int, lost: LostPolicy = "again") -> None:
         self.dealer = Dealer(lost, has_parts=True)
-        self.dealer.pool = Pool(samples=samples)
+        self.dealer.pool = ReplicatedLeases(samples=samples)
         self.cut = Batching(
             policy=batch_policy("proportional"),
             samples=samples,
@@ -38,7 +39,7 @@ class Fleet:
         self.meetings = 0
 
     @property
-    def pool(self) -> Pool:
+    def pool(self) -> ReplicatedLeases:
         assert self.dealer.pool is not None
         return self.dealer.pool
 
@@ -46,7 +47,7 @@ class Fleet:
         """Those that held a lease have drawn so much of it; all are dealt the next."""
         pool = self.pool
         for name, count in drawn.items():
-            for start, stop in first_of(pool.leases[name], count):
+            for start, stop in take_first(pool.allocator.leases[name], count):
                 self.used.setdefault(name, []).extend(range(start, stop))
         notes = {
             name: {"period": pool.period if name in drawn else "-", "drawn": drawn.get(name, 0)}
@@ -64,7 +65,7 @@ class Fleet:
 
     def held(self, name: str) -> int:
         """Samples that a worker has been dealt."""
-        return sum(stop - start for start, stop in self.pool.leases[name])
+        return sum(stop - start for start, stop in self.pool.allocator.leases[name])
 
     def samples(self, name: str) -> list[int]:
         """Those that a worker has trained, in order."""
@@ -82,9 +83,9 @@ def test_each_worker_draws_what_the_virtual_one_draws() -> None:
     fleet.meet(names, {})
     while fleet.pool.cursor < 3 * 36:
         fleet.meet(names, {name: fleet.held(name) for name in names})
-    virtual = Shards(samples=36, seed=SEED, workers=3)
+    virtual = ShardedSampler(samples=36, seed=SEED, workers=3)
     for number, name in enumerate(names):
-        assert fleet.samples(name) == virtual.draw(number, 36).tolist()
+        assert fleet.samples(name) == virtual.sample(number, 36).tolist()
         assert Counter(fleet.samples(name)) == dict.fromkeys(range(number, 36, 3), 3)
 
 
@@ -106,7 +107,7 @@ def test_whoever_comes_and_goes(samples, local_batch, lost, turns) -> None:
     fleet = Fleet(samples, local_batch, lost)
     for present, parts in turns:
         names = [f"w{number}" for number in sorted(present)]
-        before = fleet.pool.leases
+        before = fleet.pool.allocator.leases
         drawn = {
             name: int(part * fleet.held(name))
             for name, part in zip(names, parts, strict=False)
@@ -115,13 +116,13 @@ def test_whoever_comes_and_goes(samples, local_batch, lost, turns) -> None:
         fleet.meet(names, drawn)
         pool = fleet.pool
         trained = [position for rows in fleet.used.values() for position in rows]
-        assert len(trained) == len(set(trained)) == pool.used
+        assert len(trained) == len(set(trained)) == pool.allocator.used
         dealt = sum(fleet.held(name) for name in names)
         assert dealt > 0, "as long as there are workers the run goes on"
-        assert pool.cursor + dealt + sum(b - a for a, b in pool.returned) == pool.mark
+        assert pool.cursor + dealt + pool.count_free() == pool.epoch_span[1]
         assert fleet.dealer.parts is not None
         parts_held = fleet.dealer.parts.held
-        for name, spans in pool.leases.items():
+        for name, spans in pool.allocator.leases.items():
             part = parts_held[name]
             for start, stop in spans:
                 order = PartedOrder(
@@ -136,7 +137,11 @@ def test_the_part_of_a_lost_worker_waits_for_a_newcomer_or_is_discarded() -> Non
     fleet.meet(["w0", "w1", "w2"], {})
     fleet.meet(["w0", "w1"], {"w0": 8, "w1": 8})
     # Nobody has part 2: with the others' 8 samples each the epoch is over.
-    assert (fleet.pool.used, fleet.pool.discarded, fleet.pool.epoch) == (16, 8, 1)
+    assert (fleet.pool.allocator.used, fleet.pool.allocator.discarded, fleet.pool.epoch) == (
+        16,
+        8,
+        1,
+    )
     fleet.meet(["w0", "w1", "w7"], {"w0": 4, "w1": 4})
     assert fleet.dealer.parts is not None and fleet.dealer.parts.held["w7"] == 2
     assert fleet.held("w7") == 8, "it begins where the part was left"
@@ -160,7 +165,7 @@ def test_nobody_is_without_a_share_of_its_part() -> None:
     fleet.meet(names, {})
     for _ in range(3):
         fleet.meet(names, {name: fleet.held(name) for name in names})
-    assert fleet.pool.epoch >= 1 and fleet.pool.discarded == 0
+    assert fleet.pool.epoch >= 1 and fleet.pool.allocator.discarded == 0
     assert {*fleet.samples("w0"), *fleet.samples("w1")} == set(range(24))
 
 

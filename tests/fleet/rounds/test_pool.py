@@ -11,18 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from shoal.data.allocator import LostPolicy, Span, clip_spans, drop_first, merge_spans
+from shoal.data.leases import ReplicatedLeases
 from shoal.data.shares import shares
 from shoal.distributed.base import Meeting, Membership
 from shoal.fleet.rounds.dealing import Dealer, Seen
-from shoal.fleet.rounds.pool import (
-    Lease,
-    LostPolicy,
-    Pool,
-    Span,
-    merged,
-    portions,
-    rest_of,
-)
+from shoal.fleet.rounds.pool import Lease, portions
 
 
 def positions(spans: list[Span]) -> list[int]:
@@ -60,7 +54,7 @@ class History:
     """A pool beside the plain record of which position became what."""
 
     def __init__(self, samples: int) -> None:
-        self.pool = Pool(samples=samples)
+        self.pool = ReplicatedLeases(samples=samples)
         self.used: Counter[int] = Counter()
         self.discarded: Counter[int] = Counter()
 
@@ -70,18 +64,18 @@ class History:
         names = [f"w{number}" for number in sorted(turn["workers"])]
         counts: list[int] = []
         for part in turn["parts"][: len(names)]:
-            counts.append(int(part * (pool.free - sum(counts))))
-        pool.deal(names, counts, period=str(turn))
-        held = {name: positions(spans) for name, spans in pool.leases.items()}
+            counts.append(int(part * (pool.count_free() - sum(counts))))
+        pool.assign(names, counts, period=str(turn))
+        held = {name: positions(spans) for name, spans in pool.allocator.leases.items()}
         assert [len(held[name]) for name in names] == counts
         everything = [position for part in held.values() for position in part]
         assert len(everything) == len(set(everything)), "leases are disjoint"
         assert all(position // pool.samples == epoch for position in everything)
         # As it travels to newcomers and into checkpoints.
-        pool = self.pool = Pool.from_state(json.loads(json.dumps(pool.state_dict())))
+        pool = self.pool = ReplicatedLeases.from_state(json.loads(json.dumps(pool.state_dict())))
         if turn["is_old"]:
             # Read from a checkpoint: whatever was drawn since went with the weights.
-            pool.give_back()
+            pool.resume()
         else:
             self._settle(turn, held)
         self._check()
@@ -96,17 +90,20 @@ class History:
                 self.discarded.update(part)
             if fate == "gone":
                 said[name] = None
-        self.pool.settle(said, lost=turn["lost"])
+        self.pool.commit(said, lost=turn["lost"])
 
     def _check(self) -> None:
         pool, accounted = self.pool, self.used + self.discarded
-        assert not pool.leases
-        assert (pool.used, pool.discarded) == (self.used.total(), self.discarded.total())
-        assert pool.cursor == pool.used + pool.discarded == accounted.total()
+        assert not pool.allocator.leases
+        assert (pool.allocator.used, pool.allocator.discarded) == (
+            self.used.total(),
+            self.discarded.total(),
+        )
+        assert pool.cursor == pool.allocator.used + pool.allocator.discarded == accounted.total()
         assert set(accounted.values()) <= {1}
         end = (pool.epoch + 1) * pool.samples
-        free = positions(pool.returned) + list(range(pool.mark, end))
-        assert len(free) == len(set(free)) == pool.free
+        free = positions(clip_spans(pool.allocator.free, (0, end)))
+        assert len(free) == len(set(free)) == pool.count_free()
         done = {position for position in accounted if position // pool.samples == pool.epoch}
         assert done.isdisjoint(free) and len(done) + len(free) == pool.samples
 
@@ -128,7 +125,7 @@ def test_every_position_of_every_epoch_is_used_or_discarded_once(
 
 @given(spans=some_spans(), drawn=st.integers(0, 40))
 def test_what_is_left_of_spans(spans: list[Span], drawn: int) -> None:
-    assert positions(rest_of(spans, drawn)) == positions(spans)[drawn:]
+    assert positions(drop_first(spans, drawn)) == positions(spans)[drawn:]
 
 
 @given(spans=some_spans(), data=st.data())
@@ -136,7 +133,7 @@ def test_merging_keeps_positions_and_leaves_no_neighbours(
     spans: list[Span], data: st.DataObject
 ) -> None:
     shuffled = data.draw(st.permutations(spans))
-    found = merged(shuffled)
+    found = merge_spans(shuffled)
     assert positions(found) == sorted(positions(spans))
     assert all(one[1] < other[0] for one, other in pairwise(found))
 
@@ -202,40 +199,40 @@ def test_a_short_last_step_leaves_some_ranks_without_samples() -> None:
 
 @pytest.mark.parametrize("lost", ["discard", "again"])
 def test_what_a_lost_worker_had_drawn(lost: LostPolicy) -> None:
-    pool = Pool(samples=12)
-    pool.deal(["w0", "w1"], [4, 4], period="a")
-    pool.settle({"w0": 4}, lost=lost)
+    pool = ReplicatedLeases(samples=12)
+    pool.assign(["w0", "w1"], [4, 4], period="a")
+    pool.commit({"w0": 4}, lost=lost)
     if lost == "again":
-        assert (pool.used, pool.discarded, pool.returned) == (4, 0, [(4, 8)])
+        assert (pool.allocator.used, pool.allocator.discarded, pool.count_free()) == (4, 0, 8)
     else:
-        assert (pool.used, pool.discarded, pool.returned) == (4, 4, [])
-    pool.deal(["w0"], [pool.free], period="b")
-    assert positions(pool.leases["w0"]) == list(range(4 if lost == "again" else 8, 12))
+        assert (pool.allocator.used, pool.allocator.discarded, pool.count_free()) == (4, 4, 4)
+    pool.assign(["w0"], [pool.count_free()], period="b")
+    assert positions(pool.allocator.leases["w0"]) == list(range(4 if lost == "again" else 8, 12))
 
 
 def test_more_than_there_is_cannot_be_dealt() -> None:
-    pool = Pool(samples=4)
-    with pytest.raises(AssertionError, match="no more than there are"):
-        pool.deal(["w0"], [5], period="a")
-    pool.deal(["w0"], [4], period="a")
-    with pytest.raises(AssertionError, match="settled first"):
-        pool.deal(["w0"], [0], period="b")
+    pool = ReplicatedLeases(samples=4)
+    with pytest.raises(AssertionError, match="not enough free"):
+        pool.assign(["w0"], [5], period="a")
+    pool.assign(["w0"], [4], period="a")
+    with pytest.raises(AssertionError, match="committed first"):
+        pool.assign(["w0"], [0], period="b")
 
 
 def test_samples_that_a_checkpoints_weights_have_not_seen_are_not_counted_as_used() -> None:
     """The leader's model is of the last round; a meeting without one has settled more since."""
     dealer = Dealer("again")
-    pool = dealer.pool = Pool(samples=20)
-    pool.deal(["w0", "w1"], [4, 4], period="a")
+    pool = dealer.pool = ReplicatedLeases(samples=20)
+    pool.assign(["w0", "w1"], [4, 4], period="a")
     dealer.mark_led({"w1": 2})
     assert dealer.seen_by_led() == Seen(drawn={"w1": 2})
-    pool.settle({"w0": 4, "w1": 4})
-    pool.deal(["w0", "w1"], [4, 4], period="b")
+    pool.commit({"w0": 4, "w1": 4})
+    pool.assign(["w0", "w1"], [4, 4], period="b")
     assert dealer.seen_by_led() == Seen(drawn={}, missed=6)
     resumed = Dealer("again")
     resumed.load_state_dict(dealer.state_dict(dealer.seen_by_led()))
     alone = Membership(names=("w7",), ranks=(0,), token="t")
     assert resumed.settle(Meeting(alone, {"w7": {"period": ""}}), ["w7"], together=False) == 6
     assert resumed.pool is not None
-    assert (resumed.pool.used, resumed.pool.discarded) == (2, 6)
-    assert resumed.pool.returned == [(8, 16)]
+    assert (resumed.pool.allocator.used, resumed.pool.allocator.discarded) == (2, 6)
+    assert clip_spans(resumed.pool.allocator.free, (0, 20)) == [(8, 20)]

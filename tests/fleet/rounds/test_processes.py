@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.simulation.leases import Shards
+from shoal.simulation.leases import ShardedSampler
 from shoal.sync import EASGD, Downpour, Independent, Leader, LocalSGD, PowerSGD
 from shoal.testing import sync_processes
 from shoal.testing.links import Board
@@ -349,10 +349,10 @@ def test_a_common_probe_set_is_not_fooled_by_small_losses(steady: dict[str, Any]
 
 def test_each_worker_trains_its_own_part_as_the_virtual_one_does(steady: dict[str, Any]) -> None:
     results, events = steady["parts"]
-    virtual = Shards(samples=96, seed=0, workers=WORKERS)
+    virtual = ShardedSampler(samples=96, seed=0, workers=WORKERS)
     for worker, result in enumerate(results):
         drawn = [row for rows in result["rows"] for row in rows]
-        assert drawn == virtual.draw(worker, 2 * 96 // WORKERS).tolist()
+        assert drawn == virtual.sample(worker, 2 * 96 // WORKERS).tolist()
     assert any(row["kind"] == "round" for row in events)
 
 

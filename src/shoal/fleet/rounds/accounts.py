@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from shoal.data.allocator import LostPolicy
+from shoal.data.leases import ReplicatedLeases
 from shoal.distributed.base import Membership
 from shoal.fleet.record import Recorder
 from shoal.fleet.rounds.dealing import Dealer, Seen
 from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.rounds.pool import Lease, LostPolicy, Pool
+from shoal.fleet.rounds.pool import Lease
 from shoal.fleet.state import Progress
 from shoal.fleet.step.plan import Batching
 from shoal.fleet.strategies.sync_point import Meetings, whole
@@ -53,7 +55,7 @@ class Accounts:
     def are_open(self) -> bool:
         """Whether somebody has a lease."""
         pool = self._dealer.pool
-        return pool is not None and bool(pool.leases)
+        return pool is not None and bool(pool.allocator.leases)
 
     # -- the state ------------------------------------------------------------------------------------
 
@@ -85,7 +87,7 @@ class Accounts:
             return
         meeting = self._meetings.present
         leader = meeting.membership.names[self._meetings.exchange.members.index(led.worker)]
-        is_open = not settled and leader in pool.leases
+        is_open = not settled and leader in pool.allocator.leases
         self._dealer.mark_led({leader: whole(meeting.notes[leader], "drawn")} if is_open else {})
 
     # -- in a meeting ---------------------------------------------------------------------------------
@@ -100,7 +102,7 @@ class Accounts:
 
     def begin(self, samples: int) -> None:
         """The first meeting that deals leases: an epoch has so many samples."""
-        self._dealer.pool = self._dealer.pool or Pool(samples=samples)
+        self._dealer.pool = self._dealer.pool or ReplicatedLeases(samples=samples)
 
     def settle(self, *, together: bool, is_primary: bool, is_ending: bool) -> None:
         """End the leases of the last meeting, and write down what became of all samples.
@@ -118,8 +120,8 @@ class Accounts:
         if lost is not None and is_primary:
             self._recorder.account(
                 step=self._progress.step,
-                used=pool.used,
-                discarded=pool.discarded,
+                used=pool.allocator.used,
+                discarded=pool.allocator.discarded,
                 lost=lost,
                 is_due=is_ending or pool.cursor % pool.samples == 0,
             )

@@ -6,11 +6,12 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar
 
-from shoal.control.leases import caught_up
+from shoal.data.allocator import LostPolicy
+from shoal.data.leases import advance_checkpoint
 from shoal.errors import ResumableStop
 from shoal.fleet.record import Recorder
 from shoal.fleet.rounds.accounts import Accounts
-from shoal.fleet.rounds.pool import Lease, LostPolicy, portions
+from shoal.fleet.rounds.pool import Lease, portions
 from shoal.fleet.rounds.snapshots import RowBoard
 from shoal.fleet.state import Progress
 from shoal.fleet.step.local import LocalStepExecutor
@@ -162,7 +163,7 @@ class BoardAccounts:
         """
         progress = self._progress
         if self._to_restore and progress.samples:
-            mark = caught_up(self._mark, epoch=progress.epoch, samples=progress.samples)
+            mark = advance_checkpoint(self._mark, epoch=progress.epoch, samples=progress.samples)
             # Only the first is heard, and nobody once something was leased.
             answer(self._board.restore(mark), self._patience)
             self._to_restore = False

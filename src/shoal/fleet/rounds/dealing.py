@@ -6,18 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from shoal.data.allocator import LostPolicy, span_length
+from shoal.data.leases import ReplicatedLeases
 from shoal.distributed.base import Meeting, Membership
 from shoal.errors import UsageError
 from shoal.fleet.rounds.parts import Parts
-from shoal.fleet.rounds.pool import (
-    Lease,
-    LostPolicy,
-    Pool,
-    Portions,
-    length,
-    portions,
-    step_sizes,
-)
+from shoal.fleet.rounds.pool import Lease, Portions, portions, step_sizes
 from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.fleet.strategies.sync_point import whole
 
@@ -35,7 +29,7 @@ def step_of(lease: Lease, membership: Membership, *, start: int, nominal: int) -
     return StepPlan(
         membership=membership,
         start=start,
-        stop=start + length(pieces),
+        stop=start + span_length(pieces),
         nominal=nominal,
         pieces=pieces,
         shares=(len(pieces),),
@@ -72,7 +66,7 @@ class Dealer:
 
     def __init__(self, lost: LostPolicy, *, has_parts: bool = False) -> None:
         self._lost: LostPolicy = lost
-        self.pool: Pool | None = None
+        self.pool: ReplicatedLeases | None = None
         self.parts = Parts() if has_parts else None
         self.seen = Seen(drawn={})
         self._led: tuple[str, int, Mapping[str, int]] = ("", 0, {})
@@ -86,7 +80,7 @@ class Dealer:
         """Snapshots hold a leader's weights as they are now; ``drawn``: of its present lease, by its name."""
         pool = self.pool
         assert pool is not None
-        self._led = (pool.period, pool.used, drawn)
+        self._led = (pool.period, pool.allocator.used, drawn)
 
     def seen_by_led(self) -> Seen:
         """What the weights that were marked last have seen; later ones would be those of a later meeting."""
@@ -95,7 +89,7 @@ class Dealer:
             return Seen(drawn={})
         if period == pool.period:
             return Seen(drawn=drawn)
-        return Seen(drawn={}, missed=pool.used - used - sum(drawn.values()))
+        return Seen(drawn={}, missed=pool.allocator.used - used - sum(drawn.values()))
 
     def state_dict(self, seen: Seen) -> dict[str, Any]:
         """For newcomers and checkpoints; ``seen``: by the snapshot's weights."""
@@ -116,7 +110,7 @@ class Dealer:
                 f'shards = "{here}", but the state to go on from has "{there}"; samples would be trained '
                 f'twice and others never; pass shards="{there}"'
             )
-        self.pool = None if pool is None else Pool.from_state(pool)
+        self.pool = None if pool is None else ReplicatedLeases.from_state(pool)
         if parts is not None:
             self.parts = Parts.from_state(parts)
         drawn = {str(name): int(count) for name, count in values["drawn"].items()}
@@ -136,31 +130,31 @@ class Dealer:
         """
         pool = self.pool
         assert pool is not None
-        gone = pool.discarded
+        gone = pool.allocator.discarded
         is_known = self._settle(pool, meeting, known, together=together)
         stay = _staying(meeting)
         if self.parts is not None and stay:
             self.parts.assign(stay)
             self.parts.forsake(pool)
-        lost = pool.discarded - gone
+        lost = pool.allocator.discarded - gone
         return lost if is_known or lost else None
 
     def _settle(
-        self, pool: Pool, meeting: Meeting, known: Sequence[str], *, together: bool
+        self, pool: ReplicatedLeases, meeting: Meeting, known: Sequence[str], *, together: bool
     ) -> bool:
         """End the leases; whether somebody is there who holds one."""
         here = [name for name in known if meeting.notes[name]["period"] == pool.period]
         if not here:
             # The state is a checkpoint's, and older than most leases.
-            pool.give_back(self.seen.drawn)
-            pool.forget(self.seen.missed)
+            pool.resume(self.seen.drawn, self.seen.missed)
             self.seen = Seen(drawn={})
             return False
+        leases = pool.allocator.leases
         drawn = {
-            n: length(pool.leases.get(n, ())) if together else whole(meeting.notes[n], "drawn")
+            n: span_length(leases.get(n, ())) if together else whole(meeting.notes[n], "drawn")
             for n in here
         }
-        pool.settle(drawn, lost=self._lost)
+        pool.commit(drawn, lost=self._lost)
         self.seen = Seen(drawn={})
         return True
 
@@ -185,7 +179,6 @@ class Dealer:
         me = meeting.membership.names[meeting.membership.ranks[0]]
         dealt, within = Portions(counts=(), sizes=(), steps=0), None
         if stay and self.parts is not None:
-            pool.open_epoch()
             # Nobody else would train the part of an idle worker.
             least = min(nominal, cut.micro_batch)
             sizes = [size or least for size in step_sizes(nominal, cut.micro_batch, len(stay))]
@@ -193,15 +186,15 @@ class Dealer:
             within = [self.parts.span(name, pool) for name in stay]
         elif stay:
             dealt = portions(
-                pool.free,
+                pool.count_free(),
                 steps=steps,
                 global_batch=nominal,
                 micro_batch=cut.micro_batch,
                 workers=len(stay),
             )
-        pool.deal(stay, dealt.counts, period=period, within=within)
+        pool.assign(stay, dealt.counts, period=period, within=within)
         size = dealt.sizes[stay.index(me)] if me in stay else 0
-        spans = pool.leases.get(me, [])
+        spans = pool.allocator.leases.get(me, [])
         return Lease(spans, size=size, micro_batch=cut.micro_batch, steps=dealt.steps), size
 
 

@@ -11,8 +11,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from shoal.data.allocator import Span
+from shoal.data.leases import ReplicatedLeases
 from shoal.data.parts import part_span
-from shoal.fleet.rounds.pool import Pool, Portions, Span, divided, length
+from shoal.fleet.rounds.pool import Portions
 
 
 @dataclass
@@ -45,21 +47,20 @@ class Parts:
                     range(self.count), key=lambda part: (having.count(part), part)
                 )
 
-    def span(self, name: str, pool: Pool) -> Span:
+    def span(self, name: str, pool: ReplicatedLeases) -> Span:
         """Positions of a worker's part in the pool's present epoch."""
         start, stop = part_span(self.held[name], n=pool.samples, parts=self.count)
         first = pool.epoch * pool.samples
         return first + start, first + stop
 
-    def forsake(self, pool: Pool) -> None:
+    def forsake(self, pool: ReplicatedLeases) -> None:
         """End the epoch once all that have a part are through with it."""
-        pool.open_epoch()
         spans = [self.span(name, pool) for name in self.held]
-        if spans and not any(length(divided(pool.returned, span)[0]) for span in spans):
-            pool.discard_rest()
+        if spans and not any(pool.count_free(span) for span in spans):
+            pool.allocator.discard(pool.epoch_span)
 
     def portions(
-        self, names: Sequence[str], pool: Pool, *, steps: int, sizes: Sequence[int]
+        self, names: Sequence[str], pool: ReplicatedLeases, *, steps: int, sizes: Sequence[int]
     ) -> Portions:
         """Deal up to ``steps`` steps of ``sizes`` samples, or what is left of each worker's part.
 
@@ -74,7 +75,7 @@ class Parts:
         for name, size in zip(names, sizes, strict=True):
             part = self.held[name]
             if part not in left:
-                left[part] = length(divided(pool.returned, self.span(name, pool))[0])
+                left[part] = pool.count_free(self.span(name, pool))
             counts.append(min(steps * size, left[part]))
             left[part] -= counts[-1]
         most = max((-(-c // max(1, s)) for c, s in zip(counts, sizes, strict=True)), default=0)

@@ -10,12 +10,12 @@ import contextlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
+from shoal.data.allocator import LostPolicy
 from shoal.distributed.base import Membership
 from shoal.errors import DivergedError, ShoalError
 from shoal.fleet.rounds.board_accounts import BoardAccounts, LeaseBoard
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.parameter_server_client import ServerLost
-from shoal.fleet.rounds.pool import LostPolicy
 from shoal.fleet.rounds.telling import named
 from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.fleet.strategies.local_steps import MeetingLoop

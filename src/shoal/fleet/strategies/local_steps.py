@@ -14,6 +14,7 @@ from typing import Any
 
 from torch import nn
 
+from shoal.data.allocator import LostPolicy
 from shoal.data.draws import Draws
 from shoal.distributed.base import MeetingWorld, Membership
 from shoal.errors import DivergedError, UsageError
@@ -26,7 +27,7 @@ from shoal.fleet.rounds.goodbye import Goodbye
 from shoal.fleet.rounds.holding import RoundHolder
 from shoal.fleet.rounds.joint import JointSteps
 from shoal.fleet.rounds.output_model import Delivery, Which
-from shoal.fleet.rounds.pool import Lease, LostPolicy
+from shoal.fleet.rounds.pool import Lease
 from shoal.fleet.rounds.telling import tell_pull, tell_totals
 from shoal.fleet.rounds.trigger import Trigger
 from shoal.fleet.step.device import to_device
