@@ -472,10 +472,10 @@ def test_resuming_a_set_whose_samples_change_with_the_epoch(tmp_path: Path) -> N
 
 def test_loader_processes_keep_the_set_as_they_found_it(tmp_path: Path) -> None:
     """So its mark is read once, however long the run."""
-    from shoal.fleet.state import Progress
-    from shoal.fleet.training_set import TrainingSet
+    from shoal.fleet.progress import TrainingProgress
+    from shoal.fleet.source import TrainingSet
 
-    data, progress = Harder(), Progress()
+    data, progress = Harder(), TrainingProgress()
     found = TrainingSet(progress, pin_memory=False)
     for data.epoch in range(2):
         found.open(data, 1, None)

@@ -325,7 +325,7 @@ def test_one_line_per_membership_change(capsys: pytest.CaptureFixture[str]) -> N
 
 def test_a_clock_that_is_put_back_shortens_no_gap(monkeypatch: pytest.MonkeyPatch) -> None:
     hours = itertools.count(start=1_000_000, step=-1)
-    monkeypatch.setattr("shoal.fleet.record.time.time", lambda: 3600.0 * next(hours))
+    monkeypatch.setattr("shoal.fleet.recorder.time.time", lambda: 3600.0 * next(hours))
     world = VirtualWorld(1, [VirtualEvent(kind="join", at_step=2)])
     events: list[dict[str, Any]] = []
     world.event = lambda row: events.append(dict(row))  # type: ignore[method-assign]

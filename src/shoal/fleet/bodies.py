@@ -9,13 +9,13 @@ train in it, and whatever follows in it is done again.
 from __future__ import annotations
 
 from shoal.errors import UsageError
-from shoal.fleet.state import Progress
+from shoal.fleet.progress import TrainingProgress
 
 
 class Bodies:
     """Follows one worker through the bodies of ``fleet.epochs``."""
 
-    def __init__(self, progress: Progress) -> None:
+    def __init__(self, progress: TrainingProgress) -> None:
         self._progress = progress
         self._epoch: int | None = None
         self._drawn = False

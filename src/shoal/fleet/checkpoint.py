@@ -27,7 +27,7 @@ import torch
 from torch import Tensor
 
 from shoal.errors import UsageError
-from shoal.fleet.state import Progress
+from shoal.fleet.progress import TrainingProgress
 
 KEPT = 3
 
@@ -249,7 +249,7 @@ def _stands(path: Path, tree: Mapping[str, Any]) -> bool:
 
 
 def _bodies(tree: Mapping[str, Any]) -> int:
-    progress = Progress()
+    progress = TrainingProgress()
     if "progress" in tree:
         progress.load_state_dict(dict(tree["progress"]))
     return progress.bodies

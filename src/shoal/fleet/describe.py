@@ -9,8 +9,8 @@ from importlib.metadata import PackageNotFoundError, version
 from typing import Any
 
 from shoal import __version__
+from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.replica import on_host
-from shoal.fleet.state import Progress
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.plan import Batching
 from shoal.scaling.base import Rule, optimizer_kind
@@ -43,7 +43,7 @@ def describe(
     stepper: StepExecutor,
     cut: Batching,
     last: CommittedStep,
-    progress: Progress,
+    progress: TrainingProgress,
     settings: Mapping[str, Any],
 ) -> dict[str, Any]:
     """The configuration and present standing of a run as a JSON-able dict."""

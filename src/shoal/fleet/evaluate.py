@@ -26,7 +26,7 @@ from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.arguments import check_chunk
 from shoal.fleet.gather import all_gather_bytes
 from shoal.fleet.loop import Loop
-from shoal.fleet.state import Evaluation, Progress
+from shoal.fleet.progress import EvaluationState, TrainingProgress
 from shoal.fleet.step.device import to_device
 
 
@@ -68,7 +68,7 @@ def over_dataset(
     if (loop.out or is_private) and not isinstance(world, SingleWorld):
         world = SingleWorld(started=True)
         world.attach(loop.replica)
-        progress, evaluation = Progress(), Evaluation()
+        progress, evaluation = TrainingProgress(), EvaluationState()
     try:
         draws = Draws(dataset, seed=0, shuffled=False, collate=collate)
     except TypeError as error:
@@ -124,8 +124,8 @@ def run_rounds(
     start: Callable[[], Membership],
     skip: Callable[[], bool],
     world: World,
-    progress: Progress,
-    evaluation: Evaluation,
+    progress: TrainingProgress,
+    evaluation: EvaluationState,
     samples: int,
     chunk: int,
     compute: Callable[[int, int], bytes],

@@ -19,16 +19,16 @@ from shoal.fleet.batch_policy import BatchPolicy
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.describe import describe, learning_rate
 from shoal.fleet.loop import Loop
-from shoal.fleet.record import Recorder
+from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.replica import Replica, Stateful
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.output_model import Which
 from shoal.fleet.rounds.score import LossSum, ProbeScorer
 from shoal.fleet.scoring import Scoring
+from shoal.fleet.source import TrainingSet
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.guards import check_parameters
 from shoal.fleet.step.plan import Batching
-from shoal.fleet.training_set import TrainingSet
 from shoal.fleet.weights import write_final_weights, write_weights
 from shoal.scaling.schedules import Schedule
 from shoal.sync.choice import check_probe
@@ -46,7 +46,7 @@ class Fleet:
         replica: Replica,
         world: World,
         *,
-        recorder: Recorder,
+        recorder: RunRecorder,
         checkpoints: Checkpointer | None,
         policy: BatchPolicy,
         schedule: Schedule,

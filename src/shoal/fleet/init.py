@@ -28,11 +28,11 @@ from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.loop import Loop
-from shoal.fleet.record import Recorder
+from shoal.fleet.progress import EvaluationState, TrainingProgress
+from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.build import RoundOptions, round_parts
 from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.state import Evaluation, Progress
 from shoal.fleet.step.device import check_precision, install_autocast, warm_up
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.norm import install_norm
@@ -221,7 +221,7 @@ def _parts(
                 "shards = 'fixed' with sync = AllReduce(), whose workers share each step's samples; use a rule "
                 "whose replicas differ, such as Leader(), or leave the argument out"
             )
-        progress = Progress(seed=seed)
+        progress = TrainingProgress(seed=seed)
         stepper = StepExecutor(
             model,
             optimizer,
@@ -232,7 +232,7 @@ def _parts(
             deterministic=deterministic,
             norm_sync=norm_sync,
         )
-        evaluation = Evaluation()
+        evaluation = EvaluationState()
         replica = Replica(
             stepper, progress=progress, evaluation=evaluation, checkpoints=checkpoints
         )
@@ -271,9 +271,9 @@ def _checkpoints(
     return checkpoints
 
 
-def _recorder(world: World, directory: str | os.PathLike[str] | None) -> Recorder:
+def _recorder(world: World, directory: str | os.PathLike[str] | None) -> RunRecorder:
     """Under torchrun there is no supervisor and several processes: the first one writes the events."""
-    return Recorder(
+    return RunRecorder(
         world,
         name=os.environ.get("SHOAL_WORKER", f"w{os.environ.get('RANK', '0')}"),
         run_dir=None if directory is None else Path(directory),

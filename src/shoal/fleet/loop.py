@@ -24,7 +24,7 @@ from shoal.fleet.bodies import Bodies
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.gather import all_gather_bytes
 from shoal.fleet.mishap import Mishap
-from shoal.fleet.record import Recorder, resized
+from shoal.fleet.recorder import RunRecorder, resized
 from shoal.fleet.replica import Replica
 from shoal.fleet.stage import Stage
 from shoal.fleet.step.device import to_device
@@ -57,7 +57,7 @@ class Loop:
         replica: Replica,
         world: World,
         *,
-        recorder: Recorder,
+        recorder: RunRecorder,
         checkpoints: Checkpointer | None,
         device: torch.device,
         prepare: Callable[[Batching], None],

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from shoal.distributed.base import Position, Tree
 from shoal.errors import UsageError
-from shoal.fleet.state import FORMAT, Evaluation, Progress
+from shoal.fleet.progress import FORMAT, EvaluationState, TrainingProgress
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.weights import unwrap_compiled
 from shoal.scaling.base import optimizer_kind
@@ -52,8 +52,8 @@ class Replica:
         self,
         stepper: StepExecutor,
         *,
-        progress: Progress,
-        evaluation: Evaluation,
+        progress: TrainingProgress,
+        evaluation: EvaluationState,
         checkpoints: CheckpointSource | None,
     ) -> None:
         self.stepper = stepper
@@ -189,7 +189,7 @@ class Replica:
     def _take_over(self, tree: dict[str, Tree], *, from_peer: bool) -> None:
         """Take over a snapshot; a peer's must come from a fleet with the same settings."""
         values: Any = tree
-        progress = Progress()
+        progress = TrainingProgress()
         progress.load_state_dict(values["progress"])
         if progress.seed != self._seed:
             raise UsageError(

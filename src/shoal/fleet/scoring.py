@@ -18,7 +18,7 @@ from shoal.fleet.evaluate import (
     unknown_predictions,
 )
 from shoal.fleet.loop import Loop
-from shoal.fleet.record import Recorder
+from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.output_model import Which, check_which
@@ -37,7 +37,7 @@ class Scoring:
     """
 
     def __init__(
-        self, loop: Loop, replica: Replica, recorder: Recorder, rounds: Rounds | None
+        self, loop: Loop, replica: Replica, recorder: RunRecorder, rounds: Rounds | None
     ) -> None:
         self._loop, self._recorder, self._rounds = loop, recorder, rounds
         self._model, self._progress = replica.stepper.model, replica.progress

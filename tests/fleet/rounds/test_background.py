@@ -18,14 +18,14 @@ from shoal.distributed.base import Meeting, Membership
 from shoal.distributed.single import SingleWorld
 from shoal.errors import DivergedError, ResumableStop
 from shoal.fleet.batch_policy import batch_policy
-from shoal.fleet.record import Recorder
+from shoal.fleet.progress import TrainingProgress
+from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.rounds.board_accounts import BoardAccounts, answer
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.leading import Led
 from shoal.fleet.rounds.snapshots import Follower
 from shoal.fleet.rounds.transport import ChainCarrier
-from shoal.fleet.state import Progress
 from shoal.fleet.step.norm import RunningStatistics
 from shoal.fleet.step.plan import Batching
 from shoal.sync import Independent, Leader
@@ -267,8 +267,8 @@ def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
         "w0",
         here,
         stepper,
-        Progress(samples=samples),
-        Recorder(SingleWorld(), name="w0", run_dir=None, owns_events=False),
+        TrainingProgress(samples=samples),
+        RunRecorder(SingleWorld(), name="w0", run_dir=None, owns_events=False),
         period=16,
         lost="again",
         patience_seconds=1.0,

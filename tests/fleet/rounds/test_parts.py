@@ -17,6 +17,7 @@ from shoal.distributed.base import Meeting, Membership, Note
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
 from shoal.fleet.describe import learning_rate
+from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.names import worker_number
@@ -24,7 +25,6 @@ from shoal.fleet.rounds.parameter_server import ServerSeat
 from shoal.fleet.rounds.score import ProbeScorer
 from shoal.fleet.rounds.transport import ChainCarrier
 from shoal.fleet.rounds.trigger import TotalCount, check_trigger
-from shoal.fleet.state import Progress
 from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
 from shoal.fleet.step.norm import RunningStatistics
 from shoal.fleet.step.plan import StepPlan
@@ -352,7 +352,7 @@ def stepper():
     torch.manual_seed(0)
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-    progress = Progress(commits=0, samples=64)
+    progress = TrainingProgress(commits=0, samples=64)
     made = LocalStepExecutor(model, optimizer, rule=Unscaled(), clock=LocalProgress(progress))
     made.rate = learning_rate(Unscaled(), shoal.schedules.constant(), None)
     yield made
@@ -387,7 +387,7 @@ def test_a_loss_that_is_not_finite_is_counted_and_changes_nothing(
 
 
 def test_the_clock_is_the_fleets_until_the_next_meeting() -> None:
-    progress = Progress(commits=0, samples=20, cursor=4)
+    progress = TrainingProgress(commits=0, samples=20, cursor=4)
     clock = LocalProgress(progress)
     clock.met("t", 8)
     assert clock.cursor == 4
@@ -403,7 +403,7 @@ def test_the_clock_is_the_fleets_until_the_next_meeting() -> None:
 
 
 def test_the_clock_of_a_slow_worker_is_told_how_far_the_others_are() -> None:
-    clock = LocalProgress(Progress(commits=0, samples=1000, cursor=100))
+    clock = LocalProgress(TrainingProgress(commits=0, samples=1000, cursor=100))
     clock.met("t", 8)
     clock.heard(100)
     for _ in range(2):

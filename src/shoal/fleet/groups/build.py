@@ -19,9 +19,9 @@ from shoal.fleet.groups.replica import GroupReplica
 from shoal.fleet.groups.representative import Delegate
 from shoal.fleet.groups.rounds import GroupRounds
 from shoal.fleet.groups.sent import SentToGroups
+from shoal.fleet.progress import EvaluationState, TrainingProgress
 from shoal.fleet.rounds.build import RoundOptions
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.state import Evaluation, Progress
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.strategies.hierarchical import GroupLoop
 from shoal.scaling import Rule
@@ -97,7 +97,7 @@ def group_parts(
     """
     check_between_groups(rule, options)
     flat = FlatWeights(model)
-    progress = Progress(seed=seed)
+    progress = TrainingProgress(seed=seed)
     stepper = StepExecutor(
         model,
         optimizer,
@@ -118,7 +118,7 @@ def group_parts(
         wire="bf16" if options.wire == "bf16" else "full",
     )
     replica = GroupReplica(
-        stepper, progress=progress, evaluation=Evaluation(), checkpoints=checkpoints
+        stepper, progress=progress, evaluation=EvaluationState(), checkpoints=checkpoints
     )
     replica.fleet_trained = link.fleet_trained
     delegate = Delegate(link, rounds, replica, str(flat.flat.device), sent)

@@ -27,11 +27,11 @@ from shoal.fleet.groups.link import FleetLink, GroupLink, group_number
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.groups.rounds import GroupRounds
 from shoal.fleet.groups.sent import SeatMeter, SentToGroups
+from shoal.fleet.progress import extend_lineage
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
 from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.rounds.output_model import common, serve
-from shoal.fleet.state import child
 from shoal.fleet.weights import unwrap_compiled
 from shoal.sync.contract import Event
 from shoal.transfer.serialization import encode
@@ -334,7 +334,9 @@ class Delegate:
             "groups": agenda.groups,
             "cursors": agenda.cursors,
             "held": agenda.held + 1,
-            "history": child(agenda.history, agenda.meeting.membership.token, agenda.held + 1),
+            "history": extend_lineage(
+                agenda.history, agenda.meeting.membership.token, agenda.held + 1
+            ),
             "events": [_event_row(event, agenda.meeting.membership.names) for event in events],
             "payload_by_link": {
                 link: size - before[link] for link, size in own.traffic.payload_bytes.items()

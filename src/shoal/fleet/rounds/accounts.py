@@ -8,13 +8,13 @@ from typing import Any
 from shoal.data.allocator import LostPolicy
 from shoal.data.leases import ReplicatedLeases
 from shoal.distributed.base import Membership
-from shoal.fleet.record import Recorder
+from shoal.fleet.progress import TrainingProgress
+from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.rounds.dealing import Dealer, Seen
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.pool import Lease
-from shoal.fleet.state import Progress
+from shoal.fleet.rounds.sync_point import Meetings, whole
 from shoal.fleet.step.plan import Batching
-from shoal.fleet.strategies.sync_point import Meetings, whole
 
 
 class Accounts:
@@ -36,8 +36,8 @@ class Accounts:
         self,
         rounds: Rounds,
         meetings: Meetings,
-        progress: Progress,
-        recorder: Recorder,
+        progress: TrainingProgress,
+        recorder: RunRecorder,
         lost: LostPolicy,
     ) -> None:
         self._rounds, self._meetings, self._progress = rounds, meetings, progress

@@ -9,14 +9,14 @@ from typing import Any, Protocol, TypeVar
 from shoal.data.allocator import LostPolicy
 from shoal.data.leases import advance_checkpoint
 from shoal.errors import ResumableStop
-from shoal.fleet.record import Recorder
+from shoal.fleet.progress import TrainingProgress
+from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.rounds.accounts import Accounts
 from shoal.fleet.rounds.pool import Lease, portions
 from shoal.fleet.rounds.snapshots import RowBoard
-from shoal.fleet.state import Progress
+from shoal.fleet.rounds.sync_point import whole
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import Batching
-from shoal.fleet.strategies.sync_point import whole
 
 T = TypeVar("T")
 
@@ -78,8 +78,8 @@ class BoardAccounts:
         name: str,
         accounts: Accounts,
         stepper: LocalStepExecutor,
-        progress: Progress,
-        recorder: Recorder,
+        progress: TrainingProgress,
+        recorder: RunRecorder,
         *,
         period: int,
         lost: LostPolicy,

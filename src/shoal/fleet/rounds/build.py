@@ -16,13 +16,13 @@ from shoal.distributed.static import StaticWorld
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.loop import Loop
+from shoal.fleet.progress import EvaluationState, TrainingProgress
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.rounds.replica import RoundReplica
 from shoal.fleet.rounds.transport import Carrier, ChainCarrier
 from shoal.fleet.rounds.trigger import Fixed, TotalCount, Trigger, check_trigger
-from shoal.fleet.state import Evaluation, Progress
 from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
 from shoal.fleet.strategies.periodic import RoundLoop
 from shoal.scaling import Rule
@@ -92,7 +92,7 @@ def round_parts(
     check_trigger(options.trigger, rule)
     meeting_world = _meets(world, rule)
     flat = FlatWeights(model)
-    progress = Progress(seed=seed)
+    progress = TrainingProgress(seed=seed)
     stepper = LocalStepExecutor(model, optimizer, rule=scaling, clock=LocalProgress(progress))
     rounds = Rounds(
         rule,
@@ -103,7 +103,7 @@ def round_parts(
         wire="bf16" if options.wire == "bf16" else "full",
     )
     replica = RoundReplica(
-        stepper, progress=progress, evaluation=Evaluation(), checkpoints=checkpoints
+        stepper, progress=progress, evaluation=EvaluationState(), checkpoints=checkpoints
     )
     replica.rounds = rounds
     rounds.shards = options.shards

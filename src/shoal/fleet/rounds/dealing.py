@@ -12,8 +12,8 @@ from shoal.distributed.base import Meeting, Membership
 from shoal.errors import UsageError
 from shoal.fleet.rounds.parts import Parts
 from shoal.fleet.rounds.pool import Lease, Portions, portions, step_sizes
+from shoal.fleet.rounds.sync_point import whole
 from shoal.fleet.step.plan import Batching, StepPlan
-from shoal.fleet.strategies.sync_point import whole
 
 
 def step_of(lease: Lease, membership: Membership, *, start: int, nominal: int) -> StepPlan:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 
 from shoal.errors import DivergedError
-from shoal.fleet.record import Recorder
+from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
+from shoal.fleet.rounds.sync_point import Meetings, whole
 from shoal.fleet.rounds.telling import tell_round
 from shoal.fleet.rounds.trigger import Trigger
 from shoal.fleet.socket_meter import SocketMeter
-from shoal.fleet.strategies.sync_point import Meetings, whole
 
 
 class RoundHolder:
@@ -29,7 +29,7 @@ class RoundHolder:
     """
 
     def __init__(
-        self, rounds: Rounds, meetings: Meetings, trigger: Trigger, recorder: Recorder
+        self, rounds: Rounds, meetings: Meetings, trigger: Trigger, recorder: RunRecorder
     ) -> None:
         self._rounds, self._meetings = rounds, meetings
         self._trigger, self._recorder = trigger, recorder

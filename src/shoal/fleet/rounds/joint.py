@@ -5,10 +5,10 @@ from __future__ import annotations
 import torch
 
 from shoal.errors import DivergedError
+from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.state import Progress
-from shoal.fleet.strategies.sync_point import Meetings
+from shoal.fleet.rounds.sync_point import Meetings
 
 
 class JointSteps:
@@ -20,7 +20,7 @@ class JointSteps:
         progress: the fleet's.
     """
 
-    def __init__(self, rounds: Rounds, meetings: Meetings, progress: Progress) -> None:
+    def __init__(self, rounds: Rounds, meetings: Meetings, progress: TrainingProgress) -> None:
         self._rounds, self._meetings, self._progress = rounds, meetings, progress
         self._is_open = False
 

@@ -11,14 +11,14 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import DivergedError, UsageError
+from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import put_statistics
 from shoal.fleet.rounds.leading import begin_with, lead
-from shoal.fleet.state import Progress
+from shoal.fleet.rounds.sync_point import Meetings, whole
 from shoal.fleet.step.buffers import BYTES
 from shoal.fleet.step.local import LocalStepExecutor
-from shoal.fleet.strategies.sync_point import Meetings, whole
 from shoal.fleet.weights import unwrap_compiled
 from shoal.sync.contract import Pull, SyncRule
 from shoal.sync.delivered import deliver
@@ -145,7 +145,11 @@ class Delivery:
     """
 
     def __init__(
-        self, rounds: Rounds, meetings: Meetings, stepper: LocalStepExecutor, progress: Progress
+        self,
+        rounds: Rounds,
+        meetings: Meetings,
+        stepper: LocalStepExecutor,
+        progress: TrainingProgress,
     ) -> None:
         self._rounds, self._meetings = rounds, meetings
         self._stepper, self._progress = stepper, progress

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import asdict
 
-from shoal.fleet.record import Recorder
+from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.socket_meter import SocketMeter
 from shoal.sync.contract import Event
@@ -14,7 +14,7 @@ from shoal.sync.traffic import LinkClass
 
 
 def tell_round(
-    recorder: Recorder,
+    recorder: RunRecorder,
     events: tuple[Event, ...],
     names: dict[int, str],
     *,
@@ -41,7 +41,7 @@ def tell_round(
 
 
 def tell_degenerate(
-    recorder: Recorder, rounds: Rounds, workers: int, step: int, *, unit: str = "worker"
+    recorder: RunRecorder, rounds: Rounds, workers: int, step: int, *, unit: str = "worker"
 ) -> None:
     """What the rule comes to, where a fleet begins with or comes to so few workers, or groups."""
     rule = rounds.rule
@@ -51,7 +51,7 @@ def tell_degenerate(
         recorder.say(row, f"{type(rule).__name__} with one {unit} is {rule.alone}")
 
 
-def tell_pull(recorder: Recorder, rounds: Rounds, *, lr: float, step: int) -> None:
+def tell_pull(recorder: RunRecorder, rounds: Rounds, *, lr: float, step: int) -> None:
     """How strongly the rule pulls toward its leaders, in both scalings; nothing if it does not."""
     for name, scalings in scalings_of(rounds.rule, lr).items():
         row = {"kind": "pull", "step": step, "of": name, **asdict(scalings), "lr": lr}
@@ -60,7 +60,7 @@ def tell_pull(recorder: Recorder, rounds: Rounds, *, lr: float, step: int) -> No
 
 
 def tell_totals(
-    recorder: Recorder, rounds: Rounds, meter: SocketMeter, *, step: int, trigger: str
+    recorder: RunRecorder, rounds: Rounds, meter: SocketMeter, *, step: int, trigger: str
 ) -> None:
     """What all rounds have cost: the payload is all workers', what sockets sent is this one's."""
     totals = rounds.traffic

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from shoal.distributed.base import Meeting
 from shoal.errors import UsageError
 from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.strategies.sync_point import whole
+from shoal.fleet.rounds.sync_point import whole
 from shoal.sync.apart import check_apart
 from shoal.sync.contract import SyncRule
 

@@ -18,7 +18,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from shoal.distributed.base import World
 from shoal.errors import DivergedError, ExchangeFailed, UsageError
-from shoal.fleet.state import Progress
+from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.step.buffers import ModelBuffers
 from shoal.fleet.step.clipping import Clipping
 from shoal.fleet.step.exact import ExactGradients
@@ -67,7 +67,7 @@ class StepExecutor:
         *,
         world: World,
         rule: Rule[Any],
-        progress: Progress,
+        progress: TrainingProgress,
         sync: AllReduce,
         deterministic: bool,
         norm_sync: Any = None,

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from shoal.distributed.single import SingleWorld
-from shoal.fleet.state import Progress, child
+from shoal.fleet.progress import TrainingProgress, extend_lineage
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.header import LOSS, SAMPLES, summed_weight
 from shoal.fleet.step.plan import StepPlan
@@ -31,7 +31,7 @@ class LocalProgress:
         token: of the present membership.
     """
 
-    def __init__(self, progress: Progress) -> None:
+    def __init__(self, progress: TrainingProgress) -> None:
         self._progress = progress
         self.since = 0
         self.nominal = 0
@@ -65,7 +65,7 @@ class LocalProgress:
         self.since += self.nominal
         self._steps += 1
         self._progress.step += 1
-        self._progress.row = child(self._progress.row, self.token, self._progress.step)
+        self._progress.row = extend_lineage(self._progress.row, self.token, self._progress.step)
 
     def met(self, token: str, nominal: int) -> None:
         """A meeting is over."""

@@ -16,10 +16,10 @@ from shoal.errors import DivergedError, ShoalError
 from shoal.fleet.rounds.board_accounts import BoardAccounts, LeaseBoard
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.parameter_server_client import ServerLost
+from shoal.fleet.rounds.sync_point import whole
 from shoal.fleet.rounds.telling import named
 from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.fleet.strategies.local_steps import MeetingLoop
-from shoal.fleet.strategies.sync_point import whole
 from shoal.sync.contract import Event
 
 if TYPE_CHECKING:

@@ -28,12 +28,12 @@ from shoal.fleet.rounds.holding import RoundHolder
 from shoal.fleet.rounds.joint import JointSteps
 from shoal.fleet.rounds.output_model import Delivery, Which
 from shoal.fleet.rounds.pool import Lease
+from shoal.fleet.rounds.sync_point import Meetings
 from shoal.fleet.rounds.telling import tell_pull, tell_totals
 from shoal.fleet.rounds.trigger import Trigger
 from shoal.fleet.step.device import to_device
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import Batching, StepPlan
-from shoal.fleet.strategies.sync_point import Meetings
 
 _MEETS = ("open", "train", "deliver", "end")
 # What a worker is healed for while the others are in the body of an epoch, and once a model is delivered.

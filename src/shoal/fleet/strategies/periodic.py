@@ -12,10 +12,10 @@ from typing import Any
 from shoal.errors import ExchangeFailed, ShoalError
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.pool import Lease
+from shoal.fleet.rounds.sync_point import whole
 from shoal.fleet.rounds.telling import tell_degenerate
 from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.fleet.strategies.local_steps import MeetingLoop
-from shoal.fleet.strategies.sync_point import whole
 
 ACCOUNT_STEPS = 64
 """Steps from one meeting to the next under a rule without rounds."""

@@ -8,13 +8,13 @@ from typing import Any
 from shoal.data.draws import Draws
 from shoal.errors import UsageError
 from shoal.fleet.fingerprint import fingerprint_dataset, fingerprints_match
-from shoal.fleet.state import Progress
+from shoal.fleet.progress import TrainingProgress
 
 
 class TrainingSet:
     """Keeps the loader from epoch to epoch while the loop asks for the same one."""
 
-    def __init__(self, progress: Progress, *, pin_memory: bool) -> None:
+    def __init__(self, progress: TrainingProgress, *, pin_memory: bool) -> None:
         self._progress = progress
         self._pin_memory = pin_memory
         self._draws: Draws | None = None

@@ -15,14 +15,14 @@ FORMAT = 2
 READ = (1, 2)
 
 
-def child(parent: str, *parts: object) -> str:
+def extend_lineage(parent: str, *parts: object) -> str:
     """The id of a history that continues ``parent``; equal on all members that saw the same."""
     text = "|".join((parent, *map(str, parts)))
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
 
 @dataclass
-class Evaluation:
+class EvaluationState:
     """An evaluation under way: finished calls, the cursor of the present one, its partial results.
 
     ``parts`` are the chunks' payloads in the order of the samples; ``finished`` those of the last
@@ -57,7 +57,7 @@ def _as_tensor(payload: bytes) -> torch.Tensor:
 
 
 @dataclass
-class Progress:
+class TrainingProgress:
     """How far the run has come. Every field is equal on all workers at a commit point.
 
     Args:
@@ -95,11 +95,11 @@ class Progress:
     def commit(self, *, token: str, cursor: int | None = None) -> None:
         """Count one committed exchange, and with ``cursor`` one optimizer step."""
         self.commits += 1
-        self.lineage = child(self.lineage, token, self.commits)
+        self.lineage = extend_lineage(self.lineage, token, self.commits)
         if cursor is not None:
             self.step += 1
             self.cursor = cursor
-            self.row = child(self.row, token, self.step, cursor)
+            self.row = extend_lineage(self.row, token, self.step, cursor)
 
     def state_dict(self) -> dict[str, Any]:
         """Plain numbers and strings."""

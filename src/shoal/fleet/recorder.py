@@ -11,13 +11,13 @@ from typing import Any
 from shoal._support.journal import Journal
 from shoal.distributed.base import Change, World
 from shoal.fleet.batch_policy import idle_remedy, idle_workers
-from shoal.fleet.state import Progress
+from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import StepPlan
 from shoal.scaling import Rule, check_range
 
 
-class Recorder:
+class RunRecorder:
     """Writes this worker's metrics file and hands events to the supervisor.
 
     Args:
@@ -54,7 +54,7 @@ class Recorder:
 
     def standing(
         self,
-        progress: Progress,
+        progress: TrainingProgress,
         *,
         workers: int,
         total_samples: int | None,
@@ -116,7 +116,7 @@ class Recorder:
         self._world.report({**self._standing, "phase": phase})
 
     def committed(
-        self, done: CommittedStep, progress: Progress, *, samples: int | None = None
+        self, done: CommittedStep, progress: TrainingProgress, *, samples: int | None = None
     ) -> list[dict[str, object]]:
         """Write one committed step; returns the membership events it brought to an end.
 
@@ -144,7 +144,7 @@ class Recorder:
         return rows
 
     def _store(
-        self, done: CommittedStep, progress: Progress, now: float, samples: int | None
+        self, done: CommittedStep, progress: TrainingProgress, now: float, samples: int | None
     ) -> None:
         """Write one metrics row; a full disk costs the metrics, not the training."""
         if self.run_dir is None or "metrics" in self._ended:
@@ -254,7 +254,7 @@ def _speaks(done: CommittedStep, joined: set[str]) -> bool:
 
 
 def _membership_event(
-    change: Change, done: CommittedStep, progress: Progress, now: float, gap: float
+    change: Change, done: CommittedStep, progress: TrainingProgress, now: float, gap: float
 ) -> dict[str, object]:
     return {
         "kind": change.kind,

@@ -7,9 +7,9 @@ from typing import TypeVar
 
 from shoal.distributed.base import Meeting, MeetingWorld, Membership, Note
 from shoal.errors import ExchangeFailed, UsageError
+from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.state import Progress
 
 T = TypeVar("T")
 
@@ -39,7 +39,7 @@ class Meetings:
         self,
         rounds: Rounds,
         world: MeetingWorld,
-        progress: Progress,
+        progress: TrainingProgress,
         *,
         begin: Callable[[str], Membership],
         expected: Callable[[], str],
