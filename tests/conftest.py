@@ -1,45 +1,36 @@
-"""Settings every test shares: one thread per process, so that 2 cores carry several of them."""
+"""Settings shared by all tests and inherited by their subprocesses."""
 
 import importlib.util
 import os
+from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("RUST_LOG", "warn")
+os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
 
 import hypothesis
 import pytest
 import torch
 
 from shoal.testing import processes
+from tests.startup import sitecustomize
 
-# How long an example takes says something about the machine only.
-hypothesis.settings.register_profile("shoal", deadline=None)
+os.environ["PYTHONPATH"] = os.pathsep.join(
+    filter(None, [str(Path(sitecustomize.__file__).parent), os.environ.get("PYTHONPATH")])
+)
+
+# Deadlines and the speed check only measure how busy the machine is.
+hypothesis.settings.register_profile(
+    "shoal", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
 hypothesis.settings.load_profile("shoal")
 
-# One fork server serves everybody in a test process, data loaders too, and whoever comes first starts it.
+# Data loaders share the fork server, so set its preloaded modules before any test can start it.
 processes.context()
 
-
 HAS_TORCHFT = importlib.util.find_spec("torchft") is not None
-if not HAS_TORCHFT:
-    # No wheel for this Python or platform: what only elastic workers do cannot be tried.
-    collect_ignore = [
-        "examples/test_demo_leader.py",
-        "fleet/test_groups_parts.py",
-        "fleet/test_groups_processes.py",
-        "fleet/test_real_fleet.py",
-        "fleet/test_rounds_background.py",
-        "fleet/test_rounds_board.py",
-        "fleet/test_rounds_processes.py",
-        "fleet/test_rounds_server.py",
-        "fleet/test_rounds_visiting.py",
-        "fleet/test_virtual_and_real.py",
-        "sync/test_sync_processes.py",
-        "world/test_agreement.py",
-        "world/test_elastic.py",
-        "world/test_election.py",
-        "world/test_ways.py",
-    ]
+NO_TORCHFT = "torchft has no wheel for this Python version or platform"
+ELASTIC_SUITES = {"cli", "elastic", "examples", "fleet", "install", "launcher", "release"}
 
 
 @pytest.fixture(autouse=True)
@@ -47,8 +38,17 @@ def one_thread() -> None:
     torch.set_num_threads(1)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Without torchft there is no ``shoal run``; what else has several processes is tested all the same."""
-    for item in items:
-        if item.path.parent.name in ("fleet", "cli") and item.get_closest_marker("processes"):
-            item.add_marker(pytest.mark.skipif(not HAS_TORCHFT, reason="torchft has no wheel here"))
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector):
+    """Skip test modules that import torchft if it is not available."""
+    report = yield
+    if not HAS_TORCHFT and report.failed and "No module named 'torchft" in report.longreprtext:
+        report.outcome, report.longrepr = "skipped", (str(collector.path), 0, NO_TORCHFT)
+    return report
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skip tests that start elastic workers if torchft is not available."""
+    is_elastic = ELASTIC_SUITES.intersection(item.nodeid.split("/"))
+    if not HAS_TORCHFT and is_elastic and item.get_closest_marker("processes"):
+        pytest.skip(NO_TORCHFT)
