@@ -1,13 +1,15 @@
-# Every target does its own set-up: `make demo` or `make test` alone is enough on a fresh machine.
+# Every target installs what it needs into .venv.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
-# What a file's tests share is started once: real fleets, fork servers, studies.
-BY_FILE := --dist loadfile --no-loadscope-reorder
+# Distribute whole files, so that module fixtures such as worker processes start only once.
+PYTEST := $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
+REGULAR := not (nightly or gpu or install)
+SLOW := (slow or processes)
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: install demo demo-leader study test test-gpu nightly bench lint clean
+.PHONY: install demo demo-leader study test test-slow test-all test-install test-gpu nightly bench lint clean
 
 install: $(STAMP)
 
@@ -27,13 +29,22 @@ study: install
 	$(BIN)/shoal study run examples/study_quick.toml --open
 
 test: install
-	$(BIN)/python -m pytest -n 2 $(BY_FILE) -m "not nightly and not gpu"
+	$(PYTEST) -m "$(REGULAR) and not $(SLOW)"
+
+test-slow: install
+	$(PYTEST) -m "$(REGULAR) and $(SLOW)" --durations 20
+
+test-all: install
+	$(PYTEST) -m "$(REGULAR)"
+
+test-install: install
+	$(BIN)/python -m pytest tests/install
 
 test-gpu: install
 	$(BIN)/python -m pytest -m gpu
 
 nightly: install
-	$(BIN)/python -m pytest -n 2 $(BY_FILE) -m nightly --timeout 3600
+	$(PYTEST) -m nightly --timeout 3600
 
 bench: install
 	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[bench]'
@@ -44,6 +55,7 @@ bench: install
 lint: install
 	$(BIN)/ruff check src tests benchmarks examples
 	$(BIN)/ruff format --check src tests benchmarks examples
+	$(BIN)/lint-imports --no-cache
 	$(BIN)/pyright
 
 clean:
