@@ -1,8 +1,8 @@
-"""`make demo`: train on real images while workers join, leave and are killed; then say what it cost.
+"""`make demo`: train on real images while workers join, leave and are killed.
 
-Runs the example on a real fleet whose workers follow ``demo.toml``, then, for comparison and in virtual
-workers, the same training on one worker throughout (static) and with the learning rate scaled linearly at
-once under the same events. Everything it found is in ``runs/demo/summary.json``.
+Runs ``fashion_mnist.py`` with the events in ``demo.toml``, then two baselines on virtual workers: one
+worker throughout, and the same events with immediate linear learning-rate scaling. The results are
+written to ``runs/demo/summary.json``.
 """
 
 from __future__ import annotations
@@ -18,32 +18,29 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).parent
-SAMPLES = 385_000
-"""To train on, in as many epochs as that takes: the marks of ``demo.toml`` are meant for it."""
+SAMPLES = 385_000  # The events in demo.toml are placed for a run of this length.
 
 
-def epochs_of(samples: int) -> int:
-    """How many epochs of so many samples the demo trains for."""
+def count_epochs(samples: int) -> int:
     return max(1, round(SAMPLES / samples))
 
 
-def real_run(run_dir: Path, epochs: int, data: str) -> int:
-    """The run on real workers; returns the exit status of ``shoal run``."""
+def run_fleet(run_dir: Path, epochs: int, data: str) -> int:
+    """Train on worker processes and return the exit code of ``shoal run``."""
     command = [sys.executable, "-m", "shoal", "run", "--workers", "1"]
     command += ["--script", str(HERE / "demo.toml"), "--run-dir", str(run_dir)]
     command += [str(HERE / "fashion_mnist.py"), "--epochs", str(epochs), "--data", data]
     return subprocess.run(command, check=False).returncode
 
 
-def compared(kind: str, run_dir: Path, epochs: int, data: str) -> subprocess.Popen[str]:
-    """Start one comparison in virtual workers; it prints its test accuracy as JSON."""
+def start_baseline(kind: str, run_dir: Path, epochs: int, data: str) -> subprocess.Popen[str]:
     command = [sys.executable, __file__, "--compare", kind, "--run-dir", str(run_dir)]
     command += ["--epochs", str(epochs), "--data", data]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
 
-def compare(kind: str, run_dir: Path, epochs: int, data: str) -> None:
-    """Train in virtual workers and print ``{"accuracy": ...}``."""
+def train_baseline(kind: str, run_dir: Path, epochs: int, data: str) -> None:
+    """Train on virtual workers and print the test accuracy as JSON."""
     sys.path.insert(0, str(HERE))
     import shoal
     from fashion_mnist import train
@@ -55,7 +52,7 @@ def compare(kind: str, run_dir: Path, epochs: int, data: str) -> None:
         scaling = shoal.scaling.Linear(reference_batch=64)
         for row in json.loads((run_dir / "summary.json").read_text())["events"]:
             workers = abs(row["workers_after"] - row["workers_before"])
-            # A kill's event names the step that was drawn again without the dead worker.
+            # A kill event records the step that was retried without the dead worker.
             events.append(
                 shoal.VirtualEvent(kind=row["kind"], workers=workers, at_step=row["step"])
             )
@@ -64,8 +61,7 @@ def compare(kind: str, run_dir: Path, epochs: int, data: str) -> None:
     print(json.dumps({"accuracy": tested}))
 
 
-def table(summary: dict[str, Any], report: Path) -> str:
-    """What the demo has to say, as plain text."""
+def format_summary(summary: dict[str, Any], report: Path) -> str:
     gaps = ", ".join(
         f"{row['kind']} {row['seconds_without_progress']:.2f}" for row in summary["events"]
     )
@@ -73,10 +69,10 @@ def table(summary: dict[str, Any], report: Path) -> str:
         f"{summary['samples_used']:,} / {summary['samples_repeated']} / {summary['samples_missed']}"
     )
     rows = [
-        ("test accuracy, this run (workers came and went)", f"{summary['accuracy']:.4f}"),
+        ("test accuracy, this run (elastic)", f"{summary['accuracy']:.4f}"),
         ("test accuracy, one worker throughout (virtual)", f"{summary['accuracy_static']:.4f}"),
         (
-            "test accuracy, lr scaled linearly at once, same events (virtual)",
+            "test accuracy, immediate linear lr scaling, same events (virtual)",
             f"{summary['accuracy_linear_at_once']:.4f}",
         ),
         (f"samples used / repeated / missed, of {summary['samples_expected']:,}", used),
@@ -89,8 +85,8 @@ def table(summary: dict[str, Any], report: Path) -> str:
     return "\n".join([f"\nshoal demo on {summary['dataset']}, {summary['seconds']:.0f} s", *lines])
 
 
-def picture(run_dir: Path) -> None:
-    """Write the report again, now with the comparison, and its figure by itself."""
+def write_report(run_dir: Path) -> None:
+    """Rewrite the report with the baselines, and save its overview figure."""
     from shoal.report import write_run_report
     from shoal.report.figures import overview
     from shoal.report.run import load_run
@@ -99,28 +95,27 @@ def picture(run_dir: Path) -> None:
     overview(load_run(run_dir)).savefig(run_dir / "overview.png", dpi=100)
 
 
-def demo(run_dir: Path, epochs: int | None, data: str) -> int:
-    """The whole demo; returns the exit status."""
+def run_demo(run_dir: Path, epochs: int | None, data: str) -> int:
+    """Run the demo and return its exit code."""
     from shoal.data import image_task
 
-    began = time.monotonic()
-    task = image_task(data)  # fetches what is missing once, before several processes want it
-    epochs = epochs or epochs_of(len(task.train[0]))
+    started = time.monotonic()
+    task = image_task(data)  # Download once, before the workers start.
+    epochs = epochs or count_epochs(len(task.train[0]))
     shutil.rmtree(run_dir, ignore_errors=True)
-    status = real_run(run_dir, epochs, task.name)
+    status = run_fleet(run_dir, epochs, task.name)
     if status != 0:
-        print(
-            f"shoal demo: the run ended with status {status}; see {run_dir}/logs", file=sys.stderr
-        )
+        print(f"shoal demo: The run exited with code {status}. See {run_dir}/logs", file=sys.stderr)
         return status
     print(
-        "shoal demo: now the same training twice more, to compare with, in virtual workers: on one throughout, "
-        "and with the learning rate scaled at once under the same events, whose lines follow",
+        "shoal demo: Training two baselines on virtual workers: one worker throughout, "
+        "and the same events with immediate linear scaling.",
         file=sys.stderr,
         flush=True,
     )
     runs = {
-        kind: compared(kind, run_dir, epochs, task.name) for kind in ("static", "linear_at_once")
+        kind: start_baseline(kind, run_dir, epochs, task.name)
+        for kind in ("static", "linear_at_once")
     }
     scores = {}
     for kind, process in runs.items():
@@ -136,29 +131,29 @@ def demo(run_dir: Path, epochs: int | None, data: str) -> int:
         "accuracy": tested[-1]["scores"]["accuracy"],
         "accuracy_static": scores["static"],
         "accuracy_linear_at_once": scores["linear_at_once"],
-        "seconds": round(time.monotonic() - began, 1),
+        "seconds": round(time.monotonic() - started, 1),
     }
     part = path.with_suffix(".part")
     part.write_text(json.dumps(summary, indent=1))
     os.replace(part, path)
-    picture(run_dir)
-    print(table(summary, run_dir / "report.html"))
+    write_report(run_dir)
+    print(format_summary(summary, run_dir / "report.html"))
     return 0
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--run-dir", type=Path, default=Path("runs/demo"))
-    parser.add_argument("--epochs", type=int, help="default: those that make up 385,000 samples")
+    parser.add_argument("--epochs", type=int, help="default: enough for 385,000 samples")
     parser.add_argument("--data", default="auto")
     parser.add_argument("--compare", choices=("static", "linear_at_once"))
     arguments = parser.parse_args()
-    # One thread per process: the machine's cores are for the workers.
+    # The workers share the cores, so each gets one thread.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     if arguments.compare:
-        compare(arguments.compare, arguments.run_dir, arguments.epochs, arguments.data)
+        train_baseline(arguments.compare, arguments.run_dir, arguments.epochs, arguments.data)
         return
-    sys.exit(demo(arguments.run_dir, arguments.epochs, arguments.data))
+    sys.exit(run_demo(arguments.run_dir, arguments.epochs, arguments.data))
 
 
 if __name__ == "__main__":

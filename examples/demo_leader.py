@@ -1,51 +1,36 @@
-"""`make demo-leader`: follow the best worker instead of averaging; then let a worker with flipped gradients in.
+"""`make demo-leader`: compare Leader SGD with averaging, with and without a faulty worker.
 
-Five runs of ``shoal run`` with four real processes each, one after the other, on the same samples in the same
-order, a small CNN on Fashion-MNIST (scikit-learn's digits where that cannot be had, and a line says so); about
-4 minutes on two cores:
+Trains a small CNN on Fashion-MNIST (or scikit-learn's digits if it is unavailable) once for each of
+``SCENARIOS``, on four workers and the same sample order. Takes about 4 minutes on two cores.
 
-``leader``              every 16 steps all are pulled a tenth of the way to the worker with the lowest loss
-``allreduce``           gradients are averaged in every step
-``independent``         nothing is exchanged: the control
-``leader_flipped``      as ``leader``; a fifth worker joins whose gradients have the wrong sign
-``local_sgd_flipped``   the same fifth worker where weights are averaged every 16 steps
+``runs/demo-leader/summary.json`` holds the settings, the ``samples`` per run, the total ``seconds``, and:
 
-For the learning rates see ``LEARNING_RATES``. Everything found is in
-``runs/demo-leader/summary.json``:
-
-``dataset, workers, local_batch, sync_every, pull, epochs, parameters, samples, seconds``
-    what was run; ``samples`` of training in each run, ``seconds`` of everything.
-``runs``
-    by the names above, each with
-
+``runs``, by scenario
     ``rule, lr, exit_code``
-    ``message``              the last line of a run that failed, else null
-    ``seconds``              of the whole run, start of the processes included
-    ``train_seconds``        from the first step to the last, the mean of the workers
-    ``steps``                of the worker that made the most
-    ``accuracy``             on the test set, by model: ``leader``, ``mean``, ``near`` (the mean of the workers
-                             nearly as good as the leader), or ``own`` where all models are one
-    ``delivered_accuracy``   that of the model which the rule delivers; null if the run failed before it
-    ``validation``           accuracy after each epoch, of the delivered model; those that were reached
-    ``rounds``               held by the leader rule; null for the others, which write no line about theirs
-    ``payload_bytes``        of weights, scores and gradients by the formula, all workers together; with the
-                             models that were sent round to be validated
-    ``socket_bytes``         what the kernel counted as sent for that on the workers' sockets; the state that
-                             a newcomer is given and what is said to the coordinator are not among it
-    ``waiting_seconds``      the mean worker's in rounds and exchanges: for the others to come, for bytes, and
-                             for its own part of the arithmetic
-    ``waiting_share``        of ``train_seconds``
-    ``workers``              how many came to the end and say ``steps``, ``train_seconds`` and the bytes
-    ``report``               path of the run's page
-``flipped``
-    ``worker``               its name
-    ``rounds_present``       rounds of ``leader_flipped`` in which it took part
-    ``rounds_led``           those of them that it led
-    ``times_replaced``       how often it was given the leader's weights whole, its own not being finite
-    ``accuracy_change``      of the leader's model, against ``leader``
-    ``noise``                1.96 standard errors of such a difference: what the test set's size alone makes
-    ``is_within_noise``      whether the loss of accuracy is at most that
-    ``averaging_accuracy_change``  of ``local_sgd_flipped`` against ``allreduce``; null if it failed
+    ``message``             the last error of a failed run, otherwise null
+    ``seconds``             wall time, including process startup
+    ``train_seconds``       time from the first step to the last, averaged over workers
+    ``steps``               the largest step count of any worker
+    ``accuracy``            test accuracy by model: ``leader``, ``mean``, ``near`` (the mean of workers
+                            that score close to the leader), or ``own`` under all-reduce
+    ``delivered_accuracy``  test accuracy of the rule's output model; null if the run failed
+    ``validation``          validation accuracy of that model after each finished epoch
+    ``rounds``              number of Leader rounds; null for other rules, which do not log rounds
+    ``payload_bytes``       computed size of all weights, scores and gradients sent, with validation
+    ``socket_bytes``        the kernel's count of that traffic, without joins and coordinator requests
+    ``waiting_seconds``     mean time per worker spent synchronizing: waiting, transfer and arithmetic
+    ``waiting_share``       that time as a fraction of ``train_seconds``
+    ``workers``             number of workers that finished and reported measurements
+    ``report``              path of the HTML report
+``flipped``, about the worker with negated gradients
+    ``worker``              its name
+    ``rounds_present``      rounds of ``leader_flipped`` that it took part in
+    ``rounds_led``          rounds that it led
+    ``times_replaced``      how often its non-finite weights were replaced with the leader's
+    ``accuracy_change``     accuracy of ``leader_flipped`` minus that of ``leader``
+    ``noise``               1.96 standard errors of that difference, given the test set's size
+    ``is_within_noise``     whether accuracy dropped by at most ``noise``
+    ``averaging_accuracy_change``  ``local_sgd_flipped`` minus ``allreduce``; null if it failed
 """
 
 from __future__ import annotations
@@ -66,111 +51,108 @@ from typing import Any
 
 HERE = Path(__file__).parent
 WORKERS = 4
-FLIPPED = "w4"  # the fifth; names count from w0
-JOIN_AT = 0.02  # of all samples; then its process starts
+FLIPPED = "w4"  # The fifth worker.
+JOIN_AT = 0.02  # Fraction of the run after which its process starts.
 EPOCHS = {"fashion-mnist": 4, "digits": 80}
-# By validation after 3 epochs: leader of 0.025, 0.05 and 0.1; all-reduce of 0.05, 0.1 and 0.2, of which the
-# last ended at chance. The others have the leader rule's.
+# Chosen by validation accuracy after 3 epochs: for Leader from 0.025, 0.05 and 0.1, for all-reduce from
+# 0.05, 0.1 and 0.2 (which did not learn). The other rules use Leader's rate.
 LEARNING_RATES = {"leader": 0.05, "allreduce": 0.05, "independent": 0.05, "local_sgd": 0.05}
-# What the delivered model is called in `accuracy`.
-DELIVERED = {"leader": "leader", "allreduce": "own", "independent": "leader", "local_sgd": "mean"}
+# The key of each rule's output model in `accuracy`.
+OUTPUT_MODEL = {
+    "leader": "leader",
+    "allreduce": "own",
+    "independent": "leader",
+    "local_sgd": "mean",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Act:
-    """One run.
-
-    Args:
-        name: of its directory.
-        rule: of ``demo_leader_worker.RULES``.
-        does: what happens in it, for whoever watches.
-        flipped: whether the fifth worker joins.
-    """
+class Scenario:
+    """One run. ``rule`` is a key of ``demo_leader_worker.RULES``; ``flipped`` adds the faulty worker."""
 
     name: str
     rule: str
-    does: str
+    description: str
     flipped: bool = False
 
 
-ACTS = (
-    Act(
+SCENARIOS = (
+    Scenario(
         name="leader",
         rule="leader",
-        does="each trains by itself; every 16 steps all are pulled a tenth of the way to the best one",
+        description="every 16 steps, workers move a tenth of the way to the one with the lowest loss",
     ),
-    Act(name="allreduce", rule="allreduce", does="gradients are averaged in every step"),
-    Act(name="independent", rule="independent", does="each trains by itself, nothing is exchanged"),
-    Act(
+    Scenario(
+        name="allreduce", rule="allreduce", description="gradients are averaged in every step"
+    ),
+    Scenario(name="independent", rule="independent", description="workers never communicate"),
+    Scenario(
         name="leader_flipped",
         rule="leader",
-        does="as the first, and a fifth worker joins that walks uphill",
+        description="Leader SGD, and a fifth worker with negated gradients joins",
         flipped=True,
     ),
-    Act(
+    Scenario(
         name="local_sgd_flipped",
         rule="local_sgd",
-        does="weights are averaged every 16 steps, and the same fifth worker joins",
+        description="weights are averaged every 16 steps, and the same fifth worker joins",
         flipped=True,
     ),
 )
 
 
-# -- running ------------------------------------------------------------------------------------------
-
-
 def join_script(samples: int) -> str:
-    """The script of events in which one more worker joins."""
+    """Return an event script that adds one worker."""
     return f"[[event]]\nat_samples = {int(JOIN_AT * samples)}\njoin = 1\n"
 
 
-def perform(act: Act, run_dir: Path, *, data: str, epochs: int, samples: int) -> dict[str, Any]:
-    """One run, and what is known from outside of it."""
+def run_scenario(
+    scenario: Scenario, run_dir: Path, *, data: str, epochs: int, samples: int
+) -> dict[str, Any]:
+    """Launch one run and return its exit code, error message and duration."""
     run_dir.mkdir(parents=True)
     command = [sys.executable, "-m", "shoal", "run", "--workers", str(WORKERS)]
     command += ["--run-dir", str(run_dir)]
-    arguments = ["--rule", act.rule, "--epochs", str(epochs), "--data", data]
-    arguments += ["--lr", str(LEARNING_RATES[act.rule])]
-    if act.flipped:
-        script = run_dir.with_name(f"{act.name}.toml")
+    arguments = ["--rule", scenario.rule, "--epochs", str(epochs), "--data", data]
+    arguments += ["--lr", str(LEARNING_RATES[scenario.rule])]
+    if scenario.flipped:
+        script = run_dir.with_name(f"{scenario.name}.toml")
         script.write_text(join_script(samples))
         command += ["--script", str(script)]
         arguments += ["--flipped", FLIPPED]
     command += [str(HERE / "demo_leader_worker.py"), *arguments]
-    number = f"{ACTS.index(act) + 1} of {len(ACTS)}"
-    print(f"shoal demo: {number}, {act.name}: {act.does}", file=sys.stderr, flush=True)
-    began = time.monotonic()
-    log = run_dir.with_name(f"{act.name}.log")
+    number = f"{SCENARIOS.index(scenario) + 1} of {len(SCENARIOS)}"
+    print(
+        f"shoal demo: {number}, {scenario.name}: {scenario.description}",
+        file=sys.stderr,
+        flush=True,
+    )
+    started = time.monotonic()
+    log = run_dir.with_name(f"{scenario.name}.log")
     with log.open("wb") as out:
         code = subprocess.run(command, stdout=out, stderr=subprocess.STDOUT, check=False).returncode
     return {
-        "rule": act.rule,
-        "lr": LEARNING_RATES[act.rule],
+        "rule": scenario.rule,
+        "lr": LEARNING_RATES[scenario.rule],
         "exit_code": code,
-        "message": last_complaint(log.read_text(errors="replace")) if code else None,
-        "seconds": round(time.monotonic() - began, 1),
+        "message": find_last_error(log.read_text(errors="replace")) if code else None,
+        "seconds": round(time.monotonic() - started, 1),
     }
 
 
-def last_complaint(log: str) -> str:
-    """The line in which a run says why it failed."""
+def find_last_error(log: str) -> str:
     lines = [line for line in log.splitlines() if line.strip()]
-    said = [line[line.index("shoal: ") + 7 :] for line in lines if "shoal: " in line]
-    return (said or lines or ["nothing was said"])[-1]
+    errors = [line[line.index("shoal: ") + 7 :] for line in lines if "shoal: " in line]
+    return (errors or lines or ["The log is empty."])[-1]
 
 
-# -- what it was --------------------------------------------------------------------------------------
-
-
-def rows_of(run_dir: Path) -> list[dict[str, Any]]:
-    """The events of a run."""
+def read_events(run_dir: Path) -> list[dict[str, Any]]:
     text = (run_dir / "events.jsonl").read_text()
     return [json.loads(line) for line in text.splitlines() if line.strip()]
 
 
-def collected(act: Act, run_dir: Path) -> dict[str, Any]:
-    """What a run's own files say."""
-    events = rows_of(run_dir)
+def read_results(scenario: Scenario, run_dir: Path) -> dict[str, Any]:
+    events = read_events(run_dir)
     rounds = [event for event in events if event["kind"] == "round"]
     tested, validation = {}, []
     for event in events:
@@ -186,24 +168,24 @@ def collected(act: Act, run_dir: Path) -> dict[str, Any]:
     }
     found = {
         "accuracy": tested,
-        "delivered_accuracy": tested.get(DELIVERED[act.rule]),
+        "delivered_accuracy": tested.get(OUTPUT_MODEL[scenario.rule]),
         "validation": validation,
-        "rounds": len(rounds) if act.rule == "leader" else None,
+        "rounds": len(rounds) if scenario.rule == "leader" else None,
         "report": str(run_dir / "report.html"),
         "workers": len(measured),
     }
-    return found | summed(measured)
+    return found | aggregate_measurements(measured)
 
 
-def payload_of(rows: list[Mapping[str, Any]]) -> int:
-    """What all workers together had to send: by the rule's record; gradients by a ring's 2 (p - 1) N a step."""
+def count_payload_bytes(rows: list[Mapping[str, Any]]) -> int:
+    """Return the bytes sent by all workers. A ring all-reduce sends 2 (p - 1) N per step."""
     if rows[0]["rule"] == "allreduce":
         return max(2 * (WORKERS - 1) * 4 * row["parameters"] * row["steps"] for row in rows)
     return max(row["payload_bytes"] for row in rows)
 
 
-def summed(measured: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """What the workers measured of themselves, all together; nothing if none came to say it."""
+def aggregate_measurements(measured: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    """Combine the workers' measurements. All values are None if no worker finished."""
     rows = list(measured.values())
     if not rows:
         return dict.fromkeys(
@@ -221,27 +203,21 @@ def summed(measured: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
     return {
         "steps": max(row["steps"] for row in rows),
         "train_seconds": round(seconds, 2),
-        "payload_bytes": payload_of(rows),
+        "payload_bytes": count_payload_bytes(rows),
         "socket_bytes": sum(row["sent_group_bytes"] + row["sent_weights_bytes"] for row in rows),
         "waiting_seconds": round(waiting, 2),
         "waiting_share": round(waiting / seconds, 3),
     }
 
 
-def noise_of(accuracy: float, tested: int) -> float:
-    """1.96 standard errors of the difference of two accuracies near this one, each from ``tested`` samples.
-
-    Example:
-        >>> round(noise_of(0.88, 10_000), 4)
-        0.009
-    """
+def margin_of_error(accuracy: float, tested: int) -> float:
+    """Return 1.96 standard errors of the difference of two accuracies on ``tested`` samples each."""
     return 1.96 * math.sqrt(2 * accuracy * (1 - accuracy) / tested)
 
 
-def flipped_found(
+def summarize_flipped_worker(
     runs: Mapping[str, Mapping[str, Any]], events: list[dict[str, Any]], tested: int
 ) -> dict[str, Any]:
-    """What the worker with flipped gradients did to the rules that it met."""
     present = [
         event for event in events if event["kind"] == "round" and len(event["scores"]) > WORKERS
     ]
@@ -250,7 +226,7 @@ def flipped_found(
     without = runs["leader"]["delivered_accuracy"]
     averaged = runs["local_sgd_flipped"]["delivered_accuracy"]
     change = None if with_it is None or without is None else with_it - without
-    noise = None if without is None else noise_of(without, tested)
+    noise = None if without is None else margin_of_error(without, tested)
     reduced = runs["allreduce"]["delivered_accuracy"]
     return {
         "worker": FLIPPED,
@@ -266,11 +242,7 @@ def flipped_found(
     }
 
 
-# -- saying it ----------------------------------------------------------------------------------------
-
-
-def table(summary: Mapping[str, Any]) -> str:
-    """What the demo has to say, as plain text."""
+def format_summary(summary: Mapping[str, Any]) -> str:
     runs = summary["runs"]
     head = ["", *(name.replace("_flipped", " + flipped") for name in runs)]
     rows = [head]
@@ -278,24 +250,24 @@ def table(summary: Mapping[str, Any]) -> str:
         ("test accuracy", None),
         ("  of the leader's model", "leader"),
         ("  of the mean of all", "mean"),
-        ("  of the mean of the good", "near"),
+        ("  of the mean near the leader", "near"),
     ):
         values = [
             run["delivered_accuracy"] if model is None else run["accuracy"].get(model)
             for run in runs.values()
         ]
-        rows.append([label, *(_number(value, "{:.4f}") for value in values)])
+        rows.append([label, *(_format_number(value, "{:.4f}") for value in values)])
     last = [run["validation"][-1] if run["validation"] else None for run in runs.values()]
-    rows.append(["validation, last epoch", *(_number(value, "{:.4f}") for value in last)])
+    rows.append(["validation, last epoch", *(_format_number(value, "{:.4f}") for value in last)])
     for label, key, scale, form in (
         ("rounds", "rounds", 1, "{:.0f}"),
-        ("MB sent, by the formula", "payload_bytes", 1e-6, "{:.1f}"),
+        ("MB sent, computed", "payload_bytes", 1e-6, "{:.1f}"),
         ("MB sent, on the sockets", "socket_bytes", 1e-6, "{:.1f}"),
         ("seconds of training", "train_seconds", 1, "{:.1f}"),
         ("  waiting and exchanging", "waiting_seconds", 1, "{:.1f}"),
     ):
         values = [run[key] for run in runs.values()]
-        rows.append([label, *(_number(value, form, scale) for value in values)])
+        rows.append([label, *(_format_number(value, form, scale) for value in values)])
     widths = [max(len(row[column]) for row in rows) for column in range(len(head))]
     lines = [
         "  ".join(
@@ -305,76 +277,79 @@ def table(summary: Mapping[str, Any]) -> str:
         for row in rows
     ]
     title = f"\nshoal demo-leader on {summary['dataset']}, {summary['seconds']:.0f} s"
-    return "\n".join([title, *(f"  {line}".rstrip() for line in lines), *_said(summary)])
+    return "\n".join([title, *(f"  {line}".rstrip() for line in lines), *_format_findings(summary)])
 
 
-def _said(summary: Mapping[str, Any]) -> list[str]:
+def _format_findings(summary: Mapping[str, Any]) -> list[str]:
     flipped, runs = summary["flipped"], summary["runs"]
-    lines = ["", *_compared(runs, flipped["noise"])]
+    lines = ["", *_compare_with_allreduce(runs, flipped["noise"])]
     lines += [
         f"  The fifth worker, whose gradients have the wrong sign, took part in {flipped['rounds_present']} "
         f"rounds of the leader rule and led {flipped['rounds_led']}."
     ]
     if flipped["accuracy_change"] is not None:
         lines += [
-            f"  With it the leader's accuracy changed by {flipped['accuracy_change']:+.4f}; the size of the "
-            f"test set alone makes {flipped['noise']:.4f}."
+            f"  With it the leader's accuracy changed by {flipped['accuracy_change']:+.4f}. The test "
+            f"set's margin of error is {flipped['noise']:.4f}."
         ]
     averaged = runs["local_sgd_flipped"]
     if averaged["message"] is not None:
         lines.append(
-            f"  Averaging weights with it ended with status {averaged['exit_code']}: {averaged['message']}"
+            f"  Weight averaging exited with code {averaged['exit_code']}: {averaged['message']}"
         )
     lines += ["", *(f"  report of {name}: {run['report']}" for name, run in runs.items())]
     return lines
 
 
-def _compared(runs: Mapping[str, Mapping[str, Any]], noise: float | None) -> list[str]:
-    """The leader rule beside all-reduce in a sentence, if both have come to their end."""
+def _compare_with_allreduce(
+    runs: Mapping[str, Mapping[str, Any]], noise: float | None
+) -> list[str]:
     leader, reduced = runs.get("leader"), runs.get("allreduce")
     if leader is None or reduced is None or noise is None or not leader["socket_bytes"]:
-        return []  # not every system counts a socket's bytes
+        return []  # Some systems have no per-socket byte counters.
     change = leader["delivered_accuracy"] - reduced["delivered_accuracy"]
     return [
         f"  Following the best worker sent {reduced['socket_bytes'] / leader['socket_bytes']:.0f} times fewer "
         f"bytes than all-reduce, and spent {leader['waiting_share']:.0%} of its time waiting and exchanging "
         f"instead of {reduced['waiting_share']:.0%}.",
-        f"  Its accuracy is {abs(change):.4f} {'higher' if change > 0 else 'lower'}; the size of the test set "
-        f"alone makes {noise:.4f}.",
+        f"  Its accuracy is {abs(change):.4f} {'higher' if change > 0 else 'lower'}. The test set's "
+        f"margin of error is {noise:.4f}.",
     ]
 
 
-def _number(value: float | None, form: str, scale: float = 1) -> str:
+def _format_number(value: float | None, form: str, scale: float = 1) -> str:
     return "-" if value is None else form.format(value * scale)
 
 
-def demo(out: Path, data: str, epochs: int | None) -> int:
-    """The whole demo; returns the exit status."""
+def run_demo(out: Path, data: str, epochs: int | None) -> int:
+    """Run the demo and return its exit code."""
     from shoal.data import image_task
 
-    began = time.monotonic()
-    task = image_task(data)  # fetches what is missing once, before several processes want it
+    started = time.monotonic()
+    task = image_task(data)  # Download once, before the workers start.
     epochs = epochs or EPOCHS[task.name]
     samples = epochs * len(task.train[0])
     print(
-        f"shoal demo: {len(ACTS)} runs of {WORKERS} processes on the same {samples:,} samples of {task.name}, "
+        f"shoal demo: {len(SCENARIOS)} runs of {WORKERS} workers on {samples:,} samples of {task.name}, "
         "one after the other; about 4 minutes on two cores",
         file=sys.stderr,
         flush=True,
     )
     shutil.rmtree(out, ignore_errors=True)
     runs: dict[str, dict[str, Any]] = {}
-    for act in ACTS:
-        told = perform(act, out / act.name, data=task.name, epochs=epochs, samples=samples)
-        # Averaging may fail with a worker that is wrong: that is a finding.
-        if told["exit_code"] and act.name != "local_sgd_flipped":
+    for scenario in SCENARIOS:
+        outcome = run_scenario(
+            scenario, out / scenario.name, data=task.name, epochs=epochs, samples=samples
+        )
+        # The faulty worker is expected to make averaging diverge.
+        if outcome["exit_code"] and scenario.name != "local_sgd_flipped":
             print(
-                f"shoal demo: {act.name} ended with status {told['exit_code']}: {told['message']}; see "
-                f"{out / act.name}.log",
+                f"shoal demo: {scenario.name} failed: {outcome['message']}; see "
+                f"{out / scenario.name}.log",
                 file=sys.stderr,
             )
-            return told["exit_code"]
-        runs[act.name] = told | collected(act, out / act.name)
+            return outcome["exit_code"]
+        runs[scenario.name] = outcome | read_results(scenario, out / scenario.name)
     sys.path.insert(0, str(HERE))
     from demo_leader_worker import LOCAL_BATCH, RULES, SYNC_EVERY, strided_cnn
 
@@ -388,19 +363,20 @@ def demo(out: Path, data: str, epochs: int | None) -> int:
         "epochs": epochs,
         "parameters": sum(p.numel() for p in model.parameters()),
         "samples": samples,
-        "seconds": round(time.monotonic() - began, 1),
+        "seconds": round(time.monotonic() - started, 1),
         "runs": runs,
-        "flipped": flipped_found(runs, rows_of(out / "leader_flipped"), len(task.test[0])),
+        "flipped": summarize_flipped_worker(
+            runs, read_events(out / "leader_flipped"), len(task.test[0])
+        ),
     }
     path = out / "summary.json"
     part = path.with_suffix(".part")
     part.write_text(json.dumps(summary, indent=1))
     os.replace(part, path)
-    print(table(summary))
+    print(format_summary(summary))
     if summary["flipped"]["rounds_present"] == 0:
         print(
-            "shoal demo: the worker with flipped gradients came too late for a round; this machine is busy; "
-            "give it more epochs with --epochs",
+            "shoal demo: Training finished before the fifth worker joined. Increase --epochs.",
             file=sys.stderr,
         )
         return 1
@@ -410,12 +386,12 @@ def demo(out: Path, data: str, epochs: int | None) -> int:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n\n")[0] if __doc__ else None)
     parser.add_argument("--run-dir", type=Path, default=Path("runs/demo-leader"))
-    parser.add_argument("--epochs", type=int, help="default: 4, of digits 80")
+    parser.add_argument("--epochs", type=int, help="default: 4, or 80 for digits")
     parser.add_argument("--data", default="auto", help="auto, fashion-mnist or digits")
     arguments = parser.parse_args()
-    # One thread per process: the machine's cores are for the workers.
+    # The workers share the cores, so each gets one thread.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    sys.exit(demo(arguments.run_dir, arguments.data, arguments.epochs))
+    sys.exit(run_demo(arguments.run_dir, arguments.data, arguments.epochs))
 
 
 if __name__ == "__main__":

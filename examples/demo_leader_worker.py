@@ -2,8 +2,8 @@
 
     shoal run --workers 4 examples/demo_leader_worker.py --rule leader
 
-Every worker writes what it measured of itself to ``measured/NAME.json`` in the run's directory. The worker
-called ``--flipped`` trains with its gradients' signs reversed; the loss that it reports is the true one.
+Each worker writes its measurements to ``measured/NAME.json`` in the run directory. The worker named
+by ``--flipped`` negates its gradients but reports its true loss.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ RULES: dict[str, Callable[[], Any]] = {
     "independent": shoal.sync.Independent,
     "local_sgd": lambda: shoal.sync.LocalSGD(sync_every=SYNC_EVERY),
 }
-LOOK_STEPS = SYNC_EVERY
+METER_INTERVAL_STEPS = SYNC_EVERY
 
 
 def strided_cnn(image: Tensor, classes: int) -> nn.Module:
-    """A CNN of about 27,000 parameters for images like ``image`` ([1, height, width])."""
+    """Build a CNN of about 27,000 parameters for images like ``image`` ([1, height, width])."""
     layers = nn.Sequential(
         nn.Conv2d(1, 8, 5, stride=2, padding=2),
         nn.ReLU(),
@@ -50,8 +50,8 @@ def strided_cnn(image: Tensor, classes: int) -> nn.Module:
     return nn.Sequential(layers, nn.Linear(features, 32), nn.ReLU(), nn.Linear(32, classes))
 
 
-class Flipped(torch.autograd.Function):
-    """Its argument; the gradient with its sign reversed."""
+class ReverseGradient(torch.autograd.Function):
+    """An identity function that negates the gradient."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor) -> Tensor:
@@ -63,13 +63,13 @@ class Flipped(torch.autograd.Function):
 
 
 def accuracy(model: nn.Module, batch: Batch) -> dict[str, tuple[Tensor, int]]:
-    """Correct predictions and their number, for ``fleet.evaluate``."""
+    """Return the number of correct predictions and of samples, for ``fleet.evaluate``."""
     images, labels = batch
     return {"accuracy": ((model(images).argmax(1) == labels).sum(), len(labels))}
 
 
 def seconds_waited(fleet: shoal.Fleet) -> float:
-    """Seconds that this worker has spent in rounds and exchanges so far."""
+    """Return the time this worker has spent waiting for peers and communicating."""
     phases = fleet.seconds_by_phase
     return phases.get("quorum", 0.0) + phases.get("exchange", 0.0)
 
@@ -77,7 +77,7 @@ def seconds_waited(fleet: shoal.Fleet) -> float:
 def train(
     task: shoal.data.ImageTask, *, rule: str, epochs: int, lr: float, flipped: bool
 ) -> dict[str, Any]:
-    """Train, evaluate, and return what this worker measured."""
+    """Train, evaluate and return this worker's measurements."""
     torch.manual_seed(0)
     model = strided_cnn(task.train[0][0], task.classes)
     optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9, weight_decay=1e-4)
@@ -88,23 +88,23 @@ def train(
         schedule=shoal.schedules.cosine(warmup_samples=len(task.train[0]) // 10),
     )
     meter = SocketMeter.of(fleet)
-    sent, payload, steps, began, waited, waiting = meter.look(), 0, 0, 0.0, 0.0, 0.0
+    sent, payload, steps, started, waited, waiting = meter.look(), 0, 0, 0.0, 0.0, 0.0
     for epoch in fleet.epochs(epochs):
         for images, labels in fleet.batches(task.train, local_batch=LOCAL_BATCH):
             loss = functional.cross_entropy(model(images), labels)
-            fleet.backward(Flipped.apply(loss) if flipped else loss)
+            fleet.backward(ReverseGradient.apply(loss) if flipped else loss)
             fleet.step()
             steps += 1
             if steps == 1:
-                # All have come: what went before is the start of the processes.
-                began, waited = time.perf_counter(), seconds_waited(fleet)
-            if steps % LOOK_STEPS == 0:
+                # Start timing here to exclude process startup.
+                started, waited = time.perf_counter(), seconds_waited(fleet)
+            if steps % METER_INTERVAL_STEPS == 0:
                 meter.look()
         sent, payload, waiting = meter.look(), meter.payload_bytes, seconds_waited(fleet) - waited
         scores = fleet.evaluate(task.validation, accuracy, name="validation")
         if fleet.is_primary:
             print(f"epoch {epoch}: validation {scores['accuracy']:.4f}", flush=True)
-    trained_seconds = time.perf_counter() - began
+    trained_seconds = time.perf_counter() - started
     models: tuple[Which, ...] = ("own",) if rule == "allreduce" else ("leader", "mean", "near")
     for which in models:
         fleet.evaluate(task.test, accuracy, name=f"test_{which}", which=which)
@@ -131,8 +131,8 @@ def main() -> None:
     arguments = parser.parse_args()
     name = os.environ.get("SHOAL_WORKER")
     if name is None:
-        parser.error("start it with `shoal run --workers 4 ...`; it measures workers of a fleet")
-    # Several processes start at once: none of them may fetch the data.
+        parser.error("Start this script with `shoal run --workers 4`.")
+    # Workers start together, so they do not download the data.
     task = shoal.data.image_task(arguments.data, may_fetch=False)
     measured = train(
         task,

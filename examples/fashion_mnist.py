@@ -1,4 +1,4 @@
-"""Train a small CNN on Fashion-MNIST, alone or on a fleet of workers that come and go.
+"""Train a small CNN on Fashion-MNIST, in one process or on an elastic fleet.
 
     python examples/fashion_mnist.py                            # one process
     shoal run --workers 1:4 examples/fashion_mnist.py           # up to four, replaced when they die
@@ -24,7 +24,7 @@ Batch = tuple[Tensor, Tensor]
 
 
 def small_cnn(image: Tensor, classes: int) -> nn.Module:
-    """A CNN of about 55,000 parameters for images like ``image`` ([1, height, width])."""
+    """Build a CNN of about 55,000 parameters for images like ``image`` ([1, height, width])."""
     layers = nn.Sequential(
         nn.Conv2d(1, 16, 3, padding=1),
         nn.ReLU(),
@@ -39,7 +39,7 @@ def small_cnn(image: Tensor, classes: int) -> nn.Module:
 
 
 def accuracy(model: nn.Module, batch: Batch) -> dict[str, tuple[Tensor, int]]:
-    """Correct predictions and their number, for ``fleet.evaluate``."""
+    """Return the number of correct predictions and of samples, for ``fleet.evaluate``."""
     images, labels = batch
     return {"accuracy": ((model(images).argmax(1) == labels).sum(), len(labels))}
 
@@ -82,16 +82,16 @@ def main() -> None:
     parser.add_argument("--lr", type=float, default=0.05)
     parser.add_argument("--data", default="auto", help="auto, fashion-mnist or digits")
     arguments = parser.parse_args()
-    # Under `shoal run` several processes start at once: only one of them may fetch the data.
+    # Workers of `shoal run` start together, so they do not download the data.
     task = shoal.data.image_task(arguments.data, may_fetch="SHOAL_CONTROL" not in os.environ)
-    fleet, tested = train(
+    fleet, test_accuracy = train(
         task,
         epochs=arguments.epochs,
         scaling=shoal.scaling.Dynamic(reference_batch=64),
         lr=arguments.lr,
     )
     if fleet.is_primary:
-        print(f"test accuracy {tested:.4f} on {task.name}", flush=True)
+        print(f"test accuracy {test_accuracy:.4f} on {task.name}", flush=True)
     fleet.save(Path(os.environ.get("SHOAL_RUN_DIR", ".")) / "model.safetensors")
 
 

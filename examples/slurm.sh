@@ -1,8 +1,8 @@
 #!/bin/bash
-# One fleet on all nodes of a Slurm job, from a directory that the nodes share:
+# Run one fleet on all nodes of a Slurm job. Submit it from a shared directory:
 #     sbatch examples/slurm.sh train.py --its-options
-# When its time is up, or the nodes are wanted back, the workers leave in order, and the job is queued again and
-# goes on where it was, on as many nodes as it is given then.
+# Two minutes before the time limit, the workers write a checkpoint and the job is requeued to resume.
+# On preemption they have only the grace time that the cluster is configured to give.
 #SBATCH --job-name=shoal
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
@@ -19,10 +19,10 @@ export SHOAL_TOKEN=$(head -c 16 /dev/urandom | od -An -tx1 | tr -d " \n")
 export RESUME=$([ -e "$RUN_DIR/events.jsonl" ] && echo --resume)
 
 srun --kill-on-bad-exit=0 bash -c '
-    address=$(hostname -I | cut -d " " -f 1)    # one that the other nodes reach
+    address=$(hostname -I | cut -d " " -f 1)    # must be reachable from the other nodes
     if [ "$SLURM_PROCID" = 0 ]; then where=(--port "$PORT" $RESUME); else where=(--join "$FIRST:$PORT"); fi
     exec shoal run --bind "$address" "${where[@]}" --run-dir "$RUN_DIR" --workers "$WORKERS" "$@"
 ' shoal "$@"
 status=$?
-if [ $status = 75 ]; then scontrol requeue "$SLURM_JOB_ID"; fi    # stopped in order, and can go on
+if [ $status = 75 ]; then scontrol requeue "$SLURM_JOB_ID"; fi    # 75: stopped and resumable
 exit $status

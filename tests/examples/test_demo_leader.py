@@ -1,4 +1,4 @@
-"""The small pieces of `make demo-leader`, and, nightly, the whole of it."""
+"""Unit tests and a nightly end-to-end run of `make demo-leader`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ import demo_leader_worker  # noqa: E402
 
 
 def measured(**changed: object) -> dict[str, object]:
-    """What a worker says of itself."""
+    """Return one worker's measurements."""
     return {
         "rule": "leader",
         "steps": 64,
@@ -45,19 +45,19 @@ def write_run(
     (run_dir / "events.jsonl").write_text("".join(json.dumps(event) + "\n" for event in events))
 
 
-def a_round(leader: str, workers: int) -> dict[str, object]:
+def round_event(leader: str, workers: int) -> dict[str, object]:
     return {"kind": "round", "leader": leader, "scores": [0.5] * workers}
 
 
-def evaluated(name: str, accuracy: float) -> dict[str, object]:
+def evaluation_event(name: str, accuracy: float) -> dict[str, object]:
     return {"kind": "evaluate", "name": name, "scores": {"accuracy": accuracy}}
 
 
-def test_flipped_gradients_leave_the_loss_as_it_is() -> None:
+def test_reverse_gradient_keeps_the_loss() -> None:
     task = torch.randn(4, 1, 8, 8), torch.tensor([0, 1, 2, 0])
     model = demo_leader_worker.strided_cnn(task[0][0], 3)
     losses, gradients = [], []
-    for wrap in (lambda x: x, demo_leader_worker.Flipped.apply):
+    for wrap in (lambda x: x, demo_leader_worker.ReverseGradient.apply):
         model.zero_grad()
         loss = wrap(functional.cross_entropy(model(task[0]), task[1]))
         loss.backward()
@@ -69,99 +69,107 @@ def test_flipped_gradients_leave_the_loss_as_it_is() -> None:
     assert any(bool(a.any()) for a in gradients[0])
 
 
-def test_every_act_has_a_rule_a_rate_and_a_model_to_deliver() -> None:
-    for act in demo_leader.ACTS:
-        rule = demo_leader_worker.RULES[act.rule]()
-        assert act.rule in demo_leader.LEARNING_RATES
-        assert demo_leader.DELIVERED[act.rule] in ("leader", "mean", "own")
+def test_every_scenario_has_a_rule_learning_rate_and_output_model() -> None:
+    for scenario in demo_leader.SCENARIOS:
+        rule = demo_leader_worker.RULES[scenario.rule]()
+        assert scenario.rule in demo_leader.LEARNING_RATES
+        assert demo_leader.OUTPUT_MODEL[scenario.rule] in ("leader", "mean", "own")
         assert getattr(rule, "sync_every", demo_leader_worker.SYNC_EVERY) == 16
 
 
-def test_the_script_lets_one_worker_join() -> None:
+def test_event_script_adds_one_worker() -> None:
     (event,) = parse(demo_leader.join_script(220_000))
     assert (event.action, event.count, event.at_samples) == ("join", 1, 4400)
 
 
-def test_what_the_files_of_a_run_say(tmp_path: Path) -> None:
+def test_results_are_read_from_the_run_directory(tmp_path: Path) -> None:
     events = [
-        a_round("w0", 4),
-        evaluated("validation", 0.7),
-        a_round("w1", 5),
-        evaluated("validation", 0.8),
-        evaluated("test_leader", 0.9),
-        evaluated("test_mean", 0.6),
+        round_event("w0", 4),
+        evaluation_event("validation", 0.7),
+        round_event("w1", 5),
+        evaluation_event("validation", 0.8),
+        evaluation_event("test_leader", 0.9),
+        evaluation_event("test_mean", 0.6),
     ]
     late = measured(payload_bytes=96, steps=32, train_seconds=2.0, waiting_seconds=2.0)
     write_run(tmp_path, {"w0": measured(), "w4": late}, events)
-    found = demo_leader.collected(demo_leader.ACTS[0], tmp_path)
+    found = demo_leader.read_results(demo_leader.SCENARIOS[0], tmp_path)
     assert found["accuracy"] == {"leader": 0.9, "mean": 0.6}
     assert found["delivered_accuracy"] == 0.9
     assert found["validation"] == [0.7, 0.8]
     assert found["rounds"] == 2
     assert found["steps"] == 64
-    assert found["payload_bytes"] == 480  # the record of those that were there all the time
+    assert found["payload_bytes"] == 480  # Counted by a worker that was present throughout.
     assert found["socket_bytes"] == 300
     assert (found["train_seconds"], found["waiting_seconds"]) == (3.0, 1.5)
     assert found["waiting_share"] == 0.5
 
 
-def test_gradients_by_the_formula(tmp_path: Path) -> None:
+def test_allreduce_payload_follows_the_ring_formula(tmp_path: Path) -> None:
     row = measured(rule="allreduce", payload_bytes=0)
-    write_run(tmp_path, {"w0": row, "w1": row}, [evaluated("test_own", 0.9)])
-    found = demo_leader.collected(demo_leader.ACTS[1], tmp_path)
+    write_run(tmp_path, {"w0": row, "w1": row}, [evaluation_event("test_own", 0.9)])
+    found = demo_leader.read_results(demo_leader.SCENARIOS[1], tmp_path)
     assert found["payload_bytes"] == 64 * 6 * 4 * 10
     assert found["rounds"] is None
     assert found["delivered_accuracy"] == 0.9
 
 
 def runs_with(changed: dict[str, float | None]) -> dict[str, dict[str, object]]:
-    accuracies = dict.fromkeys((act.name for act in demo_leader.ACTS), 0.88) | changed
+    accuracies = (
+        dict.fromkeys((scenario.name for scenario in demo_leader.SCENARIOS), 0.88) | changed
+    )
     return {name: {"delivered_accuracy": value} for name, value in accuracies.items()}
 
 
-def test_what_is_said_of_the_flipped_worker() -> None:
+def test_flipped_worker_summary() -> None:
     events: list[dict[str, object]] = [
-        a_round("w0", 4),
-        a_round("w1", 5),
-        a_round("w4", 5),
+        round_event("w0", 4),
+        round_event("w1", 5),
+        round_event("w4", 5),
         {"kind": "replaced", "worker": "w4"},
         {"kind": "replaced", "worker": "w1"},
     ]
     runs = runs_with({"leader_flipped": 0.875, "local_sgd_flipped": None})
-    found = demo_leader.flipped_found(runs, events, 10_000)
+    found = demo_leader.summarize_flipped_worker(runs, events, 10_000)
     assert (found["rounds_present"], found["rounds_led"], found["times_replaced"]) == (2, 1, 1)
     assert found["accuracy_change"] == pytest.approx(-0.005)
     assert found["noise"] == pytest.approx(1.96 * (2 * 0.88 * 0.12 / 10_000) ** 0.5)
     assert found["is_within_noise"] is True
     assert found["averaging_accuracy_change"] is None
     worse = runs_with({"leader_flipped": 0.86, "local_sgd_flipped": 0.5})
-    found = demo_leader.flipped_found(worse, events, 10_000)
+    found = demo_leader.summarize_flipped_worker(worse, events, 10_000)
     assert found["is_within_noise"] is False
     assert found["averaging_accuracy_change"] == pytest.approx(-0.38)
 
 
-def test_a_failed_run_is_told_in_its_own_words() -> None:
+def test_last_error_is_taken_from_the_log() -> None:
     log = "[end] exit_code 1\nshoal: scores = nan; no worker can lead\nsummary: x\n"
-    assert demo_leader.last_complaint(log) == "scores = nan; no worker can lead"
-    assert demo_leader.last_complaint("") == "nothing was said"
+    assert demo_leader.find_last_error(log) == "scores = nan; no worker can lead"
+    assert demo_leader.find_last_error("") == "The log is empty."
 
 
-def test_the_table_has_a_place_for_what_is_missing(tmp_path: Path) -> None:
-    write_run(tmp_path, {}, [evaluated("validation", 0.5)])
-    act = demo_leader.ACTS[-1]
-    told = {"rule": act.rule, "lr": 0.05, "exit_code": 1, "message": "diverged", "seconds": 3.0}
-    failed = told | demo_leader.collected(act, tmp_path)
+def test_summary_includes_a_failed_run(tmp_path: Path) -> None:
+    write_run(tmp_path, {}, [evaluation_event("validation", 0.5)])
+    scenario = demo_leader.SCENARIOS[-1]
+    outcome = {
+        "rule": scenario.rule,
+        "lr": 0.05,
+        "exit_code": 1,
+        "message": "diverged",
+        "seconds": 3.0,
+    }
+    failed = outcome | demo_leader.read_results(scenario, tmp_path)
     assert failed["delivered_accuracy"] is None and failed["socket_bytes"] is None
     summary = {
         "dataset": "digits",
         "seconds": 3.0,
         "runs": {"local_sgd_flipped": failed},
-        "flipped": demo_leader.flipped_found(
-            runs_with({"leader_flipped": 0.87}), [a_round("w0", 5)], 360
+        "flipped": demo_leader.summarize_flipped_worker(
+            runs_with({"leader_flipped": 0.87}), [round_event("w0", 5)], 360
         ),
     }
-    text = demo_leader.table(summary)
-    assert "Averaging weights with it ended with status 1: diverged" in text
+    text = demo_leader.format_summary(summary)
+    assert "code 1: diverged" in text
     assert "took part in 1 rounds of the leader rule and led 0" in text
     assert "0.5000" in text
 
@@ -169,7 +177,7 @@ def test_the_table_has_a_place_for_what_is_missing(tmp_path: Path) -> None:
 @pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.timeout(1800)
-def test_the_whole_demo(tmp_path: Path) -> None:
+def test_demo_end_to_end(tmp_path: Path) -> None:
     command = [sys.executable, str(EXAMPLES / "demo_leader.py"), "--run-dir", str(tmp_path / "out")]
     environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONWARNINGS": ""}
     done = subprocess.run(
@@ -179,7 +187,7 @@ def test_the_whole_demo(tmp_path: Path) -> None:
     summary = json.loads((tmp_path / "out" / "summary.json").read_text())
     runs, flipped = summary["runs"], summary["flipped"]
     assert "times fewer bytes than all-reduce" in done.stdout
-    assert set(runs) == {act.name for act in demo_leader.ACTS}
+    assert set(runs) == {scenario.name for scenario in demo_leader.SCENARIOS}
     assert runs["leader"]["delivered_accuracy"] > 0.8
     assert flipped["rounds_present"] > 0 and flipped["rounds_led"] == 0
     for name in ("leader", "allreduce"):

@@ -1,4 +1,4 @@
-"""``examples/slurm.sh`` without Slurm: what each node would run, and that it fits ``shoal run``."""
+"""Run ``examples/slurm.sh`` against fake Slurm commands and check the command line of each node."""
 
 import subprocess
 from pathlib import Path
@@ -9,7 +9,6 @@ import typer
 from shoal.cli import application
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "slurm.sh"
-# Slurm's commands, and the machine's own address, as far as the script looks at them.
 STUBS = {
     "scontrol": 'if [ "$1" = show ]; then printf "first\\nsecond\\n"; else echo "$@" >> requeued; fi',
     "hostname": "echo 10.0.0.7 10.1.0.7",
@@ -41,8 +40,7 @@ def submit(tmp_path):
     return run
 
 
-def parsed(words):
-    """The options as ``shoal run`` takes them."""
+def parse_run_options(words):
     command = typer.main.get_command(application()).get_command(None, "run")
     return command.make_context("run", list(words)).params
 
@@ -51,7 +49,7 @@ def test_all_nodes_run_one_fleet(submit, tmp_path):
     status, ((secret, verb, *first), (other_secret, _, *second)) = submit(0)
     assert status == 0 and verb == "run"
     assert secret == other_secret and len(secret) == 32
-    one, two = parsed(first), parsed(second)
+    one, two = parse_run_options(first), parse_run_options(second)
     assert (one["port"], one["join"], one["resume"]) == (7000, None, False)
     assert two["join"] == "first:7000"
     for options in (one, two):
@@ -61,11 +59,11 @@ def test_all_nodes_run_one_fleet(submit, tmp_path):
     assert not (tmp_path / "requeued").exists()
 
 
-def test_a_job_that_was_stopped_in_order_is_queued_again_and_goes_on(submit, tmp_path):
+def test_stopped_job_is_requeued_and_resumes(submit, tmp_path):
     assert submit(75)[0] == 75
     assert (tmp_path / "requeued").read_text() == "requeue 17\n"
     run = tmp_path / "runs" / "slurm-17"
     run.mkdir(parents=True)
     (run / "events.jsonl").touch()
     _, (first, second) = submit(0)
-    assert parsed(first[2:])["resume"] and "--resume" not in second
+    assert parse_run_options(first[2:])["resume"] and "--resume" not in second
