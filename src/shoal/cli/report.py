@@ -1,4 +1,4 @@
-"""``shoal report RUN``: the page of one run."""
+"""The ``shoal report`` command."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def report(
     ],
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
-    """Write RUN/report.html, one self-contained page, and print its path."""
+    """Write a run's self-contained HTML report to RUN/report.html and print its path."""
     from shoal.errors import UsageError
     from shoal.report.page import write
     from shoal.report.run import find_run, load_run
@@ -29,7 +29,7 @@ def report(
         typer.echo(f"shoal report: {error}", err=True)
         raise typer.Exit(error.exit_code) from None
     except OSError as error:
-        typer.echo(f"shoal report: {error}; nothing was written", err=True)
+        typer.echo(f"shoal report: Cannot write the report: {error}", err=True)
         raise typer.Exit(1) from None
     if as_json:
         document = {"report": str(path), "headline": headline(loaded), "notes": list(loaded.notes)}
@@ -39,5 +39,4 @@ def report(
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line's application."""
     app.command("report")(report)

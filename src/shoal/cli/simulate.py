@@ -1,4 +1,4 @@
-"""``shoal simulate RECIPE``: virtual workers on a virtual clock, and a page of what they did."""
+"""The ``shoal simulate`` command."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def simulate(
     recipe: Annotated[Path, typer.Argument(metavar="RECIPE", help="The recipe's TOML file.")],
     out: Annotated[
         Path | None,
-        typer.Option("--out", metavar="DIR", help="Where results go; simulations/NAME by default."),
+        typer.Option("--out", metavar="DIR", help="Output directory (default: simulations/NAME)."),
     ] = None,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print one JSON document; logs go to stderr.")
     ] = False,
 ) -> None:
-    """Simulate a fleet and its sync rules on a virtual clock, and draw what came of it."""
+    """Simulate a cluster and its sync rules on a virtual clock, and write a report."""
     from shoal.errors import ShoalError
 
     try:
@@ -40,7 +40,7 @@ def simulate(
 
 
 def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
-    """Simulate and write: one document, and a sentence for each run."""
+    """Run a recipe, write its report, and return the JSON result and summary lines."""
     import torch
 
     from shoal.launcher.rundir import check_writable
@@ -52,10 +52,10 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     recipe = read_recipe(path)
     directory = out if out is not None else Path("simulations") / recipe.name
     check_writable(directory, "--out")
-    require_packages()  # before minutes of work that could not be drawn
+    require_packages()  # fail before the simulation, which can take minutes
     found: dict[str, SimulatedRun] = {}
     threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # small products: more threads only wait for each other
+    torch.set_num_threads(1)  # the matrices are too small to benefit from threads
     try:
         for name, setup in recipe.setups.items():
             typer.echo(f"simulating {name} ...", err=True)
@@ -75,5 +75,4 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line's application."""
     app.command("simulate")(simulate)

@@ -1,4 +1,4 @@
-"""``shoal study export | import | recenter | compare``: a study's data, its next version, several together."""
+"""The ``shoal study export``, ``import``, ``recenter`` and ``compare`` commands."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ def export(
     study: DirectoryArgument,
     out: Annotated[Path, typer.Argument(metavar="DIR", help="An empty or new directory.")],
     as_csv: Annotated[
-        bool, typer.Option("--csv", help="Three plain CSV files instead of the released layout.")
+        bool, typer.Option("--csv", help="Write three CSV files instead of an archive.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Write a study's measurements in the layout of the paper's released archive, or as plain CSV."""
+    """Export a study's measurements in the archive layout of Shallue et al. (2019), or as CSV."""
     with one_line("export"):
         from shoal.storage.plain_csv import export_csv
         from shoal.study.analysis.tables import read_study
@@ -43,13 +43,17 @@ def export(
 def import_(
     archive: Annotated[
         Path,
-        typer.Argument(metavar="ARCHIVE", help="A directory in the released layout, or of CSV."),
+        typer.Argument(
+            metavar="ARCHIVE", help="An unpacked archive, or a directory with evaluations.csv."
+        ),
     ],
-    out: Annotated[Path, typer.Argument(metavar="DIR", help="Where its tables are made.")],
-    processes: Annotated[int, typer.Option("--processes", help="That read side by side.")] = 2,
+    out: Annotated[Path, typer.Argument(metavar="DIR", help="Output directory for the tables.")],
+    processes: Annotated[int, typer.Option("--processes", help="Number of reader processes.")] = 2,
     as_json: JsonOption = False,
 ) -> None:
-    """Read an archive into columns; broken files are named and the rest is imported."""
+    """Import an archive or CSV files as Parquet tables. Broken archive files are listed and
+    skipped.
+    """
     with one_line("import"):
         from shoal.storage.archive import import_archive
         from shoal.storage.plain_csv import import_csv
@@ -81,18 +85,21 @@ def recenter(
     out: Annotated[
         Path | None,
         typer.Option(
-            "--out", metavar="FILE", help="The next version's TOML file; printed without."
+            "--out", metavar="FILE", help="Write the new study to FILE instead of printing it."
         ),
     ] = None,
     widen: Annotated[
-        bool, typer.Option("--widen", help="A decade more on the flagged side, instead of moving.")
+        bool,
+        typer.Option(
+            "--widen", help="Extend the range tenfold on the flagged side instead of moving it."
+        ),
     ] = False,
     name: Annotated[
-        str | None, typer.Option("--name", help="Of the next version; NAME-recentred by default.")
+        str | None, typer.Option("--name", help="Name of the new study (default: NAME-recentred).")
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Propose the next version of a study whose optima lay at the boundary of their ranges."""
+    """Propose new search ranges for a study whose best trials lie at a range boundary."""
     with one_line("recenter"):
         from shoal.errors import UsageError
         from shoal.study.planning.recenter import as_toml, proposals, recentred
@@ -109,7 +116,7 @@ def recenter(
         text = as_toml(fresh, Path() if out is None else out.parent)
         if out is not None:
             if out.exists():
-                raise UsageError(f"out = {out}; it exists; give another file")
+                raise UsageError(f"{out} already exists. Pass another file to --out.")
             out.write_text(text)
         if as_json:
             typer.echo(json.dumps({"study": str(directory.path), "changes": said, "toml": text}))
@@ -122,37 +129,42 @@ def recenter(
 @study.command("compare")
 def compare(
     studies: Annotated[
-        list[Path], typer.Argument(metavar="STUDY...", help="Studies' directories, or archives.")
+        list[Path],
+        typer.Argument(metavar="STUDY...", help="Study directories or imported archives."),
     ],
-    out: Annotated[Path, typer.Option("--out", metavar="DIR", help="Where the page goes.")] = Path(
-        "study-comparison"
-    ),
+    out: Annotated[
+        Path, typer.Option("--out", metavar="DIR", help="Output directory for the report.")
+    ] = Path("study-comparison"),
     goal: Annotated[
         str | None,
         typer.Option(
             "--goal",
             metavar="METRIC<VALUE",
-            help="Of all; archives need it, studies have their own.",
+            help="Goal for all studies. Required for archives.",
         ),
     ] = None,
     name: Annotated[
         list[str] | None,
-        typer.Option("--study", metavar="NAME", help="Which ones of an archive; repeatable."),
+        typer.Option(
+            "--study", metavar="NAME", help="Study to select from an archive. Can be repeated."
+        ),
     ] = None,
     trials: Annotated[
-        int | None, typer.Option("--trials", metavar="N", help="Of an archive's searches.")
+        int | None,
+        typer.Option("--trials", metavar="N", help="Trials to use from each search of an archive."),
     ] = None,
     train_samples: Annotated[
         list[int] | None,
         typer.Option(
             "--train-samples",
             metavar="N",
-            help="An archive's, if drawn without replacement; once for all its studies, or for each.",
+            help="Training set size of an archive that sampled without replacement. Give it "
+            "once, or once per study.",
         ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Compare the curves of several studies: verdicts, or why there are none, and a page side by side."""
+    """Test whether the curves of several studies differ, and write a comparison report."""
     with one_line("compare"):
         from shoal.report.study_page import write_comparison
         from shoal.study.analysis.compare_studies import compare_studies

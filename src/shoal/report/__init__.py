@@ -1,4 +1,4 @@
-"""What happened in a run, as figures and as one self-contained page."""
+"""Render runs, studies and simulations as self-contained HTML pages."""
 
 from __future__ import annotations
 
@@ -6,24 +6,13 @@ from pathlib import Path
 
 
 def write_run_report(run_dir: Path) -> Path:
-    """Write ``report.html`` into a run directory, finished or not, and return its path.
+    """Write ``report.html`` into a run directory and return its path.
 
-    The page holds all it shows: it opens without a network, without scripts and without shoal.
-
-    Args:
-        run_dir: a run directory, as `shoal run` writes it. A page that is there already is
-            replaced, as a whole.
+    The run need not be finished. An existing page is replaced atomically. The page needs no
+    network, scripts or other files.
 
     Raises:
         UsageError: ``run_dir`` is not a run directory, or matplotlib or jinja2 is not installed.
-
-    Example:
-        >>> from pathlib import Path
-        >>> from shoal.report import write_run_report
-        >>> write_run_report(Path("nowhere"))  # doctest: +ELLIPSIS
-        Traceback (most recent call last):
-        ...
-        shoal.errors.UsageError: RUN = 'nowhere': no such directory; a run directory is what ...
     """
     from shoal.report.page import write
 

@@ -1,5 +1,3 @@
-"""From the rows that workers wrote to columns of steps, spells of workers and counts of samples."""
-
 from __future__ import annotations
 
 import math
@@ -29,19 +27,11 @@ COLUMNS = (
 
 @dataclass(frozen=True, kw_only=True)
 class Steps:
-    """The committed steps in order, one entry each; NaN where a row did not say.
+    """Committed steps as columns, oldest first. Missing values are NaN.
 
-    Args:
-        step: optimizer steps committed, this one included.
-        epoch: epoch the step's samples belong to.
-        samples: samples committed, this step included.
-        seconds: time of the commit since the run began, non-decreasing.
-        workers: number of workers that took part.
-        global_batch: nominal global batch, in samples.
-        lr: learning rate of the step.
-        lr_target: learning rate the scaling rule is heading for.
-        multiplier: what the scaling rule multiplied by.
-        loss: mean training loss over the step's samples, of all workers.
+    ``step`` and ``samples`` are running totals that include the step. ``seconds`` counts from the
+    start of the run and never decreases. ``lr_target`` is where the learning-rate ramp ends,
+    ``multiplier`` is the scaling rule's factor, and ``loss`` is the mean over all workers' samples.
     """
 
     step: Floats
@@ -61,7 +51,7 @@ class Steps:
 
 @dataclass(frozen=True, kw_only=True)
 class Spell:
-    """One worker's uninterrupted presence, from its first to its last committed step."""
+    """Consecutive committed steps in which one worker took part."""
 
     first_step: int
     last_step: int
@@ -71,7 +61,7 @@ class Spell:
 
 @dataclass(frozen=True, kw_only=True)
 class Worker:
-    """What one worker did: committed steps, samples (None if untold), how it came and went."""
+    """One worker's contribution to a run. ``samples`` is None if unknown."""
 
     name: str
     steps: int
@@ -82,7 +72,6 @@ class Worker:
 
 
 def number(value: object) -> float:
-    """``value`` as a float; NaN when it is no number (texts such as ``"nan"`` are read)."""
     if isinstance(value, bool) or value is None:
         return math.nan
     if isinstance(value, (int, float)):
@@ -93,19 +82,14 @@ def number(value: object) -> float:
 
 
 def columns_of(chain: Sequence[Row], start: float) -> Steps:
-    """The committed steps, one row each and oldest first, as columns.
-
-    Args:
-        chain: what ``lineage.committed`` returned.
-        start: the clock's reading that counts as 0 seconds.
-    """
+    """Convert committed rows to columns, measuring time from the timestamp ``start``."""
     arrays = {
         name: np.array([number(row.get(name)) for row in chain], dtype=np.float64)
         for name in COLUMNS
         if name != "seconds"
     }
     seconds = np.array([number(row.get("time")) - start for row in chain], dtype=np.float64)
-    # Clocks of different machines may disagree by a little; the order is given by the commits.
+    # Hosts' clocks can differ slightly, so force time to follow the commit order.
     ordered = (
         np.maximum.accumulate(np.nan_to_num(seconds, nan=-np.inf)) if len(seconds) else seconds
     )
@@ -113,12 +97,11 @@ def columns_of(chain: Sequence[Row], start: float) -> Steps:
 
 
 def as_list(value: object) -> list[object]:
-    """A list as it is; anything else is an empty one."""
     return list(cast("list[object]", value)) if isinstance(value, list) else []
 
 
 def place_events(events: Sequence[Row], steps: Steps, start: float) -> list[Row]:
-    """Events with ``at`` (samples) and ``seconds`` (since the start) added, in order of time."""
+    """Sort events by time and add ``at`` (samples) and ``seconds`` (since the start)."""
     placed: list[Row] = []
     for row in events:
         seconds = number(row.get("time")) - start
@@ -130,7 +113,7 @@ def place_events(events: Sequence[Row], steps: Steps, start: float) -> list[Row]
             elif not math.isnan(seconds):
                 at = float(np.interp(seconds, steps.seconds, steps.samples))
         placed.append({**row, "at": at, "seconds": seconds})
-    # Workers and supervisor write at their own pace; a row without a time stays where it was.
+    # Workers and the supervisor write independently. A row without a time follows its predecessor.
     latest, keyed = -math.inf, []
     for row in placed:
         seconds = number(row["seconds"])
@@ -142,18 +125,12 @@ def place_events(events: Sequence[Row], steps: Steps, start: float) -> list[Row]
 def workers_of(
     rows: Iterable[Row], events: Sequence[Row], micro_batch: int | None
 ) -> tuple[Worker, ...]:
-    """What each worker did, in order of appearance.
-
-    Args:
-        rows: the rows of all workers on the committed lineage, with ``worker``, in any order.
-        events: membership events, in order.
-        micro_batch: with it each worker's share of a step is known from its rank.
-    """
+    """Summarize workers in order of appearance. Sample counts require ``micro_batch``."""
     own: dict[str, list[Row]] = {}
     for row in sorted(rows, key=lambda row: number(row.get("commits"))):
         own.setdefault(str(row["worker"]), []).append(row)
     if len(own) == 1 and any(number(row.get("workers")) > 1 for row in next(iter(own.values()))):
-        micro_batch = None  # one process that played several ranks (the virtual world)
+        micro_batch = None  # a virtual world runs several ranks in one process
     came, went = _movements(events)
     return tuple(
         Worker(
@@ -169,7 +146,7 @@ def workers_of(
 
 
 def _movements(events: Sequence[Row]) -> tuple[dict[str, str], dict[str, str]]:
-    """How each named worker came first and went last."""
+    """Describe each worker's first join and last exit."""
     came: dict[str, str] = {}
     went: dict[str, str] = {}
     for event in events:
@@ -185,7 +162,7 @@ def _movements(events: Sequence[Row]) -> tuple[dict[str, str], dict[str, str]]:
 
 
 def _samples(rows: Sequence[Row], micro_batch: int) -> int:
-    """Samples one worker contributed: in each step the share of its rank."""
+    """Sum the worker's share of each step."""
     from shoal.data.shares import shares
 
     cuts: dict[tuple[int, int], list[int]] = {}
@@ -203,7 +180,6 @@ def _samples(rows: Sequence[Row], micro_batch: int) -> int:
 
 
 def _spells(rows: Sequence[Row]) -> tuple[Spell, ...]:
-    """The uninterrupted stretches of committed steps in one worker's rows."""
     stretches: list[list[Row]] = []
     for row in rows:
         if not stretches or number(row.get("step")) > number(stretches[-1][-1].get("step")) + 1:
@@ -224,20 +200,15 @@ def _spell(rows: Sequence[Row]) -> Spell:
 
 
 def _size(row: Row) -> float:
-    """Samples of a row's step."""
     size = number(row.get("to")) - number(row.get("from"))
     return size if math.isfinite(size) else number(row.get("global_batch"))
 
 
 def count_samples(chain: Sequence[Row]) -> dict[str, int]:
-    """Samples used, used again and passed over, counted from the positions of the committed steps.
+    """Count ``used``, ``repeated`` and ``missed`` samples between the first and last step.
 
-    A step covers the positions ``[from, to)``, counted over the whole run or anew in every epoch;
-    both are understood. Nothing is said about what comes before the first step of ``chain`` (a run
-    that was resumed elsewhere) or after its last.
-
-    Returns:
-        ``used``, ``repeated`` and ``missed``; empty when a row holds no positions.
+    A step covers positions ``[from, to)``, counted per run or per epoch. The result is empty if a
+    row has no positions.
     """
     used = repeated = missed = 0
     spans: list[tuple[int, int]] = []

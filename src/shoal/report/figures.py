@@ -1,9 +1,3 @@
-"""Figures of a run as matplotlib objects: one panel, or all of them on one axis of samples.
-
-Everything goes through matplotlib's object interface (``Figure`` and its Agg canvas); pyplot and
-its global state are never touched, so figures can be made in any thread and embedded anywhere.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -30,19 +24,14 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-_LEFT, _RIGHT = 0.62, 0.28  # inches beside the panels
+_LEFT, _RIGHT = 0.62, 0.28  # margins in inches
 
 
 def overview(run: Run, *, width: float = 9.2) -> Figure:
-    """All panels of a run, one above the other on a shared axis of samples, every event marked.
+    """Plot all panels of a run against samples, with events marked.
 
-    Args:
-        run: what :func:`shoal.report.run.load_run` returned; an empty one gives empty panels.
-        width: inches; below 6 the figure is laid out for a phone.
-
-    Returns:
-        A new figure. Each panel's axes carry the group id ``panel-NAME`` (NAME of :data:`PANELS`, and
-        ``rounds`` under a rule with a leader).
+    ``width`` is in inches; below 6 the layout suits a phone. Each panel's axes have the gid
+    ``panel-NAME``. An empty run gives empty panels.
     """
     panels = panels_of(run)
     heights = [panel.height for panel in panels]
@@ -64,21 +53,14 @@ def overview(run: Run, *, width: float = 9.2) -> Figure:
 
 
 def panel(run: Run, name: str, *, width: float = 9.2) -> Figure:
-    """One panel of :func:`overview` as a figure of its own.
-
-    Args:
-        run: what :func:`shoal.report.run.load_run` returned.
-        name: of :data:`PANELS`: workers, global_batch, lr, loss, scores, throughput or rounds.
-        width: inches.
+    """Plot one panel of :func:`overview`.
 
     Raises:
-        ValueError: another name.
+        ValueError: ``name`` is not workers, global_batch, lr, loss, scores, throughput or rounds.
     """
     known = {panel.name: panel for panel in (*PANELS, LED)}
     if name not in known:
-        raise ValueError(
-            f"name = {name!r}; a panel is one of {', '.join(known)}; choose one of them"
-        )
+        raise ValueError(f"Unknown panel {name!r}. Expected one of: {', '.join(known)}.")
     chosen = known[name]
     height = chosen.height * 1.6
     total = height + legend_inches(run, width) + 0.4 + 0.66
@@ -102,7 +84,7 @@ def _figure(width: float, height: float) -> Figure:
 def _axes(
     figure: Figure, width: float, total: float, low: float, height: float, shared: Sequence[Axes]
 ) -> Axes:
-    """Axes at a place given in inches, so that panels stay aligned whatever their labels."""
+    """Position axes in inches, so panels stay aligned regardless of their labels."""
     axes = figure.add_axes(
         (_LEFT / width, low / total, (width - _LEFT - _RIGHT) / width, height / total),
         sharex=shared[0] if shared else None,
@@ -119,7 +101,6 @@ def _axes(
 
 
 def _fill(axes: Axes, panel: Panel, run: Run) -> None:
-    """Title, events and data of one panel."""
     axes.set_gid(f"panel-{panel.name}")
     axes.annotate(
         panel.title,
@@ -141,7 +122,7 @@ def _fill(axes: Axes, panel: Panel, run: Run) -> None:
 
 
 def _label_samples(axes: Axes, run: Run) -> None:
-    """Ticks of the shared axis: samples, and below them the time at which they had been used."""
+    """Label each x tick with samples and elapsed time."""
     from matplotlib.ticker import MaxNLocator
 
     narrow = axes.figure.bbox.width / axes.figure.dpi < NARROW_BELOW
@@ -159,7 +140,7 @@ def _label_samples(axes: Axes, run: Run) -> None:
     axes.set_xticks(ticks, labels)
     axes.tick_params(axis="x", labelbottom=True)
     axes.set_xlabel(
-        "samples, and time since the start" if len(steps) else "samples",
+        "samples and elapsed time" if len(steps) else "samples",
         fontsize=8.5,
         color=MUTED,
         labelpad=6,

@@ -1,5 +1,3 @@
-"""The marks of events: one marker, line and colour per kind, the same on every panel."""
-
 from __future__ import annotations
 
 import math
@@ -18,13 +16,13 @@ INK = "#2f3e56"
 FAINT = "#a9b4c4"
 GRID = "#e7eaef"
 MUTED = "#6b7686"
-NARROW_BELOW = 6.0  # inches; a narrower figure is laid out for a phone
+NARROW_BELOW = 6.0  # inches; narrower figures use the phone layout
 SERIES = (INK, "#a6611a", "#7b5ea7", "#4d4d4d")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Mark:
-    """How one kind of event looks: told apart by its marker and line, not by its colour alone."""
+    """Marker and line for an event kind, distinguishable without color."""
 
     label: str
     colour: str
@@ -47,7 +45,7 @@ MARKS: Mapping[str, Mark] = {
 
 
 def mark_events(axes: Axes, run: Run) -> None:
-    """One vertical line and marker per event; ticks of checkpoints only where they stay apart."""
+    """Draw a line and marker per event, skipping checkpoint ticks that would overlap."""
     low, high = axes.get_xlim()
     ticked = -math.inf
     for place, row in enumerate(run.events):
@@ -88,7 +86,7 @@ def mark_events(axes: Axes, run: Run) -> None:
 
 
 def legend_inches(run: Run, width: float) -> float:
-    """The height that :func:`event_legend` takes, in inches."""
+    """Return the height of the event legend."""
     if width >= NARROW_BELOW:
         return 0.2
     light = {str(row["kind"]) for row in run.events} & set(LIGHT)
@@ -96,13 +94,7 @@ def legend_inches(run: Run, width: float) -> float:
 
 
 def event_legend(figure: Figure, run: Run, *, left: float) -> None:
-    """What the markers mean: the three changes of membership always, others when they occur.
-
-    Args:
-        figure: drawn into at its top edge; a narrow one gets the lighter events on rows of their own.
-        run: decides which of the lighter events are listed.
-        left: where the row begins, in inches.
-    """
+    """Draw the event legend along the top edge, starting ``left`` inches in."""
     seen = {str(row["kind"]) for row in run.events}
     light = [kind for kind in LIGHT if kind in seen]
     width, height = figure.get_size_inches()

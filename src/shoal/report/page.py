@@ -1,4 +1,4 @@
-"""The page of one run: every number formatted, every figure embedded, one file, no scripts."""
+"""The HTML page of a training run."""
 
 from __future__ import annotations
 
@@ -65,13 +65,13 @@ def write(directory: Path, run: Run | None = None) -> Path:
 
 
 def _sentences(text: str) -> tuple[str, str]:
-    """The headline's first clause and the rest of it, each as a sentence of its own."""
+    """Split the headline into two sentences after its first clause."""
     lead, _, rest = text.rstrip(".").partition("; ")
     return f"{lead}.", f"{rest[:1].upper()}{rest[1:]}." if rest else ""
 
 
 def event_title(row: Row) -> str:
-    """One event in one line: what, who, how many workers, when, and what it cost."""
+    """Describe an event in one line."""
     parts = [str(row["kind"]).replace("_", " ")]
     names = row.get("names")
     if isinstance(names, (list, tuple)) and names:
@@ -86,7 +86,7 @@ def event_title(row: Row) -> str:
 
 
 def steps_csv(run: Run) -> str:
-    """The table behind the figures, one row per committed step (thinned evenly when very long)."""
+    """Return the committed steps as CSV, evenly subsampled to at most ``CSV_ROWS`` rows."""
     columns = [getattr(run.steps, name)[:: _csv_every(run)] for name in COLUMNS]
     cells = [["" if np.isnan(value) else f"{value:.10g}" for value in column] for column in columns]
     return format_csv([COLUMNS, *zip(*cells, strict=True)])
@@ -97,24 +97,22 @@ def _csv_every(run: Run) -> int:
 
 
 def _standing(run: Run) -> str:
-    """How the run ended, in a word or two."""
     if not run.finished:
         return "not finished"
     if run.summary.get("resumable"):
-        return "stopped in order, can be resumed"
+        return "stopped cleanly, can be resumed"
     code = run.summary.get("exit_code")
     return f"failed with exit code {code}" if code else "finished"
 
 
 def _began(run: Run) -> str:
-    """Local date and time of the run's first event, empty when nothing tells."""
+    """Return the local time of the first event, or an empty string."""
     times = [number(row.get("time")) for row in (*run.events, *run.evaluations)]
     known = [value for value in times if math.isfinite(value) and value > 86_400]
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(min(known))) if known else ""
 
 
 def _event(row: Row) -> dict[str, str]:
-    """One row of the table of events, as texts."""
     names = row.get("names") or row.get("worker")
     who = ", ".join(map(str, names)) if isinstance(names, (list, tuple)) else str(names or "")
     before, after = number(row.get("workers_before")), number(row.get("workers_after"))
@@ -139,7 +137,6 @@ def _event(row: Row) -> dict[str, str]:
 
 
 def _checkpoints(run: Run) -> str:
-    """One sentence about checkpoints, which would drown the table."""
     rows = [row for row in run.events if row["kind"] == "checkpoint"]
     if not rows:
         return ""
@@ -149,11 +146,11 @@ def _checkpoints(run: Run) -> str:
 
 
 def _comparison(summary: Row) -> list[tuple[str, str]]:
-    """Accuracies of this run and of the runs it was compared with, where the summary has them."""
+    """List this run's accuracy and its baselines, if the summary has any."""
     rows = (
         ("this run", "accuracy"),
         ("a fixed number of workers", "accuracy_static"),
-        ("learning rate scaled at once", "accuracy_linear_at_once"),
+        ("learning rate scaled without a ramp", "accuracy_linear_at_once"),
     )
     found = [(name, number(summary.get(key))) for name, key in rows]
     shown = [(name, decimal(value, 4)) for name, value in found if math.isfinite(value)]
@@ -161,7 +158,6 @@ def _comparison(summary: Row) -> list[tuple[str, str]]:
 
 
 def _accounts(run: Run) -> list[tuple[str, str]]:
-    """Samples expected, used, repeated and missed, and restarts that no survivor should have."""
     rows = [("expected", number(run.summary.get("samples_expected")))]
     rows += [(key, float(run.counts[key])) for key in ("used", "repeated", "missed") if run.counts]
     rows += [("restarts of survivors", number(run.summary.get("restarts_of_survivors")))]
@@ -169,7 +165,7 @@ def _accounts(run: Run) -> list[tuple[str, str]]:
 
 
 def _rounds(run: Run) -> list[tuple[str, str]]:
-    """What the rounds of a sync rule came to, and what they cost; empty under all-reduce."""
+    """Summarize sync rounds. All-reduce has none."""
     totals = [row for row in run.rounds if row["kind"] == "rounds"]
     if not totals:
         return []
@@ -181,7 +177,7 @@ def _rounds(run: Run) -> list[tuple[str, str]]:
         leaders = Counter(str(row.get("leader")) for row in held)
         name, most = leaders.most_common(1)[0]
         found.append(("led most", f"{name}, {100 * most / len(held):.0f} % of rounds"))
-    found.append(("payload by formula", f"{count(number(last.get('payload_bytes')))} bytes"))
+    found.append(("theoretical payload", f"{count(number(last.get('payload_bytes')))} bytes"))
     for kind in ("replaced", "refused", "lost_round", "lock_in"):
         several = sum(row["kind"] == kind for row in run.rounds)
         if several:
@@ -191,13 +187,13 @@ def _rounds(run: Run) -> list[tuple[str, str]]:
         waited = number(seconds.get("quorum")) if "quorum" in seconds else 0.0
         exchanged = number(seconds.get("exchange")) if "exchange" in seconds else 0.0
         found.append(
-            (f"{row.get('worker')} waited, exchanged", f"{waited:.2f} s, {exchanged:.2f} s")
+            (f"{row.get('worker')} wait, communication", f"{waited:.2f} s, {exchanged:.2f} s")
         )
     return found
 
 
 def _workers(run: Run) -> list[dict[str, object]]:
-    """One row per worker; ``spells`` are (left, width) in per cent of the axis of samples."""
+    """Format worker rows. Spans are (left, width) in percent of the x axis."""
     low, high = sample_range(run)
     return [
         {
@@ -205,7 +201,9 @@ def _workers(run: Run) -> list[dict[str, object]]:
             "steps": count(worker.steps),
             "samples": "–" if worker.samples is None else count(worker.samples),
             "came": worker.came,
-            "went": worker.went if run.finished or "at step" in worker.went else "present at last",
+            "went": worker.went
+            if run.finished or "at step" in worker.went
+            else "active at the last step",
             "spells": [
                 (
                     round(100 * (spell.first_samples - low) / (high - low), 2),
@@ -219,7 +217,7 @@ def _workers(run: Run) -> list[dict[str, object]]:
 
 
 def _config(config: Row) -> list[tuple[str, list[tuple[str, str]]]]:
-    """The configuration as groups of (name, value): plain values first, a group per object."""
+    """Group the configuration: top-level values first, then each nested object."""
     plain = [
         (key, _value(value)) for key, value in config.items() if not isinstance(value, Mapping)
     ]
@@ -242,7 +240,6 @@ def _flat(values: Mapping[object, object], under: str = "") -> list[tuple[str, s
 
 
 def _value(value: object) -> str:
-    """A configured value as a person writes it."""
     if value is None:
         return "none"
     if isinstance(value, bool):

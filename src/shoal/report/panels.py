@@ -1,5 +1,3 @@
-"""How each panel of a run is drawn; adding a panel is one function and one row of ``PANELS``."""
-
 from __future__ import annotations
 
 import math
@@ -24,8 +22,6 @@ RAMP = "#f2b134"
 
 @dataclass(frozen=True, kw_only=True)
 class Panel:
-    """One panel: its title, what the title adds in small print, its height and how it is drawn."""
-
     name: str
     title: str
     unit: str
@@ -34,7 +30,6 @@ class Panel:
 
 
 def say(axes: Axes, text: str) -> None:
-    """A line in the middle of a panel that has nothing to show."""
     axes.set_yticks([])
     axes.text(
         0.5, 0.5, text, transform=axes.transAxes, ha="center", va="center", color=MUTED, fontsize=9
@@ -67,7 +62,7 @@ def _draw_global_batch(axes: Axes, run: Run) -> None:
 
 
 def _label_levels(axes: Axes, x: Floats, y: Floats, top: float) -> None:
-    """The value of each stretch of a staircase written above it, where there is room."""
+    """Label each level of a step plot that is wide enough."""
     low, high = axes.get_xlim()
     for begin, end, value in zip(x[0::2], x[1::2], y[0::2], strict=True):
         if end - begin > 0.05 * (high - low) and math.isfinite(value):
@@ -128,7 +123,7 @@ def _draw_loss(axes: Axes, run: Run) -> None:
 
 
 def _mark_not_finite(axes: Axes, at: Floats) -> None:
-    """Crosses near the bottom edge where the loss was not finite, not closer than they are wide."""
+    """Mark non-finite losses along the bottom edge, without overlap."""
     low, high = axes.get_xlim()
     shown: list[float] = []
     for place in at:
@@ -151,7 +146,7 @@ def _mark_not_finite(axes: Axes, at: Floats) -> None:
 def _draw_scores(axes: Axes, run: Run) -> None:
     names = _draw_evaluations(axes, run, losses=False)
     if not names:
-        say(axes, "nothing has been evaluated")
+        say(axes, "no evaluations")
         return
     axes.margins(y=0.2)
     axes.locator_params(axis="y", nbins=4)
@@ -160,7 +155,7 @@ def _draw_scores(axes: Axes, run: Run) -> None:
 
 
 def _draw_evaluations(axes: Axes, run: Run, *, losses: bool) -> list[str]:
-    """Each named score over samples, its last value in the key; returns the names drawn."""
+    """Plot either the losses or the other scores, and return their labels."""
     lines: dict[str, list[tuple[float, float]]] = {}
     for row in run.evaluations:
         for key, value in scores_of(row).items():
@@ -192,7 +187,7 @@ def _draw_evaluations(axes: Axes, run: Run, *, losses: bool) -> list[str]:
 def _draw_throughput(axes: Axes, run: Run) -> None:
     x, rate = throughput(run)
     if len(run.steps) and not np.isfinite(rate).any():
-        say(axes, "too few steps to tell a rate")
+        say(axes, "too few steps to measure")
     if not len(x):
         return
     axes.fill_between(x, rate, color=INK, alpha=0.10, linewidth=0)
@@ -221,10 +216,7 @@ _OBVIOUS = "each step"
 
 
 def _key(axes: Axes, shaded: str = "") -> None:
-    """The key to a panel's lines, at the right of its title as far as there is room.
-
-    Where it is too wide it gets smaller, then loses its most obvious entry, then moves inside.
-    """
+    """Put the legend beside the title. If it does not fit, shrink it, then move it inside."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.patches import Patch
     from matplotlib.transforms import ScaledTranslation
@@ -256,7 +248,7 @@ def _key(axes: Axes, shaded: str = "") -> None:
 
 
 def _draw_rounds(axes: Axes, run: Run) -> None:
-    """The leader's score in each round, in the colour of who led, over the spread of all scores."""
+    """Plot the range of scores in each round and color the best by leader."""
     rows = [row for row in run.rounds if row["kind"] == "round" and row.get("leader") is not None]
     if not rows:
         say(axes, "no rounds")
@@ -290,11 +282,10 @@ _NAMED_LEADERS = 6
 LED = Panel(
     name="rounds", title="Leaders", unit="score of each round", height=1.1, draw=_draw_rounds
 )
-"""For runs under a rule that has a leader."""
 
 
 def panels_of(run: Run) -> tuple[Panel, ...]:
-    """The panels that a run's overview has, from the top."""
+    """Return the panels that apply to a run, top first."""
     has_leader = any(row.get("leader") is not None for row in run.rounds)
     return (*PANELS, LED) if has_leader else PANELS
 

@@ -1,7 +1,6 @@
-"""A run directory read into the columns, events and tables that figures and pages are made from.
+"""Load a run directory for reporting.
 
-Nothing here draws or formats. Whatever is missing or torn becomes a note, never an exception: a
-page about a run that crashed is wanted most of all.
+Missing or truncated files produce notes instead of errors, so a crashed run still gets a report.
 """
 
 from __future__ import annotations
@@ -35,22 +34,18 @@ ROUNDS = ("round", "rounds", "replaced", "refused", "lock_in", "lost_round", "di
 
 @dataclass(frozen=True, kw_only=True)
 class Run:
-    """A run directory in memory.
+    """The contents of a run directory.
 
-    Args:
-        directory: where it was read from.
-        config: what the workers described (``run.json``), empty if nothing is known.
-        summary: ``summary.json``, empty if there is none.
-        finished: whether the run has ended in order.
-        steps: the committed steps, in order.
-        events: membership changes and the lighter events, in order, each with ``at`` (samples) and
-            ``seconds`` (since the start of the run) added.
-        evaluations: rows of kind ``evaluate``, in order, with the same two fields added.
-        rounds: rows about the rounds of a sync rule whose replicas differ, with the same two fields; empty
-            under all-reduce.
-        workers: one entry per worker, in order of appearance.
-        counts: samples ``used``, ``repeated`` and ``missed``; empty when nothing tells.
-        notes: one sentence for each thing that makes the data partial.
+    Rows of ``events``, ``evaluations`` and ``rounds`` are sorted by time and have the added keys
+    ``at`` (samples) and ``seconds`` (since the start).
+
+    Attributes:
+        config: ``run.json``, or empty.
+        summary: ``summary.json``, or empty.
+        finished: Whether the run ended cleanly.
+        rounds: Sync round events. Empty under all-reduce.
+        counts: Samples ``used``, ``repeated`` and ``missed``, or empty if unknown.
+        notes: Warnings about incomplete data.
     """
 
     directory: Path
@@ -67,17 +62,15 @@ class Run:
 
     @property
     def name(self) -> str:
-        """The run's name: that of its directory."""
         return self.directory.resolve().name
 
     @property
     def changes(self) -> tuple[Row, ...]:
-        """The events that changed the membership."""
         return tuple(row for row in self.events if row["kind"] in MEMBERSHIP)
 
     @property
     def seconds(self) -> float:
-        """How long the run took or has taken so far; NaN when nothing tells."""
+        """Elapsed time so far, or NaN if unknown."""
         told = number(self.summary.get("seconds"))
         if not math.isnan(told):
             return told
@@ -88,39 +81,32 @@ class Run:
 
 
 def find_run(run: Path) -> Path:
-    """``run`` itself, or the run of that name under ``runs/`` if only that is a directory."""
+    """Resolve a run directory or a name under ``runs/``."""
     named = Path("runs") / run
     return named if not run.is_dir() and named.is_dir() else run
 
 
 def is_run_directory(directory: Path) -> bool:
-    """Whether ``directory`` holds at least one of the files a supervisor or worker writes."""
+    """Return whether ``directory`` contains any file that a run writes."""
     names = ("events.jsonl", "run.json", "summary.json", "metrics")
     return directory.is_dir() and any((directory / name).exists() for name in names)
 
 
 def load_run(directory: Path) -> Run:
-    """Read a run directory, finished or not.
-
-    Args:
-        directory: holds ``events.jsonl``, ``metrics/*.jsonl``, ``summary.json`` and ``run.json``;
-            each may be missing.
-
-    Returns:
-        The run; ``notes`` says what was missing or torn.
+    """Read a run directory. The run need not be finished; ``notes`` lists what is missing.
 
     Raises:
         UsageError: ``directory`` is not a run directory.
     """
     if not is_run_directory(directory):
         what = (
-            "holds none of events.jsonl, run.json, metrics/"
+            "it has no events.jsonl, run.json or metrics/"
             if directory.is_dir()
             else "no such directory"
         )
         raise UsageError(
-            f"RUN = {str(directory)!r}: {what}; a run directory is what `shoal run` writes "
-            "(runs/NAME unless --out said otherwise)"
+            f"{str(directory)!r} is not a run directory: {what}. Pass the output directory of "
+            "`shoal run` (runs/NAME by default)."
         )
     notes: list[str] = []
     config = _read_object(directory / "run.json", notes)
@@ -154,22 +140,22 @@ def load_run(directory: Path) -> Run:
 
 
 def _read_object(path: Path, notes: list[str]) -> Row:
-    """One JSON document; a missing one is empty, a broken one is empty and noted."""
+    """Read a JSON object. Return an empty one if the file is missing or invalid."""
     try:
         value = json.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
-        notes.append(f"{path.name} cannot be read ({error}); the page does without it.")
+        notes.append(f"{path.name} cannot be read ({error}) and was skipped.")
         return {}
     if isinstance(value, dict):
         return cast(Row, value)
-    notes.append(f"{path.name} is not a JSON object; the page does without it.")
+    notes.append(f"{path.name} is not a JSON object and was skipped.")
     return {}
 
 
 def _read_journal(path: Path, notes: list[str]) -> list[Row]:
-    """The rows of one journal; a torn last line is left out and noted."""
+    """Read a journal, noting an incomplete last line."""
     from shoal._support.journal import read
 
     if not path.exists():
@@ -179,14 +165,11 @@ def _read_journal(path: Path, notes: list[str]) -> list[Row]:
         if stream.tell():
             stream.seek(-1, 2)
             if stream.read(1) != b"\n":
-                notes.append(
-                    f"The last line of {path.name} is torn or still being written; it is left out."
-                )
+                notes.append(f"The last line of {path.name} is incomplete and was skipped.")
     return [row for row in cast("list[object]", read(path)) if isinstance(row, dict)]
 
 
 def _committed(rows: Sequence[Row], events: Sequence[Row]) -> tuple[list[Row], list[Row]]:
-    """The committed steps, one row each and oldest first; and the rows of all workers for them."""
     from shoal.launcher.summary import NEW_STARTS, committed_rows
 
     whole = [row for row in rows if "row" in row and math.isfinite(number(row.get("commits")))]
@@ -203,20 +186,21 @@ def _micro_batch(config: Row) -> int | None:
 
 
 def _has_finished(events: Sequence[Row]) -> bool:
-    """Whether the workers said that they were done, and nothing was started after that."""
+    """Return whether a finish event has no start event after it."""
     kinds = [row.get("kind") for row in events]
     return "finish" in kinds and "start" not in kinds[kinds.index("finish") :]
 
 
 def _unfinished(directory: Path) -> str:
-    """Why there is no summary: the run goes on, or it ended without writing one."""
     if (directory / "control.json").exists():
-        return "The run is still going, or its supervisor was killed: there is no summary yet."
-    return "There is no summary: the run did not end in order. Figures are what its workers wrote."
+        return "There is no summary yet. The run is still going, or its supervisor was killed."
+    return (
+        "There is no summary because the run did not end cleanly. The figures show what its "
+        "workers logged."
+    )
 
 
 def _not_finite(steps: Steps) -> list[str]:
-    """A sentence about committed steps whose loss was not finite, if there were any."""
     bad = np.flatnonzero(~np.isfinite(steps.loss))
     if not len(bad):
         return []
@@ -228,14 +212,14 @@ def _not_finite(steps: Steps) -> list[str]:
 
 
 def _start(events: Sequence[Row], chain: Sequence[Row]) -> float:
-    """The clock's reading when the run began: the earliest time anybody wrote."""
+    """Return the earliest timestamp."""
     times = [number(row.get("time")) for row in (*events, *chain)]
     known = [value for value in times if math.isfinite(value)]
     return min(known) if known else 0.0
 
 
 def _counts(summary: Row, chain: Sequence[Row]) -> dict[str, int]:
-    """How often samples were used: the summary's word, else counted from the committed shares."""
+    """Take sample counts from the summary, or recompute them from the steps."""
     told = {key: number(summary.get(f"samples_{key}")) for key in ("used", "repeated", "missed")}
     if all(not math.isnan(value) for value in told.values()):
         return {key: int(value) for key, value in told.items()}

@@ -1,5 +1,3 @@
-"""What the figures draw, computed from a run without drawing: stretches, ramps, means and rates."""
-
 from __future__ import annotations
 
 import math
@@ -13,7 +11,7 @@ DRAWN_POINTS = 1500
 
 
 def sample_range(run: Run) -> tuple[float, float]:
-    """First and last sample on the shared axis; (0, 1) for a run without any."""
+    """Return the limits of the x axis; (0, 1) for an empty run."""
     ats = [number(row["at"]) for row in (*run.events, *run.evaluations)]
     ends = [value for value in ats if math.isfinite(value)]
     if len(run.steps):
@@ -24,11 +22,7 @@ def sample_range(run: Run) -> tuple[float, float]:
 
 
 def thin(x: Floats, y: Floats, points: int = DRAWN_POINTS) -> tuple[Floats, Floats]:
-    """At most about ``points`` points of a line that keep every bucket's least and greatest value.
-
-    A line of a million steps and its thinned copy look the same at the size it is drawn; non-finite
-    values are left out where their bucket holds finite ones.
-    """
+    """Reduce a line to about ``points`` points, keeping each bucket's finite minimum and maximum."""
     if len(x) <= points:
         return x, y
     kept: list[int] = [0]
@@ -43,11 +37,7 @@ def thin(x: Floats, y: Floats, points: int = DRAWN_POINTS) -> tuple[Floats, Floa
 
 
 def held(run: Run, values: Floats) -> tuple[Floats, Floats]:
-    """A quantity that holds during a step, as the corners of a staircase over samples.
-
-    Each step covers the samples from the end of the one before; only the corners where the value
-    changes are kept, so a long constant stretch costs two points.
-    """
+    """Convert per-step values to the corners of a step plot over samples."""
     ends = run.steps.samples
     begins = np.concatenate([[sample_range(run)[0]], ends[:-1]])
     changed = np.concatenate([[True], values[1:] != values[:-1]])
@@ -59,7 +49,7 @@ def held(run: Run, values: Floats) -> tuple[Floats, Floats]:
 
 
 def ramps(run: Run) -> list[tuple[float, float]]:
-    """Stretches of samples in which the learning rate is on its way to its target."""
+    """Return the sample intervals in which the learning rate differs from its target."""
     steps = run.steps
     if not len(steps):
         return []
@@ -73,7 +63,7 @@ def ramps(run: Run) -> list[tuple[float, float]]:
 
 
 def smoothed(values: Floats, window: int) -> Floats:
-    """A centred mean over ``window`` entries; non-finite ones are left out, NaN if none is left."""
+    """Return the centered moving average of the finite values; NaN where a window has none."""
     finite = np.isfinite(values)
     sums = np.concatenate([[0.0], np.cumsum(np.where(finite, values, 0.0))])
     counts = np.concatenate([[0], np.cumsum(finite)])
@@ -85,7 +75,7 @@ def smoothed(values: Floats, window: int) -> Floats:
 
 
 def throughput(run: Run, bins: int = 120) -> tuple[Floats, Floats]:
-    """Samples per second over stretches of equally many steps, as the corners of a staircase."""
+    """Return samples per second in equal bins of steps, as the corners of a step plot."""
     steps = run.steps
     if len(steps) < 2:
         return np.empty(0), np.empty(0)
@@ -97,6 +87,6 @@ def throughput(run: Run, bins: int = 120) -> tuple[Floats, Floats]:
 
 
 def greatest(y: Floats) -> float:
-    """The greatest finite value if it is positive, else 1: the top of an axis that starts at 0."""
+    """Return the largest finite value if it is positive, else 1."""
     known = y[np.isfinite(y)]
     return float(known.max()) if len(known) and known.max() > 0 else 1.0

@@ -1,5 +1,3 @@
-"""The figures of simulated runs: error against what it cost, idle shares, and who was there when."""
-
 from __future__ import annotations
 
 import math
@@ -37,7 +35,7 @@ _MOST_BARS = 64
 
 
 def metric_of(runs: Runs) -> str:
-    """The metric that is drawn: the target's, or the first that was measured."""
+    """Return the target's metric, or else the first measured one."""
     for run in runs.values():
         if run.target is not None:
             return run.target[0]
@@ -49,12 +47,12 @@ def metric_of(runs: Runs) -> str:
 
 
 def models_of(run: SimulatedRun) -> list[str]:
-    """Models that were measured, in the order in which they appear."""
+    """List the evaluated models in order of appearance."""
     return list(dict.fromkeys(name for e in run.evaluations for name in e.scores))
 
 
 def error_figure(runs: Runs) -> PageFigure:
-    """Error against samples, bytes and virtual seconds; with one run a line for each of its models."""
+    """Plot error against samples, bytes and virtual time."""
     metric = metric_of(runs)
     lines = _lines(runs, metric)
     target = next((run.target[1] for run in runs.values() if run.target is not None), None)
@@ -103,16 +101,16 @@ def error_figure(runs: Runs) -> PageFigure:
 
 
 def _error_caption(runs: Runs, target: float | None) -> str:
-    caption = "Simulated. Each point is an evaluation of the weights of one model."
+    caption = "Simulated. Each point is one evaluation of one model."
     if any(not sum(run.counted_bytes.values()) for run in runs.values()):
-        caption += " What sends nothing has no place on a logarithmic axis of bytes."
+        caption += " Runs that send no data are omitted from the logarithmic bytes axis."
     if target is not None:
-        caption += f" The broken line is the target, {target:g}."
+        caption += f" The dashed line is the target, {target:g}."
     return caption
 
 
 def _lines(runs: Runs, metric: str) -> dict[str, list[Row]]:
-    """By line its points: of one run all models, of several each run's first model."""
+    """Return one line per model for a single run, or else each run's first model."""
     found: dict[str, list[Row]] = {}
     for name, run in runs.items():
         models = models_of(run)
@@ -147,7 +145,6 @@ def bytes_in_words(value: float, _: object = None) -> str:
 
 
 def idle_figure(runs: Runs) -> PageFigure:
-    """How each worker spent its time."""
     rows: list[Row] = [
         {
             "run": name,
@@ -176,17 +173,19 @@ def idle_figure(runs: Runs) -> PageFigure:
             one.set_ylim(0, 1)
             one.grid(False)
             title(one, f"{name}: {100 * run.idle_share:.1f} % idle")
-            name_axes(one, "worker", "share of its time" if one is axes[0] else "")
+            name_axes(one, "worker", "fraction of time" if one is axes[0] else "")
             _whole_ticks(one, [worker.worker for worker in shown])
         legend(figure, axes[0])
         return figure
 
     many = max(len(run.workers) for run in runs.values())
     caption = (
-        "Simulated. Idle is waiting (for others or for a link) and exchanging (bytes under way)."
+        "Simulated. Idle time is spent waiting for other workers or a link, or exchanging data."
     )
     if many > _MOST_BARS:
-        caption += f" The first {_MOST_BARS} of {many} workers; the table has all."
+        caption += (
+            f" The figure shows the first {_MOST_BARS} of {many} workers; the CSV has all of them."
+        )
     return PageFigure(
         name="idle", title="How workers spent their time", caption=caption, draw=draw, rows=rows
     )
@@ -204,7 +203,6 @@ def _whole_ticks(axes: Axes, numbers: Sequence[int]) -> None:
 
 
 def membership_figure(runs: Runs) -> PageFigure:
-    """When each worker was there, and who led."""
     rows: list[Row] = [
         {
             "run": name,
@@ -232,10 +230,10 @@ def membership_figure(runs: Runs) -> PageFigure:
 
     return PageFigure(
         name="membership",
-        title="Who was there, and who led",
+        title="Membership and leaders",
         caption=(
-            "Simulated. A bar is a worker's life, red if it has a fault; a dot is a round that it led; "
-            "triangles are joins and leaves, crosses kills."
+            "Simulated. Bars show when each worker was active, in red if it has a fault. Dots "
+            "mark rounds it led, triangles mark joins and leaves, and crosses mark kills."
         ),
         draw=draw,
         rows=rows,

@@ -1,4 +1,4 @@
-"""The page of simulated runs, in the dress of a study's page: one file, no scripts."""
+"""The HTML page and figures of simulated runs."""
 
 from __future__ import annotations
 
@@ -24,28 +24,14 @@ from shoal.report.wording import count, decimal, duration
 from shoal.simulation.record import SIMULATED, SimulatedRun
 
 _LIMITS = (
-    "Every time on this page is virtual: it follows from the step times, links and prices that the recipe "
-    "names, not from a measurement.",
-    "Collectives cost what their formulas say on free links; real ones share links with other traffic.",
-    "Accuracies are real: the models were trained. They are those of one seed.",
+    "All times are virtual. They are computed from the recipe's step times, links and cost model.",
+    "Collective costs assume dedicated links. Real networks also carry other traffic.",
+    "Accuracies come from real training with one seed.",
 )
 
 
 def write_simulation(name: str, runs: Mapping[str, SimulatedRun], out_dir: Path) -> Path:
-    """Write ``report.html``, ``result.json``, and under ``figures/`` each figure with its table.
-
-    Args:
-        name: of the recipe.
-        runs: by name, at least one.
-        out_dir: made if it is not there; files of the same names are replaced, each at once.
-
-    Returns:
-        The page. It needs no other file.
-
-    Raises:
-        UsageError: matplotlib or jinja2 is not installed.
-        OSError: it cannot be written.
-    """
+    """Write ``report.html``, ``result.json`` and ``figures/``. Return the path of the page."""
     document = {
         "name": name,
         "simulated": SIMULATED,
@@ -70,7 +56,7 @@ def write_simulation(name: str, runs: Mapping[str, SimulatedRun], out_dir: Path)
 
 
 def summary_lines(runs: Runs) -> list[str]:
-    """One sentence for each run."""
+    """Summarize each run in one line."""
     return [f"{name}: {_sentence(run, metric_of(runs))}" for name, run in runs.items()]
 
 
@@ -97,7 +83,6 @@ def _lead(runs: Runs) -> str:
 
 
 def cost_table(runs: Runs) -> PageTable:
-    """Time, idle shares and bytes of each run."""
     rows = [
         [
             name,
@@ -115,7 +100,7 @@ def cost_table(runs: Runs) -> PageTable:
     ]
     return PageTable(
         id="costs",
-        title="What it cost (simulated)",
+        title="Cost (simulated)",
         head=[
             "Run",
             "Samples",
@@ -125,7 +110,7 @@ def cost_table(runs: Runs) -> PageTable:
             "Rounds",
             "Inside nodes",
             "Between nodes",
-            "Payload by the rule's record",
+            "Payload reported by the rule",
             "By formula",
         ],
         rows=rows,
@@ -134,7 +119,6 @@ def cost_table(runs: Runs) -> PageTable:
 
 
 def score_table(runs: Runs) -> PageTable:
-    """The last evaluation of every model."""
     rows: list[list[str]] = []
     metrics: list[str] = []
     for name, run in runs.items():
@@ -143,18 +127,18 @@ def score_table(runs: Runs) -> PageTable:
             rows.append([name, model.replace("_", " "), *(decimal(scores[m], 4) for m in metrics)])
     return PageTable(
         id="scores",
-        title="Models at the end",
+        title="Final models",
         head=["Run", "Model", *(m.replace("_", " ") for m in metrics)],
         rows=rows,
         note=(
-            "Leader: the worker that led last, as it is. Mean: of all workers whose weights are finite. Best: "
-            "the lowest error of any worker. Center: the rule's own average."
+            "Leader: the current weights of the last leader. Mean: the average of all workers "
+            "with finite weights. Best: the lowest error of any worker. Center: the rule's "
+            "center variable."
         ),
     )
 
 
 def account_table(runs: Runs) -> PageTable:
-    """Samples drawn, used, discarded; rounds lost; pulls in the background."""
     rows = [
         [
             name,
@@ -178,7 +162,7 @@ def account_table(runs: Runs) -> PageTable:
             "Drawn",
             "Used",
             "Discarded",
-            "Under way at the end",
+            "Pending",
             "Rounds lost",
             "Mean snapshot age",
             "Leader ahead by",
@@ -186,7 +170,7 @@ def account_table(runs: Runs) -> PageTable:
             "Computed by",
         ],
         rows=rows,
-        note="Drawn = used + discarded + under way. Snapshots are those of background rounds.",
+        note="Drawn = used + discarded + pending. Snapshots apply only to background rounds.",
     )
 
 
@@ -211,10 +195,11 @@ def _reached_tables(runs: Runs) -> list[PageTable]:
     return [
         PageTable(
             id="reached",
-            title=f"When the target was reached: {words}",
+            title=f"Cost to reach {words}",
             head=["Run", "Model", "Samples", "Virtual time", "Bytes"],
             rows=rows,
-            note="At the first evaluation at or below it; a dash: not in this run.",
+            note="Measured at the first evaluation that met the target. A dash means that none "
+            "did.",
         )
     ]
 

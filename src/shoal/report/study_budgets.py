@@ -1,5 +1,3 @@
-"""Figures of budgets: what more trials would give, and the error that steps or samples buy."""
-
 from __future__ import annotations
 
 import math
@@ -20,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def trials_figure(study: StudyAnalysis) -> PageFigure:
-    """S from fewer trials, and the expected best of n."""
+    """Plot how S depends on the number of trials."""
     goal = study.main
     keys = {str(s.key): s.key for s in goal.summaries}
     rows: list[Row] = [
@@ -54,13 +52,14 @@ def trials_figure(study: StudyAnalysis) -> PageFigure:
         name="trials",
         title="Would more trials help?",
         caption=(
-            "S over the number of feasible trials, relative to all of them. Filled: S from the first n of each "
-            "search (geometric mean over the repeats that reached the goal). Hollow: the expected best of n, "
-            "from all trials. "
+            "S against the number of feasible trials, relative to S with all trials. Filled "
+            "markers use the first n trials of each search (geometric mean over the repeats "
+            "that reached the goal). Hollow markers show the expected best of n, estimated from "
+            "all trials. "
             + (
                 f"S still fell by more than 10 % over the last half of the trials: {warned}."
                 if warned
-                else "Nowhere did S fall by more than 10 % over the last half of the trials."
+                else "S never fell by more than 10 % over the last half of the trials."
             )
         ),
         draw=partial(_draw_trials, study),
@@ -126,16 +125,16 @@ def _draw_trials(study: StudyAnalysis, width: float) -> Figure:
 
 
 def budget_figure(study: StudyAnalysis) -> PageFigure | None:
-    """Best error against the batch under step and sample budgets; None unless the study was full."""
+    """Plot the best error under step and sample budgets. Requires a full-budget study."""
     if not study.best_errors:
         return None
     return PageFigure(
         name="budgets",
-        title="The best error a budget buys",
+        title="Best error within a budget",
         caption=(
-            f"Least {study.main.goal.metric} over all trials and all evaluations within the budget, geometric "
-            "mean over repeats. Under a step budget larger batches should be no worse; under a sample budget "
-            "smaller ones."
+            f"Lowest {study.main.goal.metric} of any trial within the budget (geometric mean "
+            "over repeats). A step budget is expected to favor larger batches, and a sample "
+            "budget smaller ones."
         ),
         draw=partial(_draw_budgets, study),
         rows=[

@@ -1,4 +1,4 @@
-"""Steps against batch, one figure per curve; and how measured points are drawn on any axes."""
+"""Figures of S, the steps needed to reach a goal, against the global batch."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ STEPS, BATCH = "steps to the goal, S", "batch (samples)"
 
 
 def steps_figures(study: StudyAnalysis) -> list[PageFigure]:
-    """S against the batch, a figure per curve, for the first goal."""
+    """Plot S for the first goal, one figure per curve."""
     found: list[PageFigure] = []
     styles = looks(study.main.curves)
     for curve in study.main.curves:
@@ -32,12 +32,13 @@ def steps_figures(study: StudyAnalysis) -> list[PageFigure]:
                 name=f"steps-{curve}",
                 title=f"Steps to the goal: {curve}",
                 caption=(
-                    f"Fewest steps at which a feasible trial is better than {goal.goal.value:g} in "
-                    f"{goal.goal.metric}. Small marks: single searches; large: their geometric mean (the "
-                    "median where a search is censored) with its 95 % interval, or smallest to largest where "
-                    "there is none. Hollow with an arrow: not reached, S is larger. Plus: S_conf, the "
-                    "winning setting with fresh seeds. Dashed: perfect scaling"
-                    f"{_anchor(goal, curve)}. Line: the fitted trade-off. Shaded: diminishing returns."
+                    f"S is the fewest steps in which a feasible trial beats {goal.goal.metric} = "
+                    f"{goal.goal.value:g}. Small markers are single searches. Large markers show "
+                    "their geometric mean (the median if any is censored) with a 95 % interval, "
+                    "or the range if there is no interval. Hollow markers are lower bounds. A "
+                    "plus shows S_conf, the best setting rerun with new seeds. The dashed line "
+                    f"is perfect scaling{_anchor(goal, curve)}, the solid line is the fit, and "
+                    "shading marks diminishing returns."
                 ),
                 draw=partial(_draw_steps, goal, curve, styles[curve]),
                 rows=_steps_rows(goal, curve),
@@ -108,10 +109,10 @@ def _draw_steps(goal: GoalAnalysis, curve: str, look: Look, width: float) -> Fig
                 axes.axvspan(begin, end, color=INK, alpha=0.05, linewidth=0)
         power_axis(axes, "x", batches)
         power_axis(axes, "y", values)
-        # A goal met at step 0 has no place on this axis.
+        # A log axis cannot show a goal met at step 0.
         drawn = [value for value in values if value > 0]
         if level is not None and drawn:
-            # Far right the dashed line would squeeze the measurements.
+            # Fit the axis to the measurements; the dashed line falls far below them.
             axes.set_ylim(min(drawn) / 1.6, max(drawn) * 1.3)
     else:
         say(axes, "no search has a result yet")
@@ -121,7 +122,7 @@ def _draw_steps(goal: GoalAnalysis, curve: str, look: Look, width: float) -> Fig
 
 
 def perfect_level(goal: GoalAnalysis, curve: str) -> float | None:
-    """B S under perfect scaling: the fitted E_min, else that of the smallest batch."""
+    """Return B * S under perfect scaling: the fitted E_min, or else B * S at the smallest batch."""
     fit = goal.fits[curve]
     if fit is not None and fit.is_usable:
         return fit.e_min.value
@@ -141,24 +142,14 @@ def draw_points(
     singles: bool,
     scale: float = 1.0,
 ) -> tuple[list[float], list[float]]:
-    """The measured S of one curve, censored searches as such.
+    """Plot ``S / scale`` for one curve and return the x and y values that the axes must cover.
 
-    Args:
-        axes: drawn into.
-        goal: whose results.
-        curve: which.
-        look: its colour and marker.
-        label: for the legend; the kinds of marks are named instead where None.
-        singles: also draw every search.
-        scale: S is divided by it.
-
-    Returns:
-        Batches and values that were drawn.
+    Without a ``label``, the legend explains the marker types. ``singles`` also plots each search.
     """
     batches: list[float] = []
     values: list[float] = []
     line: list[tuple[float, float]] = []
-    # One curve may stand in a figure several times, and ids are those of the whole page.
+    # Include the label, because a curve can appear several times in one figure.
     gid = re.sub(
         r"[^A-Za-z0-9_.-]+", "-", f"{curve} {label}" if label not in (None, curve) else curve
     )
@@ -265,7 +256,6 @@ def _draw_confirmed(
 
 
 def say(axes: Axes, text: str) -> None:
-    """A line in the middle of a panel that has nothing to show."""
     axes.set_yticks([])
     axes.text(
         0.5, 0.5, text, transform=axes.transAxes, ha="center", va="center", color=MUTED, fontsize=9

@@ -1,5 +1,3 @@
-"""What a reader of a study's page must know: warnings, the design, and what is not claimed."""
-
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
@@ -10,7 +8,7 @@ from shoal.study.analysis.results import StudyAnalysis
 
 
 def notes_of(study: StudyAnalysis) -> list[str]:
-    """What a reader must know before using a number."""
+    """List the warnings that affect the study's results."""
     goal = study.main
     notes: list[str] = []
     at = by_curve(
@@ -20,39 +18,40 @@ def notes_of(study: StudyAnalysis) -> list[str]:
     )
     if at:
         notes.append(
-            f"The best settings lie at the boundary of their range: {at}. S there may be too large; "
-            "recentre and run again."
+            f"The best settings lie at the boundary of their range: {at}. S may be overestimated "
+            "there. Use shoal study recenter and run again."
         )
     if goal.void:
         notes.append(
-            f"Void, since the decay's length is at the lower edge of its range: {_some(goal.void)}."
+            "Invalid because the decay length is at the lower end of its range: "
+            f"{_some(goal.void)}."
         )
     short = [s.key for s in goal.summaries if s.is_short]
     if short:
-        notes.append(f"Short of feasible trials within the draw limit: {_some(short)}.")
+        notes.append(f"Too few feasible trials within the draw limit: {_some(short)}.")
     unfinished = [s.key for s in goal.summaries if str(s.result.reach) == "unfinished"]
     if unfinished:
         notes.append(f"Not finished yet: {_some(unfinished)}.")
     missed = [s.key for s in goal.summaries if str(s.result.reach) == "not reached"]
     if missed:
-        notes.append(f"The goal was not reached, S is larger than shown: {_some(missed)}.")
+        notes.append(f"The goal was not reached, so S is larger than shown: {_some(missed)}.")
     coarse = [s.key for s in goal.summaries if s.result.is_too_coarse]
     if coarse:
-        notes.append(f"Below 20 steps, too few to resolve: {_some(coarse)}.")
+        notes.append(f"S is below 20 steps, which is too few to resolve: {_some(coarse)}.")
     few = [a for a in study.audits if a.lasting < study.settings.budget.feasible]
     if few:
         notes.append(
-            f"Fewer than {study.settings.budget.feasible} trials lasted to the end of the budget, so the best "
-            f"errors there are those of fewer: {_some([f'{a.key} ({a.lasting})' for a in few])}."
+            f"Fewer than {study.settings.budget.feasible} trials completed the budget, so these "
+            f"best errors rest on fewer trials: {_some([f'{a.key} ({a.lasting})' for a in few])}."
         )
     if study.still_falls:
         some = by_curve(study.still_falls)
-        notes.append(f"More trials would still have lowered S by more than 10 %: {some}.")
+        notes.append(f"S still fell by more than 10 % over the last half of the trials: {some}.")
     return notes
 
 
 def by_curve(places: Iterable[tuple[str, int]]) -> str:
-    """Places in words: ``sgd at 4, 8; nesterov at 2``."""
+    """Format (curve, batch) pairs as ``nesterov at 2; sgd at 4, 8``."""
     found: dict[str, list[int]] = {}
     for curve, batch in places:
         found.setdefault(curve, []).append(batch)
@@ -68,7 +67,6 @@ def _some(keys: Sequence[object]) -> str:
 
 
 def plan_rows(study: StudyAnalysis) -> list[tuple[str, str]]:
-    """The design in words."""
     budget = study.settings.budget
     grid = study.settings.grid
     goals = ", ".join(f"{g.value:g}" for g in study.settings.goals)
@@ -79,7 +77,7 @@ def plan_rows(study: StudyAnalysis) -> list[tuple[str, str]]:
         ("feasible trials per search", count(budget.feasible)),
         ("draw limit", count(budget.draws)),
         ("most steps", count(budget.steps)),
-        ("trained on to", "the full budget" if budget.full else f"{budget.kappa:g} × S"),
+        ("training length", "the full budget" if budget.full else f"{budget.kappa:g} × S"),
         ("searches", count(len(searches))),
         ("trials drawn", count(sum(len(s.trials) for s in study.main.summaries))),
     ]
@@ -91,15 +89,15 @@ def plan_rows(study: StudyAnalysis) -> list[tuple[str, str]]:
 
 
 def expectation_notes(study: StudyAnalysis) -> list[str]:
-    """What this study does not claim."""
     lines = [
-        "Steps are not time; multiply S_conf by the measured time of a step at each batch.",
-        "Borders are those of this workload, this goal and this range of settings.",
-        "Trials are feasible at S: one that diverges later has still counted.",
+        "S counts steps. To estimate time, multiply S_conf by the measured step time at each "
+        "batch.",
+        "The scaling regimes apply only to this workload, goal and search space.",
+        "A trial counts as feasible if it has not diverged by step S, even if it diverges later.",
     ]
     if not study.settings.budget.full and study.settings.grid is not None:
         lines.append(
-            "Trials were stopped soon after the goal: nothing is said about the best error a budget buys, nor "
-            "whether larger batches generalise as well."
+            "Trials stopped soon after the goal, so this study does not measure the best error "
+            "within a budget or how well larger batches generalize."
         )
     return lines

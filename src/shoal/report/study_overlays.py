@@ -1,5 +1,3 @@
-"""Several curves on one pair of axes: by goal, side by side, normalised, and in samples against steps."""
-
 from __future__ import annotations
 
 import math
@@ -22,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def goals_figure(study: StudyAnalysis) -> PageFigure | None:
-    """S for every goal, a panel per curve; None with one goal."""
+    """Plot S for every goal, one panel per curve. Requires several goals."""
     if len(study.goals) < 2:
         return None
     rows: list[Row] = [
@@ -40,8 +38,8 @@ def goals_figure(study: StudyAnalysis) -> PageFigure | None:
         name="goals",
         title="Other goals",
         caption=(
-            "S for each goal, from the same trials. If only the level changes and not the shape, borders do "
-            "not hang on the goal."
+            "S for each goal, from the same trials. If the curves have the same shape, the "
+            "scaling regimes do not depend on the goal."
         ),
         draw=partial(_draw_goals, study),
         rows=rows,
@@ -75,20 +73,20 @@ def _draw_goals(study: StudyAnalysis, width: float) -> Figure:
 
 
 def overlay_figures(study: StudyAnalysis) -> list[PageFigure]:
-    """All curves on one pair of axes: as they are, and normalised; none with one curve."""
+    """Overlay all curves, raw and normalized. Requires several curves."""
     if len(study.main.curves) < 2:
         return []
     return [optimizers_figure(study.main), comparison_figure({"": study.main}, name="comparison")]
 
 
 def optimizers_figure(goal: GoalAnalysis) -> PageFigure:
-    """S of every curve of one goal, not normalised."""
+    """Overlay the measured S of all curves."""
     return PageFigure(
         name="optimizers",
-        title="Side by side",
+        title="All curves",
         caption=(
-            "S of each curve as measured. Momentum and plain SGD are expected to agree at small batches; a "
-            "difference counts where the table below says so."
+            "Measured S of each curve. Momentum and plain SGD are expected to agree at small "
+            "batches. The comparison table shows which differences are significant."
         ),
         draw=partial(_draw_optimizers, goal),
         rows=[
@@ -122,12 +120,7 @@ def _draw_optimizers(goal: GoalAnalysis, width: float) -> Figure:
 
 
 def comparison_figure(goals: Mapping[str, GoalAnalysis], *, name: str) -> PageFigure:
-    """Curves of one or several studies, each divided by its least samples.
-
-    Args:
-        goals: one goal of each study, by the study's name; "" for a study alone.
-        name: of the figure.
-    """
+    """Overlay normalized curves. ``goals`` is keyed by study name, or ``""`` for a single study."""
     entries = [
         (f"{study}: {curve}" if study else curve, goal, curve)
         for study, goal in goals.items()
@@ -152,9 +145,9 @@ def comparison_figure(goals: Mapping[str, GoalAnalysis], *, name: str) -> PageFi
         name=name,
         title="Normalised",
         caption=(
-            "S divided by the least samples of its curve (the fitted E_min, or B S at the smallest batch where "
-            "no fit is usable; the table says which). On the dashed line B S is that least: perfect scaling. "
-            "Steps are not time, and workloads differ in what a step costs."
+            "S divided by its curve's minimum samples: the fitted E_min, or B × S at the "
+            "smallest batch if there is no usable fit (the CSV says which). The dashed line is "
+            "perfect scaling. The time per step differs between workloads."
         ),
         draw=partial(_draw_comparison, entries),
         rows=rows,
@@ -183,13 +176,13 @@ def _draw_comparison(entries: Sequence[tuple[str, GoalAnalysis, str]], width: fl
         )
         power_axis(axes, "x", batches)
         power_axis(axes, "y", values)
-    name_axes(axes, BATCH, "S over the least samples")
+    name_axes(axes, BATCH, "S / minimum samples")
     legend(figure, axes, columns=3)
     return figure
 
 
 def samples_figure(study: StudyAnalysis) -> PageFigure:
-    """Samples against steps, with each curve's fitted hyperbola and its borders marked."""
+    """Plot samples against steps, with each curve's fitted trade-off."""
     goal = study.main
     rows: list[Row] = [
         {
@@ -210,11 +203,11 @@ def samples_figure(study: StudyAnalysis) -> PageFigure:
     )
     return PageFigure(
         name="samples",
-        title="What a step costs in samples",
+        title="Samples against steps",
         caption=(
-            "Samples to the goal, B S, against steps. Lines: the fitted trade-off. "
-            "Bottom right: fewest samples; top left: fewest steps."
-            + (f" {borders}." if borders else "")
+            "Samples to the goal (B × S) against steps. Lines show the fitted trade-off. Points "
+            "at the bottom right use the fewest samples, and those at the top left the fewest "
+            "steps." + (f" {borders}." if borders else "")
         ),
         draw=partial(_draw_samples, goal),
         rows=rows,
@@ -251,6 +244,6 @@ def _draw_samples(goal: GoalAnalysis, width: float) -> Figure:
     else:
         say(axes, "no search reached the goal")
         axes.spines["bottom"].set(color=FAINT)
-    name_axes(axes, STEPS, "samples to the goal, B S")
+    name_axes(axes, STEPS, "samples to the goal, B × S")
     legend(figure, axes)
     return figure

@@ -1,4 +1,4 @@
-"""The page of a study: what to do, how sure that is, every figure, every table, in one file."""
+"""The HTML pages of a study and of a comparison between studies."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 
 
 def study_figures(study: StudyAnalysis) -> list[PageFigure]:
-    """Every figure of a study, in the order of its page."""
+    """Return a study's figures in page order."""
     maybe = [
         *steps_figures(study),
         *overlay_figures(study),
@@ -114,7 +114,7 @@ def write_study_report(
 
 
 def _first(goal: GoalAnalysis) -> str:
-    """The curve that the first sentence is about: the one whose fewest steps are fewest."""
+    """Pick the curve with the smallest S for the headline."""
     least = {
         curve: min(
             (c.centre for c in goal.cells_of(curve) if c.centre is not None), default=float("inf")
@@ -125,37 +125,32 @@ def _first(goal: GoalAnalysis) -> str:
 
 
 def _meaning(goal: GoalAnalysis) -> str:
-    """The goal, and the findings' words in terms of what a larger batch buys."""
+    """Explain the goal and the terms in the headline."""
     words = f"The goal is {goal.goal.metric} below {goal.goal.value:g}."
     if all(found.worth_to is None for found in goal.regimes.values()):
         return words
     return (
-        f"{words} Perfect scaling: twice the batch takes about half the steps. Worth having: doubling it up to "
-        "there still saves a quarter of the steps. Beyond the last number less than a tenth is left to save."
+        f"{words} Perfect scaling: doubling the batch roughly halves the steps. A larger batch "
+        "is worthwhile as long as doubling it saves a quarter of the steps. Beyond the last "
+        "number, less than a tenth of the steps can be saved."
     )
 
 
 def write_comparison(studies: Mapping[str, StudyAnalysis], out_dir: str | os.PathLike[str]) -> Path:
-    """One page that lays workloads side by side, each normalised by its own least samples.
-
-    Args:
-        studies: by name, at least two; their first goals are compared.
-        out_dir: ``report.html`` and ``figures/`` are written there.
-
-    Returns:
-        The page.
+    """Write a page that compares studies on their first goals, and return its path.
 
     Raises:
         UsageError: fewer than two studies, unequal numbers of feasible trials, or a missing package.
     """
     if len(studies) < 2:
-        raise UsageError(f"studies = {len(studies)}; a comparison needs two; give more directories")
+        raise UsageError(f"A comparison needs two or more studies, got {len(studies)}.")
     trials = {name: study.settings.budget.feasible for name, study in studies.items()}
     if len(set(trials.values())) > 1:
         some = ", ".join(f"{name}: {count}" for name, count in trials.items())
         raise UsageError(
-            f"trials = {some}; S is the best of that many, so only equal numbers compare; raise trials in the "
-            "file of the smaller study and run it again: it trains only what is missing; for archives, --trials"
+            f"Cannot compare studies with different numbers of trials ({some}), because S is the "
+            "best over all trials. Raise trials in the smaller study's file and run it again; "
+            "only the missing trials are trained. For archives, pass --trials."
         )
     goals = {name: study.main for name, study in studies.items()}
     figure = comparison_figure(goals, name="workloads")
@@ -164,7 +159,7 @@ def write_comparison(studies: Mapping[str, StudyAnalysis], out_dir: str | os.Pat
         "study.html.j2",
         name="comparison of workloads",
         lead=f"{len(studies)} workloads side by side.",
-        rest="Where the borders lie is a property of each workload and its goal.",
+        rest="The scaling regimes depend on the workload and its goal.",
         meaning="",
         findings=[
             {"curve": f"{name}: {curve}", "lead": words[0], "rest": words[1]}
@@ -179,5 +174,5 @@ def write_comparison(studies: Mapping[str, StudyAnalysis], out_dir: str | os.Pat
         ],
         searches="",
         design=[],
-        limits=["Steps are not time: workloads differ in what a step costs."],
+        limits=["S counts steps. The time per step differs between workloads."],
     )

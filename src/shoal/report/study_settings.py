@@ -1,4 +1,4 @@
-"""Figures of settings: optima over the batch, where trials ended, whether ranges were wide enough."""
+"""Figures of a study's hyperparameter searches: optima, outcomes, ranges and budgets."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 def optima_figures(study: StudyAnalysis) -> list[PageFigure]:
-    """Best effective learning rate, learning rate and momentum against the batch, a figure per curve."""
+    """Plot the best learning rate and momentum against the batch, one figure per curve."""
     goal = study.main
     found: list[PageFigure] = []
     for curve in goal.curves:
@@ -64,9 +64,10 @@ def optima_figures(study: StudyAnalysis) -> list[PageFigure]:
                 name=f"optima-{curve}",
                 title=f"Best settings: {curve}",
                 caption=(
-                    "Small: the winner of each search; large: the five best trials over all repeats. Line: "
-                    "the nearest curve that never falls, to interpolate with. Dashed: the linear rule from the "
-                    f"smallest batch; dash-dot: the square root rule. {_exponent_words(goal, curve)}"
+                    "Small markers show the best trial of each search, and large markers the "
+                    "five best over all repeats. The solid line is a monotone fit for "
+                    "interpolation. The linear (dashed) and square root (dash-dot) rules start "
+                    f"from the smallest batch. {_exponent_words(goal, curve)}"
                 ),
                 draw=partial(_draw_optima, goal, curve),
                 rows=rows,
@@ -92,10 +93,10 @@ def _exponent_words(goal: GoalAnalysis, curve: str) -> str:
             parts = said.setdefault(names[exponent.parameter], [])
             parts.append(f"{exponent.value:.2f}{between} {where}")
     if "1 - momentum" not in said:
-        # Without momentum both learning rates are one.
+        # Without momentum, the effective learning rate equals the learning rate.
         said.pop("learning rate", None)
     words = "; ".join(f"{name} {', '.join(parts)}" for name, parts in said.items())
-    return f"Fitted exponents, 1 being the linear rule: {words}." if words else ""
+    return f"Fitted exponents (1 is the linear rule): {words}." if words else ""
 
 
 def _draw_optima(goal: GoalAnalysis, curve: str, width: float) -> Figure:
@@ -175,7 +176,7 @@ def _draw_rules(axes: Axes, batches: Sequence[float], best: Sequence[float]) -> 
 
 
 def scatter_figures(study: StudyAnalysis) -> list[PageFigure]:
-    """Every trial's setting and how it ended, per curve; per budget too where the study was full."""
+    """Plot trial outcomes per curve, and per budget for a full-budget study."""
     goal = study.main
     found: list[PageFigure] = []
     for curve in goal.curves:
@@ -201,11 +202,11 @@ def _scatter_figure(
 ) -> PageFigure:
     return PageFigure(
         name=f"scatter-{curve}{suffix}",
-        title=f"Where trials ended {words}: {curve}",
+        title=f"Trial outcomes {words}: {curve}",
         caption=(
-            "Each drawn trial. Circle: it reached the goal; triangle: it did not; cross: it diverged. Star: "
-            "the winner of a search. Faint lines join equal effective learning rates, lr/(1 - momentum). "
-            "The share that reached the goal stands above each panel."
+            "Each marker is one trial, and stars mark the best trial of each search. Faint "
+            "lines join equal effective learning rates, lr/(1 - momentum). Panel titles give "
+            "the percentage of trials that reached the goal."
         ),
         draw=partial(_draw_scatter, points),
         rows=[
@@ -251,7 +252,7 @@ def _draw_scatter(points: Sequence[ScatterPoint], width: float) -> Figure:
 
 
 def _draw_contours(axes: Axes, lrs: Sequence[float], rests: Sequence[float]) -> None:
-    """Ten lines of equal lr / (1 - momentum)."""
+    """Draw ten contours of lr / (1 - momentum)."""
     low, high = min(lrs) / max(rests), max(lrs) / min(rests)
     x = np.array([min(lrs), max(lrs)])
     for level in np.geomspace(low, high, 12)[1:-1]:
@@ -297,7 +298,7 @@ def _draw_outcomes(axes: Axes, points: Sequence[ScatterPoint], *, flat: bool) ->
 
 
 def space_figures(study: StudyAnalysis) -> list[PageFigure]:
-    """Whether ranges were wide enough: steps of every crossing trial over each searched coordinate."""
+    """Plot steps against each searched parameter, to show whether its range was wide enough."""
     goal = study.main
     found: list[PageFigure] = []
     for curve, names in study.parameters.items():
@@ -324,11 +325,12 @@ def space_figures(study: StudyAnalysis) -> list[PageFigure]:
             found.append(
                 PageFigure(
                     name=f"space-{curve}-{name}",
-                    title=f"Was the range wide enough: {name} of {curve}",
+                    title=f"Search range: {name} of {curve}",
                     caption=(
-                        f"Trials that reached the goal over the coordinate of {name}, 0 and 1 being the ends "
-                        "of its range. Stars: winners. Shaded: the outer tenths, where the median of the five "
-                        "best must not lie. The words above say what was found."
+                        f"Trials that reached the goal, by their position in the range of {name} "
+                        "(0 to 1). Stars mark the best trial of each search. The median of the "
+                        "five best trials should lie outside the shaded ends. Panel titles give "
+                        "the result of this check."
                     ),
                     draw=partial(_draw_space, goal, curve, axis),
                     rows=rows,

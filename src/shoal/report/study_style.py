@@ -1,4 +1,4 @@
-"""How a study's figures look: axes in powers of two, one colour and marker per curve, hollow for censored."""
+"""Shared colors, axes and legends. Figures are built without pyplot and its global state."""
 
 from __future__ import annotations
 
@@ -24,14 +24,12 @@ _FEW_TICKS = 3
 
 @dataclass(frozen=True, kw_only=True)
 class Look:
-    """How one curve is drawn."""
-
     colour: str
     marker: str
 
 
 def looks(curves: Sequence[str]) -> dict[str, Look]:
-    """A look for each curve, in order; they repeat after six."""
+    """Assign a style to each curve. Styles repeat after six curves."""
     return {
         curve: Look(colour=COLOURS[place % len(COLOURS)], marker=MARKERS[place % len(MARKERS)])
         for place, curve in enumerate(curves)
@@ -39,22 +37,13 @@ def looks(curves: Sequence[str]) -> dict[str, Look]:
 
 
 def is_narrow(width: float) -> bool:
-    """Whether a figure of this width is for a phone."""
     return width < NARROW_BELOW
 
 
 def panels(
     width: float, count: int, *, height: float = 2.9, across: int = 3, share_y: bool = False
 ) -> tuple[Figure, list[Axes]]:
-    """A figure of equal panels in rows, every one dressed.
-
-    Args:
-        width: inches.
-        count: of panels, >= 1.
-        height: of a panel, inches.
-        across: most panels beside each other; a phone gets half as many.
-        share_y: one scale for all.
-    """
+    """Create ``count`` panels, each ``height`` inches tall, ``across`` per row (half on a phone)."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -73,7 +62,7 @@ def panels(
 
 
 def dress(axes: Axes) -> None:
-    """The house's axes: no frame but the bottom, a faint grid."""
+    """Remove all spines but the bottom one and add a faint grid."""
     axes.set_facecolor("none")
     for side in ("top", "right", "left"):
         axes.spines[side].set_visible(False)
@@ -84,12 +73,10 @@ def dress(axes: Axes) -> None:
 
 
 def title(axes: Axes, text: str) -> None:
-    """A panel's name, flush left above it."""
     axes.set_title(text, loc="left", fontsize=9.5, fontweight="bold", color=INK, pad=8)
 
 
 def name_axes(axes: Axes, x: str, y: str) -> None:
-    """What the axes count."""
     axes.set_xlabel(x, fontsize=8.5, color=MUTED, labelpad=5)
     axes.set_ylabel(y, fontsize=8.5, color=MUTED, labelpad=5)
 
@@ -97,21 +84,13 @@ def name_axes(axes: Axes, x: str, y: str) -> None:
 def power_axis(
     axes: Axes, which: str, values: Sequence[float], *, base: int = 2, ticks: int = 7
 ) -> None:
-    """A logarithmic axis with few ticks at powers of ``base``, written out.
-
-    Args:
-        axes: whose.
-        which: "x" or "y".
-        values: what is drawn along it, positive.
-        base: 2 for batches and steps, 10 for rates.
-        ticks: about the most there is room for.
-    """
+    """Make axis ``which`` ("x" or "y") logarithmic, covering ``values`` with about ``ticks`` ticks."""
     from matplotlib.ticker import FixedLocator, FuncFormatter, NullLocator
 
     known = [v for v in values if v > 0 and math.isfinite(v)]
     low, high = (min(known), max(known)) if known else (1.0, float(base))
     pad = (high / low) ** 0.04 if high > low else base**0.5
-    # Before the scale, which would otherwise fit limits of its own, and cannot around a single value.
+    # Set the limits first: autoscaling a log axis fails around a single value.
     limits = low / pad, high * pad
     (axes.set_xlim if which == "x" else axes.set_ylim)(*limits)
     if which == "x":
@@ -125,7 +104,7 @@ def power_axis(
 
 
 def _places(low: float, high: float, *, base: int, most: int) -> list[float]:
-    """Ticks within the limits: powers, thinned where there are many, with steps between where there are few."""
+    """Choose ticks at powers of ``base``, adding intermediate ones if there are too few."""
     first, last = math.floor(math.log(low, base)), math.ceil(math.log(high, base))
     every = [float(base) ** k for k in range(first, last + 1)]
     powers = [place for place in every if low <= place <= high]
@@ -139,7 +118,7 @@ def _places(low: float, high: float, *, base: int, most: int) -> list[float]:
 
 
 def plain(value: float) -> str:
-    """A tick: thousands separated, four digits below one.
+    """Format a tick label.
 
     Example:
         >>> plain(65536.0), plain(0.5), plain(1e-4)
@@ -151,7 +130,7 @@ def plain(value: float) -> str:
 
 
 def legend(figure: Figure, axes: Axes, *, columns: int = 4) -> None:
-    """What the marks mean, in rows under the figure; nothing if nothing is named."""
+    """Add a legend below the figure if ``axes`` has labeled artists."""
     handles, labels = axes.get_legend_handles_labels()
     if not handles:
         return

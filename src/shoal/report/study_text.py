@@ -1,4 +1,4 @@
-"""The tables of a study's page, as texts."""
+"""The tables of a study's page."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 
 
 def steps_table(goal: GoalAnalysis) -> PageTable:
-    """S and S_conf at every curve and batch."""
     confirmed = {(c.curve, c.global_batch): c for c in goal.confirmed}
     void = {(key.curve, key.global_batch, key.repeat) for key in goal.void}
     rows: list[list[str]] = []
@@ -53,20 +52,21 @@ def steps_table(goal: GoalAnalysis) -> PageTable:
             "Batch",
             "S",
             "95 % interval",
-            "Least to most",
+            "Range",
             "Reached",
             "S_conf",
-            "S_conf / least S",
+            "S_conf / best S",
             "On every 2nd point",
             "Two in a row",
             "Flags",
         ],
         rows=rows,
         note=(
-            "S is the best of many trials and partly luck; predict time with S_conf, the median of the winning "
-            "setting run again with fresh seeds. Where half of these missed the goal there is none. S lies "
-            "between two points of the evaluation grid; two columns show what a coarser grid, or a second "
-            "evaluation that agrees, would make of it (geometric means over the repeats)."
+            "S is the best of many trials, so it is optimistic. To predict training time use "
+            "S_conf, the median over reruns of the best setting with new seeds. S_conf is "
+            "undefined if half of the reruns miss the goal. S also depends on the evaluation "
+            "grid: two columns show S with every second evaluation, and S when two consecutive "
+            "evaluations must meet the goal (geometric means over repeats)."
         ),
     )
 
@@ -106,11 +106,16 @@ def _mean_of(values: Sequence[int | None]) -> str:
 
 
 def audit_table(study: StudyAnalysis) -> PageTable:
-    """S of trials feasible at S beside S of those feasible over the whole budget."""
+    """Compare S with and without the trials that diverge later."""
     return PageTable(
         id="audit",
         title="Trials that diverge after S",
-        head=["Search", "S, feasible at S", "S, feasible over the budget", "Trials that last"],
+        head=[
+            "Search",
+            "S, feasible at S",
+            "S, feasible over the budget",
+            "Trials that never diverge",
+        ],
         rows=[
             [
                 str(entry.key),
@@ -121,14 +126,13 @@ def audit_table(study: StudyAnalysis) -> PageTable:
             for entry in study.audits
         ],
         note=(
-            "S counts trials that had not diverged by S. Counted over the whole budget, a trial that diverges "
-            "later leaves its place to the next one that lasts."
+            "S counts trials that have not diverged by step S. Over the whole budget, a trial "
+            "that diverges later is replaced by the next one that does not."
         ),
     )
 
 
 def fit_table(goal: GoalAnalysis) -> PageTable:
-    """The fit and the borders of every curve."""
     rows: list[list[str]] = []
     reasons: list[str] = []
     for curve in goal.curves:
@@ -165,17 +169,19 @@ def fit_table(goal: GoalAnalysis) -> PageTable:
             "Worth to",
             "Nothing beyond",
             "Observed: perfect to",
-            "Observed: least from",
+            "Observed: minimum from",
             "Spread of ln S",
             "Lack of fit",
         ],
         rows=rows,
         note=" ".join(
             [
-                f"{_form(goal)} Perfect to 1.2 B0 + 0.2 B_crit (20 % more samples than at the "
-                "smallest batch), worth having to 2 B_crit (the last doubling that saves a quarter of the "
-                "steps), nothing beyond 10 B_crit (steps within 10 % of the least). In brackets 95 % profile "
-                "intervals. Observed are the raw rules without a fit, which noise moves by octaves.",
+                f"{_form(goal)} Scaling is perfect up to 1.2 B0 + 0.2 B_crit (20 % more samples "
+                "than at the smallest batch). A larger batch is worthwhile up to 2 B_crit (the "
+                "last doubling that saves a quarter of the steps). Beyond 10 B_crit, steps are "
+                "within 10 % of their minimum. Parentheses give 95 % profile intervals. The "
+                "observed columns use no fit, so noise can change them by factors of two or "
+                "more.",
                 *reasons,
             ]
         ),
@@ -183,7 +189,7 @@ def fit_table(goal: GoalAnalysis) -> PageTable:
 
 
 def _form(goal: GoalAnalysis) -> str:
-    """The fitted curve; without replacement the whole data is the largest batch there is."""
+    """Return the fitted formula, with the finite-dataset correction if it was used."""
     samples = next((fit.train_samples for fit in goal.fits.values() if fit is not None), None)
     if samples is None:
         return "S = S_min (1 + B_crit/B)."
@@ -215,13 +221,12 @@ def _lack(fit: TradeoffFit) -> str:
 
 
 def comparison_table(goal: GoalAnalysis) -> PageTable:
-    """Every pair of curves: the ratio, its interval, the verdict."""
     rows: list[list[str]] = []
     for (one, two), found in goal.comparisons.items():
         for entry in found:
             verdict = str(entry.verdict)
             if entry.repeats_needed:
-                verdict += f" ({entry.repeats_needed} repeats would tell)"
+                verdict += f" (needs {entry.repeats_needed} repeats)"
             if entry.note:
                 verdict += f": {entry.note}"
             between = entry.interval
@@ -236,7 +241,7 @@ def comparison_table(goal: GoalAnalysis) -> PageTable:
             )
     return PageTable(
         id="comparison",
-        title="Different, equivalent, or not resolved",
+        title="Comparison of curves",
         head=["Curves", "What", "Ratio", "95 % interval", "Verdict"],
         rows=rows,
         note=(
@@ -247,15 +252,15 @@ def comparison_table(goal: GoalAnalysis) -> PageTable:
 
 
 def validation_table(study: StudyAnalysis) -> PageTable:
-    """What another validation set of the same size would do to S."""
+    """Tabulate the effect of resampling the validation set on S."""
     return PageTable(
         id="validation",
-        title="Another validation set",
+        title="Validation set noise",
         head=[
             "Curve",
             "Samples",
-            "Whole curve moves by (sd of ln S)",
-            "Left between searches",
+            "Common shift (sd of ln S)",
+            "Residual between searches",
             "Searches",
         ],
         rows=[
@@ -263,15 +268,14 @@ def validation_table(study: StudyAnalysis) -> PageTable:
             for n in study.curve_noise
         ],
         note=(
-            "Validation samples drawn again with replacement, the same draw for all searches. What moves the "
-            "whole curve leaves borders where they are. Both fall with the root of the number of samples: "
-            "four times as many halve them."
+            "The validation set is resampled with replacement, using the same draw for all "
+            "searches. A common shift does not change the scaling regimes. Four times as many "
+            "validation samples halve both values."
         ),
     )
 
 
 def noise_scale_table(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> PageTable:
-    """The gradient noise scale beside the measured B_crit."""
     rows: list[list[str]] = []
     for curve, scale in scales.items():
         fit = goal.fits.get(curve)
@@ -279,7 +283,9 @@ def noise_scale_table(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> P
         verdict = "no usable B_crit to compare with"
         if fit is not None and usable:
             verdict = (
-                "within a decade" if scale.foretells(fit.b_crit.value) else "not within a decade"
+                "within a factor of 10"
+                if scale.foretells(fit.b_crit.value)
+                else "not within a factor of 10"
             )
         rows.append(
             [
@@ -297,15 +303,15 @@ def noise_scale_table(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> P
         head=["Curve", "B_simple", "95 % interval", "B_crit", "Measurements", "Verdict"],
         rows=rows,
         note=(
-            "Trace of the gradient's covariance over its squared norm, averaged over equal steps of log loss "
-            "along the winner of a search. It foretells B_crit to an order of magnitude at "
-            "best; with momentum it is a proxy."
+            "B_simple is the trace of the gradient covariance divided by the squared gradient "
+            "norm, averaged over equal intervals of log loss along a search's best trial. It "
+            "predicts B_crit to an order of magnitude at best, and is only a proxy with "
+            "momentum."
         ),
     )
 
 
 def edge_table(goal: GoalAnalysis) -> PageTable:
-    """Where the best settings lie in their ranges."""
     rows = [
         [
             curve,
@@ -333,7 +339,8 @@ def edge_table(goal: GoalAnalysis) -> PageTable:
         ],
         rows=rows,
         note=(
-            "The median coordinate of the five best trials, 0 and 1 being the ends of the range. At a boundary "
-            "a better setting may lie outside: shoal study recenter proposes the next range."
+            "The median position of the five best trials in the search range (0 to 1). At a "
+            "boundary, a better setting may lie outside the range. Use shoal study recenter to "
+            "get a new range."
         ),
     )

@@ -1,4 +1,4 @@
-"""Numbers, durations and the headline sentence, in words a person reads at a glance."""
+"""Format numbers and the one-line summary of a run."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ _WORDS = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", 
 
 
 def count(value: float) -> str:
-    """A whole number with thousands separated: ``110,000``; a dash when there is none."""
+    """Format an integer as ``110,000``, or a dash if not finite."""
     return "–" if not math.isfinite(value) else f"{round(value):,}"
 
 
 def decimal(value: float, digits: int = 4) -> str:
-    """A number to ``digits`` significant digits; a dash when there is none."""
+    """Format to ``digits`` significant digits, or a dash if not finite."""
     if not math.isfinite(value):
         return "–"
     text = f"{value:,.{digits}g}" if value == 0 or abs(value) >= 1e-3 else f"{value:.{digits - 1}g}"
@@ -45,7 +45,7 @@ def duration(seconds: float) -> str:
 
 
 def clock(seconds: float) -> str:
-    """Time since the start as on a stopwatch: ``0:31``, ``1:02:07``; a dash when there is none."""
+    """Format elapsed time as ``0:31`` or ``1:02:07``, or a dash if not finite."""
     if not math.isfinite(seconds):
         return "–"
     whole = max(0, round(seconds))
@@ -55,14 +55,13 @@ def clock(seconds: float) -> str:
 
 
 def in_words(value: int) -> str:
-    """Small counts as a word (0 is ``no``), larger ones in digits."""
+    """Spell out counts up to ten."""
     return _WORDS[value] if 0 <= value < len(_WORDS) else count(value)
 
 
 def final_score(run: Run) -> tuple[str, float] | None:
-    """The run's last score as (name, value): of the test set if there is one, else of the last set.
-
-    Losses are no scores. ``summary.json``'s ``accuracy`` stands in where nothing was evaluated.
+    """Return the last test score, else the summary's accuracy, else another score. Losses are
+    ignored.
     """
     named: dict[str, tuple[str, float]] = {}
     for row in run.evaluations:
@@ -81,26 +80,25 @@ def final_score(run: Run) -> tuple[str, float] | None:
 
 
 def scores_of(row: Row) -> dict[str, float]:
-    """The named scores of an ``evaluate`` event as numbers."""
     scores = row.get("scores")
     return {str(k): number(v) for k, v in scores.items()} if isinstance(scores, Mapping) else {}
 
 
 def score_label(row: Row, key: str) -> str:
-    """``test accuracy`` for the score ``accuracy`` of an evaluation named ``test``."""
+    """Prefix a score with the name of its evaluation, as in ``test accuracy``."""
     name = str(row.get("name") or "").strip()
     return key if name in ("", "evaluate") else f"{name} {key}"
 
 
 def longest_pause(run: Run) -> float:
-    """The longest time without progress at a change of membership, in seconds; NaN if untold."""
+    """Return the longest stall at a membership change in seconds, or NaN if unknown."""
     pauses = [number(row.get("seconds_without_progress")) for row in run.changes]
     known = [value for value in pauses if math.isfinite(value)]
     return max(known) if known else math.nan
 
 
 def headline(run: Run) -> str:
-    """The run in one sentence, made from its data; parts that nothing tells are left out."""
+    """Summarize a run in one sentence, omitting unknown values."""
     parts = [_trained(run), _changed(run), _used(run)]
     pause = longest_pause(run)
     if math.isfinite(pause):
@@ -126,7 +124,7 @@ def _trained(run: Run) -> str:
 
 
 def _first_size(run: Run) -> float:
-    """Samples of the first committed step: all of them unless the run was resumed."""
+    """Return the size of the first step. After a resume, its total includes earlier samples."""
     first = float(run.steps.samples[0])
     size = float(run.steps.global_batch[0])
     return min(first, size) if math.isfinite(size) else first

@@ -26,17 +26,12 @@ from shoal.storage.statements import text
 from shoal.storage.store import connect, write_rows, write_whole
 
 _SHARES_PER_PROCESS = 4
-_LEAST_SHARE = 5000  # trials; a process takes longer to start than to read fewer
+_LEAST_SHARE = 5000  # trials; for fewer, starting a process takes longer than reading them
 
 
 @dataclass(frozen=True, kw_only=True)
 class ArchiveReport:
-    """What an import found.
-
-    Args:
-        searches, trials, evaluations, values: how many were imported.
-        problems: files that were broken or odd, each with what was done about it.
-    """
+    """Counts of imported items, and the problems found in the input."""
 
     searches: int
     trials: int
@@ -51,28 +46,18 @@ def import_archive(
     *,
     processes: int = 2,
 ) -> ArchiveReport:
-    """Read an archive in the released layout into ``out/tables``.
+    """Import the archive under ``directory`` into ``out/tables``, which appears atomically.
 
-    Memory stays below 1 GiB per process whatever the archive's size.
-
-    Args:
-        directory: of the archive; everything below it is looked at.
-        out: where ``tables/`` is made; it appears whole, at the end.
-        processes: that read files side by side.
-
-    Returns:
-        Counts, and what was broken.
+    Each reader process uses less than 1 GiB, regardless of the archive's size.
 
     Raises:
-        UsageError: nothing to import, ``out`` holds tables already, or no processes.
+        UsageError: There is nothing to import, ``out/tables`` exists, or ``processes < 1``.
     """
     directory, out = Path(directory), Path(out)
     if processes < 1:
-        raise UsageError(f"processes = {processes}; at least 1 reads the files; correct it")
+        raise UsageError(f"processes must be at least 1, got {processes}.")
     if not directory.is_dir():
-        raise UsageError(
-            f"archive = {directory}; there is no such directory; give the unpacked one"
-        )
+        raise UsageError(f"Cannot import {directory}: no such directory. Pass an unpacked archive.")
     folders, problems = find_searches(directory)
     with fresh_tables(out) as tables, tempfile.TemporaryDirectory() as name:
         answers = _read_all(folders, tables, Path(name), processes)
@@ -92,7 +77,7 @@ def import_archive(
 
 
 def finish(tables: Path, report: ArchiveReport) -> None:
-    """Add what is derived from the parts: ``views.sql`` and ``import.json``."""
+    """Write ``views.sql`` and ``import.json``."""
     (tables / "views.sql").write_text(archive_views.views(tables))
     facts = {
         "searches": report.searches,
@@ -106,16 +91,17 @@ def finish(tables: Path, report: ArchiveReport) -> None:
 
 @contextlib.contextmanager
 def fresh_tables(out: Path) -> Iterator[Path]:
-    """A directory that becomes ``out/tables`` when all went well."""
+    """Yield a directory that is renamed to ``out/tables`` on success."""
     target, partial = out / "tables", out / "tables.partial"
     if target.exists():
-        raise UsageError(f"out = {target}; it exists; give another directory or remove it")
+        raise UsageError(f"{target} already exists. Remove it or choose another output directory.")
     out.mkdir(parents=True, exist_ok=True)
     try:
         partial.mkdir()
     except FileExistsError:
         raise UsageError(
-            f"out = {partial}; an import is under way there or was cut off; if none is, remove it"
+            f"{partial} belongs to an import that is running or was interrupted. If none is "
+            "running, remove it."
         ) from None
     try:
         yield partial
@@ -128,7 +114,7 @@ def fresh_tables(out: Path) -> Iterator[Path]:
 def _read_all(
     folders: Sequence[SearchFolder], tables: Path, temporary: Path, processes: int
 ) -> list[dict]:
-    """Deal the searches to processes, in shares of about equally many trials."""
+    """Read the searches in subprocesses, in shards with similar numbers of trials."""
     total = sum(len(folder.trials) for folder in folders)
     target = max(
         total // (processes * _SHARES_PER_PROCESS), min(total // processes, _LEAST_SHARE), 1
@@ -158,7 +144,6 @@ def _read_all(
 
 
 def _run(tasks: list[Path], processes: int) -> None:
-    """Have every task done, ``processes`` at a time."""
     waiting, running = list(reversed(tasks)), []
     try:
         while waiting or running:
@@ -169,7 +154,7 @@ def _run(tasks: list[Path], processes: int) -> None:
             _, said = first.communicate()
             if first.returncode != 0:
                 last = said.strip().splitlines()[-1] if said.strip() else f"exit {first.returncode}"
-                raise ShoalError(f"an import process failed: {last}")
+                raise ShoalError(f"An import process failed: {last}")
     finally:
         for process in running:
             process.kill()
@@ -194,7 +179,7 @@ def _write_trials(tables: Path, temporary: Path, problems: Sequence[Problem]) ->
     if not parts:
         said = f"; {problems[0].path}: {problems[0].reason}" if problems else ""
         raise UsageError(
-            f"archive = without a trial that can be read{said}; restore its files, or give another directory"
+            f"The archive has no readable trial{said}. Restore its files or pass another directory."
         )
     listed = ", ".join(text(str(part)) for part in parts)
     target = text(str(tables / "trials.parquet"))

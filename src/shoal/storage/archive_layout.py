@@ -1,14 +1,11 @@
-"""The layout of the released measurements, and how its words map to ours.
+"""Parse the archive layout of the measurements released by Shallue et al. (2019).
 
     [group/]dataset/model/optimizer/BATCH/study.json
     [group/]dataset/model/optimizer/BATCH/TRIAL/metadata.json
     [group/]dataset/model/optimizer/BATCH/TRIAL/measurements.csv
 
-Its "study" is our search, its "workload" our curve. This codec alone reads and writes the field
-``batch_size``. What we know beyond the layout goes under the key ``_shoal`` of both JSON files and into
-``bounds.csv`` beside the measurements; the released loader looks at none of them.
-
-Source: the released database of Shallue et al. 2019 as restated in sections 1.4 and 4 of the notes.
+The archive's "study" is shoal's search, and its "workload" is shoal's curve. Exports add a
+``_shoal`` key to both JSON files and a ``bounds.csv`` per trial. The paper's loader ignores them.
 """
 
 from __future__ import annotations
@@ -43,7 +40,7 @@ _OUR_SCALES = {theirs: ours for ours, theirs in _SCALES.items()}
 
 
 class Problem(NamedTuple):
-    """Something in an archive that could not be used, or not as it is."""
+    """A defect in an input file and how the import handled it."""
 
     path: str
     reason: str
@@ -53,18 +50,12 @@ class Problem(NamedTuple):
 class SearchFolder:
     """One BATCH directory.
 
-    Args:
-        path: the directory.
-        group: what stands before ``dataset``; empty as a rule.
-        dataset, model, optimizer: as its ``study.json`` says, or its path where that is broken.
-        global_batch: samples per step.
-        repeat: of ours; 0 for released ones.
-        curve: our name of the curve.
-        train_steps: steps of a complete trial; 0 for a time budget; None if unknown.
-        early_stopping: whether bad trials were ended.
-        parameter_configs: the search space, as JSON text.
-        extra: what we had written under ``_shoal``, as JSON text; empty for released ones.
-        trials: ids of the TRIAL directories, rising.
+    Attributes:
+        group: The path before ``dataset``, usually empty.
+        train_steps: Steps of a complete trial; 0 for a time budget; None if unknown.
+        parameter_configs: The search space as JSON.
+        extra: The ``_shoal`` object as JSON, or empty.
+        trials: Trial ids in ascending order.
     """
 
     path: Path
@@ -83,19 +74,12 @@ class SearchFolder:
 
     @property
     def study(self) -> str:
-        """Our study: ``[group/]dataset/model``."""
+        """The study name, ``[group/]dataset/model``."""
         return "/".join(part for part in (self.group, self.dataset, self.model) if part)
 
 
 def find_searches(directory: Path) -> tuple[list[SearchFolder], list[Problem]]:
-    """All BATCH directories under ``directory``, by study, curve and batch as a number.
-
-    Returns:
-        Them, and what in their names and ``study.json`` could not be used.
-
-    Raises:
-        UsageError: there are none.
-    """
+    """Find all BATCH directories, sorted by study, curve and batch. Raise ``UsageError`` if none."""
     found: list[SearchFolder] = []
     problems: list[Problem] = []
     for path in _batch_directories(directory, problems):
@@ -105,15 +89,15 @@ def find_searches(directory: Path) -> tuple[list[SearchFolder], list[Problem]]:
     if not found:
         said = f"; {problems[0].path}: {problems[0].reason}" if problems else ""
         raise UsageError(
-            f"archive = {directory}; it holds no [group/]dataset/model/optimizer/BATCH/study.json{said}; "
-            "give the directory above the data sets"
+            f"{directory} contains no [group/]dataset/model/optimizer/BATCH/study.json{said}. "
+            "Pass the directory that contains the datasets."
         )
     found.sort(key=lambda f: (f.study, f.optimizer, f.curve, f.repeat, f.global_batch))
     return found, sorted(problems)
 
 
 def _batch_directories(directory: Path, problems: list[Problem]) -> Iterator[Path]:
-    """Directories with a ``study.json``, or, where that is gone, with trials; none is looked into further."""
+    """Yield the topmost directories that contain a ``study.json`` or trials."""
     waiting = [directory]
     while waiting:
         path = waiting.pop()
@@ -123,7 +107,7 @@ def _batch_directories(directory: Path, problems: list[Problem]) -> Iterator[Pat
         try:
             inside = [Path(entry.path) for entry in os.scandir(path) if entry.is_dir()]
         except OSError as error:
-            problems.append(Problem(str(path), f"{error.strerror}; left out"))
+            problems.append(Problem(str(path), f"{error.strerror}; skipped"))
             continue
         if any(p.name.isdecimal() and (p / "metadata.json").exists() for p in inside):
             yield path
@@ -134,7 +118,7 @@ def _batch_directories(directory: Path, problems: list[Problem]) -> Iterator[Pat
 def _search_folder(root: Path, path: Path, problems: list[Problem]) -> SearchFolder | None:
     parts = path.relative_to(root).parts
     if not path.name.isdecimal():
-        problems.append(Problem(str(path), "not a batch size as a whole number; left out"))
+        problems.append(Problem(str(path), "the name is not a batch size; skipped"))
         return None
     content = _study_json(path / "study.json", problems)
     names = dict(zip(("dataset", "model", "optimizer"), parts[-4:-1], strict=False))
@@ -144,12 +128,12 @@ def _search_folder(root: Path, path: Path, problems: list[Problem]) -> SearchFol
     for name in ("dataset", "model", "optimizer"):
         value = content.get(name, names.get(name))
         if not isinstance(value, str):
-            problems.append(Problem(str(path / "study.json"), f"no {name}; search left out"))
+            problems.append(Problem(str(path / "study.json"), f"no {name}; search skipped"))
             return None
         facts[name] = value
     batch = content.get("batch_size", int(path.name))
     if batch != int(path.name):
-        reason = f"batch_size {batch}, but its directory says {path.name}; the directory counts"
+        reason = f"batch_size {batch} differs from the directory name; using {path.name}"
         problems.append(Problem(str(path / "study.json"), reason))
     ours = content.get(OURS)
     ours = ours if isinstance(ours, dict) else {}
@@ -170,7 +154,7 @@ def _search_folder(root: Path, path: Path, problems: list[Problem]) -> SearchFol
 
 
 def said(error: Exception) -> str:
-    """What is wrong with a file whose path is said already."""
+    """Describe an error without its path."""
     if isinstance(error, OSError):
         return error.strerror or type(error).__name__
     return str(error)
@@ -195,19 +179,14 @@ def _trial_ids(path: Path, problems: list[Problem]) -> list[int]:
         if entry.name.isdecimal() and str(int(entry.name)) == entry.name and entry.is_dir():
             ids.append(int(entry.name))
         elif not entry.name.startswith("."):
-            problems.append(Problem(str(entry), "not a trial's directory; left out"))
+            problems.append(Problem(str(entry), "not a trial directory; skipped"))
     return sorted(ids)
 
 
 class Metadata(NamedTuple):
-    """What a ``metadata.json`` says, in our words.
+    """A parsed ``metadata.json``, with shoal's parameter names.
 
-    Args:
-        status: one of :data:`STATUSES`.
-        steps: taken.
-        parameters: under our names.
-        extra: what we had written under ``_shoal``, as JSON text; empty for released ones.
-        remark: something odd about it that does not make it useless; empty if there is nothing.
+    ``extra`` is the ``_shoal`` object as JSON and ``remark`` is a warning. Both may be empty.
     """
 
     status: str
@@ -218,23 +197,23 @@ class Metadata(NamedTuple):
 
 
 def read_metadata(content: bytes, trial: int) -> Metadata:
-    """Read a ``metadata.json``.
-
-    Raises:
-        ValueError: it is broken; the text says how.
-    """
+    """Parse a ``metadata.json``, or raise ``ValueError``."""
     found = json.loads(content)
     if not isinstance(found, dict):
-        raise ValueError(f"holds a {type(found).__name__}, not an object")
+        raise ValueError(f"expected an object, got a {type(found).__name__}")
     status = found.get("status")
     if status not in STATUSES:
-        raise ValueError(f"status {status!r}; known are {', '.join(STATUSES)}")
+        raise ValueError(f"unknown status {status!r} (expected {', '.join(STATUSES)})")
     parameters = found.get("parameters", {})
     if not isinstance(parameters, dict):
-        raise ValueError("parameters is no object")
+        raise ValueError("parameters must be an object")
     steps = found.get("steps")
     number = found.get("trial_id", trial)
-    remark = "" if number == trial else f"trial_id {number}; the directory's number counts"
+    remark = (
+        ""
+        if number == trial
+        else f"trial_id {number} differs from the directory name; using {trial}"
+    )
     ours = found.get(OURS)
     return Metadata(
         str(status),
@@ -246,17 +225,15 @@ def read_metadata(content: bytes, trial: int) -> Metadata:
 
 
 def released_parameters(parameters: Mapping[str, float]) -> dict[str, float]:
-    """Parameters under the released names."""
     return {_RELEASED_PARAMETERS.get(name, name): value for name, value in parameters.items()}
 
 
 def released_optimizer(optimizer: str) -> str:
-    """The released name of an optimizer of ours."""
     return _OPTIMIZERS.get(optimizer, optimizer)
 
 
 def parameter_configs(space: Mapping[str, Mapping[str, object]]) -> dict[str, object]:
-    """The released form of a search space given as the plain values of ``study.json``."""
+    """Convert a serialized search space to the archive's ``parameter_configs``."""
     found: dict[str, object] = {}
     for name, facts in space.items():
         kind = str(facts["scale"])
@@ -274,10 +251,7 @@ def parameter_configs(space: Mapping[str, Mapping[str, object]]) -> dict[str, ob
 
 
 def space_facts(configs: str) -> dict[str, dict[str, object]]:
-    """A search space as the plain values of our ``study.json``, from ``parameter_configs`` as JSON text.
-
-    Parameters of a form that is not known are left out.
-    """
+    """Convert ``parameter_configs`` JSON to a serialized search space, skipping unknown types."""
     found: dict[str, dict[str, object]] = {}
     for theirs, config in json.loads(configs).items():
         name = _PARAMETERS.get(str(theirs), str(theirs))

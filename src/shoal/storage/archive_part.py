@@ -1,6 +1,6 @@
-"""One process's share of an import: searches in, parquet parts out.
+"""Subprocess that converts one shard of an archive to Parquet.
 
-Started as ``python -m shoal.storage.archive_part TASK.json``; it answers with a file of JSON lines.
+Run as ``python -m shoal.storage.archive_part TASK.json``. The result goes to ``TASK.answer``.
 """
 
 from __future__ import annotations
@@ -29,8 +29,6 @@ MEMORY_LIMIT = "500MB"
 
 
 class Found(NamedTuple):
-    """A trial with everything its directory holds."""
-
     place: int
     search: int
     trial: int
@@ -42,19 +40,12 @@ class Found(NamedTuple):
 
 @dataclass(kw_only=True)
 class Batch:
-    """Trials that go into the database together."""
-
     trials: list[Found] = field(default_factory=list)
     bytes: int = 0
 
 
 class Share:
-    """Reads searches batch by batch and writes one part of evaluations and one of trials per batch.
-
-    Args:
-        out: where the parts go.
-        temporary: for files that live as long as this.
-    """
+    """Buffer trials and write one evaluations file and one trials file per batch."""
 
     def __init__(self, out: Path, temporary: Path) -> None:
         self.problems: list[Problem] = []
@@ -69,7 +60,7 @@ class Share:
         self._batch = Batch()
 
     def search(self, number: int, path: Path, trials: list[int], first_place: int) -> None:
-        """Take one search in; ``trials[i]`` gets the place ``first_place + i``."""
+        """Read one search. ``trials[i]`` gets the archive-wide index ``first_place + i``."""
         for place, trial in enumerate(trials, start=first_place):
             found = self._read(number, path / str(trial), trial, place)
             if found is not None:
@@ -79,7 +70,7 @@ class Share:
                     self.flush()
 
     def flush(self) -> None:
-        """Write what was taken in since the last time."""
+        """Write the buffered trials."""
         batch, self._batch = self._batch, Batch()
         if not batch.trials:
             return
@@ -95,7 +86,6 @@ class Share:
         self._write_trials(batch.trials, self._out / f"trials-{name}")
 
     def close(self) -> None:
-        """Write the rest."""
         self.flush()
         self._connection.close()
 
@@ -116,7 +106,7 @@ class Share:
                 if not is_whole:
                     self.problems.append(Problem(str(at), measurements.CUT_OFF))
         except (OSError, ValueError, TypeError) as error:
-            self.problems.append(Problem(str(at), f"{said(error)}; trial left out"))
+            self.problems.append(Problem(str(at), f"{said(error)}; trial skipped"))
             return None
         return Found(place, search, trial, path, metadata, table, bounds)
 
@@ -126,12 +116,12 @@ class Share:
                 body = measurements.normalised(found.table)
             except (ValueError, csv.Error) as error:
                 path = str(found.path / "measurements.csv")
-                self.problems.append(Problem(path, f"{error}; trial left out"))
+                self.problems.append(Problem(path, f"{error}; trial skipped"))
                 continue
             yield found._replace(table=found.table._replace(body=body))
 
     def _load(self, trials: list[Found]) -> None:
-        """Fill the table ``lines`` with all measurements as they are in the files."""
+        """Load the raw measurements into the table ``lines``."""
         bodies: dict[tuple[str, ...], list[Found]] = {}
         for found in trials:
             bodies.setdefault(found.table.header, []).append(found)
@@ -180,10 +170,10 @@ class Share:
         _copy(self._connection, query, path)
 
     def _load_bounds(self, trials: list[Found]) -> set[str]:
-        """Fill the table ``bounds``; returns the metrics that have some."""
+        """Load the table ``bounds`` and return the metrics in it."""
         bounds = [(found.place, *bound) for found in trials for bound in found.bounds]
         path = self._temporary / "bounds.csv"
-        # Rows inserted one by one would take a thousand times as long.
+        # Loading a file is about a thousand times faster than inserting rows.
         with path.open("w", newline="") as file:
             csv.writer(file).writerows(bounds)
         self._connection.execute(
@@ -231,7 +221,7 @@ def _read_csv(path: Path, header: tuple[str, ...]) -> str:
 
 
 def _read_bounds(path: Path) -> tuple[list[tuple[int, str, float]], bool]:
-    """The bounds, and whether the last line has its end; without, it is left out."""
+    """Return the bounds on complete lines, and whether the last line was complete."""
     try:
         content = path.read_text()
     except FileNotFoundError:
@@ -252,7 +242,7 @@ def _errors() -> tuple[type[Exception], ...]:
 
 
 def main(task: Path) -> None:
-    """Do the share that a task file describes, and write the answer beside it."""
+    """Run a task file and write the result next to it."""
     content = json.loads(task.read_text())
     die_with_parent(content["parent"])
     with tempfile.TemporaryDirectory(prefix="shoal-import-") as temporary:

@@ -1,9 +1,9 @@
-"""The SQL of an imported archive: the same views as a study's, over wide tables.
+"""SQL views that give an imported archive the same schema as a study.
 
-``evaluations-*.parquet`` has one row per evaluation, ordered by place (a trial's number in the archive)
-and step, and two columns per metric: ``split/name`` and ``split/name kind``. The kind is NULL for a
-measured value and where nothing was measured; else ``>=``, or ``nan``, ``inf``, ``-inf`` with a value of
-NULL.
+``evaluations-*.parquet`` has one row per evaluation, sorted by ``place`` (the trial's index in the
+archive) and step. Each metric has the columns ``split/name`` and ``split/name kind``. The kind is
+NULL for a finite or missing value, ``>=`` for a lower bound, or ``nan``, ``inf`` or ``-inf`` with a
+NULL value.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ _KEYS = "s.study, s.curve, s.global_batch, s.repeat, t.trial"
 
 
 def parts(tables: Path) -> list[str]:
-    """Names of the parts of evaluations, in the order of places."""
+    """List the evaluation files in trial order."""
     return sorted(path.name for path in tables.glob("evaluations-*.parquet"))
 
 
 def metrics(tables: Path) -> list[str]:
-    """Every metric that some part has, sorted."""
+    """List the archive's metrics in sorted order."""
     files = [str(tables / name) for name in parts(tables)]
     if not files:
         return []
@@ -70,25 +70,16 @@ def metrics(tables: Path) -> list[str]:
 
 
 def check(directory: str | os.PathLike[str]) -> None:
-    """Make sure that an archive was imported here.
-
-    Raises:
-        UsageError: none was.
-    """
+    """Raise ``UsageError`` unless ``directory`` contains an imported archive."""
     if not (Path(directory) / "tables" / "searches.parquet").exists():
         raise UsageError(
-            f"archive = {directory}; it holds no tables/searches.parquet; import one there with "
-            "`shoal study import`"
+            f"{directory} has no tables/searches.parquet. Create it with `shoal study import`."
         )
 
 
 @contextlib.contextmanager
 def shown(directory: str | os.PathLike[str]) -> Iterator[duckdb.DuckDBPyConnection]:
-    """A database with the views of an imported archive.
-
-    Raises:
-        UsageError: there is none.
-    """
+    """Yield a DuckDB connection with the views of an imported archive."""
     check(directory)
     tables = Path(directory) / "tables"
     with tempfile.TemporaryDirectory() as name, connect(Path(name)) as connection:
@@ -97,12 +88,7 @@ def shown(directory: str | os.PathLike[str]) -> Iterator[duckdb.DuckDBPyConnecti
 
 
 def views(tables: Path, prefix: str = "") -> str:
-    """SQL that shows an archive's tables in any DuckDB started in ``tables/``.
-
-    Args:
-        tables: where they lie.
-        prefix: goes in front of the files' names, for a DuckDB that was started elsewhere.
-    """
+    """Return SQL that creates the views. Without a path ``prefix`` it must run in ``tables/``."""
     names = metrics(tables)
     long = "\nUNION ALL\n".join(
         f"SELECT {_KEYS}, e.step, {text(metric)} AS metric, e.{quoted(metric)} AS value, "

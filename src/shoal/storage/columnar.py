@@ -1,11 +1,10 @@
-"""Journals into columns: :func:`compact` moves what was written since the last time into parquet parts.
+"""Compact a study's journals into Parquet parts.
 
-Nothing is ever half done for a reader: parts count once a manifest names them, and the manifest appears
-whole, by linking, which fails if another compaction was faster. A kill at any point leaves files that no
-manifest names; the next compaction removes them. Journals stay where they are, or, when asked, those
-without a writer are compressed in place.
+Readers see only the parts listed in the newest manifest. A manifest is published with a hard link,
+which fails if another compaction took its number first. A killed compaction leaves unlisted files,
+and the next one removes them.
 
-``tables/views.sql`` shows it all in any DuckDB: ``cd STUDY/tables && duckdb -init views.sql``.
+To query the result: ``cd STUDY/tables && duckdb -init views.sql``.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     import duckdb
 
 MOST_PARTS = 8
-"""More parts of one kind than this are merged into one."""
+"""Parts of one kind are merged when there would be more than this."""
 
 _ORDER = {
     "trial": "search, trial, segment",
@@ -42,13 +41,13 @@ _UNFINISHED = re.compile(r"\.(?:manifest\.(\d+)\.json|views\.sql)\.\d+\.[0-9a-f]
 
 @dataclass(frozen=True, kw_only=True)
 class Compaction:
-    """What :func:`compact` did.
+    """The result of :func:`compact`.
 
-    Args:
-        number: of the manifest that counts now.
-        rows: newly put into columns.
-        archived: journals that were compressed.
-        overtaken: another process compacted meanwhile, so this one changed nothing.
+    Attributes:
+        number: The current manifest number.
+        rows: Rows compacted.
+        archived: Journals compressed.
+        overtaken: Another process compacted first, so this call changed nothing.
     """
 
     number: int
@@ -58,15 +57,13 @@ class Compaction:
 
 
 def compact(directory: str | os.PathLike[str], *, archive: bool = False) -> Compaction:
-    """Put the rows of a study's journals into ``tables/*.parquet``. Safe at any moment, any number of times.
+    """Copy new journal rows into ``tables/*.parquet``. Safe to repeat and to run concurrently.
 
-    Args:
-        directory: the study's.
-        archive: also compress journals that have no writer and are in columns wholly.
+    ``archive`` also compresses journals that are fully compacted and have no writer.
 
     Raises:
-        UsageError: a journal is damaged inside, or duckdb is not installed.
-        OSError: the disk is full or fails; nothing changed.
+        UsageError: A journal is corrupt, or duckdb is not installed.
+        OSError: Writing failed. The tables are unchanged.
     """
     directory = Path(directory)
     before = store.newest_manifest(directory)
@@ -84,11 +81,6 @@ def compact(directory: str | os.PathLike[str], *, archive: bool = False) -> Comp
 
 
 def _tidy(directory: Path, manifest: Manifest, archive: bool) -> int:
-    """What follows a manifest that counts; also what an earlier compaction was killed before.
-
-    Returns:
-        How many journals were compressed.
-    """
     if manifest.number == 0:
         return 0
     _write_views(directory)
@@ -131,7 +123,7 @@ def _write_parts(
 
 
 def write_parquet(connection: duckdb.DuckDBPyConnection, query: str, path: Path) -> None:
-    """The rows of a query as a parquet file, on the disk."""
+    """Write a query's rows to a Parquet file and fsync it."""
     target = statements.text(str(path))
     connection.execute(f"COPY ({query}) TO {target} (FORMAT parquet, COMPRESSION zstd)")
     with path.open("rb") as file:
@@ -139,7 +131,7 @@ def write_parquet(connection: duckdb.DuckDBPyConnection, query: str, path: Path)
 
 
 def _commit(directory: Path, manifest: Manifest) -> bool:
-    """Make a manifest count; False if its number is taken."""
+    """Publish a manifest. Return False if its number is taken."""
     path = store.manifest_path(directory, manifest.number)
     content = {"covered": manifest.covered, "parts": manifest.parts}
     fresh = store.write_whole(path, json.dumps(content, indent=1))
@@ -149,12 +141,12 @@ def _commit(directory: Path, manifest: Manifest) -> bool:
         return False
     finally:
         fresh.unlink(missing_ok=True)
-    # A slow process may have linked a number that was in use long ago and is gone by now.
+    # A slow process can link an old number whose manifest was already removed.
     return store.newest_manifest(directory).number == manifest.number
 
 
 def _write_views(directory: Path) -> None:
-    """``views.sql`` for the newest manifest, also if it changes meanwhile."""
+    """Write ``views.sql``, repeating if a newer manifest appears meanwhile."""
     while True:
         manifest = store.newest_manifest(directory)
         text = views(manifest)
@@ -162,14 +154,14 @@ def _write_views(directory: Path) -> None:
         with contextlib.suppress(FileNotFoundError):
             if path.read_text() == text:
                 return
-        with contextlib.suppress(FileNotFoundError):  # tidied away by another compaction
+        with contextlib.suppress(FileNotFoundError):  # removed by another compaction
             store.write_whole(path, text).rename(path)
         if store.newest_manifest(directory).number == manifest.number:
             return
 
 
 def views(manifest: Manifest) -> str:
-    """SQL that shows a study's tables in any DuckDB started in ``tables/``."""
+    """Return SQL that creates a study's views when run in ``tables/``."""
     lines = [
         "-- The tables of a study. In its directory tables/: duckdb -init views.sql",
         "-- Rows written after the last compaction are in ../rows/*.jsonl.",
@@ -182,11 +174,7 @@ def views(manifest: Manifest) -> str:
 
 
 def _remove_superseded(directory: Path) -> None:
-    """Remove parts and manifests that do not count any more.
-
-    A part of a number that has its manifest and is not named by the newest one is never going to be:
-    whoever may still be writing it will find the number taken.
-    """
+    """Remove old manifests, and unlisted parts that cannot be published as their number is taken."""
     newest = store.newest_manifest(directory)
     kept = set(_names(newest))
     old: set[str] = set()
@@ -214,7 +202,7 @@ def _remove_parts(directory: Path, names: set[str]) -> None:
 
 
 def _archive(directory: Path, manifest: Manifest) -> int:
-    """Compress journals that have no writer and nothing beyond what the parts cover."""
+    """Compress journals that are fully compacted and have no writer."""
     archived = 0
     for path in sorted((directory / "rows").glob("*.jsonl")):
         with contextlib.suppress(FileNotFoundError), without_writer(path) as free:

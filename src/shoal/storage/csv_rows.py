@@ -1,7 +1,6 @@
-"""Rows of a CSV file as people and spreadsheets save it.
+"""Read CSV files as spreadsheets save them.
 
-A spreadsheet marks its UTF-8 or UTF-16, separates by semicolons or tabs where the comma is taken, and
-leaves empty rows. None of that changes what a file says, so readers of it see none of that.
+Accepts UTF-8 and UTF-16 with a byte order mark, several separators, and empty rows.
 """
 
 from __future__ import annotations
@@ -20,14 +19,7 @@ _SEPARATORS = ",;\t|"
 
 @dataclass(frozen=True, kw_only=True)
 class CsvForm:
-    """How a file is written.
-
-    Args:
-        encoding: Python's name of it.
-        separator: between cells.
-        columns: their names, without spaces around them; those asked for as asked.
-        is_plain: UTF-8, commas and these very names: any reader takes it as it is.
-    """
+    """The detected format of a CSV file. ``is_plain`` means that DuckDB can read it directly."""
 
     encoding: str
     separator: str
@@ -36,15 +28,12 @@ class CsvForm:
 
 
 def form_of(path: Path, needed: Sequence[str], known: Sequence[str] = ()) -> CsvForm:
-    """Find how a file is written, from its first bytes and its header.
+    """Detect a file's encoding, separator and columns.
 
-    Args:
-        path: the file.
-        needed: columns that it must have, in letters of either case.
-        known: others that are named by their lower case too.
+    The ``needed`` and ``known`` (optional) columns are matched case-insensitively.
 
     Raises:
-        UsageError: it is not text, or has no such columns; the line begins with the file.
+        UsageError: The file is not text or lacks a needed column.
     """
     with path.open("rb") as file:
         start = file.read(3)
@@ -61,17 +50,18 @@ def form_of(path: Path, needed: Sequence[str], known: Sequence[str] = ()) -> Csv
     for name in needed:
         if name not in best:
             raise UsageError(
-                f"{path}: no column {name!r} in its first line; it has {', '.join(best) or 'nothing'}; add it"
+                f"{path}: no column {name!r} in the header, which has "
+                f"{', '.join(best) or 'nothing'}. Add that column."
             )
     is_plain = encoding != "utf-16" and separator == "," and header.strip("\r\n") == ",".join(best)
     return CsvForm(encoding=encoding, separator=separator, columns=best, is_plain=is_plain)
 
 
 def rows_of(path: Path, form: CsvForm) -> Iterator[tuple[int, list[str]]]:
-    """The rows below the header that say anything, each with its line; no spaces around cells.
+    """Yield the line number and stripped cells of each non-empty data row.
 
     Raises:
-        UsageError: bytes that are not of its encoding, or more cells than columns.
+        UsageError: A line cannot be decoded or has too many cells.
     """
     reader = csv.reader(_lines(path, form.encoding), delimiter=form.separator)
     next(reader, None)
@@ -81,21 +71,14 @@ def rows_of(path: Path, form: CsvForm) -> Iterator[tuple[int, list[str]]]:
             continue
         if any(cells[len(form.columns) :]):
             raise UsageError(
-                f"{path}, line {reader.line_num}: {len(cells)} cells below {len(form.columns)} columns; "
-                "correct it there"
+                f"{path}, line {reader.line_num}: found {len(cells)} cells for "
+                f"{len(form.columns)} columns."
             )
         yield reader.line_num, cells[: len(form.columns)]
 
 
 def write_plain(path: Path, form: CsvForm, target: Path) -> bool:
-    """Write the same rows as any reader takes them.
-
-    Returns:
-        False where the last line was cut off before its last cell; that one is left out.
-
-    Raises:
-        UsageError: as :func:`rows_of`.
-    """
+    """Rewrite a file as comma-separated UTF-8. Return False if a truncated last row was dropped."""
     is_whole = has_end(path)
     with target.open("w", encoding="utf-8", newline="") as file:
         writer = csv.writer(file)
@@ -110,7 +93,7 @@ def write_plain(path: Path, form: CsvForm, target: Path) -> bool:
 
 
 def has_end(path: Path) -> bool:
-    """Whether the last line has its end; spreadsheets may leave it out, but so does a file that was cut off."""
+    """Check for a final newline. Truncated files lack it, but so do some spreadsheet exports."""
     with path.open("rb") as file:
         file.seek(max(file.seek(0, os.SEEK_END) - 2, 0))
         last = file.read()
@@ -124,4 +107,4 @@ def _lines(path: Path, encoding: str) -> Iterator[str]:
             for number, line in enumerate(file, start=1):  # noqa: B007
                 yield line
     except UnicodeError:
-        raise UsageError(f"{path}: is not UTF-8 (after line {number}); save it as UTF-8") from None
+        raise UsageError(f"{path}: is not UTF-8 (after line {number}). Save it as UTF-8.") from None

@@ -1,4 +1,4 @@
-"""Measurements as plain CSV, out and in: three files that any table program opens.
+"""Export and import measurements as three CSV files.
 
     evaluations.csv   study, curve, global_batch, repeat, trial, step, diverged, and either metric, value, kind
                       (one row per value) or a column per metric, named split/name
@@ -6,9 +6,10 @@
                       address, a column p_NAME per parameter and u_NAME per unit coordinate
     searches.csv      study, curve, global_batch, repeat, state, end, draws
 
-Of what is read only ``global_batch``, ``trial`` and ``step`` must be there, and the other two files need
-not exist: study and curve then have the name ``imported``, the repeat is 0, every trial counts as feasible.
-Numbers have a decimal point; see :mod:`shoal.storage.csv_rows` for what else may differ.
+Import requires only ``evaluations.csv`` with ``global_batch``, ``trial``, ``step`` and a metric.
+Study and curve default to ``imported``, repeat to 0, and trials to feasible. Numbers use a decimal
+point. A name that a spreadsheet would evaluate is exported with a leading apostrophe, which import
+removes.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _KEYS = ("study", "curve", "global_batch", "repeat")
 _OF_EVALUATIONS = ("study", "curve", "repeat", "diverged", "metric", "value", "kind")
 _OF_OTHERS = ("study", "curve", "repeat", "outcome", "status", "end_step", "state", "end", "draws")
 _UNNAMED = "imported"
-# Tables with an empty cell in such a column save its whole numbers as 12.0.
+# Dataframe libraries write 12 as 12.0 when a column has empty cells.
 _WHOLE = ("end_step", "end", "draws")
 _STATUSES = {
     "reached": COMPLETE,
@@ -49,24 +50,16 @@ _STATUSES = {
     "crashed": INCOMPLETE,
 }
 _RELEASED = {"complete": "", "infeasible": "diverged", "incomplete": "preempted"}
-"""Words of the released archive, and ours for them; a complete trial reached a goal or did not."""
+"""Archive statuses as outcomes. A complete trial's outcome depends on the goal."""
 
 
 def export_csv(study: str | os.PathLike[str], directory: str | os.PathLike[str]) -> None:
-    """Write a study's three files.
-
-    Args:
-        study: the study's directory.
-        directory: where the files go.
-
-    Raises:
-        UsageError: one of the files is there already.
-    """
+    """Export a study to ``directory``. Raise ``UsageError`` if one of the files exists."""
     directory = Path(directory)
     directory.mkdir(parents=True, exist_ok=True)
     for name in ("evaluations.csv", "trials.csv", "searches.csv"):
         if (directory / name).exists():
-            raise UsageError(f"directory = {directory}; it has a {name}; give another one")
+            raise UsageError(f"{directory} already has a {name}. Choose another directory.")
     name = Path(study).resolve().name
 
     def write(connection: duckdb.DuckDBPyConnection) -> None:
@@ -92,18 +85,10 @@ def export_csv(study: str | os.PathLike[str], directory: str | os.PathLike[str])
 
 
 def import_csv(directory: str | os.PathLike[str], out: str | os.PathLike[str]) -> ArchiveReport:
-    """Read plain CSV into the same tables that ``import_archive`` makes.
-
-    Args:
-        directory: with ``evaluations.csv`` and, if there are any, ``trials.csv`` and ``searches.csv``.
-        out: where ``tables/`` is made.
-
-    Returns:
-        Counts, and which trials only one of the two files knows.
+    """Import CSV files into ``out/tables``, in the same format as ``import_archive``.
 
     Raises:
-        UsageError: a file that is missing or broken (named, with the line where there is one), or ``out``
-            holds tables already.
+        UsageError: A file is missing or invalid, or ``out/tables`` exists.
     """
     directory = Path(directory)
     trials = _by_key(directory / "trials.csv", with_trial=True)
@@ -140,11 +125,11 @@ def import_csv(directory: str | os.PathLike[str], out: str | os.PathLike[str]) -
 
 
 def _unmatched(directory: Path, listed: set[tuple], measured: set[tuple]) -> list[Problem]:
-    """Trials that only one of the files knows, where both are there."""
+    """Report trials that appear in only one of the two files."""
     found: list[Problem] = []
     for name, only, what in (
         ("trials.csv", listed - measured, "without evaluations; kept without values"),
-        ("evaluations.csv", measured - listed, "not in trials.csv; taken as feasible"),
+        ("evaluations.csv", measured - listed, "not in trials.csv; assumed feasible"),
     ):
         if listed and only:
             study, curve, batch, repeat, trial = min(only)
@@ -156,11 +141,11 @@ def _unmatched(directory: Path, listed: set[tuple], measured: set[tuple]) -> lis
 def _load(
     connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path
 ) -> tuple[list[str], list[Problem]]:
-    """Fill the table ``grid``, a row per evaluation; give the metrics' names, and what was odd."""
+    """Load one row per evaluation into the table ``grid``. Return the metrics and any problems."""
     import duckdb
 
     if not path.is_file():
-        raise UsageError(f"csv = {path}; there is no such file; it holds the measurements")
+        raise UsageError(f"Cannot read measurements from {path}: no such file.")
     try:
         remark = _load_cells(connection, path, scratch)
         names = [str(row[0]) for row in connection.execute("DESCRIBE given").fetchall()]
@@ -181,20 +166,21 @@ def _load(
             )
         if not metrics:
             raise UsageError(
-                f"{path}: no metric; columns are named split/name, or metric and value"
+                f"{path}: no metric found. Add columns named split/name, or the columns metric "
+                "and value."
             )
     except (duckdb.ConversionException, duckdb.InvalidInputException) as error:
-        raise UsageError(f"{path}: {str(error).splitlines()[0]}; correct it there") from None
+        raise UsageError(f"{path}: {str(error).splitlines()[0]}") from None
     bad = _one(
         connection, "SELECT count(*) FROM grid WHERE step IS NULL OR step < 0 OR trial IS NULL"
     )
     if bad:
-        raise UsageError(f"{path}: {bad} rows without a trial or a step >= 0; correct them")
+        raise UsageError(f"{path}: found {bad} rows without a trial or a step >= 0.")
     return metrics, [Problem(str(path), remark)] if remark else []
 
 
 def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path) -> str:
-    """Fill the table ``given`` with the file's cells as texts; say what is odd about its end."""
+    """Load the cells as strings into the table ``given``. Return a truncation warning, if any."""
     import duckdb
 
     def load(file: Path) -> None:
@@ -204,14 +190,14 @@ def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path
     form = form_of(path, ("global_batch", "trial", "step"), _OF_EVALUATIONS)
     remark = ""
     if not has_end(path):
-        remark = "its last line has no end; if it was cut off, so was its last value"
+        remark = "the last line has no newline, so its last value may be cut off"
     if form.is_plain:
-        # Fast; what it stumbles over, the other way reads or names with its line.
+        # Try DuckDB first. The slower fallback accepts more and reports line numbers.
         with contextlib.suppress(duckdb.InvalidInputException):
             load(path)
             return remark
     if not write_plain(path, form, scratch / "plain.csv"):
-        remark = "its last line is cut off; left out, the others imported"
+        remark = "the last line is cut off; line skipped"
     load(scratch / "plain.csv")
     return remark
 
@@ -251,7 +237,7 @@ def _long(
 
 
 def _by_key(path: Path, *, with_trial: bool) -> dict[tuple, dict[str, str]]:
-    """Rows of a small file by (study, curve, global_batch, repeat[, trial])."""
+    """Index a small file by (study, curve, global_batch, repeat[, trial])."""
     if not path.exists():
         return {}
     found: dict[tuple, dict[str, str]] = {}
@@ -276,23 +262,19 @@ def _by_key(path: Path, *, with_trial: bool) -> dict[tuple, dict[str, str]]:
                 elif value and name in _WHOLE:
                     row[name] = str(int(float(value)))
         except (KeyError, ValueError, OverflowError) as error:
-            raise UsageError(f"{path}, line {number}: {error}; correct it there") from None
+            raise UsageError(f"{path}, line {number}: {error}") from None
         found[key] = row
     return found
 
 
 def _use_our_words(row: dict[str, str]) -> None:
-    """Outcomes and statuses as others write them become ours.
-
-    Raises:
-        ValueError: a word that is neither.
-    """
+    """Normalize the outcome and status in place, or raise ``ValueError``."""
     for column in ("outcome", "status"):
         word = row.get(column, "").lower().replace(" ", "_")
         outcome = _RELEASED.get(word, word)
         if outcome and outcome not in _STATUSES:
             known = ", ".join((*_STATUSES, *_RELEASED))
-            raise ValueError(f"{column} = {row[column]!r}; known are {known}")
+            raise ValueError(f"unknown {column} {row[column]!r}. Expected one of: {known}.")
         if column in row:
             row[column] = outcome
 
@@ -377,7 +359,7 @@ def _write_evaluations(
     columns: list[str] = []
     for name in metrics:
         value, kind = quoted(name), quoted(name + archive_views.KIND)
-        # Values that are not finite may come as such or by their kind.
+        # A non-finite value can be given in the value column or in the kind column.
         columns.append(f"CASE WHEN isfinite({value}) THEN {value} END AS {value}")
         columns.append(
             f"CASE WHEN {value} IS NULL OR isfinite({value}) THEN {kind} "

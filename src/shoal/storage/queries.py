@@ -1,11 +1,11 @@
-"""The released analysis over columns: steps to a goal, and the best error under a budget.
+"""Compute steps to a goal and best errors for all searches of an imported archive.
 
-:func:`load_columns` takes an imported archive's tables into memory once; each question is then answered
-for all its searches by array operations, for 70 million values in well under a second.
+:func:`load_columns` loads the archive once, and queries then run on NumPy arrays.
 
-Source: sections 1.3 and 2.2 of the notes on Shallue et al. 2019: trials that are COMPLETE, the first N of
-them by id; strict crossing; of equal steps the lowest trial; best over trials and over time.
-Deviates: a search that did not reach its goal gives a row without steps instead of none.
+Source: Shallue et al. (2019) and their released analysis. It uses the first N COMPLETE trials by
+id, requires a value strictly better than the goal, and breaks ties by the lowest trial id.
+
+Deviates: A search that misses its goal gets a row without steps instead of being omitted.
 """
 
 from __future__ import annotations
@@ -38,8 +38,6 @@ class GoalValues(Protocol):
 
 
 class SearchRow(NamedTuple):
-    """Which search a row of :class:`Columns` is about."""
-
     study: str
     curve: str
     global_batch: int
@@ -48,13 +46,8 @@ class SearchRow(NamedTuple):
 
 
 class StepsToResult(NamedTuple):
-    """One search's answer.
-
-    Args:
-        search: which.
-        steps: first step strictly better than the goal; None: no trial was (censored).
-        trial: id of the trial that was; None where none was.
-        trials: feasible trials that were looked at.
+    """The first step and trial that beat the goal (None if censored), among ``trials`` feasible
+    ones.
     """
 
     search: SearchRow
@@ -64,15 +57,7 @@ class StepsToResult(NamedTuple):
 
 
 class BestError(NamedTuple):
-    """The best value of one search under one budget.
-
-    Args:
-        search: which.
-        budget: steps, or samples.
-        value: best over trials and evaluations; NaN if nothing was measured within the budget.
-        trial: id; None without a value.
-        step: at which it was measured; None without a value.
-    """
+    """A search's best value within a step or sample budget; NaN and None if nothing was measured."""
 
     search: SearchRow
     budget: int
@@ -83,17 +68,13 @@ class BestError(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Columns:
-    """An archive in memory. Evaluations are in the order of searches, trial ids and steps.
+    """An archive in memory, sorted by search, trial id and step.
 
-    Args:
-        searches: one per row of the archive's table of searches.
-        of_search: the trials ``of_search[i]`` up to ``of_search[i + 1]`` are those of search i.
-        trial: id of each trial.
-        is_complete: whether its status is COMPLETE.
-        parameters: by name, of each trial; NaN where it has none.
-        first: evaluations ``first[j]`` up to ``first[j + 1]`` are those of trial j.
-        step: of each evaluation.
-        metrics: by name, of each evaluation; NaN where there is no measured value.
+    Attributes:
+        of_search: Search i owns trials ``of_search[i]:of_search[i + 1]``.
+        trial, is_complete, parameters: One entry per trial. Missing parameters are NaN.
+        first: Trial j owns evaluations ``first[j]:first[j + 1]``.
+        step, metrics: One entry per evaluation. Missing values are NaN.
     """
 
     searches: Sequence[SearchRow]
@@ -107,14 +88,13 @@ class Columns:
 
     @property
     def nbytes(self) -> int:
-        """Memory of the arrays."""
         arrays = [self.step, self.first, self.trial, *self.metrics.values()]
         return sum(array.nbytes for array in [*arrays, *self.parameters.values()])
 
     def taken(
         self, search: int, first_n_complete: int | None, where: Mapping[str, float]
     ) -> np.ndarray:
-        """Which trials of a search count: COMPLETE, the first so many by id, and of those the asked ones."""
+        """Return a mask of the search's first COMPLETE trials, then filtered by ``where``."""
         part = slice(int(self.of_search[search]), int(self.of_search[search + 1]))
         taken = self.is_complete[part].copy()
         if first_n_complete is not None:
@@ -127,21 +107,17 @@ class Columns:
 def load_columns(
     directory: str | os.PathLike[str], metrics: Sequence[str] | None = None
 ) -> Columns:
-    """Take an imported archive into memory.
-
-    Args:
-        directory: the one given to ``import_archive`` as ``out``.
-        metrics: those to load; None loads all.
+    """Load an imported archive with the given metrics (default: all).
 
     Raises:
-        UsageError: it holds no imported archive, or a metric nobody measured.
+        UsageError: ``directory`` has no imported archive, or a metric is unknown.
     """
     tables = Path(directory) / "tables"
     archive_views.check(directory)
     known = archive_views.metrics(tables)
     for name in metrics or ():
         if name not in known:
-            raise UsageError(f"metric = {name!r}; the archive has {', '.join(known)}")
+            raise UsageError(f"Unknown metric {name!r}. The archive has {', '.join(known)}.")
     with tempfile.TemporaryDirectory() as name:
         return _load(tables, known if metrics is None else metrics, Path(name))
 
@@ -175,9 +151,11 @@ def _load(tables: Path, metrics: Sequence[str], temporary: Path) -> Columns:
             for (name,) in names
         }
         place = column(f"SELECT place FROM {source}")
-        # The parts are read in the order they were written in; the searches below rely on it.
+        # The binary searches below require sorted rows.
         if np.any(place[1:] < place[:-1]):
-            raise ShoalError(f"{tables}: the parts of evaluations are out of order; import again")
+            raise ShoalError(
+                f"{tables}: the evaluation files are out of order. Import the archive again."
+            )
         first = np.searchsorted(place, np.append(rows["place"], place.max(initial=-1) + 1))
         del place
         return Columns(
@@ -193,7 +171,7 @@ def _load(tables: Path, metrics: Sequence[str], temporary: Path) -> Columns:
 
 
 def _measured(metric: str, source: str) -> str:
-    """Infinities as such; NULL for NaN, for bounds and where nothing was measured."""
+    """Select a metric, with NULL for NaN, bounds and missing values."""
     kind = quoted(metric + archive_views.KIND)
     return (
         f"SELECT CASE WHEN {kind} IS NULL THEN {quoted(metric)} WHEN {kind} = 'inf' THEN 'inf'::DOUBLE "
@@ -214,16 +192,12 @@ def steps_to_result(
     first_n_complete: int | None = None,
     where: Mapping[str, float] | None = None,
 ) -> list[StepsToResult]:
-    """Steps to a goal of every search.
+    """Return each search's steps to the goal.
 
     Args:
-        columns: the archive.
-        goal: one for all, or by (study, curve); searches without one are left out.
-        first_n_complete: look at the first so many COMPLETE trials by id; None looks at all.
-        where: of those, look only at trials with these values of parameters.
-
-    Returns:
-        A row per search, in order; one that did not reach its goal has no steps.
+        goal: One goal, or one per (study, curve). Searches without a goal are skipped.
+        first_n_complete: Use only this many COMPLETE trials, by id.
+        where: Among those, use only trials with these parameter values.
 
     Raises:
         KeyError: a metric that is not loaded, or a parameter no trial has.
@@ -246,7 +220,7 @@ def steps_to_result(
             found.append(StepsToResult(search, None, None, count))
             continue
         steps = columns.step[start:stop][hits]
-        at = int(np.argmin(steps))  # rows come by trial id, so of equal steps the lowest
+        at = int(np.argmin(steps))  # ties go to the lowest trial id
         trial = int(columns.trial[base + owner[at]])
         found.append(StepsToResult(search, int(steps[at]), trial, count))
     return found
@@ -262,25 +236,17 @@ def best_error(
     first_n_complete: int | None = None,
     where: Mapping[str, float] | None = None,
 ) -> list[BestError]:
-    """The best value of every search under budgets of steps, or of samples.
+    """Return the best value of ``metric`` for each search and budget.
 
-    Args:
-        columns: the archive.
-        metric: of which.
-        step_budgets: evaluations at steps up to these count; by (study, curve), or the same for all.
-        sample_budgets: evaluations with global batch x step up to these count; give one of the two.
-        larger_is_better: whether best is largest.
-        first_n_complete, where: as in :func:`steps_to_result`.
-
-    Returns:
-        A row per search and budget, in order.
+    Pass exactly one of ``step_budgets`` and ``sample_budgets``, as one sequence or one per (study,
+    curve). Budgets are inclusive. See :func:`steps_to_result` for the trial filters.
 
     Raises:
         UsageError: both kinds of budget, or none.
         KeyError: a metric that is not loaded, or a parameter no trial has.
     """
     if bool(step_budgets) == bool(sample_budgets):
-        raise UsageError("budgets = both or none; give either step_budgets or sample_budgets")
+        raise UsageError("Pass either step_budgets or sample_budgets, but not both.")
     given = step_budgets or sample_budgets
     found: list[BestError] = []
     for number, search in enumerate(columns.searches):
@@ -311,7 +277,7 @@ def _best(
     limits: np.ndarray,
     larger_is_better: bool,
 ) -> list[int]:
-    """Per limit of steps the evaluation with the best value, the first of equal ones; -1: there is none."""
+    """Return the index of the first best evaluation within each step limit, or -1."""
     base = int(columns.of_search[search])
     first = columns.first[base : base + taken.size + 1]
     start, stop = int(first[0]), int(first[-1])

@@ -1,7 +1,6 @@
-"""The SQL of the columnar store: columns of raw rows, and the reading rule as views over them.
+"""SQL for a study's raw rows and the views that deduplicate them.
 
-One text serves both ways of reading: :mod:`shoal.storage.store` runs it over parts and fresh journals,
-``views.sql`` runs it over parts alone in any DuckDB, without shoal.
+shoal runs the views over Parquet parts and journals. ``views.sql`` runs them over the parts alone.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ _ONLY_IN_JOURNALS = {
     "_nonfinite": "MAP(VARCHAR, VARCHAR)",
 }
 
-# A metric's kind is on file only where it is not "=". A value that is not finite is no bound.
+# Kinds other than "=" are stored. A non-finite kind takes precedence over a bound.
 _KINDS_OF_METRICS = """
 map_from_entries(list_concat(
     [{{'key': replace(replace(e.key[9:], '~1', '/'), '~0', '~'), 'value': e.value}}
@@ -81,12 +80,11 @@ map_from_entries(list_concat(
 
 
 def table(kind: str) -> str:
-    """Name of the relation that holds all raw rows of a kind."""
     return f"{kind}_rows"
 
 
 def read_journals(paths: list[str]) -> str:
-    """A SELECT of all rows of journals of whole lines, every column of every kind."""
+    """Select the columns of all row kinds from journals that have only complete lines."""
     types = dict(_ONLY_IN_JOURNALS)
     for columns_of_kind in _COLUMNS.values():
         types.update(columns_of_kind)
@@ -98,7 +96,7 @@ def read_journals(paths: list[str]) -> str:
 
 
 def rows_of_kind(kind: str, source: str) -> str:
-    """A SELECT of the typed rows of one kind out of what :func:`read_journals` gave."""
+    """Select the typed rows of one kind from the result of :func:`read_journals`."""
     computed = {
         "kinds": f"{_KINDS_OF_METRICS} AS kinds",
         "diverged": "coalesce(diverged, false) AS diverged",
@@ -108,22 +106,18 @@ def rows_of_kind(kind: str, source: str) -> str:
 
 
 def read_parts(paths: list[str]) -> str:
-    """A SELECT of the rows of parquet parts."""
     return f"SELECT * FROM read_parquet({listed(paths)}, union_by_name = true)"
 
 
 def listed(values: list[str]) -> str:
-    """A list of texts as SQL."""
     return "[" + ", ".join(text(value) for value in values) + "]"
 
 
 def text(value: str) -> str:
-    """A text as SQL."""
     return "'" + value.replace("'", "''") + "'"
 
 
 def quoted(name: str) -> str:
-    """A column's name as SQL."""
     return '"' + name.replace('"', '""') + '"'
 
 
@@ -166,6 +160,6 @@ QUALIFY row_number()
 
 
 def no_rows(kind: str) -> str:
-    """A SELECT of no rows with the columns of a kind."""
+    """Select an empty relation with the columns of one row kind."""
     columns = ", ".join(f"NULL::{type_} AS {quoted(n)}" for n, type_ in _COLUMNS[kind].items())
     return f"SELECT {columns} WHERE false"

@@ -1,9 +1,8 @@
-"""The rows of a study on disk: journals, and the parquet parts that earlier rows were compacted into.
+"""Read a study's rows from its journals and Parquet parts.
 
-``tables/manifest.N.json`` says which parts hold rows and how many bytes of which journal they cover; the
-largest N counts. A journal is known by its first line, whatever its file is called, so it may be renamed
-or compressed. What lies beyond the covered bytes is read from the journal. Reading the same row twice
-does no harm: the reading rule takes one row per thing.
+The ``tables/manifest.N.json`` with the largest N lists the parts and how many bytes of each journal
+they cover. The remaining bytes are read from the journals. A journal is identified by its first
+line, so it can be renamed or compressed. The views remove duplicate rows.
 """
 
 from __future__ import annotations
@@ -36,12 +35,9 @@ _BLOCK = 1 << 20
 
 @dataclass(frozen=True, kw_only=True)
 class Manifest:
-    """What the parquet parts cover.
+    """The Parquet files per row kind, and the bytes they cover per journal id.
 
-    Args:
-        number: rises with every compaction; 0 before the first.
-        covered: bytes by identity of the journal.
-        parts: file names in ``tables/`` by kind of row.
+    ``number`` is 0 before the first compaction.
     """
 
     number: int = 0
@@ -51,7 +47,7 @@ class Manifest:
 
 @dataclass(frozen=True, kw_only=True)
 class Stretch:
-    """Whole lines of a journal that are in no part yet: bytes ``start`` up to ``end``."""
+    """Complete lines that are not compacted yet. Offsets refer to the uncompressed journal."""
 
     path: Path
     identity: str
@@ -60,12 +56,11 @@ class Stretch:
 
     @property
     def is_compressed(self) -> bool:
-        """Whether the file is an archived journal; offsets are those of its content."""
         return self.path.suffix == ".gz"
 
 
 def newest_manifest(directory: Path) -> Manifest:
-    """The manifest that counts now."""
+    """Read the current manifest."""
     for _ in range(_TRIES):
         numbers = manifest_numbers(directory)
         if not numbers:
@@ -73,26 +68,21 @@ def newest_manifest(directory: Path) -> Manifest:
         with contextlib.suppress(FileNotFoundError):
             content = json.loads(manifest_path(directory, numbers[-1]).read_text())
             return Manifest(number=numbers[-1], covered=content["covered"], parts=content["parts"])
-    raise ShoalError(f"{directory}: its tables change too fast to be read; try again")
+    raise ShoalError(f"The tables in {directory} changed repeatedly while being read. Try again.")
 
 
 def manifest_path(directory: Path, number: int) -> Path:
-    """Where the manifest of a number lies."""
     return directory / "tables" / f"manifest.{number}.json"
 
 
 def manifest_numbers(directory: Path) -> list[int]:
-    """Numbers of the manifests on disk, rising."""
+    """List the manifest numbers in ascending order."""
     names = (path.name.split(".") for path in (directory / "tables").glob("manifest.*.json"))
     return sorted(int(name[1]) for name in names if len(name) == 3 and name[1].isdecimal())
 
 
 def stretches(directory: Path, covered: Mapping[str, int]) -> list[Stretch]:
-    """Everything in journals that no part holds, by file name.
-
-    Raises:
-        FileNotFoundError: a journal was put away meanwhile; ask again.
-    """
+    """Find uncompacted ranges. Raises ``FileNotFoundError`` if a journal is compressed meanwhile."""
     found: dict[str, Stretch] = {}
     for path in sorted((directory / "rows").glob("*.jsonl")):
         with path.open("rb") as file:
@@ -113,7 +103,7 @@ def stretches(directory: Path, covered: Mapping[str, int]) -> list[Stretch]:
 
 
 def identity_of(first_line: bytes) -> str:
-    """What a journal is known by."""
+    """Derive a journal's id from its first line."""
     return hashlib.sha256(first_line).hexdigest()[:16]
 
 
@@ -130,7 +120,7 @@ def _last_line_end(file: BinaryIO, size: int) -> int:
 
 
 def connect(temporary: Path) -> duckdb.DuckDBPyConnection:
-    """An empty database in memory, which spills into ``temporary``.
+    """Open an in-memory DuckDB database that spills to ``temporary``.
 
     Raises:
         UsageError: duckdb is not installed.
@@ -139,7 +129,7 @@ def connect(temporary: Path) -> duckdb.DuckDBPyConnection:
         import duckdb
     except ImportError:
         raise UsageError(
-            "duckdb is not installed; tables need it; run: pip install 'shoal[study]'"
+            "duckdb is not installed. Study tables need it: pip install 'shoal[study]'"
         ) from None
     connection = duckdb.connect()
     connection.execute(f"SET temp_directory = {statements.text(str(temporary))}")
@@ -148,19 +138,18 @@ def connect(temporary: Path) -> duckdb.DuckDBPyConnection:
 
 
 def arrays(connection: duckdb.DuckDBPyConnection, query: str) -> dict[str, np.ndarray]:
-    """What a query gives, column by column; those with NULLs are masked."""
-    # Only enumerated types come as something else, and no table here has one.
+    """Run a query and return its columns, with NULLs masked."""
+    # Only enum columns are not arrays, and no table has one.
     return cast("dict[str, np.ndarray]", connection.execute(query).fetchnumpy())
 
 
 def with_rows(directory: Path, use: Callable[[duckdb.DuckDBPyConnection], T]) -> T:
-    """Call ``use`` with a database that shows all rows of a study: raw ones as ``KIND_rows``, and the
-    views of the reading rule.
+    """Call ``use`` with a connection that has a study's raw ``KIND_rows`` and its views.
 
-    Writers and a compaction may be at work meanwhile.
+    Writers may be active. ``use`` is called again if a compaction removes a file that it reads.
 
     Raises:
-        UsageError: a journal is damaged inside; the text names it and the line.
+        UsageError: A journal is corrupt. The message names the file and line.
     """
     tries = 0
     while True:
@@ -170,7 +159,7 @@ def with_rows(directory: Path, use: Callable[[duckdb.DuckDBPyConnection], T]) ->
                 _show(connection, directory, manifest)
                 return use(connection)
         except (OSError, _io_error()) as error:
-            # A compaction removes the parts it replaced, and may put journals away.
+            # Compaction removes replaced parts and may compress journals.
             moved_on = newest_manifest(directory).number != manifest.number
             gone = isinstance(error, FileNotFoundError)
             tries += 1
@@ -201,16 +190,12 @@ def _show(connection: duckdb.DuckDBPyConnection, directory: Path, manifest: Mani
 def fresh_rows(
     directory: Path, manifest: Manifest
 ) -> Iterator[tuple[duckdb.DuckDBPyConnection, list[Stretch]]]:
-    """A database with what no part holds, as typed tables ``fresh_KIND``, and what it was read from.
-
-    Raises:
-        UsageError: a journal is damaged inside.
-    """
+    """Load uncompacted rows into ``fresh_KIND`` tables. Yield the connection and the ranges read."""
     with tempfile.TemporaryDirectory(prefix="shoal-rows-") as name:
         temporary = Path(name)
         fresh = stretches(directory, manifest.covered)
         copies = [temporary / f"{i}.jsonl" for i in range(len(fresh))]
-        # A copy, because the file may grow under the reader's hands.
+        # Read copies, because the journals may still grow.
         for stretch, copy in zip(fresh, copies, strict=True):
             _copy(stretch, copy)
         connection = connect(temporary)
@@ -252,7 +237,7 @@ def _copy(stretch: Stretch, target: Path) -> None:
         while left > 0:
             block = source.read(min(left, _BLOCK))
             if not block:
-                raise ShoalError(f"{stretch.path}: it became shorter while it was read")
+                raise ShoalError(f"{stretch.path} was truncated while being read.")
             file.write(block)
             left -= len(block)
 
@@ -266,9 +251,8 @@ def _name_damage(fresh: list[Stretch], copies: list[Path]) -> None:
                     decode(line.decode())
                 except ValueError as error:
                     raise UsageError(
-                        f"{stretch.path}, line {number}: not a JSON object ({error}); the file was "
-                        "damaged by something else than shoal; restore it, or remove that line to "
-                        "read the rest"
+                        f"{stretch.path}, line {number}: not a JSON object ({error}). Restore "
+                        "the file, or remove that line to read the rest."
                     ) from None
 
 
@@ -278,7 +262,7 @@ def _lines_before(stretch: Stretch) -> int:
 
 
 def write_whole(path: Path, content: str) -> Path:
-    """A file beside ``path``, on the disk, ready to be renamed or linked to it."""
+    """Write and fsync a temporary file next to ``path``. Compaction cleans up leftovers by name."""
     fresh = path.with_name(f".{path.name}.{os.getpid()}.{os.urandom(4).hex()}")
     try:
         with fresh.open("w") as file:
@@ -299,7 +283,7 @@ def write_rows(
     order: str,
     path: Path,
 ) -> None:
-    """Rows as a parquet file with typed columns; for tables that fit into memory."""
+    """Write in-memory rows to a Parquet file with the given column types."""
     lines = path.with_suffix(".jsonl")
     lines.write_text("".join(json.dumps(row) + "\n" for row in rows))
     types = ", ".join(
@@ -314,7 +298,7 @@ def write_rows(
 
 
 def compress(source: Path, target: Path) -> None:
-    """A gzip copy of a file, on the disk."""
+    """Write and fsync a gzip copy of a file."""
     with source.open("rb") as plain, target.open("wb") as raw:
         with gzip.open(raw, "wb", compresslevel=6) as packed:
             shutil.copyfileobj(plain, packed, _BLOCK)

@@ -1,10 +1,14 @@
-"""What runners of a study write: one journal per runner process, one row per thing that happened.
+"""Write a study runner's journal.
 
-Row kinds (flat JSON, each with ``kind`` and ``time``, seconds since 1970): ``journal`` once at the top of a
-file, so that no two journals are alike; ``trial`` when an attempt at a trial begins; ``eval`` per grid
-point; ``outcome`` when a trial ended; ``search`` when a search did; ``samples`` per-sample outcomes near
-a crossing. ``segment`` is the number of the claim under which the row was written: of two rows about
-the same thing, the one of the larger segment counts.
+Each row is a JSON object with ``time`` (Unix seconds) and a ``kind``:
+    journal: The first row. Its random id identifies the file.
+    trial: An attempt at a trial started.
+    eval: A trial was evaluated at a grid point.
+    outcome: A trial ended.
+    search: A search ended or was paused.
+    samples: Per-sample values near a goal crossing.
+
+``segment`` numbers the claim under which a row was written. Among duplicates, the largest wins.
 """
 
 from __future__ import annotations
@@ -69,23 +73,18 @@ class EvaluationValues(Protocol):
 
 
 class StudyWriter:
-    """The journal of one runner process; its only writer. Rows may come from several threads.
-
-    A runner that comes back under its old name goes on in the same file.
-
-    Args:
-        path: ``rows/RUNNER.jsonl`` in the study's directory; RUNNER of letters, digits, ``_`` and ``-``.
+    """Thread-safe writer of ``rows/RUNNER.jsonl``. A restarted runner appends to its old file.
 
     Raises:
-        UsageError: a runner's name with other characters.
+        UsageError: RUNNER contains characters other than letters, digits, ``_`` and ``-``.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         path = Path(path)
         if path.suffix != ".jsonl" or not RUNNER_NAME.fullmatch(path.stem):
             raise UsageError(
-                f"journal = {path.name!r}; it is a runner's name of letters, digits, _ and -, and "
-                ".jsonl; rename the runner"
+                f"Invalid journal name {path.name!r}. Expected a runner's name (letters, digits, "
+                "_ and -) followed by .jsonl."
             )
         self._journal = Journal(path)
         if path.stat().st_size == 0:
@@ -93,11 +92,10 @@ class StudyWriter:
 
     @property
     def path(self) -> Path:
-        """The file."""
         return self._journal.path
 
     def trial(self, trial: TrialValues, *, attempt: str, engine: str, segment: int = 0) -> None:
-        """An attempt at a trial begins from step 0, or is taken up; from now on it is the one that counts."""
+        """Record that an attempt started or resumed. It supersedes the trial's earlier attempts."""
         search = trial.search
         row: dict[str, object] = {
             "search": str(search),
@@ -124,7 +122,7 @@ class StudyWriter:
         attempt: str,
         segment: int = 0,
     ) -> None:
-        """A grid point was measured. Non-finite values and bounds may be among its metrics."""
+        """Record an evaluation. Metrics may be non-finite or bounds."""
         metrics: dict[str, float] = {}
         bounds: dict[str, str] = {}
         for name, (value, bound) in evaluation.metrics.items():
@@ -149,7 +147,7 @@ class StudyWriter:
         attempt: str,
         segment: int = 0,
     ) -> None:
-        """A trial ended, at ``step``, in one of the outcomes."""
+        """Record that a trial ended at ``step``."""
         row = _of(search, trial, attempt, segment)
         self._append("outcome", {**row, "outcome": str(outcome), "step": int(step)})
 
@@ -163,15 +161,12 @@ class StudyWriter:
         goals: Sequence[Mapping[str, object]] = (),
         segment: int = 0,
     ) -> None:
-        """A search ended or was put aside.
+        """Record that a search ended or was paused.
 
         Args:
-            search: which.
             state: ``done``, ``short`` or ``preempted``.
-            end: h, the step to which its analysis looks; None if that is not known yet.
-            draws: trials drawn.
-            goals: what was found per goal, for convenience; the analysis derives it again.
-            segment: number of the claim.
+            end: The last step that the analysis uses, if known.
+            goals: Results per goal, for information only. The analysis recomputes them.
         """
         row: dict[str, object] = {
             "search": str(search),
@@ -197,14 +192,14 @@ class StudyWriter:
         attempt: str,
         segment: int = 0,
     ) -> None:
-        """Each sample's value of one metric at one grid point, in the data's order."""
+        """Record a metric's per-sample values in dataset order."""
         row = _of(search, trial, attempt, segment)
         values = np.asarray(outcomes).ravel()
         row.update(step=int(step), metric=metric, count=values.size, bits=packed(values))
         self._append("samples", row)
 
     def close(self) -> None:
-        """Close the file. Harmless when called twice."""
+        """Close the file. Safe to call twice."""
         self._journal.close()
 
     def __enter__(self) -> StudyWriter:
@@ -218,7 +213,7 @@ class StudyWriter:
 
 
 def packed(outcomes: np.ndarray) -> str:
-    """Values as base64: a bit for each where all are 0 or 1, else a half float, little-endian."""
+    """Encode values as base64: one bit each if all are 0 or 1, else little-endian float16."""
     if np.isin(outcomes, (0, 1)).all():
         raw = np.packbits(outcomes.astype(bool))
     else:
@@ -227,17 +222,13 @@ def packed(outcomes: np.ndarray) -> str:
 
 
 def packed_bytes(count: int, *, is_zero_one: bool) -> int:
-    """How long :func:`packed` makes so many values."""
+    """Return the encoded length of ``count`` values."""
     raw = -(-count // 8) if is_zero_one else _HALF.itemsize * count
     return 4 * -(-raw // 3)
 
 
 def unpacked(bits: str, count: int) -> np.ndarray:
-    """The inverse of :func:`packed`.
-
-    Returns:
-        ``count`` booleans, or as many half floats.
-    """
+    """Decode the result of :func:`packed` into booleans or float16 values."""
     raw = np.frombuffer(base64.b64decode(bits), dtype=np.uint8)
     if count and len(raw) == 2 * count:
         return raw.view(_HALF)
