@@ -87,7 +87,7 @@ def test_a_torn_line_is_left_out_and_said(make_run) -> None:
     path.write_bytes(path.read_bytes()[:-20])
     run = load_run(made.directory)
     assert len(run.steps) == len(made.steps) - 1
-    assert any("w0.jsonl" in note and "torn" in note for note in run.notes)
+    assert any("w0.jsonl" in note and "incomplete" in note for note in run.notes)
 
 
 def test_broken_documents_become_notes(make_run) -> None:
@@ -102,7 +102,7 @@ def test_broken_documents_become_notes(make_run) -> None:
 
 
 def test_a_directory_that_is_no_run_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"holds none of events\.jsonl"):
+    with pytest.raises(UsageError, match=r"has no events\.jsonl"):
         load_run(tmp_path)
     with pytest.raises(UsageError, match="no such directory"):
         load_run(tmp_path / "nowhere")

@@ -53,7 +53,7 @@ def test_events_are_told_apart_without_colour(make_run) -> None:
 
 def test_an_unknown_panel_is_refused(make_run) -> None:
     run = load_run(make_run(total=64, script=((0.0, "", ("w0",), 0.0),)).directory)
-    with pytest.raises(ValueError, match="name = 'lose'; a panel is one of workers, global_batch"):
+    with pytest.raises(ValueError, match="Unknown panel 'lose'"):
         panel(run, "lose")
 
 

@@ -15,12 +15,13 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from shoal._support.format import format_duration
 from shoal.cli import report as report_verb
 from shoal.errors import UsageError
 from shoal.report import write_run_report
 from shoal.report.panels import PANELS
 from shoal.report.run import load_run
-from shoal.report.wording import clock, decimal, duration, headline
+from shoal.report.wording import clock, decimal, headline
 
 VOID = {"meta", "br", "link", "img", "hr", "input"}
 ALONE = ((0.0, "", ("w0",), 0.0),)
@@ -127,7 +128,7 @@ def test_the_table_of_events_holds_their_numbers(make_run) -> None:
     for event in made.events:
         assert f"{event['workers_before']} → {event['workers_after']}" in table
         assert f"{event['samples']:,}" in table
-        assert duration(event["seconds_without_progress"]) in table
+        assert format_duration(event["seconds_without_progress"]) in table
         assert ", ".join(event["names"]) in table
     assert "0.02 → 0.06" in table
     assert "7 checkpoints" in table
@@ -184,8 +185,8 @@ def test_a_single_step_has_a_page(make_run) -> None:
     made = make_run(total=64, script=ALONE, evaluate=False)
     _, page = read_page(made.directory)
     assert "Trained 64 samples on one worker" in page.texts["headline"]
-    assert "too few steps to tell a rate" in page.texts["wide-panel-throughput"]
-    assert "nothing has been evaluated" in page.texts["wide-panel-scores"]
+    assert "too few steps to measure" in page.texts["wide-panel-throughput"]
+    assert "no evaluations" in page.texts["wide-panel-scores"]
 
 
 def test_light_events_and_strange_values_do_not_break_the_page(make_run) -> None:
@@ -240,11 +241,11 @@ def test_a_directory_that_is_no_run_is_refused_and_stays_untouched(tmp_path: Pat
         (3_599.8, "1 h 0 min"),
         (11_100, "3 h 5 min"),
         (200_000, "2 d 8 h"),
-        (math.nan, "an unknown time"),
+        (math.nan, "?"),
     ],
 )
 def test_durations_in_words(seconds: float, text: str) -> None:
-    assert duration(seconds) == text
+    assert format_duration(seconds) == text
 
 
 def test_numbers_in_words() -> None:
@@ -281,6 +282,6 @@ def test_the_verb_refuses_what_is_no_run_in_one_line(tmp_path: Path) -> None:
     result = verb(str(tmp_path))
     assert result.exit_code == 2
     assert result.stdout == ""
-    assert result.stderr.startswith("shoal report: RUN = ")
+    assert "is not a run directory" in result.stderr
     assert result.stderr.count("\n") == 1
     assert not list(tmp_path.iterdir())

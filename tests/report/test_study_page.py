@@ -218,7 +218,7 @@ def test_censored_searches_are_hollow_and_at_their_end(study: StudyAnalysis):
     assert [r["censored_at"] for r in rows if r["steps"] is None] == [
         s.censored_at for s in censored
     ]
-    assert any("not reached, S is larger" in note for note in notes_of(study))
+    assert any("not reached, so S is larger" in note for note in notes_of(study))
 
 
 def test_the_scatter_shows_every_trial_once(study: StudyAnalysis):
@@ -276,11 +276,11 @@ def test_a_full_study_shows_what_budgets_buy(full: StudyAnalysis, tmp_path: Path
         )
         assert row["best"] == entry.value
     text = write_study_report(full, tmp_path).read_text()
-    assert "nothing is said about the best error" not in text
+    assert "does not measure the best error" not in text
 
 
 def test_a_study_that_stops_says_what_it_cannot(written: Path):
-    assert "nothing is said about the best error a budget buys" in written.read_text()
+    assert "does not measure the best error" in written.read_text()
 
 
 def test_tables_hold_the_numbers(study: StudyAnalysis):
@@ -358,7 +358,7 @@ def test_validation_noise_and_noise_scale_get_their_tables(
     scale = NoiseScale(value=30.0, interval=Interval(20.0, 44.0), bins=(), measurements=40)
     text = write_study_report(more, tmp_path, noise_scales={"sgd": scale}).read_text()
     assert 'id="validation"' in text and 'id="noise-scale"' in text
-    assert "within a decade" in text
+    assert "within a factor of 10" in text
     assert 'id="noise-scale"' not in written.read_text()
 
 

@@ -202,9 +202,9 @@ def test_a_budget_before_anything_was_measured_has_no_value(imported):
     rows = queries.best_error(columns, "val/average_precision", step_budgets={(CNN, "sgd"): [100]})
     assert len(rows) == 8
     assert all(math.isnan(row.value) and row.trial is None and row.step is None for row in rows)
-    with pytest.raises(UsageError, match="both or none"):
+    with pytest.raises(UsageError, match="not both"):
         queries.best_error(columns, "val/average_precision")
-    with pytest.raises(UsageError, match="the archive has test/"):
+    with pytest.raises(UsageError, match="archive has test/"):
         queries.load_columns(imported[0], ["val/accuracy"])
 
 
@@ -329,7 +329,7 @@ def test_broken_trials_are_named_and_the_rest_imported(directory, tmp_path):
     named = {problem.path.removeprefix(f"{source}/{CNN}/sgd/8/") for problem in report.problems}
     expected = {f"{trial}/{name}" for trial, (name, _) in enumerate(broken, start=1)}
     assert named == expected
-    left_out = [p.path for p in report.problems if p.reason.endswith("trial left out")]
+    left_out = [p.path for p in report.problems if p.reason.endswith("trial skipped")]
     assert len(left_out) == len(set(left_out)) == len(broken)
     assert report.trials == 40 - len(broken)
     stored = json.loads((tmp_path / "out" / "tables" / "import.json").read_text())
@@ -383,7 +383,7 @@ def test_a_last_row_that_was_cut_off_is_named_and_the_others_imported(tmp_path, 
     report = import_archive(tmp_path / "a", tmp_path / "out")
     (problem,) = report.problems
     assert problem.path == str(place / "0" / "measurements.csv")
-    assert "cut off" in problem.reason and "the others imported" in problem.reason
+    assert "cut off" in problem.reason and "line skipped" in problem.reason
     (data,) = read_archive(tmp_path / "out")
     (evaluation,) = data.curves[0].evaluations
     assert evaluation.step == 0
@@ -417,13 +417,13 @@ def test_nothing_to_import(tmp_path, imported, directory):
     (tmp_path / "a").mkdir()
     with pytest.raises(UsageError, match=r"study\.json"):
         import_archive(tmp_path / "a", tmp_path / "out")
-    with pytest.raises(UsageError, match="it exists"):
+    with pytest.raises(UsageError, match="already exists"):
         import_archive(directory, imported[0])
     assert not (tmp_path / "out").exists()
     (tmp_path / "half" / "tables.partial").mkdir(parents=True)
-    with pytest.raises(UsageError, match="cut off"):
+    with pytest.raises(UsageError, match="interrupted"):
         import_archive(directory, tmp_path / "half")
-    with pytest.raises(UsageError, match="import one there"):
+    with pytest.raises(UsageError, match="shoal study import"):
         queries.load_columns(tmp_path)
 
 

@@ -295,7 +295,7 @@ def test_plain_csv_round_trip(study, tmp_path):
     again = read_archive(tmp_path / "again", "study")
     assert list(again.searches) == [OTHER, KEY]
     same(study, again)
-    with pytest.raises(UsageError, match="it has a evaluations"):
+    with pytest.raises(UsageError, match="has a evaluations"):
         export_csv(tmp_path / "study", tmp_path / "csv")
 
 
@@ -390,7 +390,7 @@ def test_an_outcome_that_nobody_knows_is_refused(tmp_path):
         (tmp_path / "trials.csv").write_text(
             TRIALS.replace("diverged", "failed").replace("outcome", column)
         )
-        with pytest.raises(UsageError, match=rf"trials\.csv, line .*{column} = 'failed'.*crashed"):
+        with pytest.raises(UsageError, match=rf"trials\.csv, line .*{column} 'failed'.*crashed"):
             import_csv(tmp_path, tmp_path / "out")
 
 
@@ -438,5 +438,5 @@ def test_broken_trials_csv_is_named(tmp_path):
     (tmp_path / "trials.csv").write_text("trial,global_batch,p_lr\n1,8,0.1\n2,8,high\n")
     with pytest.raises(UsageError, match=r"trials\.csv, line 3: .*high"):
         import_csv(tmp_path, tmp_path / "out")
-    with pytest.raises(UsageError, match=r"evaluations\.csv; there is no such file"):
+    with pytest.raises(UsageError, match=r"evaluations\.csv: no such file"):
         import_csv(tmp_path / "none", tmp_path / "out")

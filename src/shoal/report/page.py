@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
+from shoal._support.format import format_duration
 from shoal._support.names import format_csv
 from shoal.report.columns import COLUMNS, Row, number
 from shoal.report.figures import overview
@@ -22,7 +23,7 @@ from shoal.report.html import (
 )
 from shoal.report.run import MEMBERSHIP, Run, load_run
 from shoal.report.series import sample_range
-from shoal.report.wording import clock, count, decimal, duration, headline
+from shoal.report.wording import clock, count, decimal, headline
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -82,7 +83,7 @@ def event_title(row: Row) -> str:
     if math.isfinite(number(row.get("at"))):
         text += f", sample {count(number(row['at']))}"
     pause = number(row.get("seconds_without_progress"))
-    return text + (f", {duration(pause)} without progress" if math.isfinite(pause) else "")
+    return text + (f", {format_duration(pause)} without progress" if math.isfinite(pause) else "")
 
 
 def steps_csv(run: Run) -> str:
@@ -132,7 +133,7 @@ def _event(row: Row) -> dict[str, str]:
         "global_batch": count(number(row.get("global_batch"))),
         "lr": f"{decimal(lr)} → {decimal(target)}" if moves else decimal(lr),
         "ramp_end": count(number(row.get("ramp_end_step"))),
-        "pause": duration(pause) if math.isfinite(pause) else "–",
+        "pause": format_duration(pause) if math.isfinite(pause) else "–",
     }
 
 

@@ -24,7 +24,6 @@ RAMP = "#f2b134"
 class Panel:
     name: str
     title: str
-    unit: str
     height: float
     draw: Callable[[Axes, Run], None]
 
@@ -83,7 +82,7 @@ def _draw_lr(axes: Axes, run: Run) -> None:
     lr, target = run.steps.lr, run.steps.lr_target
     for place, (begin, end) in enumerate(ramps(run)):
         axes.axvspan(begin, end, color=RAMP, alpha=0.22, linewidth=0, gid=f"ramp-{place}")
-    axes.plot(*thin(*held(run, lr)), color=INK, linewidth=1.8, label="in force", zorder=2.1)
+    axes.plot(*thin(*held(run, lr)), color=INK, linewidth=1.8, label="actual", zorder=2.1)
     axes.plot(
         *thin(*held(run, target)),
         color="#b07d12",
@@ -279,9 +278,7 @@ def _draw_rounds(axes: Axes, run: Run) -> None:
 
 _NAMED_LEADERS = 6
 
-LED = Panel(
-    name="rounds", title="Leaders", unit="score of each round", height=1.1, draw=_draw_rounds
-)
+LED = Panel(name="rounds", title="Leaders", height=1.1, draw=_draw_rounds)
 
 
 def panels_of(run: Run) -> tuple[Panel, ...]:
@@ -291,21 +288,19 @@ def panels_of(run: Run) -> tuple[Panel, ...]:
 
 
 PANELS = (
-    Panel(name="workers", title="Workers", unit="", height=0.85, draw=_draw_workers),
+    Panel(name="workers", title="Workers", height=0.85, draw=_draw_workers),
     Panel(
         name="global_batch",
         title="Global batch",
-        unit="samples",
         height=0.85,
         draw=_draw_global_batch,
     ),
-    Panel(name="lr", title="Learning rate", unit="", height=1.15, draw=_draw_lr),
-    Panel(name="loss", title="Training loss", unit="", height=1.5, draw=_draw_loss),
-    Panel(name="scores", title="Evaluation", unit="", height=1.05, draw=_draw_scores),
+    Panel(name="lr", title="Learning rate", height=1.15, draw=_draw_lr),
+    Panel(name="loss", title="Training loss", height=1.5, draw=_draw_loss),
+    Panel(name="scores", title="Evaluation", height=1.05, draw=_draw_scores),
     Panel(
         name="throughput",
         title="Samples per second",
-        unit="",
         height=0.9,
         draw=_draw_throughput,
     ),

@@ -4,6 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from shoal._support.format import format_bytes
 from shoal.report.html import PageFigure
 from shoal.report.marks import FAINT, MARKS
 from shoal.report.study_style import (
@@ -131,17 +132,8 @@ def _lines(runs: Runs, metric: str) -> dict[str, list[Row]]:
     return found
 
 
-def bytes_in_words(value: float, _: object = None) -> str:
-    """Bytes in decimal units.
-
-    Example:
-        >>> bytes_in_words(1_560_000.0), bytes_in_words(12.0)
-        ('1.56 MB', '12 B')
-    """
-    for unit, scale in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if value >= scale:
-            return f"{value / scale:.3g} {unit}"
-    return f"{value:.0f} B"
+def bytes_in_words(value: float, _position: object = None) -> str:
+    return format_bytes(value, decimal=True)
 
 
 def idle_figure(runs: Runs) -> PageFigure:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from shoal._support.format import format_duration
 from shoal._support.fs import write_json
 from shoal.report.html import (
     PageTable,
@@ -20,7 +21,7 @@ from shoal.report.simulation_figures import (
     metric_of,
     models_of,
 )
-from shoal.report.wording import count, decimal, duration
+from shoal.report.wording import count, decimal
 from shoal.simulation.record import SIMULATED, SimulatedRun
 
 _LIMITS = (
@@ -61,7 +62,7 @@ def summary_lines(runs: Runs) -> list[str]:
 
 
 def _sentence(run: SimulatedRun, metric: str) -> str:
-    parts = [f"{count(run.used)} samples in {duration(run.virtual_seconds)} of virtual time"]
+    parts = [f"{count(run.used)} samples in {format_duration(run.virtual_seconds)} of virtual time"]
     parts.append(f"{100 * run.idle_share:.1f} % idle")
     parts.append(f"{bytes_in_words(sum(run.counted_bytes.values()))} sent")
     models = models_of(run)
@@ -87,7 +88,7 @@ def cost_table(runs: Runs) -> PageTable:
         [
             name,
             count(run.used),
-            duration(run.virtual_seconds),
+            format_duration(run.virtual_seconds),
             f"{100 * run.waiting_share:.2f} %",
             f"{100 * run.exchange_share:.2f} %",
             count(run.rounds),
@@ -183,7 +184,7 @@ def _reached_tables(runs: Runs) -> list[PageTable]:
             name,
             model.replace("_", " "),
             _or_dash(found.samples, count),
-            _or_dash(found.virtual_seconds, duration),
+            _or_dash(found.virtual_seconds, format_duration),
             _or_dash(found.bytes, bytes_in_words),
         ]
         for name, run in runs.items()
@@ -204,8 +205,8 @@ def _reached_tables(runs: Runs) -> list[PageTable]:
     ]
 
 
-def _or_dash(value: float | None, words: object) -> str:
-    return "–" if value is None else words(value)  # type: ignore[operator]
+def _or_dash(value: float | None, format_value: Callable[[float], str]) -> str:
+    return "–" if value is None else format_value(value)
 
 
 def _mean(values: Sequence[float], unit: str) -> str:

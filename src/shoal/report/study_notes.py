@@ -76,7 +76,7 @@ def plan_rows(study: StudyAnalysis) -> list[tuple[str, str]]:
         ("goals", goals),
         ("feasible trials per search", count(budget.feasible)),
         ("draw limit", count(budget.draws)),
-        ("most steps", count(budget.steps)),
+        ("max steps", count(budget.steps)),
         ("training length", "the full budget" if budget.full else f"{budget.kappa:g} × S"),
         ("searches", count(len(searches))),
         ("trials drawn", count(sum(len(s.trials) for s in study.main.summaries))),

@@ -143,7 +143,7 @@ def comparison_figure(goals: Mapping[str, GoalAnalysis], *, name: str) -> PageFi
             )
     return PageFigure(
         name=name,
-        title="Normalised",
+        title="Normalized curves",
         caption=(
             "S divided by its curve's minimum samples: the fitted E_min, or B × S at the "
             "smallest batch if there is no usable fit (the CSV says which). The dashed line is "

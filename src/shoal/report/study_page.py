@@ -60,19 +60,9 @@ def write_study_report(
     *,
     noise_scales: Mapping[str, NoiseScale] | None = None,
 ) -> Path:
-    """Write ``report.html``, and under ``figures/`` each figure as SVG with its table as CSV beside it.
+    """Write ``report.html`` and ``figures/``, and return the path of the page.
 
-    Args:
-        study: what :func:`shoal.study.analysis.results.analyse` returned.
-        out_dir: made if it is not there; files of the same names are replaced, each at once.
-        noise_scales: by curve, where a replay measured them.
-
-    Returns:
-        The page. It needs no other file.
-
-    Raises:
-        UsageError: matplotlib or jinja2 is not installed.
-        OSError: it cannot be written.
+    ``noise_scales`` maps curves to their measured gradient noise scale.
     """
     require_packages()
     directory = Path(out_dir)

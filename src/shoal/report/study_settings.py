@@ -149,7 +149,7 @@ def _draw_optima(goal: GoalAnalysis, curve: str, width: float) -> Figure:
             rising = monotone(points)
             span = np.geomspace(batches[0], batches[-1], 60)
             one.plot(
-                span, [rising.at(b) for b in span], color=INK, linewidth=1.2, label="never falling"
+                span, [rising.at(b) for b in span], color=INK, linewidth=1.2, label="monotone fit"
             )
         title(one, name)
         power_axis(one, "x", batches)

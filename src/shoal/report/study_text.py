@@ -159,15 +159,15 @@ def fit_table(goal: GoalAnalysis) -> PageTable:
         )
     return PageTable(
         id="fit",
-        title="The trade-off",
+        title="Trade-off fit",
         head=[
             "Curve",
             "S_min",
             "E_min (samples)",
             "B_crit",
             "Perfect to",
-            "Worth to",
-            "Nothing beyond",
+            "Worthwhile to",
+            "No gain beyond",
             "Observed: perfect to",
             "Observed: minimum from",
             "Spread of ln S",
@@ -242,7 +242,7 @@ def comparison_table(goal: GoalAnalysis) -> PageTable:
     return PageTable(
         id="comparison",
         title="Comparison of curves",
-        head=["Curves", "What", "Ratio", "95 % interval", "Verdict"],
+        head=["Curves", "Quantity", "Ratio", "95 % interval", "Verdict"],
         rows=rows,
         note=(
             "Different: the 95 % interval excludes 1. Equivalent: the 90 % interval is within 1/1.25 to 1.25. "
@@ -327,15 +327,15 @@ def edge_table(goal: GoalAnalysis) -> PageTable:
     ]
     return PageTable(
         id="edges",
-        title="Ranges",
+        title="Search ranges",
         head=[
             "Curve",
             "Batch",
             "Parameter",
-            "Place",
+            "Position",
             "Median of the best",
             "Insensitive",
-            "Trials there",
+            "Trials at goal",
         ],
         rows=rows,
         note=(

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from shoal._support.format import format_duration
 from shoal.report.columns import Row, number
 from shoal.report.run import Run
 
@@ -24,24 +25,6 @@ def decimal(value: float, digits: int = 4) -> str:
         return "–"
     text = f"{value:,.{digits}g}" if value == 0 or abs(value) >= 1e-3 else f"{value:.{digits - 1}g}"
     return f"{value:,.0f}" if "e+" in text and abs(value) < 1e15 else text
-
-
-def duration(seconds: float) -> str:
-    """A span of time in its two largest units: ``0.34 s``, ``2 min 51 s``, ``3 h 5 min``."""
-    if not math.isfinite(seconds):
-        return "an unknown time"
-    if seconds < 9.95:
-        return f"{seconds:.2f} s" if seconds < 1 else f"{seconds:.1f} s"
-    whole = round(seconds)
-    if whole < 60:
-        return f"{whole} s"
-    if whole < 3600:
-        return f"{whole // 60} min {whole % 60} s"
-    minutes = round(seconds / 60)
-    if minutes < 24 * 60:
-        return f"{minutes // 60} h {minutes % 60} min"
-    hours = round(seconds / 3600)
-    return f"{hours // 24} d {hours % 24} h"
 
 
 def clock(seconds: float) -> str:
@@ -102,7 +85,7 @@ def headline(run: Run) -> str:
     parts = [_trained(run), _changed(run), _used(run)]
     pause = longest_pause(run)
     if math.isfinite(pause):
-        parts.append(f"longest time without progress {duration(pause)}")
+        parts.append(f"longest time without progress {format_duration(pause)}")
     score = final_score(run)
     if score:
         parts.append(f"{score[0]} {decimal(score[1], 3)}")
@@ -120,7 +103,7 @@ def _trained(run: Run) -> str:
     who = f" on {low} to {high} workers" if low != high else f" on {high} workers"
     who = {0: "", 1: " on one worker"}.get(high, who)
     verb = "Trained" if run.finished else "Trained so far:"
-    return f"{verb} {many} samples{who} in {duration(run.seconds)}"
+    return f"{verb} {many} samples{who} in {format_duration(run.seconds)}"
 
 
 def _first_size(run: Run) -> float:

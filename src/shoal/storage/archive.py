@@ -1,9 +1,7 @@
-"""The released layout in: an archive of measurements becomes parquet tables that any DuckDB can query.
+"""Import an archive of measurements as Parquet tables.
 
-Everything is read as it is: directories named by integers and sorted as such, columns that some files
-lack, trials that are INCOMPLETE, ``train_steps`` 0. What is broken is named and the rest imported.
-:mod:`shoal.study.archive.export` writes the layout, :mod:`shoal.storage.queries` analyses the tables,
-``shoal.study.analysis.tables.read_archive`` gives them to the study's analysis.
+Missing columns, INCOMPLETE trials and ``train_steps = 0`` are accepted. Broken files are reported
+and skipped. See :mod:`shoal.storage.archive_layout` for the format.
 """
 
 from __future__ import annotations
@@ -19,11 +17,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from shoal._support.fs import write_json
 from shoal.errors import ShoalError, UsageError
 from shoal.storage import archive_views
 from shoal.storage.archive_layout import Problem, SearchFolder, find_searches
-from shoal.storage.statements import text
-from shoal.storage.store import connect, write_rows, write_whole
+from shoal.storage.statements import read_parts
+from shoal.storage.store import connect, write_parquet, write_rows
 
 _SHARES_PER_PROCESS = 4
 _LEAST_SHARE = 5000  # trials; for fewer, starting a process takes longer than reading them
@@ -86,7 +85,7 @@ def finish(tables: Path, report: ArchiveReport) -> None:
         "values": report.values,
         "problems": [problem._asdict() for problem in report.problems],
     }
-    write_whole(tables / "import.json", json.dumps(facts, indent=1)).rename(tables / "import.json")
+    write_json(tables / "import.json", facts, indent=1)
 
 
 @contextlib.contextmanager
@@ -181,12 +180,8 @@ def _write_trials(tables: Path, temporary: Path, problems: Sequence[Problem]) ->
         raise UsageError(
             f"The archive has no readable trial{said}. Restore its files or pass another directory."
         )
-    listed = ", ".join(text(str(part)) for part in parts)
-    target = text(str(tables / "trials.parquet"))
+    query = f"{read_parts([str(part) for part in parts])} ORDER BY place"
     with connect(temporary) as connection:
-        connection.execute(
-            f"COPY (SELECT * FROM read_parquet([{listed}]) ORDER BY place) TO {target} "
-            "(FORMAT parquet, COMPRESSION zstd)"
-        )
+        write_parquet(connection, query, tables / "trials.parquet")
     for part in parts:
         part.unlink()

@@ -19,10 +19,10 @@ from shoal.storage import measurements
 from shoal.storage.archive_layout import Metadata, Problem, read_metadata, said
 from shoal.storage.archive_views import TRIAL_COLUMNS
 from shoal.storage.statements import quoted, text
-from shoal.storage.store import connect, write_rows
+from shoal.storage.store import connect, fetch_count, write_parquet, write_rows
 
 if TYPE_CHECKING:
-    import duckdb
+    pass
 
 BATCH_BYTES = 24 << 20
 MEMORY_LIMIT = "500MB"
@@ -167,7 +167,7 @@ class Share:
             self.values += self._count(value if metric in names else None)
         query = f"SELECT {', '.join(columns)} FROM lines l{joins} ORDER BY l.place, l.step"
         self.evaluations += self._count("l.place")
-        _copy(self._connection, query, path)
+        write_parquet(self._connection, query, path)
 
     def _load_bounds(self, trials: list[Found]) -> set[str]:
         """Load the table ``bounds`` and return the metrics in it."""
@@ -186,8 +186,7 @@ class Share:
     def _count(self, column: str | None) -> int:
         if column is None:
             return 0
-        row = self._connection.execute(f"SELECT count({column}) FROM lines l").fetchone()
-        return int(row[0]) if row else 0
+        return fetch_count(self._connection, f"SELECT count({column}) FROM lines l")
 
     def _write_trials(self, trials: list[Found], path: Path) -> None:
         rows: list[dict[str, object]] = []
@@ -229,10 +228,6 @@ def _read_bounds(path: Path) -> tuple[list[tuple[int, str, float]], bool]:
     whole, end, cut = content.rpartition("\n")
     rows = csv.reader((whole + end).splitlines()[1:])
     return [(int(step), metric, float(value)) for step, metric, value, _ in rows], not cut
-
-
-def _copy(connection: duckdb.DuckDBPyConnection, query: str, path: Path) -> None:
-    connection.execute(f"COPY ({query}) TO {text(str(path))} (FORMAT parquet, COMPRESSION zstd)")
 
 
 def _errors() -> tuple[type[Exception], ...]:

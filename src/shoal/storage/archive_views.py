@@ -138,8 +138,8 @@ SELECT {keys}, e.* EXCLUDE (place) FROM evaluation_rows e {joins};
 CREATE OR REPLACE VIEW evaluations AS
 {long};
 
--- Steps to a goal of every search that reached it: first strict crossing over all COMPLETE trials, or the
--- first so many of them by id; of equal steps the lowest id.
+-- The first step strictly below the goal, per search that reached it. Uses all COMPLETE trials, or
+-- the first first_complete of them by id. Ties go to the lowest id.
 CREATE OR REPLACE MACRO steps_to_result(of_metric, goal, first_complete := NULL) AS TABLE
 WITH feasible AS (
     SELECT study, curve, global_batch, repeat, trial,

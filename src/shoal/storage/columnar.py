@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from shoal._support.journal import without_writer
 from shoal.storage import statements, store
-from shoal.storage.store import Manifest, Stretch
+from shoal.storage.store import Manifest, Stretch, write_parquet
 
 if TYPE_CHECKING:
     import duckdb
@@ -101,8 +101,7 @@ def _write_parts(
     written: set[str] = set()
     try:
         for kind in statements.KINDS:
-            found = connection.execute(f"SELECT count(*) FROM fresh_{kind}").fetchone()
-            rows = int(found[0]) if found else 0
+            rows = store.fetch_count(connection, f"SELECT count(*) FROM fresh_{kind}")
             if rows == 0:
                 continue
             total += rows
@@ -120,14 +119,6 @@ def _write_parts(
         raise
     covered = {**before.covered, **{stretch.identity: stretch.end for stretch in fresh}}
     return Manifest(number=before.number + 1, covered=covered, parts=parts), total
-
-
-def write_parquet(connection: duckdb.DuckDBPyConnection, query: str, path: Path) -> None:
-    """Write a query's rows to a Parquet file and fsync it."""
-    target = statements.text(str(path))
-    connection.execute(f"COPY ({query}) TO {target} (FORMAT parquet, COMPRESSION zstd)")
-    with path.open("rb") as file:
-        os.fsync(file.fileno())
 
 
 def _commit(directory: Path, manifest: Manifest) -> bool:

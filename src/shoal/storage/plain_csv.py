@@ -29,7 +29,7 @@ from shoal.storage.archive import ArchiveReport, finish, fresh_tables
 from shoal.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, Problem
 from shoal.storage.csv_rows import form_of, has_end, rows_of, write_plain
 from shoal.storage.statements import quoted, text
-from shoal.storage.store import connect, with_rows, write_rows
+from shoal.storage.store import connect, fetch_count, with_rows, write_rows
 
 if TYPE_CHECKING:
     import duckdb
@@ -116,7 +116,7 @@ def import_csv(directory: str | os.PathLike[str], out: str | os.PathLike[str]) -
         report = ArchiveReport(
             searches=len(keys),
             trials=len(trials),
-            evaluations=_one(connection, "SELECT count(*) FROM grid"),
+            evaluations=fetch_count(connection, "SELECT count(*) FROM grid"),
             values=values,
             problems=problems,
         )
@@ -171,7 +171,7 @@ def _load(
             )
     except (duckdb.ConversionException, duckdb.InvalidInputException) as error:
         raise UsageError(f"{path}: {str(error).splitlines()[0]}") from None
-    bad = _one(
+    bad = fetch_count(
         connection, "SELECT count(*) FROM grid WHERE step IS NULL OR step < 0 OR trial IS NULL"
     )
     if bad:
@@ -377,9 +377,4 @@ def _write_evaluations(
         f"count(*) FILTER ({quoted(n)} IS NOT NULL OR {quoted(n + archive_views.KIND)} IS NOT NULL)"
         for n in metrics
     )
-    return _one(connection, f"SELECT {counted} FROM grid")
-
-
-def _one(connection: duckdb.DuckDBPyConnection, query: str) -> int:
-    row = connection.execute(query).fetchone()
-    return int(row[0]) if row else 0
+    return fetch_count(connection, f"SELECT {counted} FROM grid")

@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import numpy as np
 
@@ -24,17 +24,7 @@ from shoal.storage import archive_views
 from shoal.storage.archive_layout import COMPLETE
 from shoal.storage.statements import listed, quoted, text
 from shoal.storage.store import arrays, connect
-
-
-class GoalValues(Protocol):
-    """A goal; ``shoal.trials.records.Goal`` is one."""
-
-    @property
-    def metric(self) -> str: ...
-    @property
-    def value(self) -> float: ...
-    @property
-    def larger_is_better(self) -> bool: ...
+from shoal.trials.records import Goal
 
 
 class SearchRow(NamedTuple):
@@ -187,7 +177,7 @@ def _nan_where_missing(column: np.ndarray) -> np.ndarray:
 
 def steps_to_result(
     columns: Columns,
-    goal: GoalValues | Mapping[tuple[str, str], GoalValues],
+    goal: Goal | Mapping[tuple[str, str], Goal],
     *,
     first_n_complete: int | None = None,
     where: Mapping[str, float] | None = None,

@@ -122,12 +122,12 @@ def quoted(name: str) -> str:
 
 
 RULES = """
--- The attempt that counts: of the trial's newest row. Attempts are never mixed.
+-- Use only the newest attempt at each trial. Attempts are never mixed.
 CREATE OR REPLACE VIEW chosen_attempts AS
 SELECT * FROM trial_rows
 QUALIFY row_number() OVER (PARTITION BY search, trial ORDER BY segment DESC, time DESC, attempt) = 1;
 
--- One row per grid point of it: of the largest segment.
+-- One row per grid point, from the largest segment.
 CREATE OR REPLACE VIEW grid_points AS
 SELECT eval_rows.* FROM eval_rows SEMI JOIN chosen_attempts USING (search, trial, attempt)
 QUALIFY row_number() OVER (PARTITION BY search, trial, step ORDER BY segment DESC, time DESC) = 1;
@@ -141,7 +141,7 @@ SELECT c.search, c.curve, c.global_batch, c.repeat, c.trial, c.address, c.attemp
        o.outcome, o.step AS end_step, c.unit, c.parameters
 FROM chosen_attempts c LEFT JOIN newest_outcomes o USING (search, trial);
 
--- kind: '=' measured, '>=' the true value is no less, 'nan', 'inf', '-inf' (value is then NULL).
+-- kind: '=' measured, '>=' lower bound, 'nan', 'inf', '-inf' (value is then NULL).
 CREATE OR REPLACE VIEW evaluations AS
 SELECT t.search, t.curve, t.global_batch, t.repeat, t.trial, t.attempt, g.step,
        m.key AS metric, m.value AS value, coalesce(g.kinds[m.key], '=') AS kind, g.diverged

@@ -289,11 +289,8 @@ def write_rows(
     types = ", ".join(
         f"{statements.text(name)}: {statements.text(kind)}" for name, kind in columns.items()
     )
-    connection.execute(
-        f"COPY (SELECT * FROM read_json({statements.text(str(lines))}, format = 'newline_delimited', "
-        f"columns = {{{types}}}) ORDER BY {order}) TO {statements.text(str(path))} "
-        "(FORMAT parquet, COMPRESSION zstd)"
-    )
+    source = f"{statements.text(str(lines))}, format = 'newline_delimited', columns = {{{types}}}"
+    write_parquet(connection, f"SELECT * FROM read_json({source}) ORDER BY {order}", path)
     lines.unlink()
 
 
@@ -304,3 +301,16 @@ def compress(source: Path, target: Path) -> None:
             shutil.copyfileobj(plain, packed, _BLOCK)
         raw.flush()
         os.fsync(raw.fileno())
+
+
+def write_parquet(connection: duckdb.DuckDBPyConnection, query: str, path: Path) -> None:
+    """Write a query's rows to a Parquet file and fsync it."""
+    target = statements.text(str(path))
+    connection.execute(f"COPY ({query}) TO {target} (FORMAT parquet, COMPRESSION zstd)")
+    with path.open("rb") as file:
+        os.fsync(file.fileno())
+
+
+def fetch_count(connection: duckdb.DuckDBPyConnection, query: str) -> int:
+    """Run a query that yields one integer."""
+    return int(connection.execute(query).fetchall()[0][0])

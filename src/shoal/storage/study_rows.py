@@ -20,56 +20,17 @@ import secrets
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Protocol
 
 import numpy as np
 
 from shoal._support.journal import Journal
 from shoal.errors import UsageError
+from shoal.trials.records import Evaluation, SearchKey, Trial
 
 _HALF = np.dtype("<f2")
 _LARGEST_HALF = 65504.0
 
 RUNNER_NAME = re.compile(r"[A-Za-z0-9_-]+")
-
-
-class SearchName(Protocol):
-    """Names a search; ``shoal.trials.records.SearchKey`` is one. ``str`` of it is its name in rows."""
-
-    @property
-    def curve(self) -> str: ...
-    @property
-    def global_batch(self) -> int: ...
-    @property
-    def repeat(self) -> int: ...
-
-
-class TrialValues(Protocol):
-    """A trial; ``shoal.trials.records.Trial`` is one."""
-
-    @property
-    def search(self) -> SearchName: ...
-    @property
-    def id(self) -> int: ...
-    @property
-    def unit(self) -> Sequence[float]: ...
-    @property
-    def parameters(self) -> Mapping[str, float]: ...
-    @property
-    def seed(self) -> int: ...
-    @property
-    def address(self) -> str: ...
-
-
-class EvaluationValues(Protocol):
-    """What was measured at a grid point; ``shoal.trials.records.Evaluation`` is one."""
-
-    @property
-    def step(self) -> int: ...
-    @property
-    def metrics(self) -> Mapping[str, tuple[float, str]]: ...
-    @property
-    def diverged(self) -> bool: ...
 
 
 class StudyWriter:
@@ -94,7 +55,7 @@ class StudyWriter:
     def path(self) -> Path:
         return self._journal.path
 
-    def trial(self, trial: TrialValues, *, attempt: str, engine: str, segment: int = 0) -> None:
+    def trial(self, trial: Trial, *, attempt: str, engine: str, segment: int = 0) -> None:
         """Record that an attempt started or resumed. It supersedes the trial's earlier attempts."""
         search = trial.search
         row: dict[str, object] = {
@@ -115,9 +76,9 @@ class StudyWriter:
 
     def evaluation(
         self,
-        search: SearchName | str,
+        search: SearchKey | str,
         trial: int,
-        evaluation: EvaluationValues,
+        evaluation: Evaluation,
         *,
         attempt: str,
         segment: int = 0,
@@ -139,7 +100,7 @@ class StudyWriter:
 
     def outcome(
         self,
-        search: SearchName | str,
+        search: SearchKey | str,
         trial: int,
         outcome: str,
         step: int,
@@ -153,7 +114,7 @@ class StudyWriter:
 
     def search(
         self,
-        search: SearchName,
+        search: SearchKey,
         state: str,
         *,
         end: int | None,
@@ -183,7 +144,7 @@ class StudyWriter:
 
     def samples(
         self,
-        search: SearchName | str,
+        search: SearchKey | str,
         trial: int,
         step: int,
         metric: str,
@@ -235,5 +196,5 @@ def unpacked(bits: str, count: int) -> np.ndarray:
     return np.unpackbits(raw, count=count).astype(bool)
 
 
-def _of(search: SearchName | str, trial: int, attempt: str, segment: int) -> dict[str, object]:
+def _of(search: SearchKey | str, trial: int, attempt: str, segment: int) -> dict[str, object]:
     return {"search": str(search), "trial": trial, "attempt": attempt, "segment": segment}
