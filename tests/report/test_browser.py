@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 
 from shoal.report import write_run_report
-from shoal.report.panels import PANELS
+from shoal.report.figures import PANELS
 
 pytestmark = pytest.mark.browser
 

@@ -10,9 +10,15 @@ import numpy as np
 import pytest
 
 from shoal.errors import UsageError
-from shoal.report.columns import count_samples, number
-from shoal.report.run import load_run
-from shoal.report.series import held, ramps, sample_range, smoothed, thin, throughput
+from shoal.report.run import count_samples, load_run, to_float
+from shoal.report.series import (
+    compute_throughput,
+    downsample,
+    find_ramps,
+    sample_range,
+    smooth,
+    to_step_plot,
+)
 
 
 def step(begin: int, end: int, epoch: int = 0) -> dict:
@@ -45,9 +51,9 @@ def test_rows_without_positions_say_nothing_about_samples() -> None:
 
 
 def test_numbers_are_read_and_everything_else_is_nan() -> None:
-    assert number(3) == 3.0
-    assert number("inf") == math.inf
-    assert all(math.isnan(number(value)) for value in (None, True, "3", [], "nan"))
+    assert to_float(3) == 3.0
+    assert to_float("inf") == math.inf
+    assert all(math.isnan(to_float(value)) for value in (None, True, "3", [], "nan"))
 
 
 def test_only_the_committed_lineage_counts(make_run) -> None:
@@ -111,7 +117,7 @@ def test_a_directory_that_is_no_run_is_refused(tmp_path: Path) -> None:
 def test_held_keeps_the_corners_and_nothing_else(make_run) -> None:
     made = make_run()
     run = load_run(made.directory)
-    x, y = held(run, run.steps.workers)
+    x, y = to_step_plot(run, run.steps.workers)
     assert y.tolist() == [1, 1, 3, 3, 4, 4, 3, 3, 2, 2]
     corners = [event["samples"] for event in made.events]
     assert x[0::2].tolist() == [0, *corners]
@@ -121,7 +127,7 @@ def test_held_keeps_the_corners_and_nothing_else(make_run) -> None:
 def test_ramps_begin_at_joins_and_end_where_the_target_is_reached(make_run) -> None:
     made = make_run()
     run = load_run(made.directory)
-    found = ramps(run)
+    found = find_ramps(run)
     joins = [event for event in made.events if event["kind"] == "join"]
     assert [begin for begin, _ in found] == [event["samples"] for event in joins]
     for (_, end), event in zip(found, joins, strict=True):
@@ -133,7 +139,7 @@ def test_thin_keeps_spikes_and_ends() -> None:
     y = np.sin(x / 9_000)
     y[71_234] = 50.0
     y[500:700] = np.nan
-    thin_x, thin_y = thin(x, y, 1_000)
+    thin_x, thin_y = downsample(x, y, 1_000)
     assert len(thin_x) <= 1_100
     assert 50.0 in thin_y
     assert thin_x[0] == 0.0
@@ -142,7 +148,7 @@ def test_thin_keeps_spikes_and_ends() -> None:
 
 def test_smoothed_is_a_mean_of_the_finite_values() -> None:
     values = np.array([1.0, 2.0, np.nan, 4.0, np.inf, np.nan, np.nan, np.nan])
-    mean = smoothed(values, 3)
+    mean = smooth(values, 3)
     assert mean[:5].tolist() == [1.5, 1.5, 3.0, 4.0, 4.0]
     assert np.isnan(mean[6])
 
@@ -150,7 +156,7 @@ def test_smoothed_is_a_mean_of_the_finite_values() -> None:
 def test_throughput_is_samples_over_time(make_run) -> None:
     made = make_run(total=6_400, script=((0.0, "", ("w0",), 0.0),), evaluate=False)
     run = load_run(made.directory)
-    _, rate = throughput(run)
+    _, rate = compute_throughput(run)
     assert rate == pytest.approx(64 / 0.13, rel=1e-3)
     low, high = sample_range(run)
     assert (low, high) == (0.0, 6_400.0)

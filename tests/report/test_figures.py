@@ -8,8 +8,7 @@ import sys
 
 import pytest
 
-from shoal.report.figures import overview, panel
-from shoal.report.panels import PANELS
+from shoal.report.figures import PANELS, overview, panel
 from shoal.report.run import load_run
 
 

@@ -19,9 +19,9 @@ from shoal._support.format import format_duration
 from shoal.cli import report as report_verb
 from shoal.errors import UsageError
 from shoal.report import write_run_report
-from shoal.report.panels import PANELS
+from shoal.report.figures import PANELS
 from shoal.report.run import load_run
-from shoal.report.wording import clock, decimal, headline
+from shoal.report.text import format_elapsed, format_number, summarize_run
 
 VOID = {"meta", "br", "link", "img", "hr", "input"}
 ALONE = ((0.0, "", ("w0",), 0.0),)
@@ -118,7 +118,7 @@ def test_the_headline_follows_the_summary_where_samples_went_wrong(make_run) -> 
     made = make_run(total=2_000, script=ALONE)
     path = made.directory / "summary.json"
     path.write_text(json.dumps(made.summary | {"samples_repeated": 12, "samples_missed": 3}))
-    assert "12 samples repeated and 3 missed" in headline(load_run(made.directory))
+    assert "12 samples repeated and 3 missed" in summarize_run(load_run(made.directory))
 
 
 def test_the_table_of_events_holds_their_numbers(make_run) -> None:
@@ -249,7 +249,7 @@ def test_durations_in_words(seconds: float, text: str) -> None:
 
 
 def test_numbers_in_words() -> None:
-    assert [decimal(value) for value in (0.0, 0.05, 1e-5, 1234.5, 1e7, math.nan)] == [
+    assert [format_number(value) for value in (0.0, 0.05, 1e-5, 1234.5, 1e7, math.nan)] == [
         "0",
         "0.05",
         "1e-05",
@@ -257,7 +257,7 @@ def test_numbers_in_words() -> None:
         "10,000,000",
         "–",
     ]
-    assert [clock(value) for value in (31, 3727, math.inf)] == ["0:31", "1:02:07", "–"]
+    assert [format_elapsed(value) for value in (31, 3727, math.inf)] == ["0:31", "1:02:07", "–"]
 
 
 def verb(*arguments: str):
@@ -275,7 +275,7 @@ def test_the_verb_writes_and_prints_the_path(make_run) -> None:
     result = verb(str(made.directory), "--json")
     document = json.loads(result.stdout)
     assert document["report"] == str(made.directory / "report.html")
-    assert document["headline"] == headline(load_run(made.directory))
+    assert document["headline"] == summarize_run(load_run(made.directory))
 
 
 def test_the_verb_refuses_what_is_no_run_in_one_line(tmp_path: Path) -> None:

@@ -15,14 +15,20 @@ import pytest
 
 from shoal.errors import UsageError
 from shoal.report.html import render_figures
-from shoal.report.study_notes import by_curve, notes_of
+from shoal.report.plotting import format_tick
 from shoal.report.study_page import (
-    study_figures,
+    build_study_figures,
+    list_warnings,
     write_comparison,
     write_study_report,
 )
-from shoal.report.study_style import plain
-from shoal.report.study_text import edge_table, fit_table, steps_table, validation_table
+from shoal.report.study_tables import (
+    tabulate_fits,
+    tabulate_ranges,
+    tabulate_steps,
+    tabulate_validation_noise,
+)
+from shoal.report.text import format_by_curve
 from shoal.study.analysis.boundaries import Edge, Place
 from shoal.study.analysis.intervals import Interval
 from shoal.study.analysis.noise_scale import NoiseScale
@@ -123,7 +129,7 @@ def test_ids_are_unique(written: Path):
 
 def test_every_figure_has_its_table_in_the_page_and_beside_it(written: Path, study: StudyAnalysis):
     text = written.read_text()
-    figures = study_figures(study)
+    figures = build_study_figures(study)
     names = [f.name for f in figures]
     assert len(names) == len(set(names))
     assert {
@@ -156,7 +162,7 @@ def test_every_figure_has_its_table_in_the_page_and_beside_it(written: Path, stu
 
 
 def figure_named(study: StudyAnalysis, name: str):
-    return next(f for f in study_figures(study) if f.name == name)
+    return next(f for f in build_study_figures(study) if f.name == name)
 
 
 def lines_with(axes, prefix: str):
@@ -181,11 +187,11 @@ def test_both_learning_rates_are_drawn_with_their_rules(study: StudyAnalysis):
 
 
 def test_the_fitted_form_is_the_one_that_was_fitted(study: StudyAnalysis):
-    assert fit_table(study.main).note.startswith("S = S_min (1 + B_crit/B). ")
+    assert tabulate_fits(study.main).note.startswith("S = S_min (1 + B_crit/B). ")
     fits = {
         curve: fit and replace(fit, train_samples=1024) for curve, fit in study.main.fits.items()
     }
-    note = fit_table(replace(study.main, fits=fits)).note
+    note = tabulate_fits(replace(study.main, fits=fits)).note
     assert note.startswith("S = S_min (1 + B_crit (1/B - 1/n)), n = 1,024 training samples. ")
 
 
@@ -218,7 +224,7 @@ def test_censored_searches_are_hollow_and_at_their_end(study: StudyAnalysis):
     assert [r["censored_at"] for r in rows if r["steps"] is None] == [
         s.censored_at for s in censored
     ]
-    assert any("not reached, so S is larger" in note for note in notes_of(study))
+    assert any("not reached, so S is larger" in note for note in list_warnings(study))
 
 
 def test_the_scatter_shows_every_trial_once(study: StudyAnalysis):
@@ -262,7 +268,7 @@ def test_narrow_figures_have_fewer_columns(study: StudyAnalysis):
 
 
 def test_a_full_study_shows_what_budgets_buy(full: StudyAnalysis, tmp_path: Path):
-    names = [f.name for f in study_figures(full)]
+    names = [f.name for f in build_study_figures(full)]
     assert "budgets" in names and "scatter-sgd-steps" in names and "scatter-sgd-samples" in names
     assert "comparison" not in names and "goals" not in names
     rows = figure_named(full, "budgets").rows
@@ -284,7 +290,7 @@ def test_a_study_that_stops_says_what_it_cannot(written: Path):
 
 
 def test_tables_hold_the_numbers(study: StudyAnalysis):
-    steps = steps_table(study.main)
+    steps = tabulate_steps(study.main)
     assert len(steps.rows) == len(study.main.cells)
     assert all(len(row) == len(steps.head) for row in steps.rows)
     by_place = {(row[0], row[1]): row for row in steps.rows}
@@ -293,23 +299,23 @@ def test_tables_hold_the_numbers(study: StudyAnalysis):
     assert by_place[("heavy", "16")][6] == "–", "what was run again there was no winner"
     censored = by_place[("heavy", "1")]
     assert censored[2].startswith("> ") or "of 2" in censored[5]
-    trade = fit_table(study.main)
+    trade = tabulate_fits(study.main)
     assert [row[0] for row in trade.rows] == ["heavy", "sgd"]
     assert "10 B_crit" in trade.note
-    edges = edge_table(study.main)
+    edges = tabulate_ranges(study.main)
     assert len(edges.rows) == 5 * (1 + 2)
 
 
 def test_a_winner_that_mostly_fails_with_fresh_seeds_is_told(study: StudyAnalysis):
     found = next(c for c in study.main.confirmed if c.curve == "sgd")
     unlucky = replace(found, steps=None, steps_of_seeds=(None, None, 30))
-    table = steps_table(replace(study.main, confirmed=(unlucky,)))
+    table = tabulate_steps(replace(study.main, confirmed=(unlucky,)))
     (row,) = (r for r in table.rows if r[:2] == ["sgd", "64"])
     assert row[6:8] == ["2 of 3 missed", "–"]
 
 
 def test_every_axis_has_ticks_to_read_it_by(study: StudyAnalysis):
-    for figure in study_figures(study):
+    for figure in build_study_figures(study):
         for axes in figure.draw(9.2).axes:
             for axis, limits in ((axes.xaxis, axes.get_xlim()), (axes.yaxis, axes.get_ylim())):
                 if axis.get_scale() == "log" and limits[1] > 3 * limits[0]:
@@ -328,12 +334,12 @@ def test_notes_name_what_must_not_be_used(study: StudyAnalysis):
         ],
     }
     changed = replace(study, goals=(replace(study.main, edges=flagged), *study.goals[1:]))
-    assert any("boundary of their range: sgd at 1, 4." in note for note in notes_of(changed))
+    assert any("boundary of their range: sgd at 1, 4." in note for note in list_warnings(changed))
     assert changed.exit_status == 3
     said = "\n".join(cautions(changed))
     assert "sgd at batch 4: boundary: lr at its upper side" in said
     assert "sgd at batch 1: boundary: lr at its lower side" in said and "recenter" in said
-    assert by_curve([("b", 2), ("a", 4), ("a", 1)]) == "a at 1, 4; b at 2"
+    assert format_by_curve([("b", 2), ("a", 4), ("a", 1)]) == "a at 1, 4; b at 2"
 
 
 def test_steps_too_few_to_resolve_are_told_in_the_end(study: StudyAnalysis):
@@ -354,7 +360,7 @@ def test_validation_noise_and_noise_scale_get_their_tables(
     monkeypatch.setattr("shoal.report.html.render_figures", lambda figures: [])
     noise = CurveNoise(curve="sgd", common=0.123, between=0.04, samples=386, searches=10)
     more = replace(study, curve_noise=(noise,))
-    assert validation_table(more).rows == [["sgd", "386", "0.12", "0.04", "10"]]
+    assert tabulate_validation_noise(more).rows == [["sgd", "386", "0.12", "0.04", "10"]]
     scale = NoiseScale(value=30.0, interval=Interval(20.0, 44.0), bins=(), measurements=40)
     text = write_study_report(more, tmp_path, noise_scales={"sgd": scale}).read_text()
     assert 'id="validation"' in text and 'id="noise-scale"' in text
@@ -403,6 +409,6 @@ def test_a_missing_package_is_named(
 
 
 def test_small_texts(full: StudyAnalysis):
-    assert plain(65536.0) == "65,536" and plain(1e-6) == "1e-06"
+    assert format_tick(65536.0) == "65,536" and format_tick(1e-6) == "1e-06"
     figure = replace(figure_named(full, "samples"), rows=[{"a": 1}, {"a": 2.5, "b": None}])
     assert render_figures([figure])[0].table == "a,b\n1,\n2.5,\n"

@@ -13,7 +13,7 @@ from shoal.distributed.virtual import VirtualEvent, VirtualWorld
 from shoal.doctor.diagnose import examine, outlook, read_run
 from shoal.report import write_run_report
 from shoal.report.run import load_run
-from shoal.report.wording import headline
+from shoal.report.text import summarize_run
 
 SAMPLES = 400
 
@@ -57,7 +57,7 @@ def test_the_page_tells_what_the_fleet_did(trained: Path) -> None:
     run = load_run(trained)
     rows = [json.loads(line) for line in (trained / "events.jsonl").read_text().splitlines()]
     scores = [row["scores"]["accuracy"] for row in rows if row["kind"] == "evaluate"]
-    text = headline(run)
+    text = summarize_run(run)
     assert f"Trained {2 * SAMPLES} samples on 1 to 3 workers" in text
     assert "2 changes of membership, one unannounced" in text
     assert "every sample used exactly once per epoch" in text

@@ -17,14 +17,14 @@ def report(
 ) -> None:
     """Write a run's self-contained HTML report to RUN/report.html and print its path."""
     from shoal.errors import UsageError
-    from shoal.report.page import write
     from shoal.report.run import find_run, load_run
-    from shoal.report.wording import headline
+    from shoal.report.run_page import write_run_page
+    from shoal.report.text import summarize_run
 
     try:
         run = find_run(run)
         loaded = load_run(run)
-        path = write(run, loaded)
+        path = write_run_page(run, loaded)
     except UsageError as error:
         typer.echo(f"shoal report: {error}", err=True)
         raise typer.Exit(error.exit_code) from None
@@ -32,7 +32,11 @@ def report(
         typer.echo(f"shoal report: Cannot write the report: {error}", err=True)
         raise typer.Exit(1) from None
     if as_json:
-        document = {"report": str(path), "headline": headline(loaded), "notes": list(loaded.notes)}
+        document = {
+            "report": str(path),
+            "headline": summarize_run(loaded),
+            "notes": list(loaded.notes),
+        }
         typer.echo(json.dumps(document))
     else:
         typer.echo(str(path))

@@ -45,7 +45,7 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
 
     from shoal.launcher.rundir import check_writable
     from shoal.report.html import require_packages
-    from shoal.report.simulation_page import summary_lines, write_simulation
+    from shoal.report.simulation_page import summarize_simulation, write_simulation
     from shoal.simulation.recipe import read_recipe
     from shoal.simulation.simulate import simulate as simulated
 
@@ -71,7 +71,7 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
         "report": str(report),
         "runs": {name: record.to_dict() for name, record in found.items()},
     }
-    return document, summary_lines(found)
+    return document, summarize_simulation(found)
 
 
 def register(app: typer.Typer) -> None:

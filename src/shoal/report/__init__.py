@@ -14,7 +14,7 @@ def write_run_report(run_dir: Path) -> Path:
     Raises:
         UsageError: ``run_dir`` is not a run directory, or matplotlib or jinja2 is not installed.
     """
-    from shoal.report.page import write
+    from shoal.report.run_page import write_run_page as write
 
     return write(Path(run_dir))
 

@@ -21,6 +21,7 @@ from shoal.errors import UsageError
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+
 WIDE_INCHES, NARROW_INCHES = 9.2, 4.1
 
 

@@ -7,33 +7,24 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import cast
 
 import numpy as np
+from numpy.typing import NDArray
 
 from shoal.doctor.run_config import configuration
 from shoal.errors import UsageError
-from shoal.report.columns import (
-    Row,
-    Steps,
-    Worker,
-    columns_of,
-    count_samples,
-    number,
-    place_events,
-    workers_of,
-)
 
-MEMBERSHIP = ("join", "leave", "kill")
-LIGHT = ("hang", "fleet_lost", "coordinator_restarted", "resume", "checkpoint")
-ROUNDS = ("round", "rounds", "replaced", "refused", "lock_in", "lost_round", "discarded")
+MEMBERSHIP_EVENTS = ("join", "leave", "kill")
+MINOR_EVENTS = ("hang", "fleet_lost", "coordinator_restarted", "resume", "checkpoint")
+ROUND_EVENTS = ("round", "rounds", "replaced", "refused", "lock_in", "lost_round", "discarded")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Run:
+class RunData:
     """The contents of a run directory.
 
     Rows of ``events``, ``evaluations`` and ``rounds`` are sorted by time and have the added keys
@@ -52,11 +43,11 @@ class Run:
     config: Row
     summary: Row
     finished: bool
-    steps: Steps
+    steps: StepColumns
     events: tuple[Row, ...]
     evaluations: tuple[Row, ...]
     rounds: tuple[Row, ...]
-    workers: tuple[Worker, ...]
+    workers: tuple[WorkerActivity, ...]
     counts: Mapping[str, int]
     notes: tuple[str, ...] = field(default=())
 
@@ -66,15 +57,15 @@ class Run:
 
     @property
     def changes(self) -> tuple[Row, ...]:
-        return tuple(row for row in self.events if row["kind"] in MEMBERSHIP)
+        return tuple(row for row in self.events if row["kind"] in MEMBERSHIP_EVENTS)
 
     @property
     def seconds(self) -> float:
         """Elapsed time so far, or NaN if unknown."""
-        told = number(self.summary.get("seconds"))
-        if not math.isnan(told):
-            return told
-        last = [number(row.get("seconds")) for row in (*self.events, *self.evaluations)]
+        reported = to_float(self.summary.get("seconds"))
+        if not math.isnan(reported):
+            return reported
+        last = [to_float(row.get("seconds")) for row in (*self.events, *self.evaluations)]
         last += [float(self.steps.seconds[-1])] if len(self.steps) else []
         known = [value for value in last if not math.isnan(value)]
         return max(known) if known else math.nan
@@ -92,7 +83,7 @@ def is_run_directory(directory: Path) -> bool:
     return directory.is_dir() and any((directory / name).exists() for name in names)
 
 
-def load_run(directory: Path) -> Run:
+def load_run(directory: Path) -> RunData:
     """Read a run directory. The run need not be finished; ``notes`` lists what is missing.
 
     Raises:
@@ -116,24 +107,26 @@ def load_run(directory: Path) -> Run:
     rows: list[Row] = []
     for path in sorted((directory / "metrics").glob("*.jsonl")):
         rows += [{"worker": path.stem, **row} for row in _read_journal(path, notes)]
-    chain, lineage = _committed(rows, events)
+    chain, lineage = _select_committed(rows, events)
     finished = bool(summary) or _has_finished(events)
     if not finished:
-        notes.append(_unfinished(directory))
-    start = _start(events, chain)
-    steps = columns_of(chain, start)
-    marked = place_events(events, steps, start)
-    notes += _not_finite(steps)
-    return Run(
+        notes.append(_explain_missing_summary(directory))
+    start = _find_start_time(events, chain)
+    steps = _to_columns(chain, start)
+    marked = _locate_events(events, steps, start)
+    notes += _note_nonfinite_loss(steps)
+    return RunData(
         directory=directory,
         config=config,
         summary=summary,
         finished=finished,
         steps=steps,
-        events=tuple(row for row in marked if row.get("kind") in (*MEMBERSHIP, *LIGHT)),
+        events=tuple(
+            row for row in marked if row.get("kind") in (*MEMBERSHIP_EVENTS, *MINOR_EVENTS)
+        ),
         evaluations=tuple(row for row in marked if row.get("kind") == "evaluate"),
-        rounds=tuple(row for row in marked if row.get("kind") in ROUNDS),
-        workers=workers_of(lineage, marked, _micro_batch(config)),
+        rounds=tuple(row for row in marked if row.get("kind") in ROUND_EVENTS),
+        workers=_summarize_workers(lineage, marked, _micro_batch(config)),
         counts=_counts(summary, chain),
         notes=tuple(notes),
     )
@@ -169,11 +162,11 @@ def _read_journal(path: Path, notes: list[str]) -> list[Row]:
     return [row for row in cast("list[object]", read(path)) if isinstance(row, dict)]
 
 
-def _committed(rows: Sequence[Row], events: Sequence[Row]) -> tuple[list[Row], list[Row]]:
+def _select_committed(rows: Sequence[Row], events: Sequence[Row]) -> tuple[list[Row], list[Row]]:
     from shoal.launcher.summary import NEW_STARTS, committed_rows
 
-    whole = [row for row in rows if "row" in row and math.isfinite(number(row.get("commits")))]
-    begun = [number(row.get("time")) for row in events if row.get("kind") in NEW_STARTS]
+    whole = [row for row in rows if "row" in row and math.isfinite(to_float(row.get("commits")))]
+    begun = [to_float(row.get("time")) for row in events if row.get("kind") in NEW_STARTS]
     since = max((time for time in begun if math.isfinite(time)), default=0.0)
     chain = committed_rows(whole, since)
     ids = {row["row"] for row in chain}
@@ -191,7 +184,7 @@ def _has_finished(events: Sequence[Row]) -> bool:
     return "finish" in kinds and "start" not in kinds[kinds.index("finish") :]
 
 
-def _unfinished(directory: Path) -> str:
+def _explain_missing_summary(directory: Path) -> str:
     if (directory / "control.json").exists():
         return "There is no summary yet. The run is still going, or its supervisor was killed."
     return (
@@ -200,7 +193,7 @@ def _unfinished(directory: Path) -> str:
     )
 
 
-def _not_finite(steps: Steps) -> list[str]:
+def _note_nonfinite_loss(steps: StepColumns) -> list[str]:
     bad = np.flatnonzero(~np.isfinite(steps.loss))
     if not len(bad):
         return []
@@ -211,16 +204,244 @@ def _not_finite(steps: Steps) -> list[str]:
     ]
 
 
-def _start(events: Sequence[Row], chain: Sequence[Row]) -> float:
+def _find_start_time(events: Sequence[Row], chain: Sequence[Row]) -> float:
     """Return the earliest timestamp."""
-    times = [number(row.get("time")) for row in (*events, *chain)]
+    times = [to_float(row.get("time")) for row in (*events, *chain)]
     known = [value for value in times if math.isfinite(value)]
     return min(known) if known else 0.0
 
 
 def _counts(summary: Row, chain: Sequence[Row]) -> dict[str, int]:
     """Take sample counts from the summary, or recompute them from the steps."""
-    told = {key: number(summary.get(f"samples_{key}")) for key in ("used", "repeated", "missed")}
-    if all(not math.isnan(value) for value in told.values()):
-        return {key: int(value) for key, value in told.items()}
+    reported = {
+        key: to_float(summary.get(f"samples_{key}")) for key in ("used", "repeated", "missed")
+    }
+    if all(not math.isnan(value) for value in reported.values()):
+        return {key: int(value) for key, value in reported.items()}
     return count_samples(chain)
+
+
+Row = Mapping[str, object]
+Floats = NDArray[np.float64]
+
+COLUMNS = (
+    "step",
+    "epoch",
+    "samples",
+    "seconds",
+    "workers",
+    "global_batch",
+    "lr",
+    "lr_target",
+    "multiplier",
+    "loss",
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepColumns:
+    """Committed steps as columns, oldest first. Missing values are NaN.
+
+    ``step`` and ``samples`` are running totals that include the step. ``seconds`` counts from the
+    start of the run and never decreases. ``lr_target`` is where the learning-rate ramp ends,
+    ``multiplier`` is the scaling rule's factor, and ``loss`` is the mean over all workers' samples.
+    """
+
+    step: Floats
+    epoch: Floats
+    samples: Floats
+    seconds: Floats
+    workers: Floats
+    global_batch: Floats
+    lr: Floats
+    lr_target: Floats
+    multiplier: Floats
+    loss: Floats
+
+    def __len__(self) -> int:
+        return len(self.step)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ActiveSpan:
+    """Consecutive committed steps in which one worker took part."""
+
+    first_step: int
+    last_step: int
+    first_samples: float
+    last_samples: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkerActivity:
+    """One worker's contribution to a run. ``samples`` is None if unknown."""
+
+    name: str
+    steps: int
+    samples: int | None
+    spells: tuple[ActiveSpan, ...]
+    came: str
+    went: str
+
+
+def to_float(value: object) -> float:
+    if isinstance(value, bool) or value is None:
+        return math.nan
+    if isinstance(value, (int, float)):
+        return float(value)
+    if isinstance(value, str) and value.lower().lstrip("+-") in ("nan", "inf", "infinity"):
+        return float(value)
+    return math.nan
+
+
+def _to_columns(chain: Sequence[Row], start: float) -> StepColumns:
+    """Convert committed rows to columns, measuring time from the timestamp ``start``."""
+    arrays = {
+        name: np.array([to_float(row.get(name)) for row in chain], dtype=np.float64)
+        for name in COLUMNS
+        if name != "seconds"
+    }
+    seconds = np.array([to_float(row.get("time")) - start for row in chain], dtype=np.float64)
+    # Hosts' clocks can differ slightly, so force time to follow the commit order.
+    ordered = (
+        np.maximum.accumulate(np.nan_to_num(seconds, nan=-np.inf)) if len(seconds) else seconds
+    )
+    return StepColumns(**arrays, seconds=np.where(np.isfinite(ordered), ordered, 0.0))
+
+
+def as_list(value: object) -> list[object]:
+    return list(cast("list[object]", value)) if isinstance(value, list) else []
+
+
+def _locate_events(events: Sequence[Row], steps: StepColumns, start: float) -> list[Row]:
+    """Sort events by time and add ``at`` (samples) and ``seconds`` (since the start)."""
+    placed: list[Row] = []
+    for row in events:
+        seconds = to_float(row.get("time")) - start
+        at = to_float(row.get("samples"))
+        if math.isnan(at) and len(steps):
+            step = to_float(row.get("step"))
+            if not math.isnan(step):
+                at = float(np.interp(step, steps.step, steps.samples))
+            elif not math.isnan(seconds):
+                at = float(np.interp(seconds, steps.seconds, steps.samples))
+        placed.append({**row, "at": at, "seconds": seconds})
+    # Workers and the supervisor write independently. A row without a time follows its predecessor.
+    latest, keyed = -math.inf, []
+    for row in placed:
+        seconds = to_float(row["seconds"])
+        keyed.append((latest if math.isnan(seconds) else seconds, row))
+        latest = keyed[-1][0]
+    return [row for _, row in sorted(keyed, key=lambda pair: pair[0])]
+
+
+def _summarize_workers(
+    rows: Iterable[Row], events: Sequence[Row], micro_batch: int | None
+) -> tuple[WorkerActivity, ...]:
+    """Summarize workers in order of appearance. Sample counts require ``micro_batch``."""
+    own: dict[str, list[Row]] = {}
+    for row in sorted(rows, key=lambda row: to_float(row.get("commits"))):
+        own.setdefault(str(row["worker"]), []).append(row)
+    if len(own) == 1 and any(to_float(row.get("workers")) > 1 for row in next(iter(own.values()))):
+        micro_batch = None  # a virtual world runs several ranks in one process
+    came, went = _describe_membership(events)
+    return tuple(
+        WorkerActivity(
+            name=name,
+            steps=len(steps),
+            samples=_count_worker_samples(steps, micro_batch) if micro_batch else None,
+            spells=_find_spans(steps),
+            came=came.get(name, "from the start" if to_float(steps[0]["step"]) <= 1 else "joined"),
+            went=went.get(name, "present at the end"),
+        )
+        for name, steps in own.items()
+    )
+
+
+def _describe_membership(events: Sequence[Row]) -> tuple[dict[str, str], dict[str, str]]:
+    """Describe each worker's first join and last exit."""
+    came: dict[str, str] = {}
+    went: dict[str, str] = {}
+    for event in events:
+        names = event.get("names")
+        for name in map(str, names) if isinstance(names, (list, tuple)) else ():
+            where = f"step {event.get('step', '?')}"
+            if event["kind"] == "join":
+                came.setdefault(name, f"joined at {where}")
+                went.pop(name, None)
+            elif event["kind"] in ("leave", "kill"):
+                went[name] = f"{'left' if event['kind'] == 'leave' else 'killed'} at {where}"
+    return came, went
+
+
+def _count_worker_samples(rows: Sequence[Row], micro_batch: int) -> int:
+    """Sum the worker's share of each step."""
+    from shoal.data.shares import shares
+
+    cuts: dict[tuple[int, int], list[int]] = {}
+    total = 0
+    for row in rows:
+        values = [to_float(row.get(key)) for key in ("from", "to", "workers", "rank")]
+        if not all(math.isfinite(value) for value in values):
+            continue
+        begin, end, workers, rank = map(int, values)
+        if (end - begin, workers) not in cuts:
+            dealt = shares(end - begin, micro_batch, workers)
+            cuts[end - begin, workers] = [sum(m.stop - m.start for m in own) for own in dealt]
+        total += cuts[end - begin, workers][rank]
+    return total
+
+
+def _find_spans(rows: Sequence[Row]) -> tuple[ActiveSpan, ...]:
+    spans: list[list[Row]] = []
+    for row in rows:
+        if not spans or to_float(row.get("step")) > to_float(spans[-1][-1].get("step")) + 1:
+            spans.append([])
+        spans[-1].append(row)
+    return tuple(_make_span(span) for span in spans)
+
+
+def _make_span(rows: Sequence[Row]) -> ActiveSpan:
+    first, last = rows[0], rows[-1]
+    begin = to_float(first.get("samples")) - _step_samples(first)
+    return ActiveSpan(
+        first_step=int(np.nan_to_num(to_float(first.get("step")))),
+        last_step=int(np.nan_to_num(to_float(last.get("step")))),
+        first_samples=float(np.nan_to_num(begin)),
+        last_samples=float(np.nan_to_num(to_float(last.get("samples")))),
+    )
+
+
+def _step_samples(row: Row) -> float:
+    size = to_float(row.get("to")) - to_float(row.get("from"))
+    return size if math.isfinite(size) else to_float(row.get("global_batch"))
+
+
+def count_samples(chain: Sequence[Row]) -> dict[str, int]:
+    """Count ``used``, ``repeated`` and ``missed`` samples between the first and last step.
+
+    A step covers positions ``[from, to)``, counted per run or per epoch. The result is empty if a
+    row has no positions.
+    """
+    used = repeated = missed = 0
+    spans: list[tuple[int, int]] = []
+    epoch = math.nan
+    passes: list[list[tuple[int, int]]] = [spans]
+    for row in chain:
+        begin, end = to_float(row.get("from")), to_float(row.get("to"))
+        if math.isnan(begin) or math.isnan(end):
+            return {}
+        new_epoch = to_float(row.get("epoch")) != epoch and spans and begin < spans[-1][1]
+        epoch = to_float(row.get("epoch"))
+        if new_epoch:
+            spans = []
+            passes.append(spans)
+        spans.append((int(begin), int(end)))
+    for place, spans in enumerate(passes):
+        reach = 0 if place else min((begin for begin, _ in spans), default=0)
+        for begin, end in sorted(spans):
+            used += end - begin
+            missed += max(0, begin - reach)
+            repeated += max(0, min(reach, end) - begin)
+            reach = max(reach, end)
+    return {"used": used, "repeated": repeated, "missed": missed} if chain else {}

@@ -1,18 +1,19 @@
+"""Compute the series that the figures of a run plot."""
+
 from __future__ import annotations
 
 import math
 
 import numpy as np
 
-from shoal.report.columns import Floats, number
-from shoal.report.run import Run
+from shoal.report.run import Floats, RunData, to_float
 
 DRAWN_POINTS = 1500
 
 
-def sample_range(run: Run) -> tuple[float, float]:
+def sample_range(run: RunData) -> tuple[float, float]:
     """Return the limits of the x axis; (0, 1) for an empty run."""
-    ats = [number(row["at"]) for row in (*run.events, *run.evaluations)]
+    ats = [to_float(row["at"]) for row in (*run.events, *run.evaluations)]
     ends = [value for value in ats if math.isfinite(value)]
     if len(run.steps):
         first = float(run.steps.samples[0]) - float(np.nan_to_num(run.steps.global_batch[0]))
@@ -21,7 +22,7 @@ def sample_range(run: Run) -> tuple[float, float]:
     return (low, high) if high > low else (low, low + 1.0)
 
 
-def thin(x: Floats, y: Floats, points: int = DRAWN_POINTS) -> tuple[Floats, Floats]:
+def downsample(x: Floats, y: Floats, points: int = DRAWN_POINTS) -> tuple[Floats, Floats]:
     """Reduce a line to about ``points`` points, keeping each bucket's finite minimum and maximum."""
     if len(x) <= points:
         return x, y
@@ -36,7 +37,7 @@ def thin(x: Floats, y: Floats, points: int = DRAWN_POINTS) -> tuple[Floats, Floa
     return x[index], y[index]
 
 
-def held(run: Run, values: Floats) -> tuple[Floats, Floats]:
+def to_step_plot(run: RunData, values: Floats) -> tuple[Floats, Floats]:
     """Convert per-step values to the corners of a step plot over samples."""
     ends = run.steps.samples
     begins = np.concatenate([[sample_range(run)[0]], ends[:-1]])
@@ -48,7 +49,7 @@ def held(run: Run, values: Floats) -> tuple[Floats, Floats]:
     return x, y
 
 
-def ramps(run: Run) -> list[tuple[float, float]]:
+def find_ramps(run: RunData) -> list[tuple[float, float]]:
     """Return the sample intervals in which the learning rate differs from its target."""
     steps = run.steps
     if not len(steps):
@@ -62,7 +63,7 @@ def ramps(run: Run) -> list[tuple[float, float]]:
     ]
 
 
-def smoothed(values: Floats, window: int) -> Floats:
+def smooth(values: Floats, window: int) -> Floats:
     """Return the centered moving average of the finite values; NaN where a window has none."""
     finite = np.isfinite(values)
     sums = np.concatenate([[0.0], np.cumsum(np.where(finite, values, 0.0))])
@@ -74,7 +75,7 @@ def smoothed(values: Floats, window: int) -> Floats:
     return np.where(many > 0, (sums[high] - sums[low]) / np.maximum(many, 1), np.nan)
 
 
-def throughput(run: Run, bins: int = 120) -> tuple[Floats, Floats]:
+def compute_throughput(run: RunData, bins: int = 120) -> tuple[Floats, Floats]:
     """Return samples per second in equal bins of steps, as the corners of a step plot."""
     steps = run.steps
     if len(steps) < 2:
@@ -86,7 +87,7 @@ def throughput(run: Run, bins: int = 120) -> tuple[Floats, Floats]:
     return np.column_stack([ends[:-1], ends[1:]]).ravel(), np.repeat(rate, 2)
 
 
-def greatest(y: Floats) -> float:
+def find_upper_limit(y: Floats) -> float:
     """Return the largest finite value if it is positive, else 1."""
     known = y[np.isfinite(y)]
     return float(known.max()) if len(known) and known.max() > 0 else 1.0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,42 +14,48 @@ from shoal.report.html import (
     require_packages,
     write_page,
 )
-from shoal.report.study_budgets import budget_figure, trials_figure
-from shoal.report.study_curves import steps_figures
-from shoal.report.study_notes import expectation_notes, notes_of, plan_rows
-from shoal.report.study_overlays import (
-    comparison_figure,
-    goals_figure,
-    overlay_figures,
-    samples_figure,
+from shoal.report.study_curves import (
+    plot_goals,
+    plot_normalized,
+    plot_overlays,
+    plot_samples,
+    plot_steps,
 )
-from shoal.report.study_settings import optima_figures, scatter_figures, space_figures
-from shoal.report.study_text import (
-    audit_table,
-    comparison_table,
-    edge_table,
-    fit_table,
-    noise_scale_table,
-    steps_table,
-    validation_table,
+from shoal.report.study_searches import (
+    plot_budgets,
+    plot_optima,
+    plot_outcomes,
+    plot_ranges,
+    plot_trial_counts,
 )
+from shoal.report.study_tables import (
+    tabulate_comparisons,
+    tabulate_fits,
+    tabulate_late_divergence,
+    tabulate_noise_scales,
+    tabulate_ranges,
+    tabulate_steps,
+    tabulate_validation_noise,
+)
+from shoal.report.text import format_by_curve, format_count
+from shoal.study.analysis.boundaries import Place
 from shoal.study.analysis.curve_table import as_csv
 from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 
 
-def study_figures(study: StudyAnalysis) -> list[PageFigure]:
+def build_study_figures(study: StudyAnalysis) -> list[PageFigure]:
     """Return a study's figures in page order."""
     maybe = [
-        *steps_figures(study),
-        *overlay_figures(study),
-        goals_figure(study),
-        samples_figure(study),
-        *optima_figures(study),
-        budget_figure(study),
-        trials_figure(study),
-        *scatter_figures(study),
-        *space_figures(study),
+        *plot_steps(study),
+        *plot_overlays(study),
+        plot_goals(study),
+        plot_samples(study),
+        *plot_optima(study),
+        plot_budgets(study),
+        plot_trial_counts(study),
+        *plot_outcomes(study),
+        *plot_ranges(study),
     ]
     return [figure for figure in maybe if figure is not None]
 
@@ -70,7 +76,7 @@ def write_study_report(
         name = "searches.csv" if goal is study.main else f"searches-{goal.goal.value:g}.csv"
         atomic_write(directory / "figures" / name, as_csv(goal.rows))
     goal = study.main
-    first = _first(goal)
+    first = _pick_headline_curve(goal)
     lead, rest = goal.findings[first]
     if len(goal.findings) > 1:
         lead = f"{first}: {lead[0].lower()}{lead[1:]}"
@@ -80,30 +86,30 @@ def write_study_report(
         name=study.name or "study",
         lead=lead,
         rest=rest,
-        meaning=_meaning(goal),
+        meaning=_explain_headline(goal),
         findings=[
             {"curve": curve, "lead": words[0], "rest": words[1]}
             for curve, words in goal.findings.items()
             if curve != first
         ],
-        notes=notes_of(study),
-        figures=study_figures(study),
+        notes=list_warnings(study),
+        figures=build_study_figures(study),
         tables=[
-            steps_table(goal),
-            fit_table(goal),
-            *([comparison_table(goal)] if goal.comparisons else []),
-            edge_table(goal),
-            *([audit_table(study)] if study.audits else []),
-            *([validation_table(study)] if study.curve_noise else []),
-            *([noise_scale_table(goal, noise_scales)] if noise_scales else []),
+            tabulate_steps(goal),
+            tabulate_fits(goal),
+            *([tabulate_comparisons(goal)] if goal.comparisons else []),
+            tabulate_ranges(goal),
+            *([tabulate_late_divergence(study)] if study.audits else []),
+            *([tabulate_validation_noise(study)] if study.curve_noise else []),
+            *([tabulate_noise_scales(goal, noise_scales)] if noise_scales else []),
         ],
         searches=as_csv(goal.rows),
-        design=plan_rows(study),
-        limits=expectation_notes(study),
+        design=_describe_design(study),
+        limits=_list_limitations(study),
     )
 
 
-def _first(goal: GoalAnalysis) -> str:
+def _pick_headline_curve(goal: GoalAnalysis) -> str:
     """Pick the curve with the smallest S for the headline."""
     least = {
         curve: min(
@@ -114,7 +120,7 @@ def _first(goal: GoalAnalysis) -> str:
     return min(least, key=lambda curve: least[curve])
 
 
-def _meaning(goal: GoalAnalysis) -> str:
+def _explain_headline(goal: GoalAnalysis) -> str:
     """Explain the goal and the terms in the headline."""
     words = f"The goal is {goal.goal.metric} below {goal.goal.value:g}."
     if all(found.worth_to is None for found in goal.regimes.values()):
@@ -143,7 +149,7 @@ def write_comparison(studies: Mapping[str, StudyAnalysis], out_dir: str | os.Pat
             "only the missing trials are trained. For archives, pass --trials."
         )
     goals = {name: study.main for name, study in studies.items()}
-    figure = comparison_figure(goals, name="workloads")
+    figure = plot_normalized(goals, name="workloads")
     return write_page(
         Path(out_dir),
         "study.html.j2",
@@ -159,10 +165,95 @@ def write_comparison(studies: Mapping[str, StudyAnalysis], out_dir: str | os.Pat
         notes=[],
         figures=[figure],
         tables=[
-            replace(fit_table(goal), id=f"fit-{name}", title=f"Trade-off fit: {name}")
+            replace(tabulate_fits(goal), id=f"fit-{name}", title=f"Trade-off fit: {name}")
             for name, goal in goals.items()
         ],
         searches="",
         design=[],
         limits=["S counts steps. The time per step differs between workloads."],
     )
+
+
+def list_warnings(study: StudyAnalysis) -> list[str]:
+    """List the warnings that affect the study's results."""
+    goal = study.main
+    notes: list[str] = []
+    at = format_by_curve(
+        place
+        for place, edges in goal.edges.items()
+        if any(e.place is Place.BOUNDARY for e in edges)
+    )
+    if at:
+        notes.append(
+            f"The best settings lie at the boundary of their range: {at}. S may be overestimated "
+            "there. Use shoal study recenter and run again."
+        )
+    if goal.void:
+        notes.append(
+            "Invalid because the decay length is at the lower end of its range: "
+            f"{_abbreviate(goal.void)}."
+        )
+    short = [s.key for s in goal.summaries if s.is_short]
+    if short:
+        notes.append(f"Too few feasible trials within the draw limit: {_abbreviate(short)}.")
+    unfinished = [s.key for s in goal.summaries if str(s.result.reach) == "unfinished"]
+    if unfinished:
+        notes.append(f"Not finished yet: {_abbreviate(unfinished)}.")
+    missed = [s.key for s in goal.summaries if str(s.result.reach) == "not reached"]
+    if missed:
+        notes.append(f"The goal was not reached, so S is larger than shown: {_abbreviate(missed)}.")
+    coarse = [s.key for s in goal.summaries if s.result.is_too_coarse]
+    if coarse:
+        notes.append(f"S is below 20 steps, which is too few to resolve: {_abbreviate(coarse)}.")
+    few = [a for a in study.audits if a.lasting < study.settings.budget.feasible]
+    if few:
+        notes.append(
+            f"Fewer than {study.settings.budget.feasible} trials completed the budget, so these "
+            f"best errors rest on fewer trials: {_abbreviate([f'{a.key} ({a.lasting})' for a in few])}."
+        )
+    if study.still_falls:
+        some = format_by_curve(study.still_falls)
+        notes.append(f"S still fell by more than 10 % over the last half of the trials: {some}.")
+    return notes
+
+
+def _abbreviate(keys: Sequence[object]) -> str:
+    shown = ", ".join(str(key) for key in keys[:6])
+    return shown + (f" and {len(keys) - 6} more" if len(keys) > 6 else "")
+
+
+def _describe_design(study: StudyAnalysis) -> list[tuple[str, str]]:
+    budget = study.settings.budget
+    grid = study.settings.grid
+    goals = ", ".join(f"{g.value:g}" for g in study.settings.goals)
+    searches = {s.key for s in study.main.summaries}
+    rows = [
+        ("metric", study.main.goal.metric),
+        ("goals", goals),
+        ("feasible trials per search", format_count(budget.feasible)),
+        ("draw limit", format_count(budget.draws)),
+        ("max steps", format_count(budget.steps)),
+        ("training length", "the full budget" if budget.full else f"{budget.kappa:g} × S"),
+        ("searches", format_count(len(searches))),
+        ("trials drawn", format_count(sum(len(s.trials) for s in study.main.summaries))),
+    ]
+    if grid is not None and len(grid) > 2:
+        rows.append(("largest ratio of grid points", f"{grid[-1] / grid[-2]:.3g}"))
+    if study.settings.train_samples is not None:
+        rows.append(("training samples", format_count(study.settings.train_samples)))
+    return rows
+
+
+def _list_limitations(study: StudyAnalysis) -> list[str]:
+    lines = [
+        "S counts steps. To estimate time, multiply S_conf by the measured step time at each "
+        "batch.",
+        "The scaling regimes apply only to this workload, goal and search space.",
+        "A trial counts as feasible if it has not diverged by step S, even if it diverges later.",
+    ]
+    if not study.settings.budget.full and study.settings.grid is not None:
+        lines.append(
+            "Trials stopped soon after the goal, so this study does not measure the best error "
+            "within a budget or how well larger batches generalize."
+        )
+    return lines

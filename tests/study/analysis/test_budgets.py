@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from shoal.errors import UsageError
-from shoal.report.study_notes import notes_of
-from shoal.report.study_text import audit_table
+from shoal.report.study_page import list_warnings
+from shoal.report.study_tables import tabulate_late_divergence
 from shoal.study.analysis.budgets import (
     best_errors,
     complete_trials,
@@ -103,8 +103,10 @@ def test_a_trial_that_diverges_after_the_goal_costs_only_itself(tables):
     for data in others:
         other = audits[data.key]
         assert other.steps == other.steps_of_lasting and other.lasting == 8
-    assert any(f"fewer: {first.key} (7)." in note for note in notes_of(found))
-    assert [str(first.key), f"{row.steps:,}", f"{second:,}", "7 of 8"] in audit_table(found).rows
+    assert any(f"fewer: {first.key} (7)." in note for note in list_warnings(found))
+    assert [str(first.key), f"{row.steps:,}", f"{second:,}", "7 of 8"] in tabulate_late_divergence(
+        found
+    ).rows
 
 
 def test_only_full_studies_answer():

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from shoal.report.study_overlays import samples_figure
-from shoal.report.study_settings import optima_figures
-from shoal.report.study_text import steps_table
+from shoal.report.study_curves import plot_samples
+from shoal.report.study_searches import plot_optima
+from shoal.report.study_tables import tabulate_steps
 from shoal.study.analysis.compare import Verdict
 from shoal.study.analysis.compare_studies import CurvesCompared, compare_studies
 from shoal.study.analysis.results import StudyAnalysis, analyse
@@ -152,8 +152,8 @@ def test_void_searches_have_no_verdict_and_no_optimum(monkeypatch: pytest.Monkey
     assert {entry.global_batch for entry in study.main.optima} == {512}
     assert {entry.global_batch for entry in study.main.expected} == {512}
     assert {entry.global_batch for entry in study.main.confirmed} == {512}
-    assert {row["global_batch"] for row in samples_figure(study).rows} == {512}
-    reached = [row[5] for row in steps_table(study.main).rows]
+    assert {row["global_batch"] for row in plot_samples(study).rows} == {512}
+    reached = [row[5] for row in tabulate_steps(study.main).rows]
     assert reached == ["0 of 0", "2 of 2"] * 2
     monkeypatch.setattr(
         "shoal.study.analysis.noise_scale.noise_scale_of_winner", lambda _, __, search: search.key
@@ -161,7 +161,7 @@ def test_void_searches_have_no_verdict_and_no_optimum(monkeypatch: pytest.Monkey
     spec: Any = SimpleNamespace(curves={"one": SimpleNamespace(optimizer="sgd")}, resolved=None)
     along: Any = noise_scales(spec, study)["one"]
     assert along.global_batch == 512
-    for figure in optima_figures(study):
+    for figure in plot_optima(study):
         assert {row["global_batch"] for row in figure.rows} == {512}
         figure.draw(9.2)
     (inside,) = study.main.comparisons.values()

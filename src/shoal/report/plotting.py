@@ -5,33 +5,63 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
-
-from shoal.report.marks import FAINT, GRID, INK, MUTED, NARROW_BELOW
+from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-COLOURS = (INK, "#a6611a", "#00836b", "#7b5ea7", "#0069b4", "#8c6d1f")
+
+INK = "#2f3e56"
+FAINT = "#a9b4c4"
+GRID = "#e7eaef"
+MUTED = "#6b7686"
+NARROW_BELOW = 6.0  # inches; narrower figures use the phone layout
+SERIES = (INK, "#a6611a", "#7b5ea7", "#4d4d4d")
+
+
+@dataclass(frozen=True, kw_only=True)
+class EventStyle:
+    """Marker and line for an event kind, distinguishable without color."""
+
+    label: str
+    color: str
+    marker: str
+    line: Literal["-", ""] | tuple[float, Sequence[float]]
+
+
+EVENT_STYLES: Mapping[str, EventStyle] = {
+    "join": EventStyle(label="join", color="#00836b", marker="^", line="-"),
+    "leave": EventStyle(label="leave", color="#0069b4", marker="v", line=(0, (5, 2))),
+    "kill": EventStyle(label="kill", color="#c8281e", marker="X", line=(0, (1, 1))),
+    "hang": EventStyle(label="hang", color=MUTED, marker="s", line=(0, (1, 3))),
+    "fleet_lost": EventStyle(label="fleet lost", color=MUTED, marker="P", line=(0, (1, 3))),
+    "coordinator_restarted": EventStyle(
+        label="coordinator restarted", color=MUTED, marker="D", line=(0, (1, 3))
+    ),
+    "resume": EventStyle(label="resume", color=MUTED, marker=">", line=(0, (1, 3))),
+    "checkpoint": EventStyle(label="checkpoint", color=MUTED, marker="|", line=""),
+}
+
+
+COLORS = (INK, "#a6611a", "#00836b", "#7b5ea7", "#0069b4", "#8c6d1f")
 MARKERS = ("v", "o", "s", "D", "P", "X")
 REACHED, MISSED, DIVERGED, BEST = "#2369bd", "#c8281e", "#1b1b1b", "#f2c230"
 
-Row = Mapping[str, object]
 
 _FEW_TICKS = 3
 
 
 @dataclass(frozen=True, kw_only=True)
-class Look:
-    colour: str
+class CurveStyle:
+    color: str
     marker: str
 
 
-def looks(curves: Sequence[str]) -> dict[str, Look]:
+def assign_styles(curves: Sequence[str]) -> dict[str, CurveStyle]:
     """Assign a style to each curve. Styles repeat after six curves."""
     return {
-        curve: Look(colour=COLOURS[place % len(COLOURS)], marker=MARKERS[place % len(MARKERS)])
+        curve: CurveStyle(color=COLORS[place % len(COLORS)], marker=MARKERS[place % len(MARKERS)])
         for place, curve in enumerate(curves)
     }
 
@@ -40,7 +70,7 @@ def is_narrow(width: float) -> bool:
     return width < NARROW_BELOW
 
 
-def panels(
+def create_panels(
     width: float, count: int, *, height: float = 2.9, across: int = 3, share_y: bool = False
 ) -> tuple[Figure, list[Axes]]:
     """Create ``count`` panels, each ``height`` inches tall, ``across`` per row (half on a phone)."""
@@ -56,12 +86,12 @@ def panels(
     for place in range(count):
         shared = axes[0] if axes and share_y else None
         axes.append(figure.add_subplot(rows, columns, place + 1, sharey=shared))
-    for one in axes:
-        dress(one)
+    for ax in axes:
+        style_axes(ax)
     return figure, axes
 
 
-def dress(axes: Axes) -> None:
+def style_axes(axes: Axes) -> None:
     """Remove all spines but the bottom one and add a faint grid."""
     axes.set_facecolor("none")
     for side in ("top", "right", "left"):
@@ -72,16 +102,16 @@ def dress(axes: Axes) -> None:
     axes.set_axisbelow(True)
 
 
-def title(axes: Axes, text: str) -> None:
+def set_title(axes: Axes, text: str) -> None:
     axes.set_title(text, loc="left", fontsize=9.5, fontweight="bold", color=INK, pad=8)
 
 
-def name_axes(axes: Axes, x: str, y: str) -> None:
+def label_axes(axes: Axes, x: str, y: str) -> None:
     axes.set_xlabel(x, fontsize=8.5, color=MUTED, labelpad=5)
     axes.set_ylabel(y, fontsize=8.5, color=MUTED, labelpad=5)
 
 
-def power_axis(
+def set_log_axis(
     axes: Axes, which: str, values: Sequence[float], *, base: int = 2, ticks: int = 7
 ) -> None:
     """Make axis ``which`` ("x" or "y") logarithmic, covering ``values`` with about ``ticks`` ticks."""
@@ -98,12 +128,12 @@ def power_axis(
     else:
         axes.set_yscale("log", base=base)
     axis = axes.xaxis if which == "x" else axes.yaxis
-    axis.set_major_locator(FixedLocator(_places(*limits, base=base, most=ticks)))
+    axis.set_major_locator(FixedLocator(_choose_ticks(*limits, base=base, most=ticks)))
     axis.set_minor_locator(NullLocator())
-    axis.set_major_formatter(FuncFormatter(lambda value, _: plain(value)))
+    axis.set_major_formatter(FuncFormatter(lambda value, _: format_tick(value)))
 
 
-def _places(low: float, high: float, *, base: int, most: int) -> list[float]:
+def _choose_ticks(low: float, high: float, *, base: int, most: int) -> list[float]:
     """Choose ticks at powers of ``base``, adding intermediate ones if there are too few."""
     first, last = math.floor(math.log(low, base)), math.ceil(math.log(high, base))
     every = [float(base) ** k for k in range(first, last + 1)]
@@ -117,7 +147,7 @@ def _places(low: float, high: float, *, base: int, most: int) -> list[float]:
     return powers
 
 
-def plain(value: float) -> str:
+def format_tick(value: float) -> str:
     """Format a tick label.
 
     Example:
@@ -129,7 +159,7 @@ def plain(value: float) -> str:
     return f"{value:.4g}" if value >= 1e-4 else f"{value:.0e}"
 
 
-def legend(figure: Figure, axes: Axes, *, columns: int = 4) -> None:
+def add_legend(figure: Figure, axes: Axes, *, columns: int = 4) -> None:
     """Add a legend below the figure if ``axes`` has labeled artists."""
     handles, labels = axes.get_legend_handles_labels()
     if not handles:
@@ -146,4 +176,11 @@ def legend(figure: Figure, axes: Axes, *, columns: int = 4) -> None:
         labelcolor=INK,
         handlelength=2.0,
         columnspacing=1.4,
+    )
+
+
+def show_placeholder(axes: Axes, text: str) -> None:
+    axes.set_yticks([])
+    axes.text(
+        0.5, 0.5, text, transform=axes.transAxes, ha="center", va="center", color=MUTED, fontsize=9
     )

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from shoal.report.html import (
     PageTable,
 )
-from shoal.report.wording import count, decimal
+from shoal.report.text import format_count, format_number
 from shoal.study.analysis.boundaries import Place
 from shoal.study.analysis.confirmation import Confirmed
 from shoal.study.analysis.finding import number
@@ -19,14 +19,14 @@ from shoal.study.analysis.regimes import Border
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 
 
-def steps_table(goal: GoalAnalysis) -> PageTable:
+def tabulate_steps(goal: GoalAnalysis) -> PageTable:
     confirmed = {(c.curve, c.global_batch): c for c in goal.confirmed}
     void = {(key.curve, key.global_batch, key.repeat) for key in goal.void}
     rows: list[list[str]] = []
     for entry in goal.cells:
         place = (entry.curve, entry.global_batch)
         found = [r for r in goal.rows if (r.curve, r.global_batch) == place]
-        sound = [r for r in found if (r.curve, r.global_batch, r.repeat) not in void]
+        valid = [r for r in found if (r.curve, r.global_batch, r.repeat) not in void]
         again = confirmed.get(place)
         flags = sorted({flag for r in found for flag in r.flags})
         rows.append(
@@ -34,13 +34,13 @@ def steps_table(goal: GoalAnalysis) -> PageTable:
                 entry.curve,
                 f"{entry.global_batch:,}",
                 _centre(entry.centre, entry.censored_at),
-                _between(entry.interval),
+                _format_interval(entry.interval),
                 _range(entry.lowest, entry.highest, entry.censored_at),
-                f"{len(entry.steps)} of {len(sound)}",
+                f"{len(entry.steps)} of {len(valid)}",
                 _confirmed(again),
-                decimal(again.ratio, 3) if again and again.ratio is not None else "–",
-                _mean_of([r.steps_every_second for r in sound]),
-                _mean_of([r.steps_confirmed_by_two for r in sound]),
+                format_number(again.ratio, 3) if again and again.ratio is not None else "–",
+                _format_geometric_mean([r.steps_every_second for r in valid]),
+                _format_geometric_mean([r.steps_confirmed_by_two for r in valid]),
                 "; ".join(flags) or "–",
             ]
         )
@@ -75,37 +75,37 @@ def _confirmed(again: Confirmed | None) -> str:
     if again is None:
         return "–"
     if again.steps is not None:
-        return count(again.steps)
+        return format_count(again.steps)
     seeds = again.steps_of_seeds
     return f"{seeds.count(None)} of {len(seeds)} missed"
 
 
 def _centre(value: float | None, censored: Sequence[int]) -> str:
     if value is not None:
-        return count(value)
-    return f"> {count(min(censored))}" if censored else "–"
+        return format_count(value)
+    return f"> {format_count(min(censored))}" if censored else "–"
 
 
-def _between(interval: Interval | None) -> str:
-    return f"{count(interval.low)} to {count(interval.high)}" if interval else "–"
+def _format_interval(interval: Interval | None) -> str:
+    return f"{format_count(interval.low)} to {format_count(interval.high)}" if interval else "–"
 
 
 def _range(low: float | None, high: float | None, censored: Sequence[int]) -> str:
     if low is None or high is None:
         return "–"
-    return f"{count(low)} to " + (
-        count(high) if math.isfinite(high) else f"> {count(min(censored))}"
+    return f"{format_count(low)} to " + (
+        format_count(high) if math.isfinite(high) else f"> {format_count(min(censored))}"
     )
 
 
-def _mean_of(values: Sequence[int | None]) -> str:
+def _format_geometric_mean(values: Sequence[int | None]) -> str:
     known = [value for value in values if value]
     if not known or len(known) < len(values):
         return "–"
-    return count(math.exp(sum(map(math.log, known)) / len(known)))
+    return format_count(math.exp(sum(map(math.log, known)) / len(known)))
 
 
-def audit_table(study: StudyAnalysis) -> PageTable:
+def tabulate_late_divergence(study: StudyAnalysis) -> PageTable:
     """Compare S with and without the trials that diverge later."""
     return PageTable(
         id="audit",
@@ -119,8 +119,8 @@ def audit_table(study: StudyAnalysis) -> PageTable:
         rows=[
             [
                 str(entry.key),
-                count(entry.steps or math.nan),
-                count(entry.steps_of_lasting or math.nan),
+                format_count(entry.steps or math.nan),
+                format_count(entry.steps_of_lasting or math.nan),
                 f"{entry.lasting} of {study.settings.budget.feasible}",
             ]
             for entry in study.audits
@@ -132,7 +132,7 @@ def audit_table(study: StudyAnalysis) -> PageTable:
     )
 
 
-def fit_table(goal: GoalAnalysis) -> PageTable:
+def tabulate_fits(goal: GoalAnalysis) -> PageTable:
     rows: list[list[str]] = []
     reasons: list[str] = []
     for curve in goal.curves:
@@ -151,10 +151,10 @@ def fit_table(goal: GoalAnalysis) -> PageTable:
                 _border(found.perfect_to),
                 _border(found.worth_to),
                 _border(found.nothing_beyond),
-                count(found.observed_perfect_to or math.nan),
-                count(found.observed_least_from or math.nan),
+                format_count(found.observed_perfect_to or math.nan),
+                format_count(found.observed_least_from or math.nan),
                 f"{fit.sigma:.2f}",
-                _lack(fit),
+                _format_lack_of_fit(fit),
             ]
         )
     return PageTable(
@@ -176,7 +176,7 @@ def fit_table(goal: GoalAnalysis) -> PageTable:
         rows=rows,
         note=" ".join(
             [
-                f"{_form(goal)} Scaling is perfect up to 1.2 B0 + 0.2 B_crit (20 % more samples "
+                f"{_format_formula(goal)} Scaling is perfect up to 1.2 B0 + 0.2 B_crit (20 % more samples "
                 "than at the smallest batch). A larger batch is worthwhile up to 2 B_crit (the "
                 "last doubling that saves a quarter of the steps). Beyond 10 B_crit, steps are "
                 "within 10 % of their minimum. Parentheses give 95 % profile intervals. The "
@@ -188,7 +188,7 @@ def fit_table(goal: GoalAnalysis) -> PageTable:
     )
 
 
-def _form(goal: GoalAnalysis) -> str:
+def _format_formula(goal: GoalAnalysis) -> str:
     """Return the fitted formula, with the finite-dataset correction if it was used."""
     samples = next((fit.train_samples for fit in goal.fits.values() if fit is not None), None)
     if samples is None:
@@ -213,14 +213,14 @@ def _border(border: Border | None) -> str:
     )
 
 
-def _lack(fit: TradeoffFit) -> str:
+def _format_lack_of_fit(fit: TradeoffFit) -> str:
     if fit.lack_of_fit is None:
         return "–"
     word = "evident" if fit.lack_of_fit.is_evident else "none seen"
     return f"{word}\n(p = {fit.lack_of_fit.p_value:.2g})"
 
 
-def comparison_table(goal: GoalAnalysis) -> PageTable:
+def tabulate_comparisons(goal: GoalAnalysis) -> PageTable:
     rows: list[list[str]] = []
     for (one, two), found in goal.comparisons.items():
         for entry in found:
@@ -234,7 +234,7 @@ def comparison_table(goal: GoalAnalysis) -> PageTable:
                 [
                     f"{one} / {two}",
                     entry.what,
-                    decimal(entry.ratio, 3) if entry.ratio is not None else "–",
+                    format_number(entry.ratio, 3) if entry.ratio is not None else "–",
                     f"{between.low:.2f} to {between.high:.2f}" if between else "–",
                     verdict,
                 ]
@@ -251,7 +251,7 @@ def comparison_table(goal: GoalAnalysis) -> PageTable:
     )
 
 
-def validation_table(study: StudyAnalysis) -> PageTable:
+def tabulate_validation_noise(study: StudyAnalysis) -> PageTable:
     """Tabulate the effect of resampling the validation set on S."""
     return PageTable(
         id="validation",
@@ -275,7 +275,7 @@ def validation_table(study: StudyAnalysis) -> PageTable:
     )
 
 
-def noise_scale_table(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> PageTable:
+def tabulate_noise_scales(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> PageTable:
     rows: list[list[str]] = []
     for curve, scale in scales.items():
         fit = goal.fits.get(curve)
@@ -291,7 +291,7 @@ def noise_scale_table(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> P
             [
                 curve,
                 number(scale.value) if math.isfinite(scale.value) else "–",
-                f"{decimal(scale.interval.low, 2)} to {decimal(scale.interval.high, 2)}",
+                f"{format_number(scale.interval.low, 2)} to {format_number(scale.interval.high, 2)}",
                 number(fit.b_crit.value) if fit is not None and usable else "–",
                 str(scale.measurements),
                 verdict,
@@ -311,7 +311,7 @@ def noise_scale_table(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> P
     )
 
 
-def edge_table(goal: GoalAnalysis) -> PageTable:
+def tabulate_ranges(goal: GoalAnalysis) -> PageTable:
     rows = [
         [
             curve,
