@@ -476,3 +476,10 @@ def test_the_released_counts():
     values = sum(int(rows.sum()) * len(workload.columns) for workload, _, _, rows in plan)
     assert values == RELEASED_VALUES
     assert len({workload.path for workload in archive.workloads}) == 35
+
+
+def test_metric_name_may_contain_a_comma(directory, tmp_path):
+    source = copy_of(directory, tmp_path / "a", f"{CNN}/sgd/8")
+    (source / CNN / "sgd/8/1/measurements.csv").write_text('step,"val/a,b"\n0,0.5\n')
+    assert import_archive(source, tmp_path / "out", processes=1).problems == []
+    assert queries.load_columns(tmp_path / "out").metrics["val/a,b"][0] == 0.5

@@ -7,6 +7,7 @@ import math
 import pytest
 
 from shoal.errors import UsageError
+from shoal.storage import queries
 from shoal.storage.archive import import_archive
 from shoal.storage.plain_csv import export_csv, import_csv
 from shoal.storage.study_rows import StudyWriter
@@ -440,3 +441,15 @@ def test_broken_trials_csv_is_named(tmp_path):
         import_csv(tmp_path, tmp_path / "out")
     with pytest.raises(UsageError, match=r"evaluations\.csv: no such file"):
         import_csv(tmp_path / "none", tmp_path / "out")
+
+
+def test_csv_export_escapes_formulas_and_import_restores_the_names(tmp_path):
+    key = SearchKey(curve="-A1", global_batch=8, repeat=0)
+    with StudyWriter(tmp_path / "=1+1" / "rows" / "runner.jsonl") as writer:
+        write_trial(writer, key, 0, [0.9, 0.5], "aa", outcome="reached")
+        writer.search(key, "done", end=1, draws=1)
+    export_csv(tmp_path / "=1+1", tmp_path / "csv")
+    for name in ("evaluations", "trials", "searches"):
+        assert "\n'=1+1,'-A1,8," in (tmp_path / "csv" / f"{name}.csv").read_text().replace('"', "")
+    assert import_csv(tmp_path / "csv", tmp_path / "out").problems == []
+    assert queries.load_columns(tmp_path / "out").searches == [("=1+1", "-A1", 8, 0, 1)]

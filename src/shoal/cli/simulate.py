@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal._support.names import safe_filename
+
 if TYPE_CHECKING:
     from shoal.simulation.record import SimulatedRun
 
@@ -50,7 +52,7 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     from shoal.simulation.simulate import simulate as simulated
 
     recipe = read_recipe(path)
-    directory = out if out is not None else Path("simulations") / recipe.name
+    directory = out if out is not None else Path("simulations") / safe_filename(recipe.name)
     check_writable(directory, "--out")
     require_packages()  # fail before the simulation, which can take minutes
     found: dict[str, SimulatedRun] = {}

@@ -16,6 +16,7 @@ from shoal.report.plotting import (
     MUTED,
     NARROW_BELOW,
     SERIES,
+    escape_label,
     show_placeholder,
     style_axes,
 )
@@ -407,7 +408,7 @@ def _draw_evaluations(axes: Axes, run: RunData, *, losses: bool) -> list[str]:
             linestyle=("-", "--", "-.", ":")[place // 4 % 4],
             clip_on=False,
             zorder=3,
-            label=f"{name}, last {format_number(points[-1][1], 3)}",
+            label=f"{escape_label(name)}, last {format_number(points[-1][1], 3)}",
         )
     return list(lines)
 
@@ -460,7 +461,7 @@ def _draw_legend(axes: Axes, shaded: str = "") -> None:
     end = max((text.get_window_extent(renderer).x1 for text in titles), default=0.0)
     above = axes.transAxes + ScaledTranslation(0, 6 / 72, axes.figure.dpi_scale_trans)
     fewer = [entry for entry in entries if entry[1] != _OPTIONAL_LABEL] or entries
-    for chosen, curve_style in (
+    for chosen, options in (
         (entries, _LEGEND),
         (entries, _SMALL_LEGEND),
         (fewer, _SMALL_LEGEND),
@@ -471,7 +472,7 @@ def _draw_legend(axes: Axes, shaded: str = "") -> None:
             bbox_to_anchor=(1.0, 1.0),
             bbox_transform=above,
             ncols=len(chosen),
-            **curve_style,
+            **options,
         )
         if legend.get_window_extent(renderer).x0 > end + 5:
             return
@@ -494,7 +495,7 @@ def _draw_rounds(axes: Axes, run: RunData) -> None:
     leaders = [str(row["leader"]) for row in rows]
     for place, name in enumerate(sorted(set(leaders), key=leaders.index)):
         chosen = np.array([leader == name for leader in leaders])
-        share = f"{name} {100 * chosen.mean():.0f} %"
+        share = f"{escape_label(name)} {100 * chosen.mean():.0f} %"
         axes.plot(
             at[chosen],
             low[chosen],

@@ -50,6 +50,7 @@ REACHED, MISSED, DIVERGED, BEST = "#2369bd", "#c8281e", "#1b1b1b", "#f2c230"
 
 
 _FEW_TICKS = 3
+_MAX_LABEL_CHARS = 80
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,12 +104,14 @@ def style_axes(axes: Axes) -> None:
 
 
 def set_title(axes: Axes, text: str) -> None:
-    axes.set_title(text, loc="left", fontsize=9.5, fontweight="bold", color=INK, pad=8)
+    axes.set_title(
+        escape_label(text), loc="left", fontsize=9.5, fontweight="bold", color=INK, pad=8
+    )
 
 
 def label_axes(axes: Axes, x: str, y: str) -> None:
-    axes.set_xlabel(x, fontsize=8.5, color=MUTED, labelpad=5)
-    axes.set_ylabel(y, fontsize=8.5, color=MUTED, labelpad=5)
+    axes.set_xlabel(escape_label(x), fontsize=8.5, color=MUTED, labelpad=5)
+    axes.set_ylabel(escape_label(y), fontsize=8.5, color=MUTED, labelpad=5)
 
 
 def set_log_axis(
@@ -184,3 +187,12 @@ def show_placeholder(axes: Axes, text: str) -> None:
     axes.text(
         0.5, 0.5, text, transform=axes.transAxes, ha="center", va="center", color=MUTED, fontsize=9
     )
+
+
+def escape_label(name: str) -> str:
+    """Make matplotlib draw a user's name literally. Long names are shortened to fit."""
+    if len(name) > _MAX_LABEL_CHARS:
+        name = f"{name[: _MAX_LABEL_CHARS // 2]}…{name[-_MAX_LABEL_CHARS // 2 :]}"
+    label = "".join(char if char.isprintable() else " " for char in name).replace("$", r"\$")
+    # Legends hide labels that start with an underscore.
+    return "\N{ZERO WIDTH SPACE}" + label if label.startswith("_") else label

@@ -21,6 +21,7 @@ from shoal.report.plotting import (
     add_legend,
     assign_styles,
     create_panels,
+    escape_label,
     is_narrow,
     label_axes,
     set_log_axis,
@@ -293,7 +294,7 @@ def _plot_error(runs: Runs) -> PageFigure:
                 ax.plot(
                     [to_float(row[key]) for row in known],
                     [to_float(row[metric]) for row in known],
-                    label=name,
+                    label=escape_label(name),
                     color=styles[name].color,
                     marker=styles[name].marker,
                     markersize=4,

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from shoal._support.names import safe_id
 from shoal.report.html import PageFigure
 from shoal.report.plotting import (
     FAINT,
@@ -19,6 +19,7 @@ from shoal.report.plotting import (
     add_legend,
     assign_styles,
     create_panels,
+    escape_label,
     label_axes,
     set_log_axis,
     set_title,
@@ -166,9 +167,7 @@ def _draw_points(
     values: list[float] = []
     line: list[tuple[float, float]] = []
     # Include the label, because a curve can appear several times in one figure.
-    gid = re.sub(
-        r"[^A-Za-z0-9_.-]+", "-", f"{curve} {label}" if label not in (None, curve) else curve
-    )
+    gid = safe_id(f"{curve} {label}" if label not in (None, curve) else curve)
     for cell in goal.cells_of(curve):
         batch = float(cell.global_batch)
         if singles and cell.steps:
@@ -212,7 +211,7 @@ def _draw_points(
             color=curve_style.color,
             markeredgecolor="white",
             markeredgewidth=0.7,
-            label=label or "S, mean of the repeats",
+            label=escape_label(label) if label else "S, mean of the repeats",
             zorder=4,
             gid=f"points-{gid}",
         )
@@ -482,7 +481,7 @@ def _draw_samples(goal: GoalAnalysis, width: float) -> Figure:
             marker=styles[curve].marker,
             markersize=5,
             color=styles[curve].color,
-            label=curve,
+            label=escape_label(curve),
         )
         steps, samples = steps + x, samples + y
         fit = goal.fits[curve]

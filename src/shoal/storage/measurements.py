@@ -22,8 +22,12 @@ class Table(NamedTuple):
 def split(content: bytes) -> Table:
     """Split off the header without parsing the body. Raise ``ValueError`` for a bad header."""
     head, end, body = content.partition(b"\n")
-    header = tuple(name.strip() for name in head.decode("utf-8").strip("\r\ufeff").split(","))
-    if not end or header[0] != "step":
+    try:
+        names = next(csv.reader([head.decode("utf-8").strip("\r\ufeff")]))
+    except csv.Error:
+        names = []
+    header = tuple(name.strip() for name in names)
+    if not end or header[:1] != ("step",):
         raise ValueError("the first line must be a header that begins with step")
     if len(set(header)) < len(header):
         raise ValueError("a column appears twice")

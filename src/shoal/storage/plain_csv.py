@@ -23,6 +23,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from shoal._support.names import FORMULA_START, unescape_cell
 from shoal.errors import UsageError
 from shoal.storage import archive_views
 from shoal.storage.archive import ArchiveReport, finish, fresh_tables
@@ -63,7 +64,7 @@ def export_csv(study: str | os.PathLike[str], directory: str | os.PathLike[str])
     name = Path(study).resolve().name
 
     def write(connection: duckdb.DuckDBPyConnection) -> None:
-        keys = f"{text(name)} AS study, curve, global_batch, repeat"
+        keys = f"{_escape(text(name))} AS study, {_escape('curve')} AS curve, global_batch, repeat"
         parameters = connection.execute(
             "SELECT map_keys(parameters), len(unit) FROM trials ORDER BY len(unit) DESC"
         ).fetchall()
@@ -209,6 +210,7 @@ def _key_columns(names: Sequence[str]) -> list[str]:
         given = f"nullif(trim({quoted(name)}), '')" if name in names else "NULL"
         given = f"coalesce({given}, {defaults[name]})" if name in defaults else given
         kind = "VARCHAR" if name in ("study", "curve") else "BIGINT"
+        given = _unescape(given) if kind == "VARCHAR" else given
         columns.append(f"CAST({given} AS {kind}) AS {name}")
     flag = "coalesce(CAST(diverged AS BOOLEAN), false)" if "diverged" in names else "false"
     return [*columns, f"{flag} AS diverged"]
@@ -250,8 +252,8 @@ def _by_key(path: Path, *, with_trial: bool) -> dict[tuple, dict[str, str]]:
                 raise ValueError(f"cut off after {len(cells)} of {len(form.columns)} cells")
             _use_our_words(row)
             key: tuple = (
-                row.get("study") or _UNNAMED,
-                row.get("curve") or _UNNAMED,
+                unescape_cell(row.get("study", "")) or _UNNAMED,
+                unescape_cell(row.get("curve", "")) or _UNNAMED,
                 int(row["global_batch"]),
                 int(row.get("repeat") or 0),
             )
@@ -378,3 +380,17 @@ def _write_evaluations(
         for n in metrics
     )
     return fetch_count(connection, f"SELECT {counted} FROM grid")
+
+
+def _escape(column: str) -> str:
+    return _replace_start(column, "", "'")
+
+
+def _unescape(column: str) -> str:
+    return _replace_start(column, "'", "")
+
+
+def _replace_start(column: str, old: str, new: str) -> str:
+    """Return SQL that swaps the prefix of cells that a spreadsheet would evaluate."""
+    pattern, replacement = f"^{old}({FORMULA_START})", new + r"\1"
+    return f"regexp_replace({column}, {text(pattern)}, {text(replacement)})"
