@@ -483,3 +483,12 @@ def test_metric_name_may_contain_a_comma(directory, tmp_path):
     (source / CNN / "sgd/8/1/measurements.csv").write_text('step,"val/a,b"\n0,0.5\n')
     assert import_archive(source, tmp_path / "out", processes=1).problems == []
     assert queries.load_columns(tmp_path / "out").metrics["val/a,b"][0] == 0.5
+
+
+def test_subsets_with_the_same_name_in_study_json_stay_separate(directory, tmp_path):
+    studies = [f"mnist_subsets/mnist_{size}/simple_cnn_base" for size in (13750, 6875)]
+    for study in studies:
+        shutil.copytree(directory / CNN / "sgd/8", tmp_path / "a" / study / "sgd/8")
+    report = import_archive(tmp_path / "a", tmp_path / "out", processes=1)
+    assert [search.study for search in queries.load_columns(tmp_path / "out").searches] == studies
+    assert ["dataset 'mnist'" in problem.reason for problem in report.problems] == [True, True]

@@ -121,12 +121,14 @@ def _search_folder(root: Path, path: Path, problems: list[Problem]) -> SearchFol
         problems.append(Problem(str(path), "the name is not a batch size; skipped"))
         return None
     content = _study_json(path / "study.json", problems)
-    names = dict(zip(("dataset", "model", "optimizer"), parts[-4:-1], strict=False))
-    if len(parts) < 4:
-        names = {}
+    # Prefer the path, like the paper's loader: subsets of a dataset may share a name in study.json.
+    names = dict(zip(("optimizer", "model", "dataset"), reversed(parts[:-1]), strict=False))
     facts: dict[str, str] = {}
     for name in ("dataset", "model", "optimizer"):
-        value = content.get(name, names.get(name))
+        value = names.get(name, content.get(name))
+        if content.get(name, value) != value:
+            reason = f"{name} {content[name]!r} differs from the directory name; using {value!r}"
+            problems.append(Problem(str(path / "study.json"), reason))
         if not isinstance(value, str):
             problems.append(Problem(str(path / "study.json"), f"no {name}; search skipped"))
             return None
