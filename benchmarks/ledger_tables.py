@@ -13,7 +13,7 @@ from shoal.storage.archive import ArchiveReport, finish
 from shoal.storage.statements import quoted, text
 from shoal.storage.store import connect, write_rows
 from shoal.testing.synthetic_archive import SyntheticArchive
-from shoal.testing.synthetic_trials import PlantedSearch, PlantedWorkload
+from shoal.testing.synthetic_trials import SyntheticSearch, SyntheticWorkload
 from shoal.trials.records import Goal
 
 PART_ROWS = 1_000_000
@@ -31,7 +31,7 @@ def write_tables(archive: SyntheticArchive, out: Path) -> int:
     trials: list[dict[str, object]] = []
     evaluations = values = 0
     with connect(out) as connection:
-        waiting: list[tuple[int, PlantedSearch]] = []
+        waiting: list[tuple[int, SyntheticSearch]] = []
         for search in archive.searches():
             study, optimizer = key(search.workload)
             number, place = len(searches), len(trials)
@@ -89,7 +89,7 @@ def write_tables(archive: SyntheticArchive, out: Path) -> int:
 
 
 def _write_part(
-    connection: duckdb.DuckDBPyConnection, waiting: list[tuple[int, PlantedSearch]], tables: Path
+    connection: duckdb.DuckDBPyConnection, waiting: list[tuple[int, SyntheticSearch]], tables: Path
 ) -> None:
     names = sorted({name for _, search in waiting for name in search.values})
     columns: dict[str, np.ndarray] = {
@@ -124,7 +124,7 @@ def _write_part(
     connection.unregister("part")
 
 
-def key(workload: PlantedWorkload) -> tuple[str, str]:
+def key(workload: SyntheticWorkload) -> tuple[str, str]:
     """(study, curve) of a workload."""
     study, _, optimizer = workload.path.rpartition("/")
     return study, optimizer

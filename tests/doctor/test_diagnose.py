@@ -206,7 +206,7 @@ WARNINGS: list[tuple[str, dict[str, Any], dict[str, Any], str]] = [
     ),
     ("steps per epoch", {"samples": 100}, {}, "the training set has 100"),
     ("range, 2 workers", {"scaling": {"reference_batch": 7}}, {}, "tested only up to"),
-    ("range, 3 workers", {"scaling": {"reference_batch": 11}}, {}, "reference_batch = 11"),
+    ("range, 3 workers", {"scaling": {"reference_batch": 11}}, {}, "reference_batch (11)"),
     ("reference batch", {"scaling": {"name": "unscaled"}}, {}, "the learning rate does not"),
 ]
 

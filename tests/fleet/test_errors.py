@@ -77,7 +77,7 @@ INIT: dict[str, tuple[Callable[[], dict[str, Any]], str]] = {
             lambda m: torch.optim.AdamW(m.parameters()),
             scaling=shoal.scaling.Dynamic(reference_batch=8),
         ),
-        "optimizer = AdamW .*'dynamic' is meant for .*SquareRoot",
+        "'dynamic' is meant for .*AdamW.*SquareRoot",
     ),
     "class": (
         lambda: {"scaling": shoal.scaling.Unscaled},

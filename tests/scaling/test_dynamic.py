@@ -189,13 +189,13 @@ def test_rates_stay_between_old_and_new(rule: Dynamic, start: int, script: list[
 @pytest.mark.parametrize(
     ("wrong", "named"),
     [
-        ({"reference_batch": 0}, "reference_batch = 0"),
-        ({"reference_batch": 2.5}, "reference_batch = 2.5"),
-        ({"reference_batch": True}, "reference_batch = True"),
-        ({"reference_batch": 8, "ramp_steps": -1}, "ramp_steps = -1"),
-        ({"reference_batch": 8, "ramp_steps": "8k"}, "ramp_steps = '8k'"),
-        ({"reference_batch": 8, "ramp_steps": 8.0}, "ramp_steps = 8.0"),
-        ({"reference_batch": 8, "down": "slowly"}, "down = 'slowly'"),
+        ({"reference_batch": 0}, "expects reference_batch"),
+        ({"reference_batch": 2.5}, "expects reference_batch"),
+        ({"reference_batch": True}, "expects reference_batch"),
+        ({"reference_batch": 8, "ramp_steps": -1}, "expects ramp_steps"),
+        ({"reference_batch": 8, "ramp_steps": "8k"}, "expects ramp_steps"),
+        ({"reference_batch": 8, "ramp_steps": 8.0}, "expects ramp_steps"),
+        ({"reference_batch": 8, "down": "slowly"}, "expects down"),
     ],
 )
 def test_wrong_settings_are_refused_by_name(wrong: dict[str, object], named: str) -> None:

@@ -223,7 +223,7 @@ def test_a_change_of_the_batch_needs_no_correction_of_what_was_measured() -> Non
 def test_adascale_asks_for_the_noise_it_needs() -> None:
     rule = AdaScale(reference_batch=8)
     at = moment(0, 0, 8)
-    with pytest.raises(UsageError, match="noise = None; AdaScale learns from every committed step"):
+    with pytest.raises(UsageError, match="GradientNoise, got None"):
         rule.commit(rule.init(at), at, None)
 
 

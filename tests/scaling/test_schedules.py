@@ -95,7 +95,7 @@ def test_length_is_that_of_the_run_unless_given() -> None:
 
 
 def test_a_length_that_is_not_known_yet_is_asked_for() -> None:
-    with pytest.raises(UsageError, match=r"total_samples = None; schedules\.cosine .* resolve"):
+    with pytest.raises(UsageError, match=r"schedules\.cosine .* resolve"):
         schedules.cosine()(10)
 
 
@@ -107,22 +107,22 @@ def test_a_schedule_of_ones_own_shape() -> None:
 @pytest.mark.parametrize(
     ("make", "named"),
     [
-        (lambda: schedules.cosine(warmup_samples=-1), "warmup_samples = -1"),
-        (lambda: schedules.cosine(floor=1.5), "floor = 1.5"),
-        (lambda: schedules.cosine(floor=float("nan")), "floor = nan"),
-        (lambda: schedules.cosine(total_samples=0), "total_samples = 0"),
-        (lambda: schedules.cosine(warmup_samples=50_000).resolve(6_400), "warmup_samples = 50000"),
-        (lambda: schedules.polynomial(power=0), "power = 0"),
-        (lambda: schedules.linear_warmup(0), "warmup_samples = 0"),
-        (lambda: schedules.step([]), "milestones_samples = ()"),
-        (lambda: schedules.step([20, 10]), "milestones_samples = (20, 10)"),
-        (lambda: schedules.step([10, 10]), "milestones_samples = (10, 10)"),
-        (lambda: schedules.step([10, 10], warmup_samples=10), "milestones_samples = (10, 10)"),
-        (lambda: schedules.by_name("cosin"), "schedule = 'cosin'"),
+        (lambda: schedules.cosine(warmup_samples=-1), "expects warmup_samples"),
+        (lambda: schedules.cosine(floor=1.5), "expects floor"),
+        (lambda: schedules.cosine(floor=float("nan")), "expects floor"),
+        (lambda: schedules.cosine(total_samples=0), "expects total_samples"),
+        (lambda: schedules.cosine(warmup_samples=50_000).resolve(6_400), "expects warmup_samples"),
+        (lambda: schedules.polynomial(power=0), "expects power"),
+        (lambda: schedules.linear_warmup(0), "expects warmup_samples"),
+        (lambda: schedules.step([]), "expects milestones_samples"),
+        (lambda: schedules.step([20, 10]), "expects milestones_samples"),
+        (lambda: schedules.step([10, 10]), "expects milestones_samples"),
+        (lambda: schedules.step([10, 10], warmup_samples=10), "expects milestones_samples"),
+        (lambda: schedules.by_name("cosin"), "Unknown schedule 'cosin'"),
         (lambda: schedules.by_name("cosine", power=2), "'power'"),
         (lambda: schedules.by_name("step", factor=0.1), "milestones_samples"),
-        (lambda: schedules.step([10], warmup_samples=11), "milestones_samples = (10,)"),
-        (lambda: schedules.step([10], factor=2), "factor = 2"),
+        (lambda: schedules.step([10], warmup_samples=11), "expects milestones_samples"),
+        (lambda: schedules.step([10], factor=2), "expects factor"),
     ],
 )
 def test_wrong_settings_are_refused_by_name(make: Callable[[], object], named: str) -> None:

@@ -72,7 +72,7 @@ def test_an_optimizer_is_accepted_or_refused_by_name(rule: Any, kind: str) -> No
 def test_refusing_adamw_names_the_rules_that_work() -> None:
     with pytest.raises(UsageError) as caught:
         check_optimizer(Dynamic(reference_batch=8), optimizers()["adamw"])
-    assert "use Unscaled or SquareRoot or Legw (argument scaling)" in str(caught.value)
+    assert "Unscaled or SquareRoot or Legw" in str(caught.value)
 
 
 def test_range_is_silent_up_to_the_tested_ratio_and_speaks_beyond() -> None:
@@ -96,20 +96,20 @@ def test_by_name_builds_what_the_constructor_builds() -> None:
 @pytest.mark.parametrize(
     ("name", "settings", "named"),
     [
-        ("dynamical", {}, "scaling = 'dynamical'; there is no such rule"),
-        ("linear", {"reference_batch": 8, "ramp_steps": 3}, "ramp_steps = 3"),
+        ("dynamical", {}, "Unknown scaling rule 'dynamical'"),
+        ("linear", {"reference_batch": 8, "ramp_steps": 3}, "no setting 'ramp_steps'"),
         ("linear", {}, "reference_batch"),
         ("legw", {"reference_batch": 8}, "warmup_epochs"),
         (
             "linear",
             {"reference_batch": 8, "momentum_correction": "no"},
-            "momentum_correction = 'no'",
+            "expects momentum_correction",
         ),
-        ("noise_matched", {"reference_batch": 8, "tolerance": 0}, "tolerance = 0"),
-        ("legw", {"reference_batch": 8, "warmup_epochs": -1}, "warmup_epochs = -1"),
-        ("square_root", {"reference_batch": "8"}, "reference_batch = '8'"),
-        ("adascale", {"reference_batch": 0}, "reference_batch = 0"),
-        ("unscaled", {"reference_batch": 0}, "reference_batch = 0"),
+        ("noise_matched", {"reference_batch": 8, "tolerance": 0}, "expects tolerance"),
+        ("legw", {"reference_batch": 8, "warmup_epochs": -1}, "expects warmup_epochs"),
+        ("square_root", {"reference_batch": "8"}, "expects reference_batch"),
+        ("adascale", {"reference_batch": 0}, "expects reference_batch"),
+        ("unscaled", {"reference_batch": 0}, "expects reference_batch"),
     ],
 )
 def test_by_name_refuses_in_one_line(name: str, settings: dict[str, Any], named: str) -> None:
@@ -121,7 +121,7 @@ def test_by_name_refuses_in_one_line(name: str, settings: dict[str, Any], named:
 
 def test_a_state_of_another_rule_is_refused_with_the_fix() -> None:
     dynamic, linear = Dynamic(reference_batch=8), Linear(reference_batch=8)
-    with pytest.raises(UsageError, match="another rule wrote this state; resume with the rule"):
+    with pytest.raises(UsageError, match="another rule wrote this state"):
         dynamic.from_dict({"applied": 1.0})
-    with pytest.raises(UsageError, match="applied = None"):
+    with pytest.raises(UsageError, match="no value for 'applied'"):
         linear.from_dict({"applied": None})

@@ -39,5 +39,5 @@ def test_with_one_worker_all_three_are_that_worker() -> None:
 def test_no_good_worker_is_an_error_with_the_step() -> None:
     with pytest.raises(DivergedError, match="at step 12"):
         deliver(torch.tensor([[nan], [1.0]]), [0.1, inf], Stacked(2), step=12)
-    with pytest.raises(UsageError, match="margin = -1"):
+    with pytest.raises(UsageError, match="expects margin"):
         deliver(torch.zeros(1, 1), [0.0], Stacked(1), margin=-1, step=1)

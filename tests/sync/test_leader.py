@@ -320,16 +320,16 @@ def test_a_newcomer_takes_its_donors_place_without_its_losses() -> None:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"pull": 1.5}, r"pull = 1.5; Leader needs a number in \[0, 1\]"),
-        ({"global_pull": -0.1}, "global_pull = -0.1"),
-        ({"pull": nan}, "pull = nan"),
+        ({"pull": 1.5}, r"Leader expects pull to be a number in \[0, 1\]"),
+        ({"global_pull": -0.1}, "expects global_pull"),
+        ({"pull": nan}, "expects pull"),
         ({"global_sync_every": 100}, "needs a multiple of sync_every = 64 .*global_sync_every=128"),
-        ({"sync_every": 0}, "sync_every = 0"),
-        ({"window": 0}, "window = 0"),
+        ({"sync_every": 0}, "expects sync_every"),
+        ({"window": 0}, "expects window"),
         ({"score": "vote"}, "score = 'vote'"),
         ({"momentum_policy": "drop"}, "momentum_policy = 'drop'"),
         ({"statistics_policy": "theirs"}, "statistics_policy = 'theirs'"),
-        ({"verify": 1}, "verify = 1"),
+        ({"verify": 1}, "expects verify"),
         ({"anchor": 0.1, "pull": 0.0}, "anchor = 0.1 with pull = 0"),
     ],
 )

@@ -245,7 +245,7 @@ def test_the_engine_s_chain_knows_every_step() -> None:
     stranger = SyntheticMeasuring(SyntheticCurves(), {0: dataclasses.replace(one, seed=6)})
     with pytest.raises(AssertionError, match="another trial"):
         stranger.evaluate(0, 150, other.weights(0), other.losses(0))
-    with pytest.raises(ValueError, match="in already"):
+    with pytest.raises(ValueError, match="already admitted"):
         engine.admit(one)
 
 

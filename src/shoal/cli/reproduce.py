@@ -1,10 +1,9 @@
-"""``shoal reproduce NAME``: rerun a paper's claims in small and say which of them were shown."""
+"""``shoal reproduce NAME``: test a paper's claims at small scale."""
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,7 +12,8 @@ import typer
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from shoal.reproduce.result import Result, Table
+    from shoal.reproduce.harness import Paper, ReproductionOptions
+    from shoal.reproduce.result import ReproductionResult, ResultTable
 
 NOT_SHOWN = 3
 
@@ -28,71 +28,67 @@ StrictOption = Annotated[
 ProcessesOption = Annotated[
     int | None,
     typer.Option(
-        "--processes", metavar="N", help="Runs made at a time; default: one on each core."
+        "--processes", metavar="N", help="Number of parallel runs. Default: one per core."
     ),
 ]
 
 reproduce = typer.Typer(
     name="reproduce",
-    help="Rerun a paper's claims in small and say which of them were shown.",
+    help="Test a paper's claims at small scale and report a verdict for each.",
     no_args_is_help=True,
 )
 
 
 @reproduce.callback()
 def _reproduce() -> None:
-    """Rerun a paper's claims in small and say which of them were shown."""
+    """Test a paper's claims at small scale and report a verdict for each."""
 
 
 @reproduce.command("dynamic")
 def dynamic(
     quick: Annotated[
-        bool, typer.Option("--quick", help="Exact tier and 4 seeds, in about a minute.")
+        bool, typer.Option("--quick", help="Run the noisy quadratic and a 4-seed smoke test.")
     ] = False,
     long: Annotated[
         bool,
-        typer.Option("--long", help="Fashion-MNIST runs too; kept one by one, so resumable."),
+        typer.Option("--long", help="Add the Fashion-MNIST runs (resumable)."),
     ] = False,
     out: OutOption = Path("reproduce-out/dynamic"),
     as_json: JsonOption = False,
     strict: StrictOption = False,
     seed_base: Annotated[
         int | None,
-        typer.Option(
-            "--seed-base", metavar="N", help="Other seeds than the recorded ones: N, N+1, ..."
-        ),
+        typer.Option("--seed-base", metavar="N", help="Use seeds N, N+1, ... for the digits runs."),
     ] = None,
     long_cells: Annotated[
         int | None,
-        typer.Option(
-            "--long-cells", metavar="N", help="With --long: stop in order after N new runs."
-        ),
+        typer.Option("--long-cells", metavar="N", help="With --long, stop after N new runs."),
     ] = None,
     processes: ProcessesOption = None,
 ) -> None:
-    """Dynamic Mini-batch SGD (Lin et al. 2019): the learning rate follows the workers on a ramp."""
-    from shoal.reproduce.dynamic.run import Options, run_dynamic
+    """Dynamic Mini-batch SGD (Lin et al. 2019): ramp the learning rate when workers join."""
+    from shoal.reproduce.dynamic.run import PAPER
+    from shoal.reproduce.harness import ReproductionOptions
 
-    options = Options(
+    options = ReproductionOptions(
         directory=out,
         is_quick=quick,
         is_long=long,
         seed_base=seed_base,
-        long_cells=long_cells,
+        long_limit=long_cells,
         processes=processes,
     )
-    result = _run("dynamic", out, lambda: run_dynamic(options, sys.stderr))
-    _say(result, out, as_json=as_json, strict=strict)
+    _run(PAPER, options, as_json=as_json, strict=strict)
 
 
 @reproduce.command("batch-size")
 def data_parallelism(
     quick: Annotated[
-        bool, typer.Option("--quick", help="A named subset in about 3 minutes.")
+        bool, typer.Option("--quick", help="Run the noisy quadratic and a small digits study.")
     ] = False,
     long: Annotated[
         bool,
-        typer.Option("--long", help="Fashion-MNIST studies too; hours, resumable."),
+        typer.Option("--long", help="Add the Fashion-MNIST studies (hours, resumable)."),
     ] = False,
     out: OutOption = Path("reproduce-out/batch-size"),
     as_json: JsonOption = False,
@@ -100,81 +96,79 @@ def data_parallelism(
     long_searches: Annotated[
         int | None,
         typer.Option(
-            "--long-searches", metavar="N", help="With --long: stop in order after N new searches."
+            "--long-searches", metavar="N", help="With --long, stop after N new searches."
         ),
     ] = None,
 ) -> None:
     """Measuring the Effects of Data Parallelism (Shallue et al. 2019): steps against batch size."""
-    from shoal.reproduce.batch_size.run import Options, run_batch_size
+    from shoal.reproduce.batch_size.run import PAPER
+    from shoal.reproduce.harness import ReproductionOptions
 
-    options = Options(directory=out, is_quick=quick, is_long=long, long_searches=long_searches)
-    result = _run("batch-size", out, lambda: run_batch_size(options, sys.stderr))
-    _say(result, out, as_json=as_json, strict=strict)
+    options = ReproductionOptions(
+        directory=out, is_quick=quick, is_long=long, long_limit=long_searches
+    )
+    _run(PAPER, options, as_json=as_json, strict=strict)
 
 
 @reproduce.command("leader")
 def leader(
-    quick: Annotated[
-        bool, typer.Option("--quick", help="A named subset in about a minute.")
-    ] = False,
+    quick: Annotated[bool, typer.Option("--quick", help="Run only E1-E6 and E12-E14.")] = False,
     long: Annotated[
         bool,
-        typer.Option("--long", help="Fashion-MNIST runs too; kept one by one, so resumable."),
+        typer.Option("--long", help="Add the Fashion-MNIST runs (resumable)."),
     ] = False,
     out: OutOption = Path("reproduce-out/leader"),
     as_json: JsonOption = False,
     strict: StrictOption = False,
     long_cells: Annotated[
         int | None,
-        typer.Option(
-            "--long-cells", metavar="N", help="With --long: stop in order after N new runs."
-        ),
+        typer.Option("--long-cells", metavar="N", help="With --long, stop after N new runs."),
     ] = None,
     processes: ProcessesOption = None,
 ) -> None:
-    """Leader SGD (Teng et al. 2019): workers are pulled toward the best of them."""
-    from shoal.reproduce.leader.run import Options, run_leader
+    """Leader SGD (Teng et al. 2019): pull workers toward the one with the lowest loss."""
+    from shoal.reproduce.harness import ReproductionOptions
+    from shoal.reproduce.leader.run import PAPER
 
-    options = Options(
+    options = ReproductionOptions(
         directory=out,
         is_quick=quick,
         is_long=long,
-        long_cells=long_cells,
+        long_limit=long_cells,
         processes=processes,
     )
-    result = _run("leader", out, lambda: run_leader(options, sys.stderr))
-    _say(result, out, as_json=as_json, strict=strict)
+    _run(PAPER, options, as_json=as_json, strict=strict)
 
 
-def _run(name: str, out: Path, work: Callable[[], Result]) -> Result:
+def _run(paper: Paper, options: ReproductionOptions, *, as_json: bool, strict: bool) -> None:
     from shoal.errors import ShoalError
     from shoal.launcher.rundir import check_writable
+    from shoal.reproduce.harness import run_paper
 
     try:
-        check_writable(out, "--out")  # before hours of work that could not be kept
-        return work()
+        check_writable(options.directory, "--out")  # fail before hours of training
+        result = run_paper(paper, options, sys.stderr)
     except (ShoalError, OSError) as error:
-        typer.echo(f"shoal reproduce {name}: {error}", err=True)
+        typer.echo(f"shoal reproduce {paper.name}: {error}", err=True)
         raise typer.Exit(error.exit_code if isinstance(error, ShoalError) else 1) from None
-
-
-def _say(result: Result, out: Path, *, as_json: bool, strict: bool) -> None:
     if as_json:
         typer.echo(json.dumps(result.to_dict(), allow_nan=False, ensure_ascii=False))
     else:
-        _show(result, out)
-    if strict and not result.all_asked_shown:
+        _show(result, options.directory)
+    if strict and not result.all_tested_shown:
         raise typer.Exit(NOT_SHOWN)
 
 
-def _show(result: Result, directory: Path) -> None:
-    """Tables on the terminal, the claims last."""
+def _show(result: ReproductionResult, directory: Path) -> None:
     from rich.console import Console
 
     console = Console()
     for table in result.tables:
         _print_table(console, table)
-    for head, texts in (("Caveats", result.caveats), ("Ours, not the paper's", result.choices)):
+    for head, texts in (
+        ("Caveats", result.caveats),
+        ("Choices not taken from the paper", result.choices),
+    ):
         console.print(f"[bold]{head}[/bold]")
         for text in texts:
             console.print(f"- {text}", markup=False, highlight=False)
@@ -183,40 +177,43 @@ def _show(result: Result, directory: Path) -> None:
     console.print(f"report: {directory / 'report.html'}", markup=False, soft_wrap=True)
 
 
-def _print_table(console: Console, table: Table) -> None:
-    from rich.table import Table as Grid
+def _print_table(console: Console, table: ResultTable) -> None:
+    from rich.table import Table
 
-    from shoal.reproduce.page import words
+    from shoal.reproduce.result import format_value
 
-    grid = Grid(title=table.title, title_justify="left", caption=table.note or None)
-    for place, head in enumerate(table.columns):
-        numeric = all(isinstance(row[place], int | float | None) for row in table.rows)
+    grid = Table(title=table.title, title_justify="left", caption=table.note or None)
+    for column, head in enumerate(table.columns):
+        numeric = all(isinstance(row[column], int | float | None) for row in table.rows)
         grid.add_column(
-            head, justify="right" if numeric else "left", no_wrap=place > 0 and not numeric
+            head, justify="right" if numeric else "left", no_wrap=column > 0 and not numeric
         )
     for row in table.rows:
-        grid.add_row(*(words(cell) for cell in row))
+        grid.add_row(*(format_value(cell) for cell in row))
     console.print(grid)
     console.print()
 
 
-def _print_claims(console: Console, result: Result) -> None:
-    from rich.table import Table as Grid
+def _print_claims(console: Console, result: ReproductionResult) -> None:
+    from rich.table import Table
 
-    from shoal.reproduce.claims import Verdict
-    from shoal.reproduce.page import words
+    from shoal.reproduce.result import ClaimVerdict, format_value
 
-    colours = {Verdict.SHOWN: "green", Verdict.NOT_SHOWN: "red", Verdict.NOT_RUN: "dim"}
-    grid = Grid(title=result.title, title_justify="left", show_lines=True)
+    colors = {
+        ClaimVerdict.SHOWN: "green",
+        ClaimVerdict.NOT_SHOWN: "red",
+        ClaimVerdict.NOT_RUN: "dim",
+    }
+    grid = Table(title=result.title, title_justify="left", show_lines=True)
     for head in ("id", "criterion", "measured", "verdict"):
         grid.add_column(head, no_wrap=head in ("id", "verdict"))
     for claim in result.claims:
-        measured = words(claim.value) or result.not_run.get(claim.id, "")
-        verdict = f"[{colours[claim.verdict]}]{claim.verdict}[/]"
+        measured = format_value(claim.value) or result.not_run.get(claim.id, "")
+        verdict = f"[{colors[claim.verdict]}]{claim.verdict}[/]"
         grid.add_row(claim.id, claim.criterion, measured, verdict)
     console.print(grid)
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line's application."""
+    """Add the command to ``app``."""
     app.add_typer(reproduce)

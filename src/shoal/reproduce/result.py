@@ -1,34 +1,100 @@
-"""What a reproduction leaves behind: ``result.json`` and what its page is made of."""
+"""Claims, verdicts and the ``result.json`` and ``report.html`` of a reproduction."""
 
 from __future__ import annotations
 
+import base64
 import importlib.metadata
-import json
+import math
 import os
 import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
+from importlib import resources
 from pathlib import Path
 
-from shoal.reproduce.claims import Claim, Verdict, plain
+ClaimValue = float | int | str | Mapping[str, float] | None
 
-Cell = str | float | int | None
+
+class ClaimVerdict(StrEnum):
+    """The outcome for a claim. ``not run`` never counts as success."""
+
+    SHOWN = "shown"
+    NOT_SHOWN = "not shown"
+    NOT_RUN = "not run"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Table:
-    """A table of the page and of the terminal.
+class ClaimResult:
+    """A claim with its measured value and verdict. ``seeds`` is empty for exact calculations."""
 
-    Args:
-        title: one line.
-        columns: the heads.
-        rows: the cells; as many in each row as there are heads.
-        note: how to read it, or what is ours in it; may be empty.
-    """
+    id: str
+    claim: str
+    criterion: str
+    value: ClaimValue
+    verdict: ClaimVerdict
+    seeds: tuple[int, ...]
+
+    def to_dict(self) -> dict[str, object]:
+        return {
+            "id": self.id,
+            "claim": self.claim,
+            "criterion": self.criterion,
+            "value": to_json_value(self.value),
+            "verdict": str(self.verdict),
+            "seeds": list(self.seeds),
+        }
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClaimSpec:
+    """A paper's claim and its pass criterion, committed before the experiment runs."""
+
+    id: str
+    claim: str
+    criterion: str
+
+    def judge(self, *, holds: bool, value: ClaimValue, seeds: Sequence[int] = ()) -> ClaimResult:
+        """Record the measured value and whether the criterion holds."""
+        verdict = ClaimVerdict.SHOWN if holds else ClaimVerdict.NOT_SHOWN
+        return self._with(value, verdict, seeds)
+
+    def not_run(self) -> ClaimResult:
+        """Record that the claim was not tested."""
+        return self._with(None, ClaimVerdict.NOT_RUN, ())
+
+    def _with(self, value: ClaimValue, verdict: ClaimVerdict, seeds: Sequence[int]) -> ClaimResult:
+        return ClaimResult(
+            id=self.id,
+            claim=self.claim,
+            criterion=self.criterion,
+            value=value,
+            verdict=verdict,
+            seeds=tuple(seeds),
+        )
+
+
+def to_json_value(value: object) -> object:
+    """Convert a value to strict JSON types, replacing non-finite numbers with None."""
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if isinstance(value, Mapping):
+        return {str(key): to_json_value(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [to_json_value(item) for item in value]
+    return value
+
+
+TableCell = str | float | int | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResultTable:
+    """A table for the terminal, the report and ``result.json``."""
 
     title: str
     columns: tuple[str, ...]
-    rows: tuple[tuple[Cell, ...], ...]
+    rows: tuple[tuple[TableCell, ...], ...]
     note: str = ""
 
     def __post_init__(self) -> None:
@@ -36,37 +102,31 @@ class Table:
             assert len(row) == len(self.columns), (self.title, row)
 
     def to_dict(self) -> dict[str, object]:
-        """The table as plain JSON values."""
         return {
             "title": self.title,
             "columns": list(self.columns),
-            "rows": plain(self.rows),
+            "rows": to_json_value(self.rows),
             "note": self.note,
         }
 
 
 @dataclass(frozen=True, kw_only=True)
-class Result:
-    """One reproduction.
+class ReproductionResult:
+    """The results of all experiments on one paper.
 
-    Args:
-        name: the name on the command line, e.g. ``"dynamic"``.
-        title: the page's head.
-        claims: the judged claims.
-        environment: where and with what it ran.
-        tables: measured and published numbers side by side.
-        caveats: what a reader must know before quoting anything.
-        choices: what is ours and not the paper's.
-        not_run: why a claim was not run, by its id.
-        figures: picture files relative to the result's directory, with a caption each.
-        raw: every number behind the tables, by name, e.g. accuracies per method and seed.
+    Attributes:
+        caveats: limits on what the results show.
+        choices: design choices that are not from the paper.
+        not_run: the reason for each untested claim, by id.
+        figures: (path relative to the output directory, caption) pairs.
+        raw: the measurements behind the tables.
     """
 
     name: str
     title: str
-    claims: tuple[Claim, ...]
+    claims: tuple[ClaimResult, ...]
     environment: Mapping[str, object]
-    tables: tuple[Table, ...] = ()
+    tables: tuple[ResultTable, ...] = ()
     caveats: tuple[str, ...] = ()
     choices: tuple[str, ...] = ()
     not_run: Mapping[str, str] = field(default_factory=dict)
@@ -78,31 +138,27 @@ class Result:
         assert len(set(ids)) == len(ids), ids
 
     @property
-    def all_asked_shown(self) -> bool:
-        """Whether no claim that was run came out as not shown."""
-        return all(claim.verdict is not Verdict.NOT_SHOWN for claim in self.claims)
+    def all_tested_shown(self) -> bool:
+        """Whether every tested claim was shown."""
+        return all(claim.verdict is not ClaimVerdict.NOT_SHOWN for claim in self.claims)
 
     def to_dict(self) -> dict[str, object]:
-        """The document of ``result.json`` and of ``--json``."""
+        """Return the contents of ``result.json``."""
         return {
             "name": self.name,
             "claims": [claim.to_dict() for claim in self.claims],
-            "environment": plain(self.environment),
+            "environment": to_json_value(self.environment),
             "not_run": dict(self.not_run),
             "caveats": list(self.caveats),
             "choices": list(self.choices),
             "tables": [table.to_dict() for table in self.tables],
             "figures": [path for path, _ in self.figures],
-            "raw": plain(self.raw),
+            "raw": to_json_value(self.raw),
         }
 
 
-def environment(packages: Sequence[str] = ("torch", "numpy")) -> dict[str, object]:
-    """Versions, processor and threads of this process, as plain JSON values.
-
-    Args:
-        packages: distributions whose versions matter to the numbers.
-    """
+def describe_environment(packages: Sequence[str] = ("torch", "numpy")) -> dict[str, object]:
+    """Describe the platform, thread count and package versions."""
     import torch
 
     from shoal import __version__
@@ -119,18 +175,53 @@ def environment(packages: Sequence[str] = ("torch", "numpy")) -> dict[str, objec
     }
 
 
-def write_json(path: Path, document: object) -> None:
-    """Write ``document`` so that a reader sees the old file or the whole new one, never a part."""
-    text = json.dumps(document, indent=1, allow_nan=False, ensure_ascii=False) + "\n"
-    write_text(path, text)
+def format_value(value: object) -> str:
+    """A value as people read it: numbers to four figures, mappings as ``name value`` pairs."""
+    if value is None:
+        return ""
+    if isinstance(value, int | str):
+        return str(value)
+    if isinstance(value, float):
+        return f"{value:.4g}"
+    if isinstance(value, Mapping):
+        pairs = (
+            f"{str(key).replace('_', ' ')} {format_value(item)}" for key, item in value.items()
+        )
+        return ", ".join(pairs)
+    if isinstance(value, list | tuple):
+        return ", ".join(format_value(item) for item in value)
+    return str(value)
 
 
-def write_text(path: Path, text: str) -> None:
-    """Replace the file at ``path`` in one step, making its directory if there is none."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_name(f".{path.name}.{os.getpid()}.partial")
-    with partial.open("w", encoding="utf-8") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(partial, path)
+def render_report(result: ReproductionResult, directory: Path) -> str:
+    """The page as text, its pictures inside it.
+
+    Args:
+        result: what to show.
+        directory: where the result's figures lie.
+
+    Raises:
+        ModuleNotFoundError: jinja2 is not installed.
+    """
+    import jinja2
+
+    describe_environment = jinja2.Environment(
+        autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
+    )
+    describe_environment.filters["value"] = format_value
+    source = resources.files("shoal.reproduce").joinpath("page.html.j2").read_text("utf-8")
+    verdicts = [claim.verdict for claim in result.claims]
+    return describe_environment.from_string(source).render(
+        result=result,
+        pictures=[(_embedded(directory / path), caption) for path, caption in result.figures],
+        counts={
+            "shown": verdicts.count(ClaimVerdict.SHOWN),
+            "not_shown": verdicts.count(ClaimVerdict.NOT_SHOWN),
+            "not_run": verdicts.count(ClaimVerdict.NOT_RUN),
+        },
+    )
+
+
+def _embedded(path: Path) -> str:
+    picture = base64.b64encode(path.read_bytes()).decode("ascii")
+    return f"data:image/svg+xml;base64,{picture}"

@@ -1,4 +1,4 @@
-"""How the learning rate follows the global batch (scaling rules) and progress (schedules)."""
+"""Learning-rate scaling rules (functions of the global batch) and schedules (of progress)."""
 
 from shoal.scaling import schedules
 from shoal.scaling.adascale import AdaScale
@@ -9,10 +9,9 @@ from shoal.scaling.legw import Legw
 from shoal.scaling.linear import Linear
 from shoal.scaling.momentum import buffer_step, velocity_step
 from shoal.scaling.noise_matched import NoiseMatched
-from shoal.scaling.registry import RULES, ShippedRule, by_name
+from shoal.scaling.registry import RULES, ShippedRule, by_name, check_optimizer, check_range
 from shoal.scaling.schedules import Schedule
 from shoal.scaling.square_root import SquareRoot
-from shoal.scaling.suitability import check_optimizer, check_range
 from shoal.scaling.unscaled import Unscaled
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""AdaScale: the learning rate follows the gain that the measured gradient noise allows."""
+"""AdaScale: scale the learning rate by a gain estimated from gradient noise."""
 
 from __future__ import annotations
 
@@ -6,26 +6,25 @@ from dataclasses import dataclass, replace
 from math import isfinite
 
 from shoal.errors import UsageError
-from shoal.scaling.base import At, GradientNoise
+from shoal.scaling.base import SGD_FAMILY, At, GradientNoise
 from shoal.scaling.checks import state_from_dict, state_to_dict, whole_number
-from shoal.scaling.kinds import SGD_FAMILY
 
 SMALLEST_NOISE = 1e-6
 """Lower bound of the averaged gradient variance at the reference batch."""
 
 MEMORY_STEPS = 1000.0
-"""The averages forget over this many steps at the reference batch."""
+"""Window of the moving averages, in steps at the reference batch."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class AdaScaleState:
-    """What was measured, and the progress made.
+    """Moving averages and progress of :class:`AdaScale`.
 
-    Args:
-        noise: average of sigma^2, the variance of one sample's gradient.
+    Attributes:
+        noise: average of sigma^2, the per-sample gradient variance.
         signal: average of |G|^2, the squared norm of the true gradient.
-        measured: committed steps that taught something.
-        reference_steps: progress tau, in steps of the reference batch.
+        measured: number of committed steps that produced an estimate.
+        reference_steps: progress tau, in steps at the reference batch.
     """
 
     noise: float
@@ -35,19 +34,16 @@ class AdaScaleState:
 
 
 def estimate(noise: GradientNoise) -> tuple[float, float] | None:
-    """Variance and squared norm of the gradient, from one step's micro-batches of any sizes.
+    """Estimate the gradient's variance and squared norm from one step's micro-batches.
 
-    With W samples in c pieces of n_i samples, E[sum n_i |g_i|^2] = W |G|^2 + c sigma^2 and
-    E|g|^2 = |G|^2 + sigma^2 / W, so both estimates below are unbiased::
+    With W samples in c micro-batches of n_i samples, E[sum n_i |g_i|^2] = W |G|^2 + c sigma^2 and
+    E|g|^2 = |G|^2 + sigma^2 / W, so both estimates are unbiased::
 
         sigma^2 = (sum n_i |g_i|^2 - W |g|^2) / (c - 1)         |G|^2 = |g|^2 - sigma^2 / W
 
-    Args:
-        noise: the sums of one committed step.
-
     Returns:
-        (sigma^2 of one sample, |G|^2); the second may be negative. None where nothing can be
-        learnt: fewer than two pieces, or numbers that are not finite.
+        (per-sample sigma^2, |G|^2). The second may be negative. None if there are fewer than two
+        micro-batches or an estimate is not finite.
 
     Example:
         >>> estimate(GradientNoise(weighted_squares=20.0, pieces=2, samples=4, mean_square=4.0))
@@ -64,11 +60,11 @@ def estimate(noise: GradientNoise) -> tuple[float, float] | None:
 
 @dataclass(frozen=True, kw_only=True)
 class AdaScale:
-    """Multiply the base learning rate by the gain r that the gradient's noise allows.
+    """Multiply the base learning rate by the gain r estimated from gradient noise.
 
-    Between no scaling (all signal, r = 1) and linear scaling (all noise, r = S). Use it with SGD
-    where the useful batch is not known; it needs two micro-batches a step in the fleet as a whole
-    to measure anything, and keeps r = 1 until it has. No warm-up is needed.
+    The gain lies between no scaling (all signal, r = 1) and linear scaling (all noise, r = S). Use
+    it with SGD when the critical batch size is unknown. The estimate needs at least two
+    micro-batches per step across all workers; r = 1 until the first estimate. No warm-up is needed.
 
     With S = global_batch / reference_batch, sigma_ref^2 = sigma^2 / reference_batch and averages of
     sigma^2 and |G|^2 over committed steps (``estimate``)::
@@ -77,20 +73,20 @@ class AdaScale:
         tau <- tau + r
         theta = max(1 - S / 1000, 0), a plain mean while t < 1 / (1 - theta)
 
-    The schedule stands at tau * reference_batch samples: its own progress, slower than samples
-    where r < S. sigma^2 is kept per sample, so a change of S needs no correction.
+    The schedule is evaluated at tau * reference_batch samples, which lags the sample count when r <
+    S. sigma^2 is kept per sample, so a change of S needs no correction.
 
     Args:
         reference_batch: global batch in samples at which the base learning rate was tuned, >= 1.
 
-    Source: Johnson et al. 2020 (AdaScale SGD), algorithm 1, as transcribed in the notes on arXiv
-        1904.12043, section 5; tested up to a ratio of 128, the largest of its ImageNet table.
-    Deviates: pieces may have unequal sizes. The averages are clipped (sigma_ref^2 >= 1e-6,
-        |G|^2 >= 0) when read, not each estimate before it is averaged, which would bias |G|^2
-        upwards. The schedule is read at tau, not floor(tau). A run's length is counted in samples
-        or epochs, not in tau, so a schedule as long as the run is left unfinished where r < S: give
-        it a shorter ``total_samples``, or train longer. S < 1 is allowed, then r is in [S, 1] and S
-        before anything is measured. A short last batch advances tau as a full one.
+    Source: Johnson et al. 2020 (AdaScale SGD), algorithm 1. Tested up to a ratio of 128, the
+    largest of its ImageNet table.
+    Deviates: micro-batches may have unequal sizes. The averages are clipped (sigma_ref^2 >= 1e-6,
+    |G|^2 >= 0) when read, not each estimate before it is averaged, which would bias |G|^2 upwards.
+    The schedule is read at tau, not floor(tau). A run's length is counted in samples or epochs, not
+    in tau, so a schedule as long as the run is left unfinished where r < S: give it a shorter
+    ``total_samples``, or train longer. S < 1 is allowed, then r is in [S, 1] and S before anything
+    is measured. A short last batch advances tau as a full one.
     """
 
     reference_batch: int
@@ -101,23 +97,16 @@ class AdaScale:
     needs_noise = True
 
     def __post_init__(self) -> None:
-        """Check the argument.
-
-        Raises:
-            UsageError: ``reference_batch`` is no whole number >= 1.
-        """
         whole_number("AdaScale", "reference_batch", self.reference_batch, at_least=1)
 
     def init(self, at: At) -> AdaScaleState:
-        """State at the start of a run: nothing measured, no progress."""
         return AdaScaleState(noise=0.0, signal=0.0, measured=0, reference_steps=0.0)
 
     def advance(self, state: AdaScaleState, at: At) -> AdaScaleState:
-        """The same state: a change of the batch is seen in ``at`` itself."""
         return state
 
     def multiplier(self, state: AdaScaleState, at: At) -> float:
-        """The gain r, between 1 and S."""
+        """Return the gain r, between 1 and S."""
         scale = at.global_batch / self.reference_batch
         if state.measured == 0:
             return min(1.0, scale)
@@ -127,19 +116,16 @@ class AdaScale:
         return min(max(gain, min(1.0, scale)), max(1.0, scale))
 
     def target(self, state: AdaScaleState, at: At) -> float:
-        """The gain r: there is no ramp."""
         return self.multiplier(state, at)
 
     def ramp_end(self, state: AdaScaleState, at: At) -> int | None:
-        """None: there is no ramp."""
         return None
 
     def progress(self, state: AdaScaleState, at: At) -> float:
-        """tau * reference_batch, in samples."""
+        """Return tau * reference_batch, in samples."""
         return state.reference_steps * self.reference_batch
 
     def momentum_factor(self, state: AdaScaleState, at: At) -> float:
-        """1: the buffer is never touched."""
         return 1.0
 
     def commit(self, state: AdaScaleState, at: At, noise: GradientNoise | None) -> AdaScaleState:
@@ -150,8 +136,8 @@ class AdaScale:
         """
         if noise is None:
             raise UsageError(
-                "noise = None; AdaScale learns from every committed step; "
-                "hand commit the GradientNoise of the step (the rule declares needs_noise)"
+                "AdaScale.commit() needs the step's GradientNoise, got None. Pass it whenever "
+                "rule.needs_noise is true."
             )
         moved = replace(state, reference_steps=state.reference_steps + self.multiplier(state, at))
         learnt = estimate(noise)
@@ -167,9 +153,7 @@ class AdaScale:
         )
 
     def to_dict(self, state: AdaScaleState) -> dict[str, float | int | None]:
-        """The state as plain numbers."""
         return state_to_dict(state)
 
     def from_dict(self, values: dict[str, float | int | None]) -> AdaScaleState:
-        """The inverse of :meth:`to_dict`, bit for bit."""
         return state_from_dict(AdaScaleState, values, rule=self.name)

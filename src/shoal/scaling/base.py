@@ -1,22 +1,22 @@
-"""What every scaling rule is: a pure function of its own small state.
+"""The scaling rule protocol and optimizer kinds.
 
-A scaling rule says by which *multiplier* the base learning rate is multiplied when the global batch
+A scaling rule returns the *multiplier* applied to the base learning rate when the global batch
 differs from the reference batch. Learning rate = base lr x schedule(progress) x multiplier.
 
-A rule owns no clock, no process and no file. The fleet calls, before every optimizer step,
+Rules are pure functions of their state. Before every optimizer step, the fleet calls
 
     state = rule.advance(state, at)            # notices a changed nominal global batch
-    m = rule.multiplier(state, at)             # the multiplier of this very step
-    progress = rule.progress(state, at)        # where the schedule stands, in samples
-    factor = rule.momentum_factor(state, at)   # what momentum buffers are multiplied by first, mostly 1
+    m = rule.multiplier(state, at)             # the multiplier of this step
+    progress = rule.progress(state, at)        # schedule position, in samples
+    factor = rule.momentum_factor(state, at)   # scales the momentum buffers; usually 1
 
 and, after the step was committed by the fleet,
 
     state = rule.commit(state, at, noise)      # noise is None unless rule.needs_noise
 
-A step that is not committed is forgotten: the fleet goes back to the state before ``advance``.
-``state`` is a frozen dataclass of numbers; ``to_dict``/``from_dict`` carry it through checkpoints and to
-joining workers, free of world size.
+If a step is aborted, the fleet restores the state from before ``advance``. ``state`` is a frozen
+dataclass of numbers that does not depend on the world size. ``to_dict`` and ``from_dict`` serialize
+it for checkpoints and joining workers.
 """
 
 from __future__ import annotations
@@ -24,12 +24,22 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol, TypeVar, cast
 
+SGD_FAMILY: frozenset[str] = frozenset({"sgd", "heavy_ball", "nesterov"})
+"""Optimizers whose step is the learning rate times a weighted sum of gradients."""
+
+ADAM_FAMILY: frozenset[str] = frozenset({"adam", "adamw"})
+"""Optimizers whose step is divided by a running root mean square of the gradient."""
+
+ANY_OPTIMIZER: frozenset[str] = SGD_FAMILY | ADAM_FAMILY | {"any"}
+"""All optimizers, including unrecognized ones."""
+
+
 StateT = TypeVar("StateT")
 
 
 @dataclass(frozen=True, kw_only=True)
 class At:
-    """The moment at which a rule is asked.
+    """The training position at which a rule is evaluated.
 
     Args:
         step: optimizer steps committed before this one (the paper's iteration counter t), >= 0.
@@ -49,7 +59,7 @@ class At:
 
 @dataclass(frozen=True, kw_only=True)
 class GradientNoise:
-    """Sums over the micro-batches of one committed step, from which noise rules estimate.
+    """Gradient statistics of one committed step, for rules that estimate gradient noise.
 
     With g_i the mean gradient of micro-batch i of n_i samples, and g = sum(n_i g_i) / sum(n_i):
 
@@ -67,7 +77,7 @@ class GradientNoise:
 
 
 class Rule(Protocol[StateT]):
-    """A scaling rule; see the module text for the order of calls."""
+    """A learning-rate scaling rule. The module docstring gives the order of calls."""
 
     @property
     def name(self) -> str:
@@ -81,7 +91,7 @@ class Rule(Protocol[StateT]):
 
     @property
     def optimizers(self) -> frozenset[str]:
-        """Kinds of optimizer the rule is meant for: of ``sgd heavy_ball nesterov adam adamw any``."""
+        """Supported optimizer kinds, from ``sgd heavy_ball nesterov adam adamw any``."""
         ...
 
     @property
@@ -95,50 +105,48 @@ class Rule(Protocol[StateT]):
         ...
 
     def init(self, at: At) -> StateT:
-        """State at the start of a run: the multiplier is at its target at once, without a ramp,
-        unless the rule has a warm-up of its own, which ``ramp_end`` announces.
-        """
+        """Return the initial state, at the target multiplier unless ``ramp_end`` reports a warm-up."""
         ...
 
     def advance(self, state: StateT, at: At) -> StateT:
-        """State before the step at ``at``; anchors a ramp when ``at.global_batch`` has changed."""
+        """Return the state for the next step, starting a ramp if the global batch changed."""
         ...
 
     def multiplier(self, state: StateT, at: At) -> float:
-        """The multiplier of the learning rate for the step at ``at`` (> 0)."""
+        """Return the learning-rate multiplier of this step (> 0)."""
         ...
 
     def target(self, state: StateT, at: At) -> float:
-        """The multiplier the rule is heading for at the present global batch (> 0)."""
+        """Return the multiplier that applies once any ramp has ended (> 0)."""
         ...
 
     def ramp_end(self, state: StateT, at: At) -> int | None:
-        """First step at which the multiplier is the target, or None when no ramp is pending."""
+        """Return the first step at the target multiplier, or None if no ramp is pending."""
         ...
 
     def progress(self, state: StateT, at: At) -> float:
-        """The schedule's position in samples (``at.samples`` for most rules)."""
+        """Return the schedule position in samples (``at.samples`` for most rules)."""
         ...
 
     def momentum_factor(self, state: StateT, at: At) -> float:
-        """What momentum buffers (buffer form) are multiplied by before this step; 1.0 for most."""
+        """Return the factor applied to momentum buffers before this step (1.0 for most rules)."""
         ...
 
     def commit(self, state: StateT, at: At, noise: GradientNoise | None) -> StateT:
-        """State after the step at ``at`` was committed."""
+        """Return the state after this step is committed."""
         ...
 
     def to_dict(self, state: StateT) -> dict[str, float | int | None]:
-        """The state as plain numbers."""
+        """Serialize the state."""
         ...
 
     def from_dict(self, values: dict[str, float | int | None]) -> StateT:
-        """The inverse of :meth:`to_dict`, bit for bit."""
+        """Restore the exact state saved by :meth:`to_dict`."""
         ...
 
 
 def optimizer_kind(optimizer: object) -> str:
-    """The kind of an optimizer: ``sgd``, ``heavy_ball``, ``nesterov``, ``adam``, ``adamw``, or its class name.
+    """Return ``sgd``, ``heavy_ball``, ``nesterov``, or the lowercase class name of other optimizers.
 
     SGD with dampening is reported as ``sgd_with_dampening`` (the rules assume dampening 0).
     """

@@ -1,4 +1,4 @@
-"""Dynamic mini-batch SGD: after a change the learning rate moves to its new value on a ramp."""
+"""Dynamic mini-batch SGD: ramp the learning rate after the global batch changes."""
 
 from __future__ import annotations
 
@@ -7,19 +7,18 @@ from math import ceil, log
 from typing import Literal
 
 from shoal.errors import UsageError
-from shoal.scaling.base import At, GradientNoise
+from shoal.scaling.base import SGD_FAMILY, At, GradientNoise
 from shoal.scaling.checks import ceil_of_ratio, state_from_dict, state_to_dict, whole_number
-from shoal.scaling.kinds import SGD_FAMILY
 
 NOISE_EXCESS = 0.1
-"""Excess of the momentum's noise over its new steady state at which the ramp ``"auto"`` ends."""
+"""The ``"auto"`` ramp ends when momentum variance is within this fraction of its steady state."""
 
 
 def noise_matched_steps(ratio: float, momentum: float, excess: float = NOISE_EXCESS) -> int:
-    """Steps after which old momentum noise is at most ``excess`` above its new steady state.
+    """Return the steps until the momentum variance is at most ``excess`` above its new steady state.
 
     ``T* = ln((r - 1) / eps) / (2 ln(1 / mu))``, rounded up, with r -> ``ratio``, mu ->
-    ``momentum``, eps -> ``excess``. It is 0 where there is nothing to wait for: no momentum, or r
+    ``momentum``, eps -> ``excess``. It is 0 without momentum or if r
     <= 1 + eps.
 
     Args:
@@ -30,7 +29,8 @@ def noise_matched_steps(ratio: float, momentum: float, excess: float = NOISE_EXC
     Returns:
         Optimizer steps, >= 0.
 
-    Source: notes on arXiv 1904.12043, 1.5: R(s) = 1 + (r - 1) mu^(2s) <= 1 + eps.
+    Source: our derivation. The variance after s steps, relative to its steady state, is R(s) = 1 +
+    (r - 1) mu^(2s) <= 1 + eps.
 
     Example:
         >>> [noise_matched_steps(k, 0.9) for k in (2, 4, 8, 16)]
@@ -43,7 +43,7 @@ def noise_matched_steps(ratio: float, momentum: float, excess: float = NOISE_EXC
 
 @dataclass(frozen=True, kw_only=True)
 class DynamicState:
-    """The ramp in force.
+    """The current ramp of :class:`Dynamic`.
 
     Args:
         global_batch: nominal global batch that ``target`` belongs to, in samples.
@@ -62,20 +62,20 @@ class DynamicState:
 
 @dataclass(frozen=True, kw_only=True)
 class Dynamic:
-    """Linear scaling, reached by a straight ramp after the global batch has grown.
+    """Linear scaling, with a linear ramp after the global batch grows.
 
-    Use it when workers come and go during training with SGD, with or without momentum. At a change
-    the momentum buffer still holds gradients of the smaller batch; scaling the learning rate at
-    once would multiply their noise too. The ramp lets them fade. No rule can promise linear scaling
-    for ever: past a problem's useful batch a longer ramp does not help.
+    Use it when workers join and leave during training with SGD, with or without momentum. At a
+    change the momentum buffer still holds gradients of the smaller batch; scaling the learning rate
+    at once would multiply their noise too. The ramp lets them fade. Linear scaling fails beyond the
+    critical batch size, and a longer ramp does not help there.
 
-    With t0 the step of the change, m0 the multiplier in force there, k = global_batch /
+    With t0 the step of the change, m0 the multiplier at that step, k = global_batch /
     reference_batch and T the ramp's length (``ramp_steps``)::
 
         m[t] = m0 + (t - t0) / T * (k - m0)   if t - t0 < T,   else k
 
     so the first step after a change still uses the old learning rate and step t0 + T is the first
-    with the new one. A change during a ramp anchors anew: m0 = the present multiplier, t0 = now.
+    with the new one. A change during a ramp restarts it: m0 = the current multiplier, t0 = now.
 
     Args:
         reference_batch: global batch in samples at which the base learning rate was tuned, >= 1.
@@ -90,10 +90,10 @@ class Dynamic:
             1), or the fixed length.
 
     Source: arXiv 1904.12043 (Lin et al. 2019), eq. 6; tested up to a ratio of 16, the largest of
-        the paper's tables (COCO, ADE20K: "16x") and of ``shoal reproduce dynamic``.
-    Deviates: the paper's equation goes from 1 to k; starting from any m0, anchoring anew during a
-        ramp, the length 8r and dropping at once are choices of ours (the paper's length and its
-        scale-in are not known to us).
+    the paper's tables (COCO, ADE20K: "16x") and of ``shoal reproduce dynamic``.
+    Deviates: the paper's equation goes from 1 to k; starting from any m0, restarting during a ramp,
+    the length 8r and the immediate drop are our choices. We could not verify the paper's ramp
+    length or its handling of scale-in.
 
     Example:
         >>> rule = Dynamic(reference_batch=8)
@@ -116,36 +116,20 @@ class Dynamic:
     needs_noise = False
 
     def __post_init__(self) -> None:
-        """Check the arguments.
-
-        Raises:
-            UsageError: an argument outside its range.
-        """
         whole_number("Dynamic", "reference_batch", self.reference_batch, at_least=1)
         if isinstance(self.ramp_steps, str):
             if self.ramp_steps not in ("8r", "auto"):
                 raise UsageError(
-                    f'ramp_steps = {self.ramp_steps!r}; Dynamic needs "8r", "auto" or a whole '
-                    f'number of steps; write Dynamic(ramp_steps="8r")'
+                    "Dynamic expects ramp_steps to be '8r', 'auto' or an integer, got "
+                    f"{self.ramp_steps!r}."
                 )
         else:
             whole_number("Dynamic", "ramp_steps", self.ramp_steps, at_least=0)
         if self.down not in ("at_once", "ramp"):
-            raise UsageError(
-                f'down = {self.down!r}; Dynamic needs "at_once" or "ramp"; '
-                f'write Dynamic(down="at_once")'
-            )
+            raise UsageError(f"Dynamic expects down to be 'at_once' or 'ramp', got {self.down!r}.")
 
     def ramp_length(self, ratio: float, momentum: float) -> int:
-        """Steps T that a change takes.
-
-        Args:
-            ratio: r = new target over the multiplier in force, > 0.
-            momentum: the optimizer's momentum, in [0, 1); read by ``"auto"`` only.
-
-        Returns:
-            Optimizer steps, >= 0.
-        """
+        """Return the ramp length T in steps, for ``ratio`` = new target / current multiplier."""
         if self.ramp_steps == "8r":
             return ceil_of_ratio(8.0 * ratio)
         if self.ramp_steps == "auto":
@@ -153,7 +137,7 @@ class Dynamic:
         return self.ramp_steps
 
     def init(self, at: At) -> DynamicState:
-        """State at the start of a run: at the target, no ramp."""
+        """Start at the target multiplier, without a ramp."""
         target = at.global_batch / self.reference_batch
         return DynamicState(
             global_batch=at.global_batch,
@@ -164,7 +148,7 @@ class Dynamic:
         )
 
     def advance(self, state: DynamicState, at: At) -> DynamicState:
-        """Anchor a ramp at this step if the nominal global batch has changed."""
+        """Start a ramp at this step if the nominal global batch has changed."""
         if at.global_batch == state.global_batch:
             return state
         settled = self.init(at)
@@ -181,37 +165,31 @@ class Dynamic:
         )
 
     def multiplier(self, state: DynamicState, at: At) -> float:
-        """Equation 6 at the step of ``at``; bit for bit the target once the ramp has ended."""
+        """Evaluate equation 6. After the ramp, the result is exactly the target."""
         offset = at.step - state.start_step
         if offset >= state.length:
             return state.target
         return state.start + offset / state.length * (state.target - state.start)
 
     def target(self, state: DynamicState, at: At) -> float:
-        """k = global_batch / reference_batch."""
         return at.global_batch / self.reference_batch
 
     def ramp_end(self, state: DynamicState, at: At) -> int | None:
-        """t0 + T while that lies ahead, else None."""
+        """Return t0 + T during a ramp, otherwise None."""
         end = state.start_step + state.length
         return end if at.step < end else None
 
     def progress(self, state: DynamicState, at: At) -> float:
-        """Samples committed so far."""
         return float(at.samples)
 
     def momentum_factor(self, state: DynamicState, at: At) -> float:
-        """1: the buffer is never touched (u-form of the paper)."""
         return 1.0
 
     def commit(self, state: DynamicState, at: At, noise: GradientNoise | None) -> DynamicState:
-        """The same state: the ramp is a function of the step alone."""
         return state
 
     def to_dict(self, state: DynamicState) -> dict[str, float | int | None]:
-        """The state as plain numbers."""
         return state_to_dict(state)
 
     def from_dict(self, values: dict[str, float | int | None]) -> DynamicState:
-        """The inverse of :meth:`to_dict`, bit for bit."""
         return state_from_dict(DynamicState, values, rule=self.name)

@@ -1,4 +1,4 @@
-"""The learning rate of a step: base x schedule(progress) x multiplier, from one place only."""
+"""Compute a step's learning rate as base x schedule(progress) x multiplier."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ StateT = TypeVar("StateT")
 
 
 class StepRate(NamedTuple, Generic[StateT]):
-    """What one step uses.
+    """The learning-rate factors of one step.
 
-    ``state`` is to be kept only if the step is committed; ``factor`` is the schedule's, in [0, 1];
-    ``multiplier`` the rule's, > 0; momentum buffers are multiplied by ``momentum_factor`` before
-    the step (1.0 mostly).
+    Attributes:
+        state: the rule's state. Keep it only if the step is committed.
+        factor: the schedule's factor, in [0, 1].
+        multiplier: the rule's multiplier, > 0.
+        momentum_factor: scales the momentum buffers before the step; usually 1.0.
     """
 
     state: StateT
@@ -25,32 +27,21 @@ class StepRate(NamedTuple, Generic[StateT]):
     momentum_factor: float
 
     def lr(self, base_lr: float) -> float:
-        """The learning rate of a parameter group whose base is ``base_lr``."""
+        """Return the learning rate of a parameter group."""
         return base_lr * self.factor * self.multiplier
 
 
 @dataclass(frozen=True, kw_only=True)
 class LearningRate(Generic[StateT]):
-    """A scaling rule and a schedule, asked together once per step.
-
-    Args:
-        rule: the scaling rule.
-        schedule: a resolved schedule (its length is known).
-    """
+    """A scaling rule combined with a resolved schedule (one whose length is known)."""
 
     rule: Rule[StateT]
     schedule: Schedule
 
     def before_step(self, state: StateT, at: At) -> StepRate[StateT]:
-        """Everything that the step at ``at`` needs; pure, so an uncommitted step leaves no trace.
+        """Compute the next step's factors from the last committed state, without side effects.
 
-        Args:
-            state: the rule's state after the last committed step.
-            at: the moment of the coming step.
-
-        Returns:
-            The rule's state for this step, the two factors and the momentum factor. Hand the state
-            to ``rule.commit`` once the step is committed; otherwise forget it.
+        Pass the returned state to ``rule.commit`` if the step is committed. Otherwise discard it.
         """
         advanced = self.rule.advance(state, at)
         return StepRate(
@@ -61,5 +52,5 @@ class LearningRate(Generic[StateT]):
         )
 
     def target_lr(self, state: StateT, at: At, base_lr: float) -> float:
-        """Where the learning rate would stand now if no ramp were pending ("now -> target")."""
+        """Return the learning rate that would apply if no ramp were pending."""
         return base_lr * self.schedule(self.rule.progress(state, at)) * self.rule.target(state, at)

@@ -5,9 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import ceil, sqrt
 
-from shoal.scaling.base import At
+from shoal.scaling.base import ADAM_FAMILY, SGD_FAMILY, At
 from shoal.scaling.checks import number_in, whole_number
-from shoal.scaling.kinds import ADAM_FAMILY, SGD_FAMILY
 from shoal.scaling.stateless import Nothing, Stateless
 
 
@@ -44,30 +43,24 @@ class Legw(Stateless):
     tested_ratio = 64.0
 
     def __post_init__(self) -> None:
-        """Check the arguments.
-
-        Raises:
-            UsageError: an argument outside its range.
-        """
         whole_number("Legw", "reference_batch", self.reference_batch, at_least=1)
         number_in("Legw", "warmup_epochs", self.warmup_epochs, low=0.0, high=1e6)
 
     def warmup_steps(self, at: At) -> int:
-        """T, the optimizer steps of the warm-up; the same at every global batch."""
+        """Return the warm-up length T in steps, which does not depend on the global batch."""
         return ceil(self.warmup_epochs * at.epoch_samples / self.reference_batch)
 
     def multiplier(self, state: Nothing, at: At) -> float:
-        """sqrt(k) min(1, (t + 1) / T)."""
+        """Return sqrt(k) min(1, (t + 1) / T)."""
         steps = self.warmup_steps(at)
         if at.step + 1 >= steps:
             return self.target(state, at)
         return self.target(state, at) * (at.step + 1) / steps
 
     def target(self, state: Nothing, at: At) -> float:
-        """sqrt(k)."""
         return sqrt(at.global_batch / self.reference_batch)
 
     def ramp_end(self, state: Nothing, at: At) -> int | None:
-        """Step T - 1, the last of the warm-up and the first at the target; None from then on."""
+        """Return T - 1, the first step at the target, or None after the warm-up."""
         end = self.warmup_steps(at) - 1
         return end if at.step < end else None

@@ -1,28 +1,26 @@
-"""Linear scaling: the learning rate is proportional to the global batch, at once."""
+"""Linear scaling: the learning rate is proportional to the global batch."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from shoal.scaling.base import At, GradientNoise
+from shoal.scaling.base import SGD_FAMILY, At, GradientNoise
 from shoal.scaling.checks import flag, state_from_dict, state_to_dict, whole_number
-from shoal.scaling.kinds import SGD_FAMILY
 
 
 @dataclass(frozen=True, kw_only=True)
 class LinearState:
-    """``applied``: the multiplier of the last committed step (of the first one, at the start)."""
+    """The multiplier of the last committed step, or the initial multiplier before any step."""
 
     applied: float
 
 
 @dataclass(frozen=True, kw_only=True)
 class Linear:
-    """Multiply the base learning rate by global_batch / reference_batch, at once.
+    """Multiply the base learning rate by global_batch / reference_batch, without a ramp.
 
-    The usual rule for a batch that stays as it is. When the batch grows during training it
-    multiplies the noise already in the momentum along with the learning rate;
-    :class:`shoal.scaling.Dynamic` is the remedy.
+    This is the usual rule for a fixed batch. If the batch grows during training, it also amplifies
+    the noise already in the momentum buffer. :class:`shoal.scaling.Dynamic` avoids that.
 
     ``m = k = global_batch / reference_batch``. In velocity form the two variants are, at a change::
 
@@ -54,40 +52,29 @@ class Linear:
     needs_noise = False
 
     def __post_init__(self) -> None:
-        """Check the arguments.
-
-        Raises:
-            UsageError: an argument outside its range.
-        """
         whole_number("Linear", "reference_batch", self.reference_batch, at_least=1)
         flag("Linear", "momentum_correction", self.momentum_correction)
 
     def init(self, at: At) -> LinearState:
-        """State at the start of a run."""
         return LinearState(applied=at.global_batch / self.reference_batch)
 
     def advance(self, state: LinearState, at: At) -> LinearState:
-        """The same state: a change is seen in ``at`` itself."""
         return state
 
     def multiplier(self, state: LinearState, at: At) -> float:
-        """k = global_batch / reference_batch."""
         return at.global_batch / self.reference_batch
 
     def target(self, state: LinearState, at: At) -> float:
-        """k = global_batch / reference_batch."""
         return at.global_batch / self.reference_batch
 
     def ramp_end(self, state: LinearState, at: At) -> int | None:
-        """None: there is no ramp."""
         return None
 
     def progress(self, state: LinearState, at: At) -> float:
-        """Samples committed so far."""
         return float(at.samples)
 
     def momentum_factor(self, state: LinearState, at: At) -> float:
-        """1 with correction; without it m_old / m_new in the first step at a new multiplier."""
+        """Return m_old / m_new without momentum correction, otherwise 1."""
         return 1.0 if self.momentum_correction else state.applied / self.multiplier(state, at)
 
     def commit(self, state: LinearState, at: At, noise: GradientNoise | None) -> LinearState:
@@ -95,9 +82,7 @@ class Linear:
         return LinearState(applied=self.multiplier(state, at))
 
     def to_dict(self, state: LinearState) -> dict[str, float | int | None]:
-        """The state as plain numbers."""
         return state_to_dict(state)
 
     def from_dict(self, values: dict[str, float | int | None]) -> LinearState:
-        """The inverse of :meth:`to_dict`, bit for bit."""
         return state_from_dict(LinearState, values, rule=self.name)

@@ -1,7 +1,6 @@
-"""Momentum SGD in its two forms: PyTorch's buffer form, and the velocity form of Keras.
+"""Reference implementations of momentum SGD in buffer form (PyTorch) and velocity form (Keras).
 
-Not used in training (torch's optimizers are); these pure functions state what the rules assume, and
-the tests hold both forms and ``torch.optim.SGD`` against each other over runs with changes.
+They document what the scaling rules assume. Training uses torch's optimizers.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ def buffer_step(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> tuple[Value, Value]:
-    """One step of buffer form (u-form): the learning rate multiplies the whole buffer.
+    """Take one step in buffer form (u-form): the learning rate multiplies the whole buffer.
 
     ``u' = mu f u + g``, ``w' = w - lr u'``; with Nesterov ``w' = w - lr (g + mu u')``. Symbols: u
     -> ``buffer``, mu -> ``momentum``, f -> ``momentum_factor``, g -> ``gradient`` +
@@ -36,12 +35,12 @@ def buffer_step(
         gradient: of the same shape, without the weight decay.
         lr: the learning rate of this step, multiplier included.
         momentum: mu in [0, 1).
-        momentum_factor: what a rule's ``momentum_factor`` gives; 1 leaves the buffer alone.
-        nesterov: whether the gradient is taken at the point looked ahead to.
+        momentum_factor: scales the buffer before the step.
+        nesterov: use Nesterov momentum.
         weight_decay: coupled decay, added to the gradient.
 
     Returns:
-        (new weights, new buffer), new values.
+        (new weights, new buffer). The inputs are not modified.
 
     Source: arXiv 1904.12043, eq. 3.
     """
@@ -62,7 +61,7 @@ def velocity_step(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> tuple[Value, Value]:
-    """One step of velocity form (v-form): the learning rate is inside the velocity.
+    """Take one step in velocity form (v-form): the learning rate is inside the velocity.
 
     ``v' = mu c v + lr g``, ``w' = w - v'``; with Nesterov ``w' = w - (lr g + mu v')``. Symbols: v
     -> ``velocity``, mu -> ``momentum``, c -> ``lr_ratio``, g -> ``gradient`` + ``weight_decay`` w.
@@ -75,11 +74,11 @@ def velocity_step(
         momentum: mu in [0, 1).
         lr_ratio: with momentum correction, this step's learning rate over the last one's, which
             makes the form equal to :func:`buffer_step`; 1 for none.
-        nesterov: whether the gradient is taken at the point looked ahead to.
+        nesterov: use Nesterov momentum.
         weight_decay: coupled decay, added to the gradient.
 
     Returns:
-        (new weights, new velocity), new values.
+        (new weights, new velocity). The inputs are not modified.
 
     Source: arXiv 1904.12043, eq. 4 and 5; correction: Goyal et al. 2017, remark 2.
     """

@@ -1,13 +1,13 @@
-"""Every rule by its name: one table for the command line, recipes and the conformance tests."""
+"""Look up the built-in scaling rules and check that a rule fits an optimizer and a batch size."""
 
 from __future__ import annotations
 
 from dataclasses import fields
-from typing import Any
+from typing import Any, Protocol
 
 from shoal.errors import UsageError
 from shoal.scaling.adascale import AdaScale
-from shoal.scaling.base import Rule
+from shoal.scaling.base import Rule, optimizer_kind
 from shoal.scaling.dynamic import Dynamic
 from shoal.scaling.legw import Legw
 from shoal.scaling.linear import Linear
@@ -26,18 +26,10 @@ RULES: dict[str, type[ShippedRule]] = {
 
 # The state's type depends on the name, so it is not known to the type checker.
 def by_name(name: str, **settings: int | float | str | bool) -> Rule[Any]:
-    """The rule called ``name`` with the given settings, as a recipe or command line writes it.
-
-    Args:
-        name: a key of ``RULES``, e.g. ``"dynamic"``.
-        **settings: the rule's arguments, e.g. ``reference_batch=256``.
-
-    Returns:
-        The rule.
+    """Create a scaling rule from a key of ``RULES`` and the rule's arguments.
 
     Raises:
-        UsageError: no such rule, no such setting, a setting missing, or a value that the rule
-            refuses.
+        UsageError: the name is unknown, or a setting is unknown, missing or invalid.
 
     Example:
         >>> by_name("linear", reference_batch=256)
@@ -45,19 +37,74 @@ def by_name(name: str, **settings: int | float | str | bool) -> Rule[Any]:
     """
     if name not in RULES:
         raise UsageError(
-            f"scaling = {name!r}; there is no such rule; choose one of {', '.join(sorted(RULES))}"
+            f"Unknown scaling rule {name!r}. Choose one of {', '.join(sorted(RULES))}."
         )
     kind = RULES[name]
     known = [field.name for field in fields(kind)]
     unknown = sorted(set(settings) - set(known))
     if unknown:
         raise UsageError(
-            f"{unknown[0]} = {settings[unknown[0]]!r}; the scaling rule {name!r} has no such "
-            f"setting; it takes {', '.join(known)}"
+            f"Scaling rule {name!r} has no setting {unknown[0]!r}. It takes {', '.join(known)}."
         )
     try:
         return kind(**settings)  # pyright: ignore[reportArgumentType]
     except TypeError as error:
         raise UsageError(
-            f"scaling = {name!r}; a setting is missing ({error}); it takes {', '.join(known)}"
+            f"Cannot create scaling rule {name!r}: {error}. It takes {', '.join(known)}."
         ) from error
+
+
+class RuleMetadata(Protocol):
+    """The attributes of a :class:`shoal.scaling.Rule` that the compatibility checks read."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def reference_batch(self) -> int: ...
+
+    @property
+    def optimizers(self) -> frozenset[str]: ...
+
+    @property
+    def tested_ratio(self) -> float: ...
+
+
+def check_optimizer(rule: RuleMetadata, optimizer: object) -> None:
+    """Check that a rule supports an optimizer, judged by its first parameter group.
+
+    Raises:
+        UsageError: the optimizer's kind is not among ``rule.optimizers``.
+    """
+    kind = optimizer_kind(optimizer)
+    if "any" in rule.optimizers or kind in rule.optimizers:
+        return
+    if kind == "sgd_with_dampening":
+        raise UsageError(
+            f"Scaling rule {rule.name!r} does not support SGD with dampening. Create the "
+            "optimizer with dampening=0, or use scaling=Unscaled()."
+        )
+    fitting = [
+        other.__name__
+        for other in RULES.values()
+        if kind in other.optimizers or "any" in other.optimizers
+    ]
+    raise UsageError(
+        f"Scaling rule {rule.name!r} is meant for {', '.join(sorted(rule.optimizers))}, got "
+        f"{type(optimizer).__name__} ({kind}). Set scaling= to {' or '.join(fitting)}, or "
+        "change the optimizer."
+    )
+
+
+def check_range(rule: RuleMetadata, global_batch: int) -> str | None:
+    """Return a warning message if ``global_batch`` is outside the rule's tested range, else None."""
+    ratio = global_batch / rule.reference_batch
+    if 1.0 / rule.tested_ratio <= ratio <= rule.tested_ratio:
+        return None
+    distance = f"{ratio:g} times" if ratio >= 1.0 else f"1/{1.0 / ratio:g} of"
+    return (
+        f"The global batch of {global_batch} is {distance} reference_batch "
+        f"({rule.reference_batch}), but scaling rule {rule.name!r} was tested only up to a "
+        f"ratio of {rule.tested_ratio:g}. Tune the base learning rate at a closer batch size "
+        "and set reference_batch to it, or choose another batch policy."
+    )

@@ -19,19 +19,18 @@ from shoal.scaling.checks import number_in, whole_number
 
 
 class Schedule(Protocol):
-    """A factor of the learning rate as a function of progress; any object with these two works."""
+    """A learning-rate factor as a function of the number of samples seen."""
 
     def resolve(self, total_samples: int) -> Schedule:
-        """The same schedule for a run of ``total_samples``; a length given by the user stays."""
+        """Return this schedule for a run of ``total_samples``, keeping any explicit length."""
         ...
 
     def __call__(self, samples: float) -> float:
-        """The factor, in [0, 1], after ``samples`` samples."""
+        """Return the factor, in [0, 1], after ``samples`` samples."""
         ...
 
 
 def _warmup(samples: float, warmup_samples: int) -> float:
-    """min(1, samples / warmup_samples), and 1 without a warm-up."""
     return 1.0 if samples >= warmup_samples else samples / warmup_samples
 
 
@@ -42,9 +41,9 @@ def _check_length(owner: str, warmup_samples: int, total_samples: int | None) ->
     whole_number(owner, "total_samples", total_samples, at_least=1)
     if warmup_samples >= total_samples:
         raise UsageError(
-            f"warmup_samples = {warmup_samples}; a warm-up must end before the decay does, at "
-            f"{total_samples} samples; lower warmup_samples of {owner}, train longer, or set "
-            f"total_samples above {warmup_samples}"
+            f"{owner} expects warmup_samples to be below the schedule's {total_samples} "
+            f"samples, got {warmup_samples}. Lower warmup_samples, train longer, or raise "
+            "total_samples."
         )
 
 
@@ -58,11 +57,9 @@ class Constant:
         whole_number("schedules.constant", "warmup_samples", self.warmup_samples, at_least=0)
 
     def resolve(self, total_samples: int) -> Constant:
-        """The same schedule: it has no end."""
         return self
 
     def __call__(self, samples: float) -> float:
-        """The factor after ``samples`` samples."""
         return _warmup(samples, self.warmup_samples)
 
 
@@ -86,7 +83,7 @@ class Decay:
         number_in(self.owner, "floor", self.floor, low=0.0, high=1.0)
 
     def resolve(self, total_samples: int) -> Decay:
-        """The same schedule for a run of ``total_samples``; a length given by the user stays.
+        """Return this schedule for a run of ``total_samples``, keeping any explicit length.
 
         Raises:
             UsageError: the warm-up does not end before the run does.
@@ -96,15 +93,15 @@ class Decay:
         return replace(self, total_samples=total_samples)
 
     def __call__(self, samples: float) -> float:
-        """The factor after ``samples`` samples.
+        """Return the factor after ``samples`` samples.
 
         Raises:
             UsageError: the length is not known yet.
         """
         if self.total_samples is None:
             raise UsageError(
-                f"total_samples = None; {self.owner} needs its length before it is asked; "
-                f"call resolve(total_samples) first, or give total_samples"
+                f"{self.owner} has no length yet. Pass total_samples, or call "
+                "resolve(total_samples) first."
             )
         if samples < self.warmup_samples:
             return _warmup(samples, self.warmup_samples)
@@ -144,55 +141,41 @@ class Step:
         number_in(owner, "factor", self.factor, low=0.0, high=1.0)
         if not self.milestones_samples:
             raise UsageError(
-                "milestones_samples = (); schedules.step needs at least one milestone; "
-                "write schedules.constant() for none"
+                "schedules.step expects milestones_samples to have at least one entry. Use "
+                "schedules.constant() for no decay."
             )
         for milestone in self.milestones_samples:
             whole_number(owner, "milestones_samples", milestone, at_least=1)
         rises = all(left < right for left, right in pairwise(self.milestones_samples))
         if not rises or self.milestones_samples[0] < self.warmup_samples:
             raise UsageError(
-                f"milestones_samples = {self.milestones_samples}; they must rise and not lie in "
-                f"the warm-up of {self.warmup_samples} samples; reorder milestones_samples or "
-                f"lower warmup_samples"
+                "schedules.step expects milestones_samples to be increasing and not below "
+                f"warmup_samples ({self.warmup_samples}), got {self.milestones_samples}."
             )
 
     def resolve(self, total_samples: int) -> Step:
-        """The same schedule: its milestones are absolute."""
         return self
 
     def __call__(self, samples: float) -> float:
-        """The factor after ``samples`` samples; a milestone counts from its very sample on."""
+        """Return the factor. A milestone applies once ``samples`` reaches it."""
         passed = sum(samples >= milestone for milestone in self.milestones_samples)
         return _warmup(samples, self.warmup_samples) * self.factor**passed
 
 
 def constant(warmup_samples: int = 0) -> Constant:
-    """Factor 1 throughout, after an optional linear warm-up.
-
-    Args:
-        warmup_samples: samples over which the factor grows from 0 to 1; 0 for none.
-
-    Returns:
-        The schedule.
+    """Hold the factor at 1, after a linear warm-up from 0 over ``warmup_samples``.
 
     Raises:
-        UsageError: ``warmup_samples`` is no whole number >= 0.
+        UsageError: ``warmup_samples`` is not an integer >= 0.
     """
     return Constant(warmup_samples=warmup_samples)
 
 
 def linear_warmup(warmup_samples: int) -> Constant:
-    """A straight line from 0 to 1 over ``warmup_samples`` samples, then 1.
-
-    Args:
-        warmup_samples: length of the warm-up, >= 1.
-
-    Returns:
-        The schedule.
+    """Raise the factor linearly from 0 to 1 over ``warmup_samples``, then hold it.
 
     Raises:
-        UsageError: ``warmup_samples`` is no whole number >= 1.
+        UsageError: ``warmup_samples`` is not an integer >= 1.
 
     Example:
         >>> linear_warmup(100)(25)
@@ -205,18 +188,15 @@ def linear_warmup(warmup_samples: int) -> Constant:
 def linear_decay(
     warmup_samples: int = 0, total_samples: int | None = None, floor: float = 0.0
 ) -> Decay:
-    """A straight line from 1 down to ``floor``.
+    """Decay linearly from 1 to ``floor``.
 
     Args:
         warmup_samples: samples of linear warm-up from 0 before the decay begins; 0 for none.
         total_samples: where the floor is reached; None for the end of the run.
         floor: the factor at and after the end, in [0, 1].
 
-    Returns:
-        The schedule.
-
     Raises:
-        UsageError: an argument outside its range, or a warm-up longer than the whole.
+        UsageError: an argument is out of range, or the warm-up outlasts the schedule.
     """
     return Decay(
         owner="schedules.linear_decay",
@@ -228,18 +208,15 @@ def linear_decay(
 
 
 def cosine(warmup_samples: int = 0, total_samples: int | None = None, floor: float = 0.0) -> Decay:
-    """Half a cosine from 1 down to ``floor``: (1 + cos(pi p)) / 2 with p the fraction of samples.
+    """Decay from 1 to ``floor`` as (1 + cos(pi p)) / 2, where p is the fraction of the decay done.
 
     Args:
         warmup_samples: samples of linear warm-up from 0 before the decay begins; 0 for none.
         total_samples: where the floor is reached; None for the end of the run.
         floor: the factor at and after the end, in [0, 1].
 
-    Returns:
-        The schedule.
-
     Raises:
-        UsageError: an argument outside its range, or a warm-up longer than the whole.
+        UsageError: an argument is out of range, or the warm-up outlasts the schedule.
 
     Example:
         >>> schedule = cosine().resolve(6_400)
@@ -261,7 +238,7 @@ def polynomial(
     total_samples: int | None = None,
     floor: float = 0.0,
 ) -> Decay:
-    """(1 - p)^power from 1 down to ``floor``, with p the fraction of samples.
+    """Decay from 1 to ``floor`` as (1 - p)^power, where p is the fraction of the decay done.
 
     Args:
         power: the exponent, > 0; 1 equals :func:`linear_decay`.
@@ -269,11 +246,8 @@ def polynomial(
         total_samples: where the floor is reached; None for the end of the run.
         floor: the factor at and after the end, in [0, 1].
 
-    Returns:
-        The schedule.
-
     Raises:
-        UsageError: an argument outside its range, or a warm-up longer than the whole.
+        UsageError: an argument is out of range, or the warm-up outlasts the schedule.
     """
     number_in("schedules.polynomial", "power", power, low=0.0, high=100.0, open_low=True)
     return Decay(
@@ -293,11 +267,8 @@ def step(milestones_samples: Sequence[int], factor: float = 0.1, warmup_samples:
         factor: in [0, 1].
         warmup_samples: samples of linear warm-up from 0; 0 for none.
 
-    Returns:
-        The schedule.
-
     Raises:
-        UsageError: an argument outside its range, or milestones that do not rise.
+        UsageError: an argument is out of range, or the milestones do not increase.
 
     Example:
         >>> schedule = step([100, 200], factor=0.5)
@@ -317,34 +288,25 @@ MAKERS: dict[str, Callable[..., Schedule]] = {
     "polynomial": polynomial,
     "step": step,
 }
-"""The functions of this module that make a schedule, by name."""
+"""Schedule factories by name."""
 
 
 def by_name(name: str, **settings: int | float | Sequence[int] | None) -> Schedule:
-    """The schedule called ``name`` with the given settings, as a recipe or command line writes it.
-
-    Args:
-        name: a key of ``MAKERS``, e.g. ``"cosine"``.
-        **settings: the arguments of that function, e.g. ``warmup_samples=50_000``.
-
-    Returns:
-        The schedule, not yet resolved.
+    """Create an unresolved schedule from a key of ``MAKERS`` and that factory's arguments.
 
     Raises:
-        UsageError: no such schedule, no such setting, a setting missing, or a value refused.
+        UsageError: the name is unknown, or a setting is unknown, missing or invalid.
 
     Example:
         >>> by_name("cosine", floor=0.1) == cosine(floor=0.1)
         True
     """
     if name not in MAKERS:
-        raise UsageError(
-            f"schedule = {name!r}; there is no such schedule; choose one of {', '.join(MAKERS)}"
-        )
+        raise UsageError(f"Unknown schedule {name!r}. Choose one of {', '.join(MAKERS)}.")
     make = MAKERS[name]
     known = ", ".join(signature(make).parameters)
     try:
         signature(make).bind(**settings)
     except TypeError as error:
-        raise UsageError(f"schedule = {name!r}; {error}; it takes {known}") from error
+        raise UsageError(f"Cannot create schedule {name!r}: {error}. It takes {known}.") from error
     return make(**settings)

@@ -5,9 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import sqrt
 
-from shoal.scaling.base import At
+from shoal.scaling.base import ADAM_FAMILY, SGD_FAMILY, At
 from shoal.scaling.checks import whole_number
-from shoal.scaling.kinds import ADAM_FAMILY, SGD_FAMILY
 from shoal.scaling.stateless import Nothing, Stateless
 
 
@@ -37,21 +36,13 @@ class SquareRoot(Stateless):
     tested_ratio = 16.0
 
     def __post_init__(self) -> None:
-        """Check the argument.
-
-        Raises:
-            UsageError: ``reference_batch`` is no whole number >= 1.
-        """
         whole_number("SquareRoot", "reference_batch", self.reference_batch, at_least=1)
 
     def multiplier(self, state: Nothing, at: At) -> float:
-        """sqrt(global_batch / reference_batch)."""
         return sqrt(at.global_batch / self.reference_batch)
 
     def target(self, state: Nothing, at: At) -> float:
-        """sqrt(global_batch / reference_batch)."""
         return sqrt(at.global_batch / self.reference_batch)
 
     def ramp_end(self, state: Nothing, at: At) -> int | None:
-        """None: there is no ramp."""
         return None

@@ -1,12 +1,12 @@
-"""A conformance suite for engines: hand it your own engine before you train a study with it.
+"""Conformance suite for training engines.
 
     from shoal.testing.engines import check_engine
 
     def test_my_engine() -> None:
         check_engine(MyEngine, task)
 
-It holds the engine to ``shoal.engines.contract``: a trial's weights are those of the plain loop, and
-bit for bit a function of that trial alone. Each check is also callable on its own.
+A trial's weights must match a plain training loop up to rounding and be bitwise independent of
+other trials. Each check is also callable on its own.
 """
 
 from __future__ import annotations
@@ -33,19 +33,18 @@ from shoal.trials.records import Trial
 MakeEngine = Callable[[Task], Engine]
 
 STEPS = 4
-"""After which they are compared: training is chaotic, and later the smallest difference has grown."""
+"""Steps before weights are compared. Longer runs amplify rounding differences."""
 
 
 def check_engine(make: MakeEngine, task: Task, *, trials: int = 5) -> None:
-    """All checks.
+    """Run all checks.
 
     Args:
-        make: builds an engine for a task; called several times.
-        task: on which it is tried.
-        trials: how many, >= 2; more than a stack's rows exercises the exchange.
+        make: creates an engine for a task; called several times.
+        trials: number of trials, >= 2. Use more than fit in one stack to test swapping.
 
     Raises:
-        AssertionError: the engine breaks the contract; the text says where.
+        AssertionError: a check failed.
     """
     check_names_and_refusals(make, task)
     check_equals_plain_loop(make, task, trials_of(task, trials))
@@ -58,7 +57,7 @@ def check_engine(make: MakeEngine, task: Task, *, trials: int = 5) -> None:
 
 
 def check_names_and_refusals(make: MakeEngine, task: Task) -> None:
-    """Names are the module's, weights at step 0 the seed's, and a trial is admitted once."""
+    """Check parameter names, initial weights, and that a trial cannot be admitted twice."""
     engine, (trial, other) = make(task), trials_of(task, 2)
     engine.admit(trial)
     model = task.initial(trial.seed)
@@ -72,9 +71,9 @@ def check_names_and_refusals(make: MakeEngine, task: Task) -> None:
     except ValueError:
         pass
     else:
-        raise AssertionError("a trial was admitted twice; ValueError is due")
+        raise AssertionError("admitting a trial twice must raise ValueError")
     engine.advance({trial.id: 0})
-    assert engine.step(trial.id) == 0, "advance to where a trial is must leave it alone"
+    assert engine.step(trial.id) == 0, "advancing a trial to its current step must do nothing"
     engine.admit(other)
     portions = engine.portions([trial.id, other.id])
     assert sorted(n for portion in portions for n in portion) == sorted([trial.id, other.id]), (
@@ -85,7 +84,7 @@ def check_names_and_refusals(make: MakeEngine, task: Task) -> None:
 def check_equals_plain_loop(
     make: MakeEngine, task: Task, trials: Sequence[Trial], *, steps: int = STEPS
 ) -> None:
-    """Parameters, buffers and losses are the plain loop's up to rounding."""
+    """Check that parameters, buffers and losses match a plain loop up to rounding."""
     engine, plain = make(task), PoolEngine(task)
     ours, theirs = trained(engine, trials, steps), trained(plain, trials, steps)
     for number, weights in theirs.items():
@@ -102,7 +101,7 @@ def check_equals_plain_loop(
 
 
 def check_outputs(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None:
-    """Outputs, where the engine gives them, are the models', whoever else is asked, and leave no trace."""
+    """Check that ``outputs`` matches the model for any subset of trials and has no side effects."""
     engine = make(task)
     weights = trained(engine, trials, STEPS)
     inputs = task.workload.split("val")[0].to(task.device)
@@ -118,12 +117,12 @@ def check_outputs(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None
             assert difference <= TOLERANCE, f"outputs of trial {number} differ by {difference:.1e}"
     for trial in trials:
         assert same_bits(engine.weights(trial.id), weights[trial.id]), (
-            f"asking for outputs touched trial {trial.id}"
+            f"outputs() modified trial {trial.id}"
         )
 
 
 def check_cut_of_calls(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None:
-    """One call of nine steps equals nine of one, and others in between."""
+    """Check that results do not depend on how steps are split across ``advance`` calls."""
     whole = trained(make(task), trials, 9)
     for cuts in (range(1, 10), (2, 9), (5, 6, 9)):
         engine = make(task)
@@ -138,7 +137,7 @@ def check_cut_of_calls(make: MakeEngine, task: Task, trials: Sequence[Trial]) ->
 
 
 def check_company(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None:
-    """A trial's bits do not depend on its slot, its neighbours, or how many there are."""
+    """Check that a trial is bitwise independent of its slot and of the other trials."""
     together = trained(make(task), trials, STEPS)
     backwards = trained(make(task), list(reversed(trials)), STEPS)
     for number, weights in together.items():
@@ -147,7 +146,7 @@ def check_company(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None
         fewer = trained(make(task), trials[:count], STEPS)
         for number, weights in fewer.items():
             assert same_bits(weights, together[number]), (
-                f"trial {number} depends on its company: {count} trials or {len(trials)}"
+                f"trial {number} differs between runs with {count} and {len(trials)} trials"
             )
     one_by_one = make(task)
     for trial in trials:
@@ -161,7 +160,7 @@ def check_company(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None
 
 
 def check_save_and_restore(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None:
-    """A trial that was saved, and goes on in another engine and slot, ends bit for bit the same."""
+    """Check that a saved trial continues identically in another engine and slot."""
     straight = make(task)
     final = trained(straight, trials, 8)
     for pause in (0, 3):
@@ -193,7 +192,7 @@ def _check_saved(saved: SavedTrial, kept: Mapping[str, Tensor], step: int) -> No
         assert name.startswith(("p/", "b/", "o/")), f"{name} is not named p/, b/ or o/"
         assert tensor.is_contiguous() and tensor.device.type == "cpu"
         assert tensor.untyped_storage().nbytes() == tensor.nbytes, f"{name} is a view, not a copy"
-    assert same_bits(saved.tensors, kept), "a saved trial changed when training went on"
+    assert same_bits(saved.tensors, kept), "further training modified a saved trial"
 
 
 def _same_numbers(one: Sequence[float], other: Sequence[float]) -> bool:
@@ -201,7 +200,7 @@ def _same_numbers(one: Sequence[float], other: Sequence[float]) -> bool:
 
 
 def check_diverging_neighbour(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None:
-    """A trial whose numbers overflow is seen by its losses and touches no other trial."""
+    """Check that a diverging trial reports a non-finite loss and does not affect other trials."""
     alone = trained(make(task), trials, STEPS)
     wild = Trial(
         search=trials[0].search,
@@ -232,7 +231,7 @@ def check_diverging_neighbour(make: MakeEngine, task: Task, trials: Sequence[Tri
 
 
 def check_uneven_lengths(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None:
-    """Trials that end at different steps, leave and are followed by others, all get their own result."""
+    """Check trials that end at different steps, and the reuse of their slots."""
     lengths = {trial.id: 1 + 3 * (trial.id % 3) + trial.id // 3 for trial in trials}
     expected = {t.id: trained(make(task), [t], lengths[t.id])[t.id] for t in trials}
     engine = make(task)
@@ -241,7 +240,8 @@ def check_uneven_lengths(make: MakeEngine, task: Task, trials: Sequence[Trial]) 
     engine.advance(lengths)
     for trial in trials:
         assert same_bits(engine.weights(trial.id), expected[trial.id]), (
-            f"trial {trial.id} of {lengths[trial.id]} steps among uneven ones"
+            f"trial {trial.id} ({lengths[trial.id]} steps) differs when trained with trials of "
+            "other lengths"
         )
     late = trials_of(task, len(trials), first=100)
     engine = make(task)
@@ -256,5 +256,5 @@ def check_uneven_lengths(make: MakeEngine, task: Task, trials: Sequence[Trial]) 
     followed = trained(make(task), late, 2)
     for trial in late:
         assert same_bits(engine.weights(trial.id), followed[trial.id]), (
-            f"trial {trial.id} took a slot over and differs"
+            f"trial {trial.id} differs when it reuses a slot"
         )

@@ -1,4 +1,4 @@
-"""A conformance suite for scaling rules: hand it your own rule before you train with it.
+"""Conformance suite for scaling rules.
 
     from shoal.testing.scaling import check_rule
 
@@ -6,7 +6,7 @@
         check_rule(MyRule(reference_batch=64))
 
 It drives the rule through random scripts of joins, leaves and failed steps, as a fleet would, and
-holds it to the contract in ``shoal.scaling.base``. Each check is also callable on its own.
+checks it against the protocol in ``shoal.scaling.base``. Each check is also callable on its own.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Tick:
 
 @dataclass(frozen=True, kw_only=True)
 class Row(Generic[StateT]):
-    """What a rule said before one attempted step; ``state`` is the advanced one."""
+    """A rule's outputs for one attempted step. ``state`` is the result of ``advance``."""
 
     at: At
     state: StateT
@@ -49,7 +49,7 @@ class Row(Generic[StateT]):
     momentum_factor: float
 
     def numbers(self) -> tuple[float, float, int | None, float, float]:
-        """Everything but the state and the moment."""
+        """Return the numeric outputs."""
         return (
             self.multiplier,
             self.target,
@@ -61,7 +61,7 @@ class Row(Generic[StateT]):
 
 @dataclass(frozen=True, kw_only=True)
 class Place(Generic[StateT]):
-    """Where a walk stands: the rule's committed state, and steps and samples committed."""
+    """The committed state, step count and sample count of a simulated run."""
 
     state: StateT
     step: int = 0
@@ -69,7 +69,7 @@ class Place(Generic[StateT]):
 
 
 def moment(step: int, samples: int, global_batch: int, momentum: float = 0.9) -> At:
-    """The ``At`` of a run whose epochs have ``EPOCH_SAMPLES`` samples."""
+    """Create an ``At`` with epochs of ``EPOCH_SAMPLES`` samples."""
     return At(
         step=step,
         samples=samples,
@@ -80,7 +80,7 @@ def moment(step: int, samples: int, global_batch: int, momentum: float = 0.9) ->
 
 
 def noise_of(at: At) -> GradientNoise:
-    """Made-up but fixed sums for the step at ``at``, with one to four pieces."""
+    """Generate deterministic gradient statistics for a step, with one to four micro-batches."""
     draw = Random(at.step)
     pieces = 1 + at.step % 4
     mean_square = 0.5 + draw.random()
@@ -94,23 +94,14 @@ def noise_of(at: At) -> GradientNoise:
 
 
 def begin(rule: Rule[StateT], global_batch: int) -> Place[StateT]:
-    """The place at which a run with ``global_batch`` begins."""
+    """Initialize a simulated run."""
     return Place(state=rule.init(moment(0, 0, global_batch)))
 
 
 def walk(
     rule: Rule[StateT], place: Place[StateT], script: Sequence[Tick]
 ) -> tuple[list[Row[StateT]], Place[StateT]]:
-    """Drive ``rule`` through ``script`` as a fleet does.
-
-    Args:
-        rule: the rule.
-        place: where to begin.
-        script: the attempted steps, in order.
-
-    Returns:
-        (one row per attempted step, the place after the last).
-    """
+    """Run ``script`` from ``place``. Return one row per attempted step and the final position."""
     rows: list[Row[StateT]] = []
     for tick in script:
         at = moment(place.step, place.samples, tick.global_batch)
@@ -136,10 +127,10 @@ def walk(
 
 
 def random_script(rule: Rule[StateT], seed: int, steps: int = 120) -> list[Tick]:
-    """A script of ``steps`` attempts with global batches from 1/16 to 16 reference batches.
+    """Generate step attempts with global batches from 1/16 to 16 times the reference batch.
 
-    The batch stays for 1 to 40 steps at a time, so that changes fall into ramps as well as after
-    them; one step in ten fails, some of them with a batch that no committed step has.
+    A batch size lasts 1 to 40 steps, so changes occur both during and after ramps. One step in ten
+    fails, sometimes with a batch size that no committed step uses.
     """
     draw = Random(seed)
     reference = rule.reference_batch
@@ -160,23 +151,23 @@ def _require(holds: bool, rule: Rule[StateT], message: str) -> None:
 
 
 def check_declarations(rule: Rule[StateT]) -> None:
-    """Name, reference batch, optimizers and tested ratio are what the contract says."""
-    _require(bool(rule.name), rule, "name is empty; it names the rule in events and errors")
+    """Check the rule's name, reference batch, optimizers and tested ratio."""
+    _require(bool(rule.name), rule, "name must not be empty")
     _require(
         isinstance(rule.reference_batch, int) and rule.reference_batch >= 1,
         rule,
-        f"reference_batch = {rule.reference_batch!r}; it must be a whole number >= 1",
+        f"reference_batch must be an integer >= 1, got {rule.reference_batch!r}",
     )
     _require(
         bool(rule.optimizers) and rule.optimizers <= KINDS,
         rule,
-        f"optimizers = {sorted(rule.optimizers)}; they must be some of {sorted(KINDS)}",
+        f"optimizers must be a non-empty subset of {sorted(KINDS)}, got {sorted(rule.optimizers)}",
     )
-    _require(rule.tested_ratio >= 1, rule, f"tested_ratio = {rule.tested_ratio}; it must be >= 1")
+    _require(rule.tested_ratio >= 1, rule, f"tested_ratio must be >= 1, got {rule.tested_ratio}")
 
 
 def check_start(rule: Rule[StateT]) -> None:
-    """A run begins at the target, at any batch, unless the rule announces a warm-up by ramp_end."""
+    """Check that a run starts at the target multiplier unless ``ramp_end`` reports a warm-up."""
     for batch in (1, rule.reference_batch, 16 * rule.reference_batch):
         (row,), _ = walk(rule, begin(rule, batch), [Tick(global_batch=batch)])
         _require(
@@ -188,7 +179,7 @@ def check_start(rule: Rule[StateT]) -> None:
 
 
 def check_values(rule: Rule[StateT], seed: int) -> None:
-    """Multipliers are positive, progress never falls, buffers are scaled only at a change."""
+    """Check that factors are positive, progress is monotonic and only batch changes scale buffers."""
     script = random_script(rule, seed)
     rows, _ = walk(rule, begin(rule, script[0].global_batch), script)
     progress, committed_batch = 0.0, script[0].global_batch
@@ -198,7 +189,7 @@ def check_values(rule: Rule[StateT], seed: int) -> None:
             _require(
                 isfinite(value) and value > 0,
                 rule,
-                f"{field} = {value!r} at {row.at}; it must be finite and > 0",
+                f"{field} must be finite and > 0, got {value!r} at {row.at}",
             )
         _require(
             isfinite(row.progress) and row.progress >= progress,
@@ -208,12 +199,13 @@ def check_values(rule: Rule[StateT], seed: int) -> None:
         _require(
             tick.global_batch != committed_batch or row.momentum_factor == 1.0,
             rule,
-            f"momentum_factor = {row.momentum_factor!r} at {row.at}, without a change of batch",
+            "momentum_factor must be 1 while the batch is unchanged, got "
+            f"{row.momentum_factor!r} at {row.at}",
         )
         _require(
             row.ramp_end is None or row.ramp_end > row.at.step,
             rule,
-            f"ramp_end = {row.ramp_end} at step {row.at.step}; a pending ramp ends in the future",
+            f"ramp_end must be a future step, got {row.ramp_end} at step {row.at.step}",
         )
         progress = row.progress
         if tick.is_committed:
@@ -221,7 +213,7 @@ def check_values(rule: Rule[StateT], seed: int) -> None:
 
 
 def check_purity(rule: Rule[StateT], seed: int) -> None:
-    """Asking twice gives the same answer and changes nothing; so does advancing twice."""
+    """Check that the rule has no side effects and that ``advance`` is idempotent."""
     script = random_script(rule, seed)
     place = begin(rule, script[0].global_batch)
     for tick in script:
@@ -229,7 +221,9 @@ def check_purity(rule: Rule[StateT], seed: int) -> None:
         first, after = walk(rule, place, [tick])
         second, _ = walk(rule, place, [tick])
         _require(
-            first == second, rule, f"asked twice at {first[0].at}: {first[0]}, then {second[0]}"
+            first == second,
+            rule,
+            f"repeated calls at {first[0].at} returned {first[0]}, then {second[0]}",
         )
         _require(
             json.dumps(rule.to_dict(place.state)) == before,
@@ -246,7 +240,7 @@ def check_purity(rule: Rule[StateT], seed: int) -> None:
 
 
 def check_failed_steps(rule: Rule[StateT], seed: int) -> None:
-    """A step that was not committed leaves no trace."""
+    """Check that aborted steps do not affect later steps."""
     script = random_script(rule, seed)
     kept = [tick for tick in script if tick.is_committed]
     start = begin(rule, script[0].global_batch)
@@ -263,7 +257,7 @@ def check_failed_steps(rule: Rule[StateT], seed: int) -> None:
 
 
 def check_resume(rule: Rule[StateT], seed: int) -> None:
-    """A state written as JSON and read back is the same, and the run goes on bit for bit alike."""
+    """Check that a run continues identically after its state round-trips through JSON."""
     script = random_script(rule, seed)
     place = begin(rule, script[0].global_batch)
     rows, _ = walk(rule, place, script)
@@ -290,7 +284,7 @@ def check_resume(rule: Rule[StateT], seed: int) -> None:
 
 
 def check_ramps(rule: Rule[StateT], seed: int) -> None:
-    """After the last change the ramp ends where announced, exactly at the target, and stays."""
+    """Check that the multiplier equals the target from the reported ``ramp_end`` on."""
     script = random_script(rule, seed)
     batch = script[-1].global_batch
     _, place = walk(rule, begin(rule, script[0].global_batch), script)
@@ -309,7 +303,7 @@ def check_ramps(rule: Rule[StateT], seed: int) -> None:
         _require(
             row.ramp_end == (end if is_pending else None),
             rule,
-            f"ramp_end = {row.ramp_end} at step {row.at.step}; it was announced as {end}",
+            f"ramp_end changed from {end} to {row.ramp_end} at step {row.at.step}",
         )
         _require(
             is_pending or row.multiplier == row.target,
@@ -320,7 +314,7 @@ def check_ramps(rule: Rule[StateT], seed: int) -> None:
 
 
 def check_history(rule: Rule[StateT], seed: int) -> None:
-    """Once ramps have ended the multiplier depends on the batch alone (rules without noise)."""
+    """Check that the settled multiplier depends only on the batch size. Skips noise-based rules."""
     if rule.needs_noise:
         return
     found: dict[int, float] = {}
@@ -345,23 +339,19 @@ def check_history(rule: Rule[StateT], seed: int) -> None:
 
 
 def check_foreign_state(rule: Rule[StateT]) -> None:
-    """The state of another rule is refused with a ValueError."""
+    """Check that ``from_dict`` raises ValueError for another rule's state."""
     try:
         rule.from_dict({"no_rule_has_this_field": 1.0})
     except ValueError:
         return
-    _require(False, rule, "from_dict accepted the state of another rule; it must be a ValueError")
+    _require(False, rule, "from_dict must raise ValueError for the state of another rule")
 
 
 def check_rule(rule: Rule[StateT], *, seeds: int = 5) -> None:
-    """Hold a scaling rule to the contract.
-
-    Args:
-        rule: the rule, ready to use.
-        seeds: number of random scripts, >= 1.
+    """Run all checks on ``seeds`` random scripts.
 
     Raises:
-        AssertionError: the first point that does not hold, with the values.
+        AssertionError: a check failed.
     """
     check_declarations(rule)
     check_start(rule)

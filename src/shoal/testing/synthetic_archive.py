@@ -1,8 +1,7 @@
-"""Archives in the released layout with planted truth, from a few hundred files up to the released size.
+"""Generate archives with known results in the layout released by Shallue et al. 2019.
 
-The recipe of the curves is in :mod:`shoal.testing.synthetic_trials`.
-
-Source: the counts of trials of the released database of Shallue et al. 2019, section 4.4 of the notes.
+:mod:`shoal.testing.synthetic_trials` defines the curves. ``released_counts.txt`` holds the trial
+counts of the released database.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ from shoal.testing.synthetic_trials import (
     COMPLETE,
     INCOMPLETE,
     INFEASIBLE,
-    PlantedSearch,
-    PlantedWorkload,
-    planted,
+    SyntheticSearch,
+    SyntheticWorkload,
+    generate_search,
     search_space,
 )
 
@@ -34,23 +33,20 @@ RELEASED_SEARCHES = 454
 
 @dataclass(frozen=True, kw_only=True)
 class SyntheticArchive:
-    """Workloads, each of whose searches is made on its own from the seed.
+    """A set of workloads whose searches are generated independently from a seed.
 
-    Args:
-        workloads: what is in it.
-        seed: of everything random.
-        values: total number of values to come out at; None takes the workloads' ``rows`` as they are.
-            Must be a multiple of 6.
+    ``values`` sets the total number of measurements and must be a multiple of 6. If it is None,
+    each workload's ``rows`` applies.
     """
 
-    workloads: Sequence[PlantedWorkload]
+    workloads: Sequence[SyntheticWorkload]
     seed: int = 0
     values: int | None = None
 
     @cached_property
-    def _plan(self) -> list[tuple[PlantedWorkload, int, np.ndarray, np.ndarray]]:
-        """Per search its trials' statuses and numbers of rows."""
-        plan: list[tuple[PlantedWorkload, int, np.ndarray, np.ndarray]] = []
+    def _plan(self) -> list[tuple[SyntheticWorkload, int, np.ndarray, np.ndarray]]:
+        """The status and row count of each trial, by search."""
+        plan: list[tuple[SyntheticWorkload, int, np.ndarray, np.ndarray]] = []
         for workload in self.workloads:
             for batch in sorted(workload.counts):
                 rng = np.random.default_rng([self.seed, len(plan), 0])
@@ -74,21 +70,14 @@ class SyntheticArchive:
     def __len__(self) -> int:
         return len(self._plan)
 
-    def searches(self) -> Iterator[PlantedSearch]:
-        """Every search, made as it is asked for."""
+    def searches(self) -> Iterator[SyntheticSearch]:
+        """Generate the searches lazily."""
         for number, (workload, batch, status, rows) in enumerate(self._plan):
             rng = np.random.default_rng([self.seed, number, 1])
-            yield planted(workload, batch, status, rows, rng)
+            yield generate_search(workload, batch, status, rows, rng)
 
     def write(self, directory: Path) -> int:
-        """Write the released layout.
-
-        Args:
-            directory: which must not exist.
-
-        Returns:
-            How many values were written.
-        """
+        """Write the archive to a new directory and return the number of values written."""
         directory.mkdir(parents=True)
         written = 0
         for search in self.searches():
@@ -98,16 +87,16 @@ class SyntheticArchive:
 
 
 def small_archive(*, seed: int = 0, trials: int = 60, rows: int = 60) -> SyntheticArchive:
-    """Eight workloads at eight batch sizes with every special case; 230,000 rows as it stands."""
+    """Create eight workloads at eight batch sizes that cover all special cases (230,000 rows)."""
     batches = [2**i for i in range(1, 16, 2)]
 
     def counts(infeasible: float) -> dict[int, tuple[int, int, int]]:
         bad, cut = int(trials * infeasible), trials // 10
         return dict.fromkeys(batches, (trials - bad - cut, cut, bad))
 
-    def workload(path: str, steps_min: float, critical: float, **options: Any) -> PlantedWorkload:
+    def workload(path: str, steps_min: float, critical: float, **options: Any) -> SyntheticWorkload:
         given = {"counts": counts(0.2), "rows": rows, **options}
-        return PlantedWorkload(
+        return SyntheticWorkload(
             path=path, steps_min=steps_min, samples_min=steps_min * critical, **given
         )
 
@@ -130,8 +119,8 @@ def small_archive(*, seed: int = 0, trials: int = 60, rows: int = 60) -> Synthet
 
 
 def released_archive(*, seed: int = 0, values: int = RELEASED_VALUES) -> SyntheticArchive:
-    """The released workloads with the released counts of trials, and as many values."""
-    workloads: list[PlantedWorkload] = []
+    """Create an archive with the workloads, trial counts and size of the released database."""
+    workloads: list[SyntheticWorkload] = []
     text = files("shoal.testing").joinpath("released_counts.txt").read_text()
     for line in text.splitlines():
         path, *entries = line.split()
@@ -143,7 +132,7 @@ def released_archive(*, seed: int = 0, values: int = RELEASED_VALUES) -> Synthet
         metric, goal, samples = _kind(path)
         critical = math.sqrt(min(counts) * max(counts))
         workloads.append(
-            PlantedWorkload(
+            SyntheticWorkload(
                 path=path,
                 counts=counts,
                 steps_min=500,
@@ -169,10 +158,12 @@ def _kind(path: str) -> tuple[str, float, int]:
     return "classification_error", goal, 5_000
 
 
-def _fit_rows(plan: list[tuple[PlantedWorkload, int, np.ndarray, np.ndarray]], values: int) -> None:
+def _fit_rows(
+    plan: list[tuple[SyntheticWorkload, int, np.ndarray, np.ndarray]], values: int
+) -> None:
     """Change the rows of trials that are not INFEASIBLE so that the values add up to ``values``."""
     if values % 6:
-        raise ValueError(f"values = {values}; must be a multiple of 6")
+        raise ValueError(f"values must be a multiple of 6, got {values}.")
     width = [len(workload.columns) for workload, *_ in plan]
     fixed = free = 0
     for w, (*_, status, rows) in zip(width, plan, strict=True):
@@ -185,17 +176,19 @@ def _fit_rows(plan: list[tuple[PlantedWorkload, int, np.ndarray, np.ndarray]], v
         long = status != INFEASIBLE
         rows[long] = np.maximum(3, (rows[long] * factor).astype(int))
         left -= w * int(rows.sum())
-    # Narrow rows first, where the rest is not a multiple of a wide one.
+    # Add narrow rows until the remainder is a multiple of the wide rows' width.
     for w, (_, _, status, rows) in zip(width, plan, strict=True):
         for i in np.flatnonzero(status == COMPLETE):
             if left >= w and (w == 6 or left % 6):
                 rows[i] += 1
                 left -= w
     if left:
-        raise ValueError(f"values = {values}; cannot be met, {left} are left over")
+        raise ValueError(
+            f"Cannot generate exactly {values} values: {left} remain. Choose another total."
+        )
 
 
-def _write(search: PlantedSearch, directory: Path) -> None:
+def _write(search: SyntheticSearch, directory: Path) -> None:
     directory.mkdir(parents=True)
     dataset, model, optimizer = search.workload.path.split("/")[-3:]
     facts = {
@@ -229,7 +222,7 @@ def _write(search: PlantedSearch, directory: Path) -> None:
         (place / "measurements.csv").write_bytes(header + lines[cuts[i] : cuts[i + 1]])
 
 
-def _lines(search: PlantedSearch, path: Path) -> bytes:
+def _lines(search: SyntheticSearch, path: Path) -> bytes:
     """All evaluations as lines of CSV; DuckDB prints numbers far faster than Python."""
     import duckdb
 

@@ -1,14 +1,13 @@
-"""Trials of made-up workloads, with planted truth, as the released measurements have them.
+"""Synthetic trials with known results, in the format released by Shallue et al. 2019.
 
-Per workload S(B) = S_min + E_min / B is planted; trial i with effective learning rate x (log) takes
-T_i = S(B) (1 + ((x - x*(B)) / w)^2) steps to the goal, where x*(B) follows the linear rule up to a cap;
-its error falls as e_inf + (e_0 - e_inf) 2^(-t/h) times log-normal noise. The curve is then bent so that the
-first strict crossing lies exactly at the planned evaluation: before it no value is better than the goal,
-and many equal it. So every answer is known without reading a file.
+Per workload S(B) = S_min + E_min / B is given; trial i with effective learning rate x (log) takes
+T_i = S(B) (1 + ((x - x*(B)) / w)^2) steps to the goal, where x*(B) follows the linear rule up to a
+cap; its error falls as e_inf + (e_0 - e_inf) 2^(-t/h) times log-normal noise. The curve is then
+adjusted so that the first strict crossing lies exactly at the planned evaluation: before it no
+value is better than the goal, and many equal it. So every answer is known without reading a file.
 
-Source: section 4.5 of the notes on Shallue et al. 2019.
-Deviates: which trials are INFEASIBLE is set by count, taking the highest learning rates. Some of them, and
-some INCOMPLETE ones, cross earlier than every COMPLETE one, so that a reader who takes them is found out.
+The trials with the highest learning rates are marked INFEASIBLE. Some INFEASIBLE and INCOMPLETE
+trials reach the goal before any COMPLETE one, which exposes a reader that fails to exclude them.
 """
 
 from __future__ import annotations
@@ -29,8 +28,8 @@ _SMOOTHINGS = (0.0, 0.01, 0.1)
 
 
 @dataclass(frozen=True, kw_only=True)
-class PlantedWorkload:
-    """One workload (the paper's word) and what is planted in it.
+class SyntheticWorkload:
+    """A synthetic workload and its ground truth.
 
     Args:
         path: ``[group/]dataset/model/optimizer``.
@@ -79,12 +78,12 @@ class PlantedWorkload:
         return tuple(f"{split}/{kind}" for kind in kinds for split in _SPLITS)
 
     def steps(self, global_batch: int) -> float:
-        """S(B) as planted, before grid and luck."""
+        """Return the true S(B), without grid rounding or noise."""
         return self.steps_min + self.samples_min / global_batch
 
 
 @dataclass(frozen=True, kw_only=True)
-class PlantedSearch:
+class SyntheticSearch:
     """All trials of one workload at one batch size.
 
     Args:
@@ -100,7 +99,7 @@ class PlantedSearch:
         values: of all evaluations, by column.
     """
 
-    workload: PlantedWorkload
+    workload: SyntheticWorkload
     global_batch: int
     train_steps: int
     ids: np.ndarray
@@ -113,32 +112,24 @@ class PlantedSearch:
 
     @property
     def path(self) -> str:
-        """Its directory in the archive."""
+        """The search's directory in the archive."""
         return f"{self.workload.path}/{self.global_batch}"
 
     def result(self, first_n_complete: int | None = None) -> tuple[int, int] | None:
-        """(steps, trial) by the released rule, as planted; None where no trial reaches the goal."""
+        """Return the expected (steps, trial id), or None if no complete trial reaches the goal."""
         complete = np.flatnonzero(self.status == COMPLETE)[:first_n_complete]
         crossed = [(int(self.crossing[i]), int(self.ids[i])) for i in complete]
         return min((pair for pair in crossed if pair[0] >= 0), default=None)
 
 
-def planted(
-    workload: PlantedWorkload,
+def generate_search(
+    workload: SyntheticWorkload,
     batch: int,
     status: np.ndarray,
     rows: np.ndarray,
     rng: np.random.Generator,
-) -> PlantedSearch:
-    """The trials of one workload at one batch size.
-
-    Args:
-        workload: the workload.
-        batch: samples per step.
-        status: of each trial.
-        rows: evaluations of each trial.
-        rng: of everything random.
-    """
+) -> SyntheticSearch:
+    """Generate one search, given each trial's status and number of evaluations."""
     count = status.size
     parameters = _parameters(workload, batch, status, rng)
     effective = np.log(parameters["learning_rate"] / (1 - parameters.get("momentum", 0.0)))
@@ -149,7 +140,7 @@ def planted(
     if batch == workload.at_edge:
         best = float(effective[status == COMPLETE].max())
     steps_to = workload.steps(batch) * (1 + ((effective - best) / _WIDTH) ** 2)
-    # Those that do not count are now and then the fastest of all.
+    # Make some excluded trials the fastest.
     early = (status != COMPLETE) & (rng.random(count) < 0.2)
     steps_to[early] = workload.steps(batch) * rng.uniform(0.1, 0.4, early.sum())
     widest = int(rows.max())
@@ -167,7 +158,7 @@ def planted(
     crossing = np.where(at < widest, grid[np.arange(count), np.minimum(at, widest - 1)], -1)
     complete = status == COMPLETE
     last = grid[np.arange(count), rows - 1]
-    return PlantedSearch(
+    return SyntheticSearch(
         workload=workload,
         global_batch=batch,
         train_steps=0 if workload.time_budget or not complete.any() else int(last[complete].min()),
@@ -182,7 +173,7 @@ def planted(
 
 
 def _parameters(
-    workload: PlantedWorkload, batch: int, status: np.ndarray, rng: np.random.Generator
+    workload: SyntheticWorkload, batch: int, status: np.ndarray, rng: np.random.Generator
 ) -> dict[str, np.ndarray]:
     count = status.size
     low, high = _LEARNING_RATES
@@ -209,7 +200,7 @@ def _parameters(
 
 
 def _tie(status: np.ndarray, grid: np.ndarray, at: np.ndarray, there: np.ndarray) -> None:
-    """Let a later trial reach the goal at the very step at which the best one does."""
+    """Make a second trial reach the goal at the same step as the best one."""
     complete = np.flatnonzero((status == COMPLETE) & (at < grid.shape[1]))
     first = complete[np.argmin(grid[complete, at[complete]])]
     candidates = np.flatnonzero(status == COMPLETE)
@@ -220,13 +211,13 @@ def _tie(status: np.ndarray, grid: np.ndarray, at: np.ndarray, there: np.ndarray
 
 
 def _curves(
-    workload: PlantedWorkload,
+    workload: SyntheticWorkload,
     grid: np.ndarray,
     steps_to: np.ndarray,
     at: np.ndarray,
     rng: np.random.Generator,
 ) -> np.ndarray:
-    """The goal's metric on validation data, smaller is better, bent around the planned crossing."""
+    """Generate validation curves (lower is better) that cross the goal at index ``at``."""
     goal = 1 - workload.goal if workload.larger_is_better else workload.goal
     start, end = _ends(workload, goal)
     half_life = steps_to / math.log2((start - end) / (goal - end))
@@ -244,7 +235,7 @@ def _curves(
     return np.where(crossing, np.minimum(error, beyond), error)
 
 
-def _ends(workload: PlantedWorkload, goal: float) -> tuple[float, float]:
+def _ends(workload: SyntheticWorkload, goal: float) -> tuple[float, float]:
     """The error before training and after infinitely long training."""
     if workload.metric == "cross_entropy_error":
         return 10.3, 0.9 * goal
@@ -252,7 +243,7 @@ def _ends(workload: PlantedWorkload, goal: float) -> tuple[float, float]:
 
 
 def _columns(
-    workload: PlantedWorkload,
+    workload: SyntheticWorkload,
     error: np.ndarray,
     status: np.ndarray,
     rows: np.ndarray,
@@ -273,7 +264,7 @@ def _columns(
             if split != "val":
                 values = np.round(values, 5)
             if workload.larger_is_better:
-                # As measured: multiples of the inverse of the set's size, and the goal itself.
+                # Round so that values can equal the goal exactly, as real measurements do.
                 values = np.round(1 - values, 10)
         elif kind == "cross_entropy_error":
             values = np.round(-np.log1p(-np.clip(values, 0, 0.999)) * 1.5, 6)
@@ -283,7 +274,7 @@ def _columns(
     return found
 
 
-def search_space(search: PlantedSearch) -> dict[str, object]:
+def search_space(search: SyntheticSearch) -> dict[str, object]:
     """The ``parameter_configs`` of a search."""
     double: dict[str, object] = {"type": "DOUBLE"}
     known: dict[str, dict[str, object]] = {

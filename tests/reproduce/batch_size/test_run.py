@@ -11,11 +11,20 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from shoal.errors import UsageError
-from shoal.reproduce.batch_size import check, criteria, full, long, quadratic, rederive, studies
-from shoal.reproduce.batch_size.run import Options, run, run_batch_size
-from shoal.reproduce.claims import Verdict
-from shoal.reproduce.problems.quadratic_study import Optimum
+from shoal.errors import ResumableStop, UsageError
+from shoal.reproduce.batch_size import (
+    budgets,
+    criteria,
+    crosscheck,
+    long,
+    quadratic,
+    rederive,
+    studies,
+)
+from shoal.reproduce.batch_size.run import PAPER
+from shoal.reproduce.harness import ReproductionOptions, run_paper
+from shoal.reproduce.problems.quadratic_study import QuadraticOptimum
+from shoal.reproduce.result import ClaimVerdict, ReproductionResult
 from shoal.study import Budget, Log, ReverseLog, Space, StudySpec, load_workload
 from shoal.study.analysis.tables import MetricColumn, read_study
 from shoal.study.directory import StudyDirectory
@@ -31,7 +40,11 @@ CURVES = SyntheticCurves(
 )
 
 
-def planted_spec(is_full: bool) -> StudySpec:
+def run(directory: Path, **options) -> ReproductionResult:
+    return run_paper(PAPER, ReproductionOptions(directory=directory, **options), io.StringIO())
+
+
+def synthetic_spec(is_full: bool) -> StudySpec:
     spec = studies.full_spec(repeats=2) if is_full else studies.digits_spec(repeats=2)
     return dataclasses.replace(
         spec,
@@ -43,58 +56,60 @@ def planted_spec(is_full: bool) -> StudySpec:
     )
 
 
-def planted(directory: Path, is_full: bool = False) -> studies.Measured:
-    spec = planted_spec(is_full)
+def synthetic(directory: Path, is_full: bool = False) -> studies.AnalyzedStudy:
+    spec = synthetic_spec(is_full)
     begin(StudyDirectory(directory), spec, confirm_seeds=0)
     workshop = SyntheticWorkshop(CURVES)
     Runner(StudyDirectory(directory), spec, name="one", workshop=workshop).work()
-    return studies.measured(spec, directory, read_study(directory))
+    return studies.analyze_tables(spec, directory, read_study(directory))
 
 
 @pytest.fixture(scope="module")
-def stopped_early(tmp_path_factory: pytest.TempPathFactory) -> studies.Measured:
-    return planted(tmp_path_factory.mktemp("study"))
+def stopped_early(tmp_path_factory: pytest.TempPathFactory) -> studies.AnalyzedStudy:
+    return synthetic(tmp_path_factory.mktemp("study"))
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> studies.Measured:
-    return planted(tmp_path_factory.mktemp("study"), is_full=True)
+def whole(tmp_path_factory: pytest.TempPathFactory) -> studies.AnalyzedStudy:
+    return synthetic(tmp_path_factory.mktemp("study"), is_full=True)
 
 
-def copied(study: studies.Measured, directory: Path) -> studies.Measured:
+def copied(study: studies.AnalyzedStudy, directory: Path) -> studies.AnalyzedStudy:
     """The same study in a directory of its own."""
     shutil.copytree(study.directory, directory)
     return dataclasses.replace(study, directory=directory, tables=read_study(directory))
 
 
-def compared(study: studies.Measured) -> check.Differences:
-    differences = check.Differences()
-    check.check(study, differences, {})
+def compared(study: studies.AnalyzedStudy) -> crosscheck.CrossCheck:
+    differences = crosscheck.CrossCheck()
+    crosscheck.check_study(study, differences, {})
     return differences
 
 
 @pytest.mark.parametrize("kind", ["stopped_early", "whole"])
 def test_the_second_way_agrees_with_the_analysis(request: pytest.FixtureRequest, kind: str) -> None:
-    study: studies.Measured = request.getfixturevalue(kind)
+    study: studies.AnalyzedStudy = request.getfixturevalue(kind)
     differences = compared(study)
     assert differences.found == []
     assert differences.searches == len(study.spec.searches())
     assert differences.numbers > 15 * differences.searches
-    claim = check.judge_rederived(differences, (1,))
-    assert claim.verdict is Verdict.SHOWN
+    claim = crosscheck.judge_rederived(differences, (1,))
+    assert claim.verdict is ClaimVerdict.SHOWN
     assert any(fit is not None for fit in study.analysis.main.fits.values())
 
 
-def test_a_sample_budget_that_no_trial_spent_is_left_out(whole: studies.Measured) -> None:
+def test_a_sample_budget_that_no_trial_spent_is_left_out(whole: studies.AnalyzedStudy) -> None:
     # 500 steps: 4,000 samples are spent from B = 8 on, 8,000 from B = 16 on.
-    table = full.budget_table(whole)
+    table = budgets.budget_table(whole)
     assert list(table["samples", 4_000].means) == list(table["samples", 8_000].means) == [16, 64]
     assert list(table["steps", 100].means) == [1, 4, 16, 64]
     values = list(table["steps", 300].means.values())
     assert all(value is not None and 0 < value < 2.5 for value in values)
 
 
-def test_the_second_way_sees_a_changed_row(tmp_path: Path, stopped_early: studies.Measured) -> None:
+def test_the_second_way_sees_a_changed_row(
+    tmp_path: Path, stopped_early: studies.AnalyzedStudy
+) -> None:
     """Rows changed after the analysis read them: every kind of difference is named."""
     study = copied(stopped_early, tmp_path / "study")
     summary = next(s for s in study.analysis.main.summaries if s.steps is not None)
@@ -107,12 +122,12 @@ def test_the_second_way_sees_a_changed_row(tmp_path: Path, stopped_early: studie
     path.write_text("".join(json.dumps(row) + "\n" for row in lines))
     differences = compared(study)
     assert any(str(summary.key) in what for what in differences.found)
-    claim = check.judge_rederived(differences, ())
-    assert claim.verdict is Verdict.NOT_SHOWN and "differ" in str(claim.value)
+    claim = crosscheck.judge_rederived(differences, ())
+    assert claim.verdict is ClaimVerdict.NOT_SHOWN and "differ" in str(claim.value)
 
 
 def test_nothing_compared_is_nothing_shown() -> None:
-    assert check.judge_rederived(check.Differences(), ()).verdict is Verdict.NOT_SHOWN
+    assert crosscheck.judge_rederived(crosscheck.CrossCheck(), ()).verdict is ClaimVerdict.NOT_SHOWN
 
 
 def test_the_second_likelihood_by_hand() -> None:
@@ -128,23 +143,23 @@ def test_the_second_likelihood_by_hand() -> None:
 
 
 def test_recentred_searches_take_the_place_of_the_old(
-    tmp_path: Path, stopped_early: studies.Measured
+    tmp_path: Path, stopped_early: studies.AnalyzedStudy
 ) -> None:
     first, again = stopped_early, copied(stopped_early, tmp_path / "again")
     # The second directory stands for a study with another range at B = 16.
     moved = [("sgd", 16)]
-    merged = studies.merged(first, again, moved)
+    merged = studies.merge_recentered(first, again, moved)
     taken = [key for key in merged.tables.searches if (key.curve, key.global_batch) in moved]
     assert all(merged.tables[key] is again.tables[key] for key in taken) and len(taken) == 2
-    differences = check.Differences()
-    check.check(merged, differences, {("sgd", 16): again})
+    differences = crosscheck.CrossCheck()
+    crosscheck.check_study(merged, differences, {("sgd", 16): again})
     assert differences.found == []
 
 
 def reference_quadratic() -> quadratic.QuadraticStudy:
-    def optima(steps: tuple[int, ...], momentum: float) -> list[Optimum]:
+    def optima(steps: tuple[int, ...], momentum: float) -> list[QuadraticOptimum]:
         return [
-            Optimum(global_batch=b, steps=s, lr=0.1, momentum=momentum)
+            QuadraticOptimum(global_batch=b, steps=s, lr=0.1, momentum=momentum)
             for b, s in zip(quadratic.BATCHES, steps, strict=True)
         ]
 
@@ -180,18 +195,18 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
     main, whole, quick = studies.digits_spec(), studies.full_spec(), studies.quick_spec()
     monkeypatch.setattr(quadratic, "run_quadratic", reference_quadratic)
-    monkeypatch.setattr(studies, "usable_cores", lambda: 1)
+    monkeypatch.setattr(studies, "available_cpus", lambda: 1)
     monkeypatch.setattr(studies, "digits_spec", lambda: shrunk(main, 400, 5))
     monkeypatch.setattr(studies, "full_spec", lambda: shrunk(whole, 60, 3))
     monkeypatch.setattr(studies, "quick_spec", lambda: shrunk(quick, 400, 4))
 
 
 def test_quick_runs_its_subset_and_says_what_it_did_not_run(tmp_path: Path, small: None) -> None:
-    result = run(tmp_path / "out", quick=True, stream=io.StringIO())
+    result = run(tmp_path / "out", is_quick=True)
     verdicts = {claim.id: claim.verdict for claim in result.claims}
     ran = {"P1", "P2", "P1r", "P2r", "P11", "Q3", "Q5"}
-    assert {name for name, v in verdicts.items() if v is not Verdict.NOT_RUN} == ran
-    assert verdicts["P11"] is Verdict.SHOWN
+    assert {name for name, v in verdicts.items() if v is not ClaimVerdict.NOT_RUN} == ran
+    assert verdicts["P11"] is ClaimVerdict.SHOWN
     document = json.loads((tmp_path / "out" / "result.json").read_text())
     assert set(document["not_run"]) == set(verdicts) - ran
     assert "--quick" in document["not_run"]["P3"]
@@ -207,31 +222,40 @@ def test_the_whole_command_judges_everything_but_the_long_part(
         return run_study(made_here, directory, confirm_seeds=0)
 
     monkeypatch.setattr(studies, "run_study", in_this_process)
-    out, stream = tmp_path / "out", io.StringIO()
-    result = run(out, stream=stream)
+    out = tmp_path / "out"
+    result = run(out)
     claims = {claim.id: claim for claim in result.claims}
     statements = (*criteria.QUADRATIC, *criteria.DIGITS, *criteria.PAPER)
     assert list(claims) == [s.id for s in statements]
-    not_run = {name for name, claim in claims.items() if claim.verdict is Verdict.NOT_RUN}
+    not_run = {name for name, claim in claims.items() if claim.verdict is ClaimVerdict.NOT_RUN}
     assert not_run == {"C2", "C8"}
     assert result.not_run["C2"] == "--long was not given"
-    assert claims["P11"].verdict is Verdict.SHOWN, claims["P11"].value
+    assert claims["P11"].verdict is ClaimVerdict.SHOWN, claims["P11"].value
     # The same command again measures nothing anew and says the same.
     shutil.rmtree(out / "figures")
-    again = run(out, stream=stream)
+    again = run(out)
     assert [c.to_dict() for c in again.claims] == [c.to_dict() for c in result.claims]
     assert (out / "figures" / "steps.svg").exists()
+    # An interrupted long experiment keeps those verdicts and reports its own progress.
+    pending = long.load_results(out / "long", {"cnn": 0.2})
+    monkeypatch.setattr(long, "run_long", lambda context: pending)
+    experiments = tuple(dataclasses.replace(e, check=None) for e in PAPER.experiments)
+    options = ReproductionOptions(directory=out, is_long=True)
+    with pytest.raises(ResumableStop, match="0 of 108"):
+        run_paper(dataclasses.replace(PAPER, experiments=experiments), options, io.StringIO())
+    document = json.loads((out / "result.json").read_text())
+    assert document["claims"] == [c.to_dict() for c in result.claims]
+    assert "0 of 108" in document["not_run"]["C8"]
 
 
 def test_options_that_cannot_be_used_are_refused(tmp_path: Path) -> None:
-    stream = io.StringIO()
-    with pytest.raises(UsageError, match="exclude each other"):
-        run(tmp_path, quick=True, long=True, stream=stream)
+    with pytest.raises(UsageError, match="cannot be combined"):
+        run(tmp_path, is_quick=True, is_long=True)
     with pytest.raises(UsageError, match="add --long"):
-        run_batch_size(Options(directory=tmp_path, long_searches=3), stream)
+        run(tmp_path, long_limit=3)
     (tmp_path / "file").write_text("")
     with pytest.raises(UsageError, match="must be a directory"):
-        run(tmp_path / "file", quick=True, stream=stream)
+        run(tmp_path / "file", is_quick=True)
     assert not list(tmp_path.glob("*/"))
 
 
@@ -241,16 +265,16 @@ def test_the_pilot_s_goal_is_its_least_error_and_a_tenth() -> None:
         rows, rows, np.array([0.5, 0.2134, np.nan, 0.1]), np.array([True, True, True, False])
     )
     tables = SimpleNamespace(metric=lambda key, metric: {long.METRIC: column}[metric])
-    pilot = SimpleNamespace(spec=planted_spec(is_full=True), tables=tables)
-    assert long.goal_of(pilot) == 0.23
+    pilot = SimpleNamespace(spec=synthetic_spec(is_full=True), tables=tables)
+    assert long.derive_goal(pilot) == 0.23
 
 
 def test_the_long_part_is_not_run_until_its_searches_are_there(tmp_path: Path) -> None:
-    assert [c.verdict for c in long.judge_long(None, None)] == [Verdict.NOT_RUN] * 2
-    there = long.collected(tmp_path, {"cnn": 0.2})
-    assert not there.is_whole and there.finished == {"cnn": 0}
-    assert [c.verdict for c in long.judge_long(there, None)] == [Verdict.NOT_RUN] * 2
-    rows = long.table(there).rows
+    assert [c.verdict for c in long.judge_long(None, None)] == [ClaimVerdict.NOT_RUN] * 2
+    there = long.load_results(tmp_path, {"cnn": 0.2})
+    assert not there.is_complete and there.finished == {"cnn": 0}
+    assert [c.verdict for c in long.judge_long(there, None)] == [ClaimVerdict.NOT_RUN] * 2
+    rows = long.build_table(there).rows
     assert len(rows) == 6 and [row[2] for row in rows if row[0] == "cnn"] == [0.2] * 2
     assert {cell for row in rows for cell in row[3:]} == {"-"}
     assert long.SEARCHES == 108

@@ -5,13 +5,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from shoal.reproduce.claims import Claim, Verdict
 from shoal.reproduce.dynamic.criteria import (
     PairedRuns,
     QuadraticPeaks,
-    judge_tier1,
-    judge_tier2,
+    judge_digits,
+    judge_quadratic,
 )
+from shoal.reproduce.result import ClaimResult, ClaimVerdict
 
 PEAKS = QuadraticPeaks(
     linear=7.99,
@@ -25,14 +25,14 @@ PEAKS = QuadraticPeaks(
 )
 
 
-def by_id(claims: tuple[Claim, ...]) -> dict[str, Claim]:
+def by_id(claims: tuple[ClaimResult, ...]) -> dict[str, ClaimResult]:
     return {claim.id: claim for claim in claims}
 
 
 def test_all_of_tier_1_is_shown_by_the_reference_values() -> None:
-    claims = judge_tier1(PEAKS)
+    claims = judge_quadratic(PEAKS)
     assert [claim.id for claim in claims] == ["T1", "T2", "T3", "T4", "T5", "T6"]
-    assert {claim.verdict for claim in claims} == {Verdict.SHOWN}
+    assert {claim.verdict for claim in claims} == {ClaimVerdict.SHOWN}
     assert PEAKS.update_variance_expected == pytest.approx(210.4)
 
 
@@ -52,11 +52,11 @@ def test_all_of_tier_1_is_shown_by_the_reference_values() -> None:
     ],
 )
 def test_tier_1_thresholds(claim: str, field: str, inside: float, outside: float) -> None:
-    for value, verdict in ((inside, Verdict.SHOWN), (outside, Verdict.NOT_SHOWN)):
-        claims = by_id(judge_tier1(replace(PEAKS, **{field: value})))
+    for value, verdict in ((inside, ClaimVerdict.SHOWN), (outside, ClaimVerdict.NOT_SHOWN)):
+        claims = by_id(judge_quadratic(replace(PEAKS, **{field: value})))
         assert claims[claim].verdict is verdict
         others = [other.verdict for id, other in claims.items() if id != claim]
-        assert set(others) == {Verdict.SHOWN}
+        assert set(others) == {ClaimVerdict.SHOWN}
 
 
 def full(value: float, seeds: int = 16) -> np.ndarray:
@@ -77,35 +77,37 @@ def runs(seeds: int = 16, **changes: np.ndarray) -> PairedRuns:
     return replace(base, **changes)
 
 
-def verdicts(given: PairedRuns) -> dict[str, Verdict]:
-    return {claim.id: claim.verdict for claim in judge_tier2(given)}
+def verdicts(given: PairedRuns) -> dict[str, ClaimVerdict]:
+    return {claim.id: claim.verdict for claim in judge_digits(given)}
 
 
-ALL_SHOWN = dict.fromkeys(("D1", "D2", "D3", "D4"), Verdict.SHOWN)
+ALL_SHOWN = dict.fromkeys(("D1", "D2", "D3", "D4"), ClaimVerdict.SHOWN)
 
 
 def test_all_of_tier_2_can_be_shown() -> None:
     assert verdicts(runs()) == ALL_SHOWN
-    assert all(claim.seeds == tuple(range(100, 116)) for claim in judge_tier2(runs()))
+    assert all(claim.seeds == tuple(range(100, 116)) for claim in judge_digits(runs()))
 
 
 def test_kept_accuracy_allows_half_a_point() -> None:
-    assert verdicts(runs(static=full(97.9)))["D1"] is Verdict.SHOWN
-    assert verdicts(runs(static=full(97.91)))["D1"] is Verdict.NOT_SHOWN
+    assert verdicts(runs(static=full(97.9)))["D1"] is ClaimVerdict.SHOWN
+    assert verdicts(runs(static=full(97.91)))["D1"] is ClaimVerdict.NOT_SHOWN
 
 
 def test_gap_needs_a_whole_point_on_the_mean() -> None:
-    assert verdicts(runs(linear=full(96.4)))["D2"] is Verdict.SHOWN
-    assert verdicts(runs(linear=full(96.41)))["D2"] is Verdict.NOT_SHOWN
+    assert verdicts(runs(linear=full(96.4)))["D2"] is ClaimVerdict.SHOWN
+    assert verdicts(runs(linear=full(96.41)))["D2"] is ClaimVerdict.NOT_SHOWN
 
 
-@pytest.mark.parametrize(("better", "verdict"), [(12, Verdict.SHOWN), (11, Verdict.NOT_SHOWN)])
+@pytest.mark.parametrize(
+    ("better", "verdict"), [(12, ClaimVerdict.SHOWN), (11, ClaimVerdict.NOT_SHOWN)]
+)
 def test_gap_needs_twelve_better_seeds_and_a_tie_is_not_better(
-    better: int, verdict: Verdict
+    better: int, verdict: ClaimVerdict
 ) -> None:
     linear = full(97.4)
     linear[:better] = 90.0
-    claim = by_id(judge_tier2(runs(linear=linear)))["D2"]
+    claim = by_id(judge_digits(runs(linear=linear)))["D2"]
     assert claim.verdict is verdict
     assert isinstance(claim.value, dict)
     assert claim.value["seeds_better"] == better
@@ -114,38 +116,44 @@ def test_gap_needs_twelve_better_seeds_and_a_tie_is_not_better(
 
 
 def test_many_better_seeds_do_not_make_up_for_a_small_mean() -> None:
-    assert verdicts(runs(linear=full(97.3)))["D2"] is Verdict.NOT_SHOWN
+    assert verdicts(runs(linear=full(97.3)))["D2"] is ClaimVerdict.NOT_SHOWN
 
 
 def test_spike_must_be_half() -> None:
-    assert verdicts(runs(dynamic_spike=full(0.4)))["D3"] is Verdict.SHOWN
-    assert verdicts(runs(dynamic_spike=full(0.401)))["D3"] is Verdict.NOT_SHOWN
+    assert verdicts(runs(dynamic_spike=full(0.4)))["D3"] is ClaimVerdict.SHOWN
+    assert verdicts(runs(dynamic_spike=full(0.401)))["D3"] is ClaimVerdict.NOT_SHOWN
 
 
 def test_a_diverged_spike_of_linear_counts_and_one_of_dynamic_fails() -> None:
-    assert verdicts(runs(linear_spike=full(np.inf)))["D3"] is Verdict.SHOWN
+    assert verdicts(runs(linear_spike=full(np.inf)))["D3"] is ClaimVerdict.SHOWN
     both = runs(linear_spike=full(np.inf), dynamic_spike=full(np.inf))
-    assert verdicts(both)["D3"] is Verdict.NOT_SHOWN
-    assert verdicts(runs(dynamic_spike=full(np.nan)))["D3"] is Verdict.NOT_SHOWN
+    assert verdicts(both)["D3"] is ClaimVerdict.NOT_SHOWN
+    assert verdicts(runs(dynamic_spike=full(np.nan)))["D3"] is ClaimVerdict.NOT_SHOWN
 
 
 def test_short_runs_need_twenty_points() -> None:
-    assert verdicts(runs(short_none=full(70.0)))["D4"] is Verdict.SHOWN
-    assert verdicts(runs(short_none=full(70.1)))["D4"] is Verdict.NOT_SHOWN
+    assert verdicts(runs(short_none=full(70.0)))["D4"] is ClaimVerdict.SHOWN
+    assert verdicts(runs(short_none=full(70.1)))["D4"] is ClaimVerdict.NOT_SHOWN
 
 
 def test_few_seeds_leave_the_criteria_unjudged_and_get_names_of_their_own() -> None:
     found = verdicts(runs(seeds=4))
-    assert {id for id, verdict in found.items() if verdict is Verdict.NOT_RUN} == set(ALL_SHOWN)
-    assert {id for id, verdict in found.items() if verdict is Verdict.SHOWN} == {"Q1", "Q3", "Q4"}
-    claims = by_id(judge_tier2(runs(seeds=4)))
+    assert {id for id, verdict in found.items() if verdict is ClaimVerdict.NOT_RUN} == set(
+        ALL_SHOWN
+    )
+    assert {id for id, verdict in found.items() if verdict is ClaimVerdict.SHOWN} == {
+        "Q1",
+        "Q3",
+        "Q4",
+    }
+    claims = by_id(judge_digits(runs(seeds=4)))
     assert claims["D2"].value is None and claims["D2"].seeds == ()
     assert "4 seeds" in claims["Q1"].criterion and "16 seeds" not in claims["Q1"].criterion
     assert claims["Q3"].claim.startswith("Smoke test of D3")
-    assert verdicts(runs(seeds=15))["D1"] is Verdict.NOT_RUN
+    assert verdicts(runs(seeds=15))["D1"] is ClaimVerdict.NOT_RUN
 
 
 def test_a_smoke_test_can_fail() -> None:
     poor = runs(seeds=4, dynamic=full(90.0, 4), dynamic_spike=full(0.7, 4))
     found = verdicts(poor)
-    assert found["Q1"] is Verdict.NOT_SHOWN and found["Q3"] is Verdict.NOT_SHOWN
+    assert found["Q1"] is ClaimVerdict.NOT_SHOWN and found["Q3"] is ClaimVerdict.NOT_SHOWN

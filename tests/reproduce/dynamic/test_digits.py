@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import nn
 
+from shoal.reproduce.dynamic.digits import DigitsSettings, total_work, train
 from shoal.reproduce.dynamic.methods import (
     ADASCALE,
     LEGW,
@@ -16,8 +17,7 @@ from shoal.reproduce.dynamic.methods import (
     WORKER_SAMPLES,
     alternating,
 )
-from shoal.reproduce.dynamic.pace import Pace
-from shoal.reproduce.dynamic.tier2 import DigitsSettings, total_work, train
+from shoal.reproduce.dynamic.stepping import RateScheduler
 from shoal.reproduce.problems.digits_mlp import DigitsTask, StackedMLP, load_digits_task
 from shoal.scaling import AdaScale, Dynamic, Legw, Linear, schedules
 from shoal.scaling.base import GradientNoise, Rule
@@ -58,7 +58,7 @@ def plain_loop(task: DigitsTask, row: int, rule: Rule[Any]) -> tuple[nn.Sequenti
     optimizer = torch.optim.SGD(
         model.parameters(), lr=1.0, momentum=SETTINGS.momentum, weight_decay=SETTINGS.weight_decay
     )
-    pace = Pace(
+    scheduler = RateScheduler(
         rule,
         schedules.cosine(
             warmup_samples=0 if isinstance(rule, Legw) else size, total_samples=EPOCHS * size
@@ -72,7 +72,7 @@ def plain_loop(task: DigitsTask, row: int, rule: Rule[Any]) -> tuple[nn.Sequenti
         inputs, labels = task.epoch(SETTINGS.seeds, epoch * size, size)
         batch = workers(epoch) * WORKER_SAMPLES
         for x, y in zip(inputs[row].split(batch), labels[row].split(batch), strict=True):
-            rate = pace.next(batch)
+            rate = scheduler.next(batch)
             noise = measure(model, x, y) if rule.needs_noise else None
             loss = nn.functional.cross_entropy(model(x), y)
             optimizer.zero_grad()
@@ -83,7 +83,7 @@ def plain_loop(task: DigitsTask, row: int, rule: Rule[Any]) -> tuple[nn.Sequenti
                 if buffer is not None:
                     buffer *= rate.momentum_factor
             optimizer.step()
-            pace.commit(rate, batch, noise=noise)
+            scheduler.commit(rate, batch, noise=noise)
             seen.append(float(loss.detach()))
     return model, seen
 

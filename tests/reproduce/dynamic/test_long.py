@@ -10,38 +10,37 @@ from torch import nn
 
 from shoal.data import Order
 from shoal.errors import UsageError
-from shoal.reproduce.claims import Verdict
 from shoal.reproduce.dynamic import long, spot_trace
-from shoal.reproduce.dynamic.long import Images, LongSettings
+from shoal.reproduce.dynamic.long import DynamicLongSettings, FashionImages
+from shoal.reproduce.harness import ExperimentContext, ReproductionOptions
 from shoal.reproduce.problems.fashion_cnn import SmallCNN, evaluate
-from shoal.reproduce.progress import Progress
-from shoal.reproduce.side_by_side import SideBySide
+from shoal.reproduce.result import ClaimVerdict
 
-SETTINGS = LongSettings(seeds=(1, 2, 3), epochs=3, block_epochs=1, worker_samples=4)
+SETTINGS = DynamicLongSettings(seeds=(1, 2, 3), epochs=3, block_epochs=1, worker_samples=4)
 
 
 @pytest.fixture
-def images(made_up_images: Images, monkeypatch: pytest.MonkeyPatch) -> Images:
+def images(made_up_images: FashionImages, monkeypatch: pytest.MonkeyPatch) -> FashionImages:
     monkeypatch.setattr(long, "load_images", lambda: made_up_images)
     return made_up_images
 
 
 @pytest.fixture(scope="module")
-def made_up_images() -> Images:
+def made_up_images() -> FashionImages:
     generator = torch.Generator().manual_seed(0)
     labels = torch.arange(90) % 10
     pixels = torch.randn(90, 1, 28, 28, generator=generator)
-    return Images(
+    return FashionImages(
         train=pixels[:70], train_labels=labels[:70], test=pixels[70:], test_labels=labels[70:]
     )
 
 
-def cell(scenario: str, method: str, seed: int = 1) -> long.LongCell:
-    return long.LongCell(scenario=scenario, method=method, seed=seed)
+def cell(scenario: str, method: str, seed: int = 1) -> long.FashionRun:
+    return long.FashionRun(scenario=scenario, method=method, seed=seed)
 
 
-def test_a_static_cell_equals_an_ordinary_loop(images: Images) -> None:
-    found = long.run_cell(cell("static", "1x"), SETTINGS)
+def test_a_static_cell_equals_an_ordinary_loop(images: FashionImages) -> None:
+    found = long.train_and_evaluate(cell("static", "1x"), SETTINGS)
     model = SmallCNN(1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9, weight_decay=1e-4)
     samples, total, warmup = 0, 210, 70
@@ -63,7 +62,7 @@ def test_a_static_cell_equals_an_ordinary_loop(images: Images) -> None:
     assert found["steps"] == 3 * 18 and found["workers"] == [[0, 1]]
 
 
-def test_one_large_batch_equals_workers_that_each_take_a_share(images: Images) -> None:
+def test_one_large_batch_equals_workers_that_each_take_a_share(images: FashionImages) -> None:
     model = SmallCNN(5)
     inputs, labels = images.train[:22], images.train_labels[:22]
     nn.functional.cross_entropy(model(inputs), labels).backward()
@@ -77,7 +76,7 @@ def test_one_large_batch_equals_workers_that_each_take_a_share(images: Images) -
 
 
 def test_drawn_workers_depend_on_seed_and_block_alone_and_cover_1_to_16() -> None:
-    workers = long.availability("drawn", LongSettings())
+    workers = long.availability("drawn", DynamicLongSettings())
     draws = [[workers(seed, 2 * block, 0) for block in range(40)] for seed in range(20)]
     assert {number for row in draws for number in row} == set(range(1, 17))
     assert workers(7, 4, 0) == workers(7, 5, 999)
@@ -93,42 +92,41 @@ def test_trace_falls_off_a_cliff_and_repeats() -> None:
     assert set(spot_trace.WORKERS) <= set(range(1, 17))
 
 
-def run(
-    images: Images, directory: Path, most_cells: int | None = None
-) -> tuple[long.Finished, str]:
+def run(directory: Path, most_cells: int | None = None) -> tuple[long.Finished, str]:
     stream = io.StringIO()
-    progress = Progress(15, stream=stream)
-    runs = SideBySide(store=long.cell_store(directory, SETTINGS, images))
-    finished = long.run_long(SETTINGS, runs, progress, most_cells=most_cells)
+    options = ReproductionOptions(directory=directory, processes=1, long_limit=most_cells)
+    finished = long.run_long(SETTINGS, ExperimentContext(options, stream))
     return finished, stream.getvalue()
 
 
-def test_a_stopped_experiment_goes_on_where_it_was(images: Images, tmp_path: Path) -> None:
-    first, _ = run(images, tmp_path, most_cells=2)
+def test_a_stopped_experiment_goes_on_where_it_was(images: FashionImages, tmp_path: Path) -> None:
+    first, _ = run(tmp_path, most_cells=2)
     assert list(first) == ["static-1x-1", "drawn-linear-at-once-1"]
-    stamps = {path.name: path.stat().st_mtime_ns for path in tmp_path.iterdir()}
-    everything, said = run(images, tmp_path)
+    stamps = {path: path.stat().st_mtime_ns for path in (tmp_path / "long").iterdir()}
+    everything, said = run(tmp_path)
     assert len(everything) == 15
-    assert said.count("kept from an earlier call") == 2
-    assert all((tmp_path / name).stat().st_mtime_ns == stamp for name, stamp in stamps.items())
-    alone = long.run_cell(cell("drawn", "dynamic", 3), SETTINGS)
+    assert said.count(": cached") == 2
+    assert all(path.stat().st_mtime_ns == stamp for path, stamp in stamps.items())
+    alone = long.train_and_evaluate(cell("drawn", "dynamic", 3), SETTINGS)
     kept = dict(everything["drawn-dynamic-3"])
     assert {**alone, "seconds": None} == {**kept, "seconds": None}
 
 
-def test_cells_of_other_settings_are_refused(images: Images, tmp_path: Path) -> None:
-    run(images, tmp_path, most_cells=1)
-    other = LongSettings(seeds=(1, 2, 3), epochs=3, block_epochs=1, worker_samples=4, lr=0.02)
-    store = long.cell_store(tmp_path, other, images)
+def test_cells_of_other_settings_are_refused(images: FashionImages, tmp_path: Path) -> None:
+    run(tmp_path, most_cells=1)
+    other = DynamicLongSettings(
+        seeds=(1, 2, 3), epochs=3, block_epochs=1, worker_samples=4, lr=0.02
+    )
+    store = long.open_cache(tmp_path / "long", other, images)
     with pytest.raises(UsageError, match="other settings"):
         store.read("static-1x-1")
-    more_seeds = LongSettings(seeds=(1, 2, 3, 4), epochs=3, block_epochs=1, worker_samples=4)
-    assert long.cell_store(tmp_path, more_seeds, images).read("static-1x-1")
+    more_seeds = DynamicLongSettings(seeds=(1, 2, 3, 4), epochs=3, block_epochs=1, worker_samples=4)
+    assert long.open_cache(tmp_path / "long", more_seeds, images).read("static-1x-1")
 
 
 def made_up(seeds: int, *, dynamic: float = 90.0, spike: float | None = 0.1) -> long.Finished:
     finished: long.Finished = {}
-    for one in long.cells(SETTINGS):
+    for one in long.list_runs(SETTINGS):
         if one.seed <= seeds:
             is_dynamic = one.method == "dynamic"
             finished[one.name] = {
@@ -139,17 +137,17 @@ def made_up(seeds: int, *, dynamic: float = 90.0, spike: float | None = 0.1) -> 
 
 
 def test_verdicts_need_three_whole_seeds() -> None:
-    def verdicts(finished: long.Finished) -> list[Verdict]:
+    def verdicts(finished: long.Finished) -> list[ClaimVerdict]:
         return [claim.verdict for claim in long.judge_long(SETTINGS, finished)]
 
-    assert verdicts({}) == [Verdict.NOT_RUN] * 4
-    assert verdicts(made_up(2)) == [Verdict.NOT_RUN] * 4
+    assert verdicts({}) == [ClaimVerdict.NOT_RUN] * 4
+    assert verdicts(made_up(2)) == [ClaimVerdict.NOT_RUN] * 4
     partial = made_up(3)
     del partial["trace-dynamic-3"]
-    assert verdicts(partial) == [Verdict.NOT_RUN] * 4
-    assert verdicts(made_up(3)) == [Verdict.SHOWN] * 4
+    assert verdicts(partial) == [ClaimVerdict.NOT_RUN] * 4
+    assert verdicts(made_up(3)) == [ClaimVerdict.SHOWN] * 4
     assert long.judge_long(SETTINGS, made_up(3))[0].seeds == (1, 2, 3)
-    shown, missed = Verdict.SHOWN, Verdict.NOT_SHOWN
+    shown, missed = ClaimVerdict.SHOWN, ClaimVerdict.NOT_SHOWN
     assert verdicts(made_up(3, dynamic=89.5)) == [shown] * 4
     assert verdicts(made_up(3, dynamic=89.4)) == [missed, shown, missed, shown]
     assert verdicts(made_up(3, spike=0.5)) == [shown] * 4

@@ -13,38 +13,39 @@ import typer
 from typer.testing import CliRunner
 
 from shoal.cli.reproduce import register
-from shoal.reproduce.dynamic import long, run, tier1, tier2
-from shoal.reproduce.dynamic.tier2 import DigitsSettings
+from shoal.reproduce.dynamic import digits, long, quadratic, run
+from shoal.reproduce.dynamic.digits import DigitsSettings
+from shoal.reproduce.harness import ReproductionOptions
 from shoal.reproduce.problems.digits_mlp import load_digits_task
-from shoal.reproduce.progress import Progress
+from shoal.reproduce.progress import ProgressMeter
 
 TINY = DigitsSettings(seeds=(41, 42), epochs=4, epoch_samples=256, short_epochs=(4,))
 runner = CliRunner()
 
 
 @pytest.fixture(scope="module")
-def measured() -> tuple[tier1.Responses, tier2.DigitsRows]:
+def measured() -> tuple[quadratic.Responses, digits.DigitsResults]:
     """Tier 1 as it is and tier 2 in small, for all tests that look at what comes after."""
-    progress = Progress(tier2.total_work(TINY), stream=io.StringIO())
-    return tier1.run_tier1(), tier2.run_tier2(load_digits_task(), TINY, progress)
+    progress = ProgressMeter(digits.total_work(TINY), stream=io.StringIO())
+    return quadratic.run_quadratic(), digits.run_digits(load_digits_task(), TINY, progress)
 
 
 @pytest.fixture
 def tiny(
-    monkeypatch: pytest.MonkeyPatch, measured: tuple[tier1.Responses, tier2.DigitsRows]
+    monkeypatch: pytest.MonkeyPatch, measured: tuple[quadratic.Responses, digits.DigitsResults]
 ) -> pytest.MonkeyPatch:
     """Few and short trainings, made-up images, and the tiers that were measured once."""
     labels = torch.arange(60) % 10
     pixels = torch.randn(60, 1, 28, 28, generator=torch.Generator().manual_seed(0))
-    images = long.Images(
+    images = long.FashionImages(
         train=pixels[:32], train_labels=labels[:32], test=pixels[32:], test_labels=labels[32:]
     )
-    monkeypatch.setattr(run.Options, "digits", lambda self: TINY)
-    for module in (run, long):
-        monkeypatch.setattr(module, "load_images", lambda: images)
-    monkeypatch.setattr(run, "LongSettings", lambda: long.LongSettings(epochs=2, block_epochs=1))
-    monkeypatch.setattr(tier1, "run_tier1", lambda: measured[0])
-    monkeypatch.setattr(tier2, "run_tier2", lambda task, settings, progress: measured[1])
+    monkeypatch.setattr(run, "choose_digits_settings", lambda options: TINY)
+    monkeypatch.setattr(long, "load_images", lambda: images)
+    settings = long.DynamicLongSettings(epochs=2, block_epochs=1)
+    monkeypatch.setattr(long, "DynamicLongSettings", lambda: settings)
+    monkeypatch.setattr(quadratic, "run_quadratic", lambda: measured[0])
+    monkeypatch.setattr(digits, "run_digits", lambda task, settings, progress: measured[1])
     return monkeypatch
 
 
@@ -59,7 +60,7 @@ def call(*arguments: str) -> tuple[int, str, str]:
 
 
 def test_everything_is_written_and_shown(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(run.Options, "digits", lambda self: TINY)
+    monkeypatch.setattr(run, "choose_digits_settings", lambda options: TINY)
     code, shown, logs = call("--quick", "--out", str(tmp_path / "d"))
     assert code == 0
     assert "not run" in shown and "report.html" in shown and "Caveats" in shown
@@ -98,8 +99,8 @@ def test_strict_exits_3_exactly_when_a_claim_is_not_shown(
     code, shown, _ = call("--json", "--strict", "--out", str(tmp_path))
     verdicts = [claim["verdict"] for claim in json.loads(shown)["claims"]]
     assert code == (3 if "not shown" in verdicts else 0)
-    real = run.criteria.judge_tier1
-    tiny.setattr(run.criteria, "judge_tier1", lambda peaks: real(replace(peaks, linear=1.0)))
+    real = run.criteria.judge_quadratic
+    tiny.setattr(run.criteria, "judge_quadratic", lambda peaks: real(replace(peaks, linear=1.0)))
     assert call("--json", "--strict", "--out", str(tmp_path))[0] == 3
     assert call("--json", "--out", str(tmp_path))[0] == 0
 
@@ -113,7 +114,7 @@ def test_long_stops_in_order_and_goes_on(tiny: pytest.MonkeyPatch, tmp_path: Pat
     assert "4 of 15" in document["not_run"]["L2"]
     code, shown, logs = call("--long", "--json", "--out", str(tmp_path))
     assert code == 0
-    assert logs.count("kept from an earlier call") == 4
+    assert logs.count(": cached") == 4
     verdicts = {claim["id"]: claim["verdict"] for claim in json.loads(shown)["claims"]}
     assert {verdicts[f"L{n}"] for n in range(1, 5)} <= {"shown", "not shown"}
     assert len(list((tmp_path / "long").iterdir())) == 15
@@ -122,18 +123,18 @@ def test_long_stops_in_order_and_goes_on(tiny: pytest.MonkeyPatch, tmp_path: Pat
 def test_sigterm_in_a_long_run_keeps_what_is_finished(
     tiny: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    real, started = long.run_cell, []
+    real, started = long.train_and_evaluate, []
 
-    def killed_in_the_third(cell: long.LongCell, *rest: object, **more: object) -> object:
+    def killed_in_the_third(cell: long.FashionRun, *rest: object, **more: object) -> object:
         started.append(cell.name)
         if len(started) == 3:
             os.kill(os.getpid(), signal.SIGTERM)
         return real(cell, *rest, **more)  # type: ignore[arg-type]
 
-    tiny.setattr(long, "run_cell", killed_in_the_third)
+    tiny.setattr(long, "train_and_evaluate", killed_in_the_third)
     before = signal.getsignal(signal.SIGTERM)
     code, _, logs = call("--long", "--out", str(tmp_path))
-    assert code == 75 and "2 of 15" in logs and "run the same command again" in logs
+    assert code == 75 and "2 of 15" in logs and "Run the same command again" in logs
     assert signal.getsignal(signal.SIGTERM) is before
     assert len(list((tmp_path / "long").iterdir())) == 2
 
@@ -141,7 +142,7 @@ def test_sigterm_in_a_long_run_keeps_what_is_finished(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("--seed-base", "-1"), "--seed-base = -1"),
+        (("--seed-base", "-1"), "--seed-base must"),
         (("--long-cells", "2"), "add --long"),
         (("--long", "--long-cells", "0"), "at least 1"),
     ],
@@ -158,14 +159,14 @@ def test_a_mistake_is_one_line_and_writes_nothing(
 def test_out_that_is_a_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "d").write_text("mine")
     code, _, logs = call("--out", str(tmp_path / "d"))
-    assert code == 2 and "cannot be written" in logs
+    assert code == 2 and "--out" in logs
     assert (tmp_path / "d").read_text() == "mine"
 
 
 def test_recorded_and_quick_seeds_are_apart() -> None:
-    quick = run.Options(directory=Path("d"), is_quick=True).digits()
-    recorded = run.Options(directory=Path("d")).digits()
-    other = run.Options(directory=Path("d"), seed_base=5).digits()
+    quick = run.choose_digits_settings(ReproductionOptions(directory=Path("d"), is_quick=True))
+    recorded = run.choose_digits_settings(ReproductionOptions(directory=Path("d")))
+    other = run.choose_digits_settings(ReproductionOptions(directory=Path("d"), seed_base=5))
     assert len(quick.seeds) == 4 and len(recorded.seeds) == len(other.seeds) == 16
     assert not set(quick.seeds) & set(recorded.seeds)
     assert other.seeds[:2] == (5, 6)

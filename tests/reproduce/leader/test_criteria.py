@@ -9,26 +9,34 @@ import numpy as np
 import pytest
 import torch
 
-from shoal.reproduce.claims import Verdict
 from shoal.reproduce.leader import (
-    accuracy,
-    bad,
-    clock,
-    compared,
+    cluster,
     criteria,
-    exact,
-    exactness,
+    digits,
+    equivalence,
     faults,
+    faulty_worker,
+    landscapes,
     theorems,
 )
-from shoal.reproduce.leader.compare import Comparison, Outcome, Settings
-from shoal.reproduce.leader.fleets import round_bytes
-from shoal.reproduce.leader.methods import ELASTIC, LOCAL, LSGD, PERIODIC, SYNC, Case
-from shoal.reproduce.leader.part import CONTROL, standard_error, with_error
-from shoal.reproduce.leader.tuning import Tuned, tune
+from shoal.reproduce.leader.comparison import ComparisonSettings, MethodComparison, RunMetrics
+from shoal.reproduce.leader.methods import (
+    CONTROL,
+    ELASTIC,
+    LOCAL,
+    LSGD,
+    PERIODIC,
+    SYNC,
+    MethodConfig,
+    format_mean_error,
+    standard_error,
+)
+from shoal.reproduce.leader.training import round_bytes
+from shoal.reproduce.leader.tuning import TuningResult, tune
 from shoal.reproduce.problems.double_well import DoubleWell
+from shoal.reproduce.result import ClaimVerdict
 
-SHOWN, NOT_SHOWN = Verdict.SHOWN, Verdict.NOT_SHOWN
+SHOWN, NOT_SHOWN = ClaimVerdict.SHOWN, ClaimVerdict.NOT_SHOWN
 
 
 def test_every_statement_has_an_id_of_its_own_and_says_when_it_is_shown() -> None:
@@ -50,13 +58,15 @@ def test_every_statement_has_an_id_of_its_own_and_says_when_it_is_shown() -> Non
         (-1.0, 0.7236068, (-0.8944272, 0.89443), NOT_SHOWN),
     ],
 )
-def test_e1(leader: float, follower: float, elastic: tuple[float, float], verdict: Verdict) -> None:
+def test_e1(
+    leader: float, follower: float, elastic: tuple[float, float], verdict: ClaimVerdict
+) -> None:
     points = torch.tensor([[leader], [follower]], dtype=torch.float64)
     others = torch.tensor(elastic, dtype=torch.float64).unsqueeze(1)
-    assert exact.judge_wells(DoubleWell(), points, others).verdict is verdict
+    assert landscapes.judge_wells(DoubleWell(), points, others).verdict is verdict
 
 
-RINGS = exact.RingEnds(
+RINGS = landscapes.RingEnds(
     leader=[-0.2172336] * 4,
     coupled=[-0.2172336] * 4,
     elastic=[-0.0912693] * 4,
@@ -70,17 +80,17 @@ BEST = {
 
 
 def test_e2() -> None:
-    assert exact.judge_rings(RINGS, BEST).verdict is SHOWN
+    assert landscapes.judge_rings(RINGS, BEST).verdict is SHOWN
     for changes in (
         {"leader": [-0.2172336] * 3 + [-0.2172]},
         {"elastic": [-0.0913] * 4},
         {"sequence": (0, 3, 2)},
     ):
-        assert exact.judge_rings(replace(RINGS, **changes), BEST).verdict is NOT_SHOWN
+        assert landscapes.judge_rings(replace(RINGS, **changes), BEST).verdict is NOT_SHOWN
     close = BEST | {8: {"LGD": 0.84, "EAGD": 0.35, CONTROL: 0.1}}
-    assert exact.judge_rings(RINGS, close).verdict is NOT_SHOWN
+    assert landscapes.judge_rings(RINGS, close).verdict is NOT_SHOWN
     alone = BEST | {16: {"LGD": 0.99, "EAGD": 0.1, CONTROL: 0.5}}
-    assert exact.judge_rings(RINGS, alone).verdict is NOT_SHOWN
+    assert landscapes.judge_rings(RINGS, alone).verdict is NOT_SHOWN
 
 
 def test_e3() -> None:
@@ -88,18 +98,18 @@ def test_e3() -> None:
         rank: {"EAGD": [0.012 * rank] * 2, "LGD": [1e-14, 1e-18], CONTROL: [1e-14] * 2}
         for rank in (1, 10)
     }
-    assert exact.judge_matrices(good).verdict is SHOWN
+    assert landscapes.judge_matrices(good).verdict is SHOWN
     floor = good | {10: good[10] | {"EAGD": [0.128, 0.128]}}
-    assert exact.judge_matrices(floor).verdict is NOT_SHOWN
+    assert landscapes.judge_matrices(floor).verdict is NOT_SHOWN
     stuck = good | {1: good[1] | {"LGD": [1e-18, 1e-9]}}
-    assert exact.judge_matrices(stuck).verdict is NOT_SHOWN
+    assert landscapes.judge_matrices(stuck).verdict is NOT_SHOWN
 
 
 # E4 - E6 --------------------------------------------------------------------------------------------
 
 
-def turned(penalty: float, shares: tuple[float, ...]) -> theorems.Turned:
-    return theorems.Turned(dimensions=2, condition=10.0, penalty=penalty, shares=shares)
+def turned(penalty: float, shares: tuple[float, ...]) -> theorems.DirectionResult:
+    return theorems.DirectionResult(dimensions=2, condition=10.0, penalty=penalty, shares=shares)
 
 
 def test_e5() -> None:
@@ -124,16 +134,16 @@ def test_e6() -> None:
 
 # E7 - E9 --------------------------------------------------------------------------------------------
 
-SETTINGS = Settings(workers=(4,), periods=(4, 16), seeds=(1, 2, 3), tuning_seeds=(9,))
+SETTINGS = ComparisonSettings(workers=(4,), periods=(4, 16), seeds=(1, 2, 3), tuning_seeds=(9,))
 MESSAGE = 1000
 STEPS = 160.0
 
 
-def outcome(method: str, tau: int, error: float, steps: float, share: float = 0.3) -> Outcome:
+def outcome(method: str, tau: int, error: float, steps: float, share: float = 0.3) -> RunMetrics:
     is_leader = method == LSGD
     rounds = int(STEPS) // tau if is_leader else 0
     others = (1 - share) / 3
-    return Outcome(
+    return RunMetrics(
         errors=dict.fromkeys(("mean", "best worker", "leader", "center"), error),
         steps=STEPS,
         seconds=STEPS * 0.05,
@@ -146,7 +156,7 @@ def outcome(method: str, tau: int, error: float, steps: float, share: float = 0.
     )
 
 
-def comparison(**changes: object) -> Comparison:
+def comparison(**changes: object) -> MethodComparison:
     """A comparison in which everything is shown; ``changes`` spoil it."""
     errors = {LSGD: 3.0, SYNC: 3.0, LOCAL: 3.0, ELASTIC: 3.0, CONTROL: 4.0}
     times = {LSGD: 50.0, SYNC: 60.0, LOCAL: 60.0, ELASTIC: 80.0, CONTROL: 90.0}
@@ -167,17 +177,19 @@ def comparison(**changes: object) -> Comparison:
         for method, error in errors.items()
     }
     best = {
-        Case(method=m, workers=4, sync_every=tau if m in PERIODIC else 1): 0.1
+        MethodConfig(method=m, workers=4, sync_every=tau if m in PERIODIC else 1): 0.1
         for m in errors
         for tau in SETTINGS.periods
     }
     scores = {case: {0.05: (0.5, 1.0), 0.1: (0.1, 1.0), 0.2: (0.4, 1.0)} for case in best}
-    tuned = Tuned(best=best, scores=scores, at_edge=())
-    return Comparison(settings=SETTINGS, message=MESSAGE, tuned=tuned, runs=runs)
+    tuned = TuningResult(best=best, scores=scores, at_edge=())
+    return MethodComparison(settings=SETTINGS, message=MESSAGE, tuned=tuned, runs=runs)
 
 
-def verdicts(found: Comparison, locked: dict[int, float], alarms: int) -> dict[str, Verdict]:
-    part = compared.part_of(found, locked, alarms)
+def verdicts(
+    found: MethodComparison, locked: dict[int, float], alarms: int
+) -> dict[str, ClaimVerdict]:
+    part = digits.summarize(found, locked, alarms)
     return {claim.id: claim.verdict for claim in part.claims}
 
 
@@ -198,8 +210,8 @@ def test_a_byte_too_many_is_noticed() -> None:
     first, *rest = found.runs[LSGD][cell]
     spoilt = (replace(first, bytes=first.bytes + 1), *rest)
     runs = {**found.runs, LSGD: {**found.runs[LSGD], cell: spoilt}}
-    assert accuracy.bytes_exact(found)
-    assert not accuracy.bytes_exact(replace(found, runs=runs))
+    assert digits.bytes_exact(found)
+    assert not digits.bytes_exact(replace(found, runs=runs))
     assert verdicts(replace(found, runs=runs), {1: 0.9}, 1)["E7"] is NOT_SHOWN
 
 
@@ -210,8 +222,8 @@ def test_as_fast_as_another_is_not_faster(times: dict[str, float]) -> None:
 
 def test_a_target_never_reached_counts_as_the_end_of_the_run() -> None:
     run = outcome(LSGD, 4, 3.0, 50.0)
-    assert compared.time_to(run, "mean") == (50.0, 2.5)
-    assert compared.time_to(replace(run, reached={"mean": None}), "mean") == (STEPS, STEPS * 0.05)
+    assert digits.time_to(run, "mean") == (50.0, 2.5)
+    assert digits.time_to(replace(run, reached={"mean": None}), "mean") == (STEPS, STEPS * 0.05)
 
 
 def test_e9_needs_leaders_that_alternate_and_an_alarm_on_every_seed() -> None:
@@ -222,7 +234,7 @@ def test_e9_needs_leaders_that_alternate_and_an_alarm_on_every_seed() -> None:
 
 
 def test_the_tables_show_every_model_and_the_control() -> None:
-    part = compared.part_of(comparison(), {1: 0.9}, 1)
+    part = digits.summarize(comparison(), {1: 0.9}, 1)
     for table in part.tables:
         names = {cell for row in table.rows for cell in row if isinstance(cell, str)}
         assert CONTROL in names, table.title
@@ -237,14 +249,14 @@ def test_an_outcome_survives_its_file() -> None:
     import json
 
     run = outcome(LSGD, 4, 3.0, 50.0)
-    assert Outcome.from_values(json.loads(json.dumps(run.to_values()))) == run
+    assert RunMetrics.from_values(json.loads(json.dumps(run.to_values()))) == run
 
 
 # E10 ------------------------------------------------------------------------------------------------
 
 
-def suffered(error: float, led: int = 0) -> bad.Suffered:
-    return bad.Suffered(leader=(error, error), best=(error, error), led=(led, 0))
+def suffered(error: float, led: int = 0) -> faulty_worker.FaultImpact:
+    return faulty_worker.FaultImpact(leader=(error, error), best=(error, error), led=(led, 0))
 
 
 FAULTS = {"clean": suffered(2.0, 9), "flip": suffered(2.4), "frozen": suffered(2.5)}
@@ -263,16 +275,20 @@ LIES = {"own loss": suffered(80.0), "self-evaluated probe": suffered(80.0), "ver
     ],
 )
 def test_e10(
-    faults_: dict[str, bad.Suffered], lies: dict[str, bad.Suffered], verdict: Verdict
+    faults_: dict[str, faulty_worker.FaultImpact],
+    lies: dict[str, faulty_worker.FaultImpact],
+    verdict: ClaimVerdict,
 ) -> None:
-    assert bad.judge_bad(FAULTS | faults_, LIES | lies, (1, 2)).verdict is verdict
+    assert (
+        faulty_worker.judge_faulty_worker(FAULTS | faults_, LIES | lies, (1, 2)).verdict is verdict
+    )
 
 
 # E11 - E14 ------------------------------------------------------------------------------------------
 
 
-def groups(seconds: float, error: float, counted: int = 10) -> clock.GroupRuns:
-    return clock.GroupRuns(
+def groups(seconds: float, error: float, counted: int = 10) -> cluster.GroupRuns:
+    return cluster.GroupRuns(
         lr=0.1,
         models={"leader": [error - 0.1, error + 0.1]},
         seconds=[seconds, seconds],
@@ -291,9 +307,9 @@ def groups(seconds: float, error: float, counted: int = 10) -> clock.GroupRuns:
         (groups(0.9, 3.0, counted=11), NOT_SHOWN),
     ],
 )
-def test_e11(several: clock.GroupRuns, verdict: Verdict) -> None:
-    found = {clock.SINGLE: groups(1.0, 3.0), "4 leaders, tau_G = 2 tau": several}
-    assert clock.judge_groups(found, (1, 2)).verdict is verdict
+def test_e11(several: cluster.GroupRuns, verdict: ClaimVerdict) -> None:
+    found = {cluster.SINGLE: groups(1.0, 3.0), "4 leaders, tau_G = 2 tau": several}
+    assert cluster.judge_groups(found, (1, 2)).verdict is verdict
 
 
 def test_e12() -> None:
@@ -303,21 +319,21 @@ def test_e12() -> None:
         ("total-count", 2.0): 0.011,
         ("total-count", 4.0): 0.021,
     }
-    assert clock.judge_stragglers(idle, same=True).verdict is SHOWN
-    assert clock.judge_stragglers(idle, same=False).verdict is NOT_SHOWN
+    assert cluster.judge_stragglers(idle, same=True).verdict is SHOWN
+    assert cluster.judge_stragglers(idle, same=False).verdict is NOT_SHOWN
     for spoilt in ({("fixed", 2.0): 0.45 - 1e-3}, {("total-count", 4.0): 0.031}):
-        assert clock.judge_stragglers(idle | spoilt, same=True).verdict is NOT_SHOWN
+        assert cluster.judge_stragglers(idle | spoilt, same=True).verdict is NOT_SHOWN
 
 
 def test_e13() -> None:
     x = torch.arange(4.0).reshape(1, 4)
-    same = exactness.Check(name="same", left=x, right=x.clone())
-    near = exactness.Check(name="near", left=x, right=x * (1 + 9e-6), is_exact=False)
-    assert exactness.judge_exactness((same, near)).verdict is SHOWN
-    off = exactness.Check(name="off", left=x, right=x * (1 + 2e-5), is_exact=False)
-    assert exactness.judge_exactness((same, off)).verdict is NOT_SHOWN
-    bit = exactness.Check(name="bit", left=x, right=torch.nextafter(x, x + 1))
-    assert exactness.judge_exactness((bit, near)).verdict is NOT_SHOWN
+    same = equivalence.EquivalenceCheck(name="same", left=x, right=x.clone())
+    near = equivalence.EquivalenceCheck(name="near", left=x, right=x * (1 + 9e-6), is_exact=False)
+    assert equivalence.judge_equivalence((same, near)).verdict is SHOWN
+    off = equivalence.EquivalenceCheck(name="off", left=x, right=x * (1 + 2e-5), is_exact=False)
+    assert equivalence.judge_equivalence((same, off)).verdict is NOT_SHOWN
+    bit = equivalence.EquivalenceCheck(name="bit", left=x, right=torch.nextafter(x, x + 1))
+    assert equivalence.judge_equivalence((bit, near)).verdict is NOT_SHOWN
 
 
 @pytest.mark.parametrize(
@@ -330,9 +346,9 @@ def test_e13() -> None:
         ({"seconds": 101.0}, NOT_SHOWN),
     ],
 )
-def test_e14(changes: dict[str, object], verdict: Verdict) -> None:
-    well = faults.Survived(lost=1, ended="finished", used=100, wanted=100, seconds=10.0)
-    found = {faults.QUIET: replace(well, lost=0), "death": replace(well, **changes)}  # type: ignore[arg-type]
+def test_e14(changes: dict[str, object], verdict: ClaimVerdict) -> None:
+    well = faults.RecoveryResult(lost=1, ended="finished", used=100, wanted=100, seconds=10.0)
+    found = {faults.BASELINE: replace(well, lost=0), "death": replace(well, **changes)}  # type: ignore[arg-type]
     assert faults.judge_faults(found).verdict is verdict
 
 
@@ -368,5 +384,5 @@ def test_trials_that_diverge_are_never_the_best_and_ties_go_by_loss() -> None:
 def test_means_with_their_errors() -> None:
     assert standard_error([5.0]) == 0.0
     assert standard_error([1.0, 3.0]) == pytest.approx(1.0)
-    assert with_error([]) is None
-    assert with_error([1.0, 3.0], digits=1) == "2.0 (1.0)"
+    assert format_mean_error([]) is None
+    assert format_mean_error([1.0, 3.0], digits=1) == "2.0 (1.0)"

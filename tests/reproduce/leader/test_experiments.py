@@ -7,13 +7,30 @@ from dataclasses import replace
 import pytest
 import torch
 
-from shoal.reproduce.claims import Verdict
-from shoal.reproduce.leader import bad, clock, compare, exact, exactness, faults, leaders, theorems
-from shoal.reproduce.leader.fleets import cells, round_bytes, train
-from shoal.reproduce.leader.methods import DELIVERED, LSGD, SYNC, Case, Unheard, cases
-from shoal.reproduce.leader.part import CONTROL, MODELS
+from shoal.reproduce.jobs import JobPool
+from shoal.reproduce.leader import (
+    cluster,
+    equivalence,
+    faults,
+    faulty_worker,
+    landscapes,
+    lock_in,
+    theorems,
+)
+from shoal.reproduce.leader import comparison as compare
+from shoal.reproduce.leader.methods import (
+    CONTROL,
+    LSGD,
+    MODELS,
+    OUTPUT_MODEL,
+    SYNC,
+    MethodConfig,
+    PeriodicIndependent,
+    cases,
+)
+from shoal.reproduce.leader.training import error_columns, round_bytes, train
 from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
-from shoal.reproduce.side_by_side import SideBySide
+from shoal.reproduce.result import ClaimVerdict
 from shoal.simulation.faults import Fault
 from shoal.simulation.setup import Setup
 from shoal.simulation.stack import Optimizer
@@ -38,9 +55,13 @@ def small(rule: object, **changes: object) -> Setup:
 
 
 def test_the_exact_problems_come_out_as_in_the_notes() -> None:
-    parts = [exact.run_wells(), exact.run_rings(trials=300), exact.run_matrices(instances=1)]
+    parts = [
+        landscapes.run_wells(),
+        landscapes.run_rings(trials=300),
+        landscapes.run_matrices(instances=1),
+    ]
     verdicts = {claim.id: claim.verdict for part in parts for claim in part.claims}
-    assert set(verdicts.values()) == {Verdict.SHOWN}
+    assert set(verdicts.values()) == {ClaimVerdict.SHOWN}
     for part in parts:
         for table in part.tables:
             place = table.columns.index("center")
@@ -69,13 +90,13 @@ def test_theorem_5_at_a_few_points() -> None:
 def test_a_fleet_s_models_are_those_of_its_rule() -> None:
     led, averaged = train(small(Leader(sync_every=4))), train(small(Independent()))
     elastic = train(small(EASGD(sync_every=4, beta=0.43, synchronous=True)))
-    assert cells(led)[0] is None and cells(averaged)[0] is None
-    assert cells(elastic)[0] is not None
+    assert error_columns(led)[0] is None and error_columns(averaged)[0] is None
+    assert error_columns(elastic)[0] is not None
     assert led.leader == led.rounds[-1]["leader"]
     best = min(range(4), key=led.workers.__getitem__)
     expected = led.workers[best]
     assert led.validation["best worker"]["classification_error"] == expected
-    assert all(cell is not None for cell in cells(led)[1:])
+    assert all(cell is not None for cell in error_columns(led)[1:])
 
 
 def test_a_fleet_that_diverges_is_measured_all_the_same() -> None:
@@ -87,7 +108,7 @@ def test_a_fleet_that_diverges_is_measured_all_the_same() -> None:
 
 
 def test_workers_that_do_not_communicate_are_independent_however_often_they_are_looked_at() -> None:
-    one = train(small(Unheard(sync_every=8)))
+    one = train(small(PeriodicIndependent(sync_every=8)))
     led = train(small(Leader(sync_every=8, pull=0.0)))
     assert one.workers == led.workers
     assert one.record.counted_bytes["inter"] == 0
@@ -95,8 +116,8 @@ def test_workers_that_do_not_communicate_are_independent_however_often_they_are_
 
 
 @pytest.fixture(scope="module")
-def comparison() -> compare.Comparison:
-    settings = compare.Settings(
+def comparison() -> compare.MethodComparison:
+    settings = compare.ComparisonSettings(
         workers=(4,),
         periods=(4, 8),
         samples=4 * 4 * 64,
@@ -107,11 +128,11 @@ def comparison() -> compare.Comparison:
         evaluate_every=256,
         target=0.5,
     )
-    return compare.run_comparison(settings, told, SideBySide())
+    return compare.run_comparison(settings, JobPool())
 
 
-def test_a_comparison_has_every_method_in_every_cell(comparison: compare.Comparison) -> None:
-    assert set(comparison.runs) == set(DELIVERED) - {"DOWNPOUR"}
+def test_a_comparison_has_every_method_in_every_cell(comparison: compare.MethodComparison) -> None:
+    assert set(comparison.runs) == set(OUTPUT_MODEL) - {"DOWNPOUR"}
     for by_cell in comparison.runs.values():
         assert set(by_cell) == {(4, 4), (4, 8)}
         for runs in by_cell.values():
@@ -123,7 +144,7 @@ def test_a_comparison_has_every_method_in_every_cell(comparison: compare.Compari
     assert all(len(scores) == 2 for scores in comparison.tuned.scores.values())
 
 
-def test_bytes_of_a_comparison_are_the_formula_s(comparison: compare.Comparison) -> None:
+def test_bytes_of_a_comparison_are_the_formula_s(comparison: compare.MethodComparison) -> None:
     for p, tau in comparison.cells:
         for run in comparison.runs[LSGD][p, tau]:
             assert run.rounds == 64 // tau
@@ -138,7 +159,7 @@ def test_a_kept_comparison_is_read_and_not_run_again(
 ) -> None:
     from pathlib import Path
 
-    settings = compare.Settings(
+    settings = compare.ComparisonSettings(
         workers=(2,),
         periods=(4,),
         samples=128,
@@ -147,19 +168,19 @@ def test_a_kept_comparison_is_read_and_not_run_again(
         tuning_seeds=(1,),
         seeds=(2,),
     )
-    store = compare.cell_store(Path(str(tmp_path)), settings)
-    first = compare.run_comparison(settings, told, SideBySide(store=store))
+    store = compare.open_cache(Path(str(tmp_path)), settings)
+    first = compare.run_comparison(settings, JobPool(cache=store))
 
     def never(_: Setup) -> None:
         raise AssertionError("it was run again")
 
     monkeypatch.setattr(compare, "train", never)
-    again = compare.run_comparison(settings, told, SideBySide(store=store))
+    again = compare.run_comparison(settings, JobPool(cache=store))
     assert again.runs == first.runs and again.tuned == first.tuned
 
 
 def test_own_losses_on_fixed_shards_lock_a_worker_in_and_set_off_the_alarm() -> None:
-    found = leaders.run_lock_in(told, seeds=(5,), steps=240)
+    found = lock_in.run_lock_in(told, seeds=(5,), steps=240)
     assert found.alarms == 1 and found.shares[5] > 0.8
     shares = {(row[0], row[1]): row[-2] for row in found.table.rows}
     redrawn = shares["LSGD, own loss", "shared"]
@@ -167,9 +188,9 @@ def test_own_losses_on_fixed_shards_lock_a_worker_in_and_set_off_the_alarm() -> 
 
 
 def test_bad_workers_and_liars(monkeypatch: pytest.MonkeyPatch) -> None:
-    chosen = {name: bad.SCENARIOS[name] for name in ("clean", "flip", "nan")}
-    monkeypatch.setattr(bad, "SCENARIOS", chosen)
-    part = bad.run_bad(told, seeds=(5,), steps=320)
+    chosen = {name: faulty_worker.SCENARIOS[name] for name in ("clean", "flip", "nan")}
+    monkeypatch.setattr(faulty_worker, "SCENARIOS", chosen)
+    part = faulty_worker.run_faulty_worker(told, seeds=(5,), steps=320)
     rows = {(row[0], row[1]): row for row in part.tables[0].rows}
     assert len(rows) == 3 * 4 + 3
     assert rows["flip", "LSGD"][6] == rows["nan", "LSGD"][6] == 0
@@ -181,8 +202,8 @@ def test_bad_workers_and_liars(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_stragglers_wait_under_the_fixed_trigger_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clock, "STRAGGLER_ROUNDS", 3)
-    part = clock.run_stragglers(told)
+    monkeypatch.setattr(cluster, "STRAGGLER_ROUNDS", 3)
+    part = cluster.run_stragglers(told)
     idle = part.raw["E12"]
     assert isinstance(idle, dict)
     assert idle["fixed 4x"] > 0.6 > 0.05 > idle["total-count 4x"] >= idle["background 4x"] == 0
@@ -190,18 +211,18 @@ def test_stragglers_wait_under_the_fixed_trigger_only(monkeypatch: pytest.Monkey
 
 def test_inter_node_bytes_are_the_formula_s() -> None:
     workload = load_workload("digits_mlp")
-    for method in clock.group_methods():
-        setup = replace(clock.group_setup(workload, method, 0.1, 1), samples=16 * 4 * 4 * 8)
+    for method in cluster.group_methods():
+        setup = replace(cluster.group_setup(workload, method, 0.1, 1), samples=16 * 4 * 4 * 8)
         found = train(setup)
-        expected = clock.inter_formula(setup, method, found.record.rounds)
+        expected = cluster.inter_formula(setup, method, found.record.rounds)
         assert found.record.counted_bytes["inter"] == expected
         assert (expected == 0) == isinstance(method.rule, Independent)
 
 
 def test_exactness_and_faults_come_out() -> None:
-    assert exactness.run_exactness().claims[0].verdict is Verdict.SHOWN
+    assert equivalence.run_equivalence().claims[0].verdict is ClaimVerdict.SHOWN
     part = faults.run_faults(told)
-    assert part.claims[0].verdict is Verdict.SHOWN
+    assert part.claims[0].verdict is ClaimVerdict.SHOWN
     lost = {row[0]: row[5] for row in part.tables[0].rows}
     assert lost["leader killed in its broadcast"] == 1
     assert lost["follower killed in a broadcast"] == 0
@@ -209,8 +230,8 @@ def test_exactness_and_faults_come_out() -> None:
 
 def test_a_paused_fleet_is_not_its_beginning() -> None:
     """A check that a pause could pass by doing nothing would be none."""
-    check = exactness.paused(load_workload("digits_tiny"))
-    start = exactness.PlainFleet(
+    check = equivalence.check_resume(load_workload("digits_tiny"))
+    start = equivalence.PlainFleet(
         workload=load_workload("digits_tiny"),
         rule=Leader(),
         batches=lambda worker, step: torch.tensor([0]),
@@ -229,7 +250,7 @@ def test_the_mixture_is_learnable_and_always_the_same() -> None:
             samples=16 * 4 * 32 * 6,
             workers=4,
             local_batch=32,
-            optimizer=leaders.OPTIMIZER,
+            optimizer=lock_in.OPTIMIZER,
             models=(),
         )
     )
@@ -240,5 +261,5 @@ def test_the_mixture_is_learnable_and_always_the_same() -> None:
 def test_what_is_tuned() -> None:
     found = cases((4, 16), (16, 64), (SYNC, CONTROL))
     assert len(found) == len(set(found)) == 2 * (3 * 2 + 2)
-    assert Case(method=LSGD, workers=4, sync_every=16).name == "LSGD p 4 tau 16"
-    assert Case(method=SYNC, workers=4).name == "synchronous SGD p 4"
+    assert MethodConfig(method=LSGD, workers=4, sync_every=16).name == "LSGD p 4 tau 16"
+    assert MethodConfig(method=SYNC, workers=4).name == "synchronous SGD p 4"

@@ -10,9 +10,15 @@ from typing import Any
 import pytest
 import torch
 
-from shoal.reproduce.claims import Verdict
 from shoal.reproduce.leader import criteria, process_worker, processes
-from shoal.reproduce.leader.processes import FOLLOWER_KILLED, LATE_JOIN, LEADER_KILLED, Launch, Ran
+from shoal.reproduce.leader.processes import (
+    FOLLOWER_KILLED,
+    LATE_JOIN,
+    LEADER_KILLED,
+    ProcessRunResult,
+    ProcessScenario,
+)
+from shoal.reproduce.result import ClaimVerdict
 from shoal.sync import Independent
 
 STEPS = criteria.ROUNDING_STEPS
@@ -33,12 +39,14 @@ def replayed() -> tuple[dict[str, list[list[int]]], torch.Tensor]:
     return trained, processes.replay(accounts, process_worker.leader(), STEPS).x
 
 
-def ran(accounts: Mapping[str, Mapping[str, Any]], **changes: Any) -> Ran:
+def ran(accounts: Mapping[str, Mapping[str, Any]], **changes: Any) -> ProcessRunResult:
     rounds = tuple(
         {"kind": "round", "step": step, "scores": [1.0, 2.0, 2.0], "leader": "w0"}
         for step in (5, 10, 15, 20)
     )
-    whole = Ran(exit_code=0, seconds=9.0, rounds=rounds, accounts=accounts, said="the end")
+    whole = ProcessRunResult(
+        exit_code=0, seconds=9.0, rounds=rounds, accounts=accounts, stderr="the end"
+    )
     return replace(whole, **changes)
 
 
@@ -47,13 +55,13 @@ def test_e13r_compares_weights_with_one_process(
 ) -> None:
     trained, x = replayed
     accounts = {n: {"trained": trained[n], "weights": x[k]} for k, n in enumerate(sorted(trained))}
-    assert processes.judge_weights(ran(accounts)).verdict is Verdict.SHOWN
+    assert processes.judge_weights(ran(accounts)).verdict is ClaimVerdict.SHOWN
     off = accounts | {"w1": {"trained": trained["w1"], "weights": x[1] * 1.0001}}
-    assert processes.judge_weights(ran(off)).verdict is Verdict.NOT_SHOWN
+    assert processes.judge_weights(ran(off)).verdict is ClaimVerdict.NOT_SHOWN
     # Workers that never met have other weights: the comparison is one of the rule's rounds.
     alone = processes.replay(accounts, Independent(), STEPS).x
     apart = {n: {"trained": trained[n], "weights": alone[k]} for k, n in enumerate(sorted(trained))}
-    assert processes.judge_weights(ran(apart)).verdict is Verdict.NOT_SHOWN
+    assert processes.judge_weights(ran(apart)).verdict is ClaimVerdict.NOT_SHOWN
 
 
 def test_a_fleet_that_did_not_end_in_order_shows_nothing(
@@ -62,12 +70,12 @@ def test_a_fleet_that_did_not_end_in_order_shows_nothing(
     trained, x = replayed
     accounts = {n: {"trained": trained[n], "weights": x[k]} for k, n in enumerate(sorted(trained))}
     for broken in (
-        ran(accounts, exit_code=None, said="slow"),
+        ran(accounts, exit_code=None, stderr="slow"),
         ran(accounts, exit_code=1),
         ran({name: accounts[name] for name in ("w0", "w1")}),
     ):
         claim = processes.judge_weights(broken)
-        assert claim.verdict is Verdict.NOT_SHOWN
+        assert claim.verdict is ClaimVerdict.NOT_SHOWN
         assert "ended with" in str(claim.value)
 
 
@@ -78,7 +86,7 @@ def rounds(*workers: int, leader: str = "w0") -> tuple[dict[str, Any], ...]:
     )
 
 
-def survivors() -> dict[str, Ran]:
+def survivors() -> dict[str, ProcessRunResult]:
     def left(*names: str) -> dict[str, dict[str, Any]]:
         return {name: {"trained": [], "weights": torch.zeros(1)} for name in names}
 
@@ -90,7 +98,7 @@ def survivors() -> dict[str, Ran]:
 
 
 def test_e14r_holds_where_everything_took_place_and_ended_well() -> None:
-    assert processes.judge_survival(survivors()).verdict is Verdict.SHOWN
+    assert processes.judge_survival(survivors()).verdict is ClaimVerdict.SHOWN
 
 
 @pytest.mark.parametrize(
@@ -110,7 +118,7 @@ def test_e14r_holds_where_everything_took_place_and_ended_well() -> None:
 def test_e14r_does_not_hold_otherwise(name: str, changes: dict[str, Any]) -> None:
     found = survivors()
     found[name] = replace(found[name], **changes)
-    assert processes.judge_survival(found).verdict is Verdict.NOT_SHOWN
+    assert processes.judge_survival(found).verdict is ClaimVerdict.NOT_SHOWN
 
 
 def test_rounds_lost_are_those_that_are_missing_between_two() -> None:
@@ -123,11 +131,11 @@ def test_rounds_lost_are_those_that_are_missing_between_two() -> None:
 def test_without_a_fleet_both_claims_are_not_run_and_say_why(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    refused = ran({}, exit_code=2, said="a line\nsync = Leader; it cannot be had")
+    refused = ran({}, exit_code=2, stderr="a line\nsync = Leader; it cannot be had")
     monkeypatch.setattr(processes, "missing", lambda: None)
     monkeypatch.setattr(processes, "start", lambda launch, directory: refused)
     part = processes.run_processes(told)
-    assert [claim.verdict for claim in part.claims] == [Verdict.NOT_RUN] * 2
+    assert [claim.verdict for claim in part.claims] == [ClaimVerdict.NOT_RUN] * 2
     assert "it cannot be had" in part.reasons["E13r"] == part.reasons["E14r"]
     monkeypatch.setattr(processes, "missing", lambda: "needs torchft")
     assert processes.run_processes(told).reasons["E14r"] == "needs torchft"
@@ -135,15 +143,17 @@ def test_without_a_fleet_both_claims_are_not_run_and_say_why(
 
 def test_a_fleet_that_does_not_end_is_ended(tmp_path: Path) -> None:
     found = processes.start(
-        Launch(name="slow", steps=10**6, pace_seconds=0.01), tmp_path, timeout=1.0
+        ProcessScenario(name="slow", steps=10**6, pace_seconds=0.01), tmp_path, timeout=1.0
     )
     assert found.exit_code is None and found.accounts == {}
 
 
 @pytest.mark.processes
 def test_three_real_workers_train_the_weights_of_one_process(tmp_path: Path) -> None:
-    found = processes.start(Launch(name="undisturbed", steps=STEPS), tmp_path / "run", timeout=100)
-    assert found.exit_code == 0, found.said
+    found = processes.start(
+        ProcessScenario(name="undisturbed", steps=STEPS), tmp_path / "run", timeout=100
+    )
+    assert found.exit_code == 0, found.stderr
     claim = processes.judge_weights(found)
-    assert claim.verdict is Verdict.SHOWN, claim.value
+    assert claim.verdict is ClaimVerdict.SHOWN, claim.value
     assert len(found.rounds) == STEPS // process_worker.SYNC_EVERY

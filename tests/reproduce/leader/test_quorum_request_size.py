@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import shoal
-from shoal.reproduce.leader.accuracy import BALLOT_BYTES, coordinator_bytes
+from shoal.reproduce.leader.digits import QUORUM_REQUEST_BYTES, coordinator_bytes
 from shoal.sync import Leader
 from shoal.testing.links import Board, BoardLink
 
@@ -53,8 +53,8 @@ def test_a_ballot_is_as_long_as_real_ones(tmp_path: Path, monkeypatch: pytest.Mo
     finally:
         coordinator.shutdown()
     assert len(lengths) >= 4
-    assert max(lengths) == pytest.approx(BALLOT_BYTES, rel=0.1)
+    assert max(lengths) == pytest.approx(QUORUM_REQUEST_BYTES, rel=0.1)
 
 
 def test_everybodys_ballot_goes_to_the_coordinator_and_all_come_back_to_each() -> None:
-    assert coordinator_bytes(4) == (4 + 16) * BALLOT_BYTES
+    assert coordinator_bytes(4) == (4 + 16) * QUORUM_REQUEST_BYTES

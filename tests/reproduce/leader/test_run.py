@@ -14,14 +14,16 @@ import typer
 from typer.testing import CliRunner
 
 from shoal.cli.reproduce import register
-from shoal.reproduce.leader import criteria, exact, long, longer, run, theorems
-from shoal.reproduce.leader.part import Part
-from shoal.reproduce.leader.run import Experiment, Options, experiments
+from shoal.reproduce.harness import (
+    Experiment,
+    ExperimentResult,
+)
+from shoal.reproduce.leader import criteria, landscapes, long, run
 from shoal.workloads.load import load_workload
 
 runner = CliRunner()
 
-SETTINGS = long.LongSettings(
+SETTINGS = long.LeaderLongSettings(
     workers=(2,), periods=(2, 4), rounds=2, local_batch=4, rates=(0.05, 0.1), extensions=0
 )
 CASES = 3 * 2 + 3
@@ -39,20 +41,22 @@ def call(*arguments: str) -> tuple[int, str, str]:
 
 
 @functools.cache
-def matrices() -> Part:
+def matrices() -> ExperimentResult:
     """E3 in small, measured once for all tests that look at what comes after."""
-    return exact.run_matrices(instances=1)
+    return landscapes.run_matrices(instances=1)
 
 
 @pytest.fixture
 def short(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     """The quickest experiments only, and long runs on the digits."""
+    kept = [e for e in run.EXPERIMENTS if e.name == "E4" or e.when == "long"]
     few = (
-        Experiment(ids=("E4",), work=1, run=lambda tick: theorems.run_decrease()),
-        Experiment(ids=("E3",), work=1, run=lambda tick: matrices()),
+        Experiment("E3", lambda _: matrices()),
+        *kept,
+        Experiment("E7", lambda _: ExperimentResult(), criteria.DIGITS, when="full"),
     )
-    monkeypatch.setattr(run, "experiments", lambda options: few)
-    monkeypatch.setattr(long, "LongSettings", lambda: SETTINGS)
+    monkeypatch.setattr(run, "PAPER", replace(run.PAPER, experiments=few))
+    monkeypatch.setattr(long, "LeaderLongSettings", lambda: SETTINGS)
     monkeypatch.setattr(long, "load_images", lambda settings: load_workload("digits_tiny"))
     return monkeypatch
 
@@ -91,8 +95,8 @@ def test_strict_exits_3_exactly_when_a_claim_is_not_shown(
     assert call("--json", "--strict", "--out", str(tmp_path))[0] == 0
     worse = criteria.E3.judge(holds=False, value=1.0)
     part = replace(matrices(), claims=(worse,))
-    spoilt = Experiment(ids=("E3",), work=1, run=lambda tick: part)
-    short.setattr(run, "experiments", lambda options: (spoilt,))
+    spoilt = Experiment("E3", lambda _: part)
+    short.setattr(run, "PAPER", replace(run.PAPER, experiments=(spoilt,)))
     assert call("--json", "--strict", "--out", str(tmp_path))[0] == 3
     assert call("--json", "--out", str(tmp_path))[0] == 0
 
@@ -100,7 +104,7 @@ def test_strict_exits_3_exactly_when_a_claim_is_not_shown(
 def test_long_stops_in_order_and_goes_on(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
     code, _, logs = call("--long", "--long-cells", "5", "--out", str(tmp_path))
     assert code == 75
-    assert f"5 of at least {CELLS} long cells are finished" in logs
+    assert f"5 of at least {CELLS} long runs are finished" in logs
     assert len(list((tmp_path / "long").iterdir())) == 5
     assert (
         f"5 of at least {CELLS}"
@@ -128,7 +132,7 @@ def test_long_stops_in_order_and_goes_on(short: pytest.MonkeyPatch, tmp_path: Pa
 def test_sigterm_in_a_long_run_keeps_what_is_finished(
     short: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    real, started = long.trial, []
+    real, started = long.run_trial, []
 
     def killed_in_the_third(*arguments: object) -> object:
         started.append(arguments)
@@ -136,10 +140,10 @@ def test_sigterm_in_a_long_run_keeps_what_is_finished(
             os.kill(os.getpid(), signal.SIGTERM)
         return real(*arguments)  # type: ignore[arg-type]
 
-    short.setattr(long, "trial", killed_in_the_third)
+    short.setattr(long, "run_trial", killed_in_the_third)
     before = signal.getsignal(signal.SIGTERM)
     code, _, logs = call("--long", "--out", str(tmp_path))
-    assert code == 75 and f"2 of at least {CELLS}" in logs and "run the same command again" in logs
+    assert code == 75 and f"2 of at least {CELLS}" in logs and "Run the same command again" in logs
     assert signal.getsignal(signal.SIGTERM) is before
     assert len(list((tmp_path / "long").iterdir())) == 2
 
@@ -147,7 +151,7 @@ def test_sigterm_in_a_long_run_keeps_what_is_finished(
 def test_cells_of_other_settings_are_refused(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
     call("--long", "--long-cells", "1", "--out", str(tmp_path))
     other = replace(SETTINGS, rounds=3)
-    short.setattr(long, "LongSettings", lambda: other)
+    short.setattr(long, "LeaderLongSettings", lambda: other)
     code, _, logs = call("--long", "--out", str(tmp_path))
     assert code == 2 and "other settings" in logs
 
@@ -157,8 +161,8 @@ def test_cells_of_other_settings_are_refused(short: pytest.MonkeyPatch, tmp_path
     [
         (("--long-cells", "2"), "add --long"),
         (("--long", "--long-cells", "0"), "at least 1"),
-        (("--long", "--quick"), "exclude each other"),
-        (("--processes", "0"), "--processes = 0"),
+        (("--long", "--quick"), "cannot be combined"),
+        (("--processes", "0"), "--processes must"),
     ],
 )
 def test_a_mistake_is_one_line_and_writes_nothing(
@@ -171,18 +175,18 @@ def test_a_mistake_is_one_line_and_writes_nothing(
 
 
 def test_quick_is_a_named_part_of_the_whole() -> None:
-    quick = {id for e in experiments(Options(directory=Path("d"), is_quick=True)) for id in e.ids}
-    whole = {id for e in experiments(Options(directory=Path("d"))) for id in e.ids}
+    quick = {spec.id for e in run.EXPERIMENTS if e.when == "always" for spec in e.claims}
+    whole = {spec.id for e in run.EXPERIMENTS if e.when != "long" for spec in e.claims}
     judged = {statement.id for statement in criteria.ALL}
-    assert quick == set(run.QUICK)
+    assert quick == {"E1", "E2", "E3", "E4", "E5", "E6", "E12", "E13", "E14"}
     assert quick < whole == judged - {statement.id for statement in criteria.LONG}
 
 
 def test_every_long_run_has_20_rounds_and_ends_with_an_evaluation() -> None:
-    settings = long.LongSettings()
+    settings = long.LeaderLongSettings()
     for case in settings.cases:
         steps = settings.samples / case.workers / settings.local_batch
         assert steps / case.sync_every >= 20
     assert settings.samples % settings.evaluate_every == 0
-    assert longer.case_of("LSGD", 16, 64) in settings.cases
-    assert longer.case_of("DOWNPOUR", 16, 64) in settings.cases
+    assert long.make_case("LSGD", 16, 64) in settings.cases
+    assert long.make_case("DOWNPOUR", 16, 64) in settings.cases

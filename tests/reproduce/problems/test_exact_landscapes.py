@@ -8,7 +8,11 @@ import pytest
 import torch
 
 from shoal.reproduce.problems import sinc_landscape as rings
-from shoal.reproduce.problems.double_well import DoubleWell, elastic_rest, follower_rest
+from shoal.reproduce.problems.double_well import (
+    DoubleWell,
+    elastic_fixed_point,
+    follower_fixed_point,
+)
 from shoal.reproduce.problems.sinc_landscape import SincLandscape
 from shoal.sync import EASGD, Independent, Leader
 from shoal.sync.descent import Objective, descend
@@ -42,7 +46,7 @@ def test_the_leader_is_stationary_and_its_follower_is_where_theory_says() -> Non
     assert abs(DoubleWell().gradients(found[:1]).item()) < 1e-10
     assert found[0].item() == pytest.approx(-1, abs=1e-10)
     assert found[1].item() == pytest.approx(0.723607, abs=1e-6)
-    assert follower_rest(PENALTY) == pytest.approx(0.723607, abs=1e-6)
+    assert follower_fixed_point(PENALTY) == pytest.approx(0.723607, abs=1e-6)
     assert found.mean().item() == pytest.approx(-0.138, abs=1e-3)  # on the barrier
 
 
@@ -51,7 +55,7 @@ def test_elastic_averaging_rests_where_nobody_is_stationary(beta: float) -> None
     rule = EASGD(sync_every=1, alpha=LR * PENALTY, beta=beta, synchronous=True)
     found = descend(rule, DoubleWell(), IN_BOTH_WELLS, lr=LR, steps=3000)
     assert found.x.flatten().tolist() == pytest.approx([-0.894427, 0.894427], abs=1e-6)
-    assert elastic_rest(PENALTY) == pytest.approx(0.894427, abs=1e-6)
+    assert elastic_fixed_point(PENALTY) == pytest.approx(0.894427, abs=1e-6)
     center = found.center(rule)
     assert center is not None and abs(center.item()) < 1e-6
 
@@ -60,8 +64,8 @@ def test_above_a_quarter_the_follower_joins_its_leader() -> None:
     rule = Leader(sync_every=1, global_sync_every=1, pull=0.03)
     found = descend(rule, DoubleWell(), IN_BOTH_WELLS, lr=LR, steps=2000).x
     assert found.flatten().tolist() == pytest.approx([-1, -1], abs=1e-8)
-    with pytest.raises(ValueError, match=r"penalty = 0.3; the far well"):
-        follower_rest(0.3)
+    with pytest.raises(ValueError, match=r"penalty .* got 0.3"):
+        follower_fixed_point(0.3)
 
 
 # E2 -------------------------------------------------------------------------------------------------

@@ -8,8 +8,8 @@ import torch
 from shoal.data.fashion_mnist import DataMissing, load_fashion_mnist
 from shoal.reproduce.problems.matrix_factorization import (
     STARTING_LOSS_PER_RANK,
-    Completion,
-    Factorisation,
+    MatrixCompletion,
+    MatrixFactorization,
     elastic_floor,
 )
 from shoal.sync import EASGD, Independent, Leader
@@ -22,14 +22,14 @@ PULL = LR * PENALTY
 @pytest.mark.parametrize(
     ("task", "numbers"),
     [
-        (Factorisation.random(size=7, rank=3), 21),
-        (Completion.random(rows=6, columns=4, rank=2, seen_share=0.5), 20),
+        (MatrixFactorization.random(size=7, rank=3), 21),
+        (MatrixCompletion.random(rows=6, columns=4, rank=2, seen_share=0.5), 20),
     ],
 )
 def test_gradients_are_those_of_the_losses(task: Objective, numbers: int) -> None:
     x = torch.randn(4, numbers, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     x.requires_grad_()
-    if isinstance(task, Factorisation):
+    if isinstance(task, MatrixFactorization):
         factor = x.reshape(-1, 7, 3)
         goal = task.factor @ task.factor.mT
         losses = (factor @ factor.mT - goal).square().sum(dim=(1, 2)) / 4
@@ -41,7 +41,7 @@ def test_gradients_are_those_of_the_losses(task: Objective, numbers: int) -> Non
 
 
 def test_tiny_losses_do_not_drown_in_cancellation() -> None:
-    task = Factorisation.random(size=200, rank=2)
+    task = MatrixFactorization.random(size=200, rank=2)
     off = 1e-9 * torch.ones(1, 400, dtype=torch.float64)
     x = task.factor.reshape(1, -1) + off
     # F of a small step d is |d U^T + U d^T|^2 / 4 up to terms of third order.
@@ -53,7 +53,7 @@ def test_tiny_losses_do_not_drown_in_cancellation() -> None:
 
 def ends(rank: int, seed: int) -> dict[str, float]:
     """The lowest loss of 8 workers at iteration 49."""
-    task = Factorisation.random(rank=rank, seed=seed)
+    task = MatrixFactorization.random(rank=rank, seed=seed)
     starts = task.starts(8, seed=seed)
     assert task.losses(starts).tolist() == pytest.approx(
         [STARTING_LOSS_PER_RANK * rank] * 8, rel=0.25
@@ -89,7 +89,7 @@ def test_higher_ranks(rank: int, bound: float) -> None:
 
 
 def test_completion_finds_the_entries_it_has_not_seen() -> None:
-    task = Completion.random(rows=40, columns=30, rank=2, seen_share=0.5)
+    task = MatrixCompletion.random(rows=40, columns=30, rank=2, seen_share=0.5)
     assert task.seen.double().mean().item() == pytest.approx(0.5, abs=0.05)
     rule = Leader(sync_every=4, global_sync_every=4)
     found = descend(rule, task, task.starts(4), lr=10.0, steps=600)
@@ -111,7 +111,7 @@ def pictures(source: str) -> torch.Tensor:
 
 @pytest.mark.parametrize("source", ["Fashion-MNIST", "made up"])
 def test_the_leader_rule_completes_pixels_of_which_a_third_is_seen(source: str) -> None:
-    task = Completion.of_pixels(pictures(source), rank=5)
+    task = MatrixCompletion.of_pixels(pictures(source), rank=5)
     assert task.seen.double().mean().item() == pytest.approx(0.3, abs=0.01)
     assert abs(task.matrix[task.seen].mean().item()) < 1e-12
     by_mean = task.unseen_losses(torch.zeros(1, 5 * sum(task.matrix.shape)).double()).item()

@@ -8,10 +8,10 @@ import pytest
 
 from shoal.reproduce.problems.noisy_quadratic import NoisyQuadratic
 from shoal.reproduce.problems.quadratic_study import (
-    HeavyBall,
+    HeavyBallRisk,
     QuadraticTask,
-    Setting,
-    Sgd,
+    RiskModel,
+    SgdRisk,
     heavy_ball_optima,
     sgd_optima,
     steps_to_goal,
@@ -25,7 +25,7 @@ MOMENTUM_STEPS = [1504149, 377520, 88912, 20395, 5332, 1380, 362, 202, 192, 188]
 MOMENTUM_EFFECTIVE_LR = [0.0135, 0.0522, 0.227, 0.89, 3.5, 13.9, 55, 82, 82, 68]
 
 
-def recursion(setting: Setting, task: QuadraticTask, batch: int, steps: int) -> list[float]:
+def recursion(setting: RiskModel, task: QuadraticTask, batch: int, steps: int) -> list[float]:
     moments = NoisyQuadratic(curvatures=tuple(task.curvatures)).moments(start=1.0)
     risks = [moments.loss]
     for _ in range(steps):
@@ -40,18 +40,18 @@ SMALL = QuadraticTask(coordinates=40, goal=0.05)
 @pytest.mark.parametrize(
     "setting",
     [
-        Sgd(SMALL, 0.05),
-        Sgd(SMALL, 1.0),
-        Sgd(SMALL, 1.9),
-        HeavyBall(SMALL, 0.01, 0.5),
-        HeavyBall(SMALL, 0.2, 0.95),
-        HeavyBall(SMALL, 1.0, 0.9),
-        HeavyBall(SMALL, 3.4, 0.95),
-        HeavyBall(SMALL, 4e-6, 0.9999),
+        SgdRisk(SMALL, 0.05),
+        SgdRisk(SMALL, 1.0),
+        SgdRisk(SMALL, 1.9),
+        HeavyBallRisk(SMALL, 0.01, 0.5),
+        HeavyBallRisk(SMALL, 0.2, 0.95),
+        HeavyBallRisk(SMALL, 1.0, 0.9),
+        HeavyBallRisk(SMALL, 3.4, 0.95),
+        HeavyBallRisk(SMALL, 4e-6, 0.9999),
     ],
     ids=lambda s: f"{type(s).__name__}-{s.lr:.2g}-{s.momentum}",
 )
-def test_closed_form_is_the_moment_recursion(setting: Setting) -> None:
+def test_closed_form_is_the_moment_recursion(setting: RiskModel) -> None:
     for batch in (1, 64):
         exact = recursion(setting, SMALL, batch, 300)
         for step in (0, 1, 2, 3, 10, 77, 300):
@@ -63,22 +63,22 @@ def test_closed_form_is_the_moment_recursion(setting: Setting) -> None:
 @pytest.mark.parametrize("lr, momentum", [(4 * 0.1**2, 0.81), (1.5**2, 0.25)])
 def test_roots_that_meet_cost_little_accuracy(lr: float, momentum: float) -> None:
     """At h = 1/4, and at h = 1 from the negative side."""
-    exact = recursion(setting := HeavyBall(SMALL, lr, momentum), SMALL, 1, 300)
+    exact = recursion(setting := HeavyBallRisk(SMALL, lr, momentum), SMALL, 1, 300)
     for step in (1, 2, 10, 300):
         assert sum(setting.risk(step)) == pytest.approx(exact[step], rel=2e-5)
 
 
 def test_the_noise_limit_is_where_the_noise_ends() -> None:
-    for setting in (Sgd(SMALL, 0.5), HeavyBall(SMALL, 0.5, 0.8)):
+    for setting in (SgdRisk(SMALL, 0.5), HeavyBallRisk(SMALL, 0.5, 0.8)):
         assert setting.risk(50_000)[1] == pytest.approx(setting.noise_limit, rel=1e-9)
-    assert math.isinf(Sgd(SMALL, 2.0).noise_limit)
-    assert math.isinf(HeavyBall(SMALL, 3.9, 0.9).noise_limit)
+    assert math.isinf(SgdRisk(SMALL, 2.0).noise_limit)
+    assert math.isinf(HeavyBallRisk(SMALL, 3.9, 0.9).noise_limit)
 
 
 @pytest.mark.parametrize("batch", [4, 32, 1024])
 def test_steps_are_the_first_below_the_goal(batch: int) -> None:
     for lr in (0.01, 0.05, 0.3, 1.2):
-        setting = Sgd(SMALL, lr)
+        setting = SgdRisk(SMALL, lr)
         risks = recursion(setting, SMALL, batch, 4_000)
         first = next((t for t, risk in enumerate(risks) if risk < SMALL.goal), None)
         assert steps_to_goal(SMALL, setting, batch) == first
@@ -86,12 +86,12 @@ def test_steps_are_the_first_below_the_goal(batch: int) -> None:
 
 def test_a_goal_below_the_start_is_met_at_step_0_and_out_of_reach_never() -> None:
     easy = QuadraticTask(coordinates=3, goal=10.0)
-    assert steps_to_goal(easy, Sgd(easy, 0.1), 1) == 0
+    assert steps_to_goal(easy, SgdRisk(easy, 0.1), 1) == 0
     hard = QuadraticTask(coordinates=3, goal=1e-6)
-    assert steps_to_goal(hard, Sgd(hard, 0.5), 1) is None
+    assert steps_to_goal(hard, SgdRisk(hard, 0.5), 1) is None
     with pytest.raises(ValueError, match="larger batches or an easier goal"):
         sgd_optima(QuadraticTask(coordinates=3, goal=1e-9), [1], learning_rates=20)
-    with pytest.raises(ValueError, match="goal is positive"):
+    with pytest.raises(ValueError, match="goal must be positive"):
         QuadraticTask(goal=0.0)
 
 
@@ -101,7 +101,7 @@ def test_ruling_settings_out_early_loses_no_optimum() -> None:
     odds = np.geomspace(1e-3 / 1.999, 1.999 / 1e-3, 60)
     for optimum in optima:
         every = [
-            steps_to_goal(SMALL, Sgd(SMALL, float(2 * o / (1 + o))), optimum.global_batch)
+            steps_to_goal(SMALL, SgdRisk(SMALL, float(2 * o / (1 + o))), optimum.global_batch)
             for o in odds
         ]
         assert optimum.steps == min(s for s in every if s is not None)

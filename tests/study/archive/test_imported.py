@@ -14,7 +14,7 @@ from shoal.study.analysis.boundaries import Place
 from shoal.study.archive.imported import analyse_archive
 from shoal.study.summary import conclude_archive, read_side_by_side
 from shoal.testing.synthetic_archive import SyntheticArchive
-from shoal.testing.synthetic_trials import PlantedWorkload
+from shoal.testing.synthetic_trials import SyntheticWorkload
 from shoal.trials.records import Goal
 
 # Its fixtures are made once, on one worker.
@@ -23,10 +23,10 @@ pytestmark = pytest.mark.xdist_group("archive_analysis")
 BATCHES = [1, 4, 16, 64, 256, 1024, 4096]
 
 
-def workload(path: str, s_min: float, b_crit: float, **options) -> PlantedWorkload:
+def workload(path: str, s_min: float, b_crit: float, **options) -> SyntheticWorkload:
     counts = dict.fromkeys(BATCHES, (30, 4, 8))
     given = {"counts": counts, "rows": 60, **options}
-    return PlantedWorkload(path=path, steps_min=s_min, samples_min=s_min * b_crit, **given)
+    return SyntheticWorkload(path=path, steps_min=s_min, samples_min=s_min * b_crit, **given)
 
 
 ARCHIVE = SyntheticArchive(

@@ -1,16 +1,13 @@
-"""What has to come out for each claim about batch size, fixed before anything runs.
+"""Registered claims and pass criteria for Shallue et al. 2019.
 
-P1-P11 are the pass criteria of section 6.4 of the notes on Shallue et al. 2019, unchanged where they give
-numbers; what they leave open (which batches are the plateau, which goals, how a mean is taken) is said here.
-P1r and P2r repeat P1 and P2 in narrower ranges, the ones in which their numbers were found.
-C1-C8 are the paper's own claims as far as a small machine can test them, with criteria of ours; C9 is argued
-in the page's text and not tested. Q-claims apply a P-criterion to the little that ``--quick`` measures: they
-are smoke tests and never stand for the claim.
+The thresholds of P1-P11 were fixed before the implementation. P1r and P2r repeat P1 and P2 in the
+narrower search ranges from which those thresholds came. C1-C8 are the paper's claims, with our
+criteria; C9 is discussed but not tested. Q claims are smoke tests for ``--quick``.
 """
 
 from __future__ import annotations
 
-from shoal.reproduce.claims import Statement
+from shoal.reproduce.result import ClaimSpec
 
 SGD_SHRINKS_BETWEEN = (15.0, 16.5)
 SGD_PLATEAU_ABOVE = 0.95
@@ -35,7 +32,7 @@ WORKLOADS_NEEDED = 4
 SHARE_TREND = 0.7
 TEST_TOLERANCE_SD = 2.0
 
-P1 = Statement(
+P1 = ClaimSpec(
     id="P1",
     claim="SGD scales perfectly at small batches and not at all at large ones.",
     criterion=(
@@ -43,7 +40,7 @@ P1 = Statement(
         "S(2^20)/S(2^14) > 0.95; B_crit of least squares on ln S in 500..1300"
     ),
 )
-P2 = Statement(
+P2 = ClaimSpec(
     id="P2",
     claim="Momentum does nothing at small batches and carries perfect scaling much further.",
     criterion=(
@@ -51,12 +48,12 @@ P2 = Statement(
         "< 0.06 at 2^18; ratio of the fitted B_crit > 20"
     ),
 )
-P1R = Statement(
+P1R = ClaimSpec(
     id="P1r",
     claim=P1.claim,
     criterion="as P1, learning rates to 95 % of the stability limit, as on the reference's grid",
 )
-P2R = Statement(
+P2R = ClaimSpec(
     id="P2r",
     claim=P2.claim,
     criterion="as P2, 1 - m from 0.01 to 1, the range searched on digits",
@@ -65,7 +62,7 @@ QUADRATIC = (P1, P2, P1R, P2R)
 
 _DIGITS = "digits, geometric mean of the repeated searches"
 
-P3 = Statement(
+P3 = ClaimSpec(
     id="P3",
     claim="On real data SGD scales nearly perfectly first and hardly at all in the end.",
     criterion=(
@@ -73,19 +70,19 @@ P3 = Statement(
         "to the largest B at which every search reached the goal"
     ),
 )
-P4 = Statement(
+P4 = ClaimSpec(
     id="P4",
     claim="With small batches momentum and plain SGD take the same steps.",
     criterion=f"{_DIGITS}: S of heavy ball and of SGD within a factor 1.6 at B = 1, 2 and 4",
 )
-P5 = Statement(
+P5 = ClaimSpec(
     id="P5",
     claim="Momentum reaches fewer steps, at larger batches.",
     criterion=(
         f"{_DIGITS}: min S(heavy ball) <= 0.6 min S(SGD), reached at a B at least 2 times larger"
     ),
 )
-P6 = Statement(
+P6 = ClaimSpec(
     id="P6",
     claim="Momentum leaves the samples needed as they are and moves the critical batch.",
     criterion=(
@@ -93,7 +90,7 @@ P6 = Statement(
         "ball) >= 1.5 B_crit(SGD)"
     ),
 )
-P7 = Statement(
+P7 = ClaimSpec(
     id="P7",
     claim="The best effective learning rate rises with the batch, but less than linearly, then stays.",
     criterion=(
@@ -102,7 +99,7 @@ P7 = Statement(
         "rule; largest / smallest on the plateau <= 2"
     ),
 )
-P8 = Statement(
+P8 = ClaimSpec(
     id="P8",
     claim="Another goal moves the curve up or down and leaves the regimes where they are.",
     criterion=(
@@ -110,7 +107,7 @@ P8 = Statement(
         "B_crit of the three goals lie within a factor 2, and S rises with the difficulty at every B"
     ),
 )
-P9 = Statement(
+P9 = ClaimSpec(
     id="P9",
     claim=(
         "Under a step budget larger batches are no worse; under a sample budget, smaller ones beyond "
@@ -122,7 +119,7 @@ P9 = Statement(
         "samples; tolerance 1 sd of the repeats, pooled"
     ),
 )
-P10 = Statement(
+P10 = ClaimSpec(
     id="P10",
     claim="The best settings lie inside what was searched.",
     criterion=(
@@ -130,7 +127,7 @@ P10 = Statement(
         "at any B, at once or after one recentring and new runs"
     ),
 )
-P11 = Statement(
+P11 = ClaimSpec(
     id="P11",
     claim="Every analysed number follows from the stored measurements alone.",
     criterion=(
@@ -140,7 +137,7 @@ P11 = Statement(
 )
 DIGITS = (P3, P4, P5, P6, P7, P8, P9, P10, P11)
 
-C1 = Statement(
+C1 = ClaimSpec(
     id="C1",
     claim="Every workload shows perfect scaling, diminishing returns and a plateau, for every goal.",
     criterion=(
@@ -149,7 +146,7 @@ C1 = Statement(
         "the repeats"
     ),
 )
-C2 = Statement(
+C2 = ClaimSpec(
     id="C2",
     claim="Where scaling ends differs between workloads.",
     criterion=(
@@ -157,7 +154,7 @@ C2 = Statement(
         "smallest B_crit do not overlap, and they differ by more than a factor 2"
     ),
 )
-C3 = Statement(
+C3 = ClaimSpec(
     id="C3",
     claim="Momentum and Nesterov equal SGD at small batches and scale further.",
     criterion=(
@@ -165,7 +162,7 @@ C3 = Statement(
         "B_crit >= 1.5 times that of SGD"
     ),
 )
-C4 = Statement(
+C4 = ClaimSpec(
     id="C4",
     claim="The best effective learning rate follows neither the linear nor the square-root rule.",
     criterion=(
@@ -173,7 +170,7 @@ C4 = Statement(
         "95 % interval below 1 for SGD, heavy ball and Nesterov, and away from 1/2 for at least one of them"
     ),
 )
-C5 = Statement(
+C5 = ClaimSpec(
     id="C5",
     claim="Tuned, larger batches do not worsen the error on data not trained on.",
     criterion=(
@@ -181,12 +178,12 @@ C5 = Statement(
         "B >= 16 more than 2 sd (pooled over repeats) above the mean at the smallest such B"
     ),
 )
-C6 = Statement(
+C6 = ClaimSpec(
     id="C6",
     claim="A step budget favours large batches, an epoch budget small ones.",
     criterion="as P9",
 )
-C7 = Statement(
+C7 = ClaimSpec(
     id="C7",
     claim="A step budget widens the region of good settings as B grows, a sample budget narrows it.",
     criterion=(
@@ -194,7 +191,7 @@ C7 = Statement(
         "reached 0.17: at least 0.7 within 300 steps, at most -0.7 within 8,000 samples from B = 8 on"
     ),
 )
-C8 = Statement(
+C8 = ClaimSpec(
     id="C8",
     claim="Data size hardly moves the useful batch; narrower nets use batches at least as large.",
     criterion=(
@@ -204,20 +201,23 @@ C8 = Statement(
 )
 PAPER = (C1, C2, C3, C4, C5, C6, C7, C8)
 
+MAIN_STUDY = (P3, P4, P5, P6, P7, P8, P10, C3, C4)
+BUDGET_STUDY = (P9, P11, C1, C5, C6, C7)
+LONG = (C2, C8)
+
 C9_ARGUED = (
-    "C9 (earlier reports of a generalisation gap came from learning-rate rules, epoch or step budgets, "
-    "missing regularisation or goals) is argued, not tested: it is a statement about other people's "
-    "experiments. What bears on it here: under a sample budget the largest batches look worse and under a step "
-    "budget they do not, on the same measurements (P9); the best learning rate follows no simple rule (C4), so "
-    "a rule applied to it leaves some batch untuned; and tuned at every batch, test error does not rise "
-    "(C5)."
+    "C9 (earlier reports of a generalization gap came from learning-rate heuristics, budgets, "
+    "missing regularization or goals) concerns other authors' experiments and is not tested. "
+    "Related evidence: large batches look worse under a sample budget but not under a step "
+    "budget (P9), the best learning rate follows no simple rule (C4), and test error does not "
+    "rise when each batch size is tuned (C5)."
 )
 
 
-def _smoke(statement: Statement, criterion: str) -> Statement:
-    return Statement(
+def _smoke(statement: ClaimSpec, criterion: str) -> ClaimSpec:
+    return ClaimSpec(
         id=statement.id.replace("P", "Q"),
-        claim=f"Smoke test of {statement.id}, too small to stand for it: {statement.claim}",
+        claim=f"Smoke test of {statement.id}, too small to establish it: {statement.claim}",
         criterion=criterion,
     )
 

@@ -1,4 +1,4 @@
-"""The pictures of ``shoal reproduce batch-size``: steps against batch size, and what budgets buy."""
+"""Figures of the batch-size reproduction."""
 
 from __future__ import annotations
 
@@ -8,45 +8,53 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from shoal.reproduce.batch_size.full import Spread
+from shoal.reproduce.batch_size.budgets import RepeatSummary
 from shoal.reproduce.batch_size.quadratic import QuadraticStudy, fit
+from shoal.reproduce.plotting import (
+    AMBER,
+    BLUE,
+    GRAY,
+    GREEN,
+    ORANGE,
+    PINK,
+    new_figure,
+    save_figure,
+)
 from shoal.study.analysis.budgets import Unit
 from shoal.study.analysis.results import StudyAnalysis
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-# Okabe and Ito's palette, told apart with colour-blind eyes too; and a mark each.
 STYLES = {
-    "sgd": ("#0072B2", "o"),
-    "heavy_ball": ("#D55E00", "^"),
-    "nesterov": ("#009E73", "s"),
+    "sgd": (BLUE, "o"),
+    "heavy_ball": (ORANGE, "^"),
+    "nesterov": (GREEN, "s"),
 }
-GREY = "#8A8F98"
-OTHERS = ("#CC79A7", "#E69F00", "#56B4E9", "#000000")
+OTHERS = (PINK, AMBER, "#56B4E9", "#000000")
 
 
 def draw_quadratic(study: QuadraticStudy, path: Path) -> None:
-    """S of both optimizers, their fits, and perfect scaling."""
+    """Plot S for both optimizers, with their fits and the perfect-scaling line."""
     figure, axes = _axes()
     for name, optima in (("sgd", study.sgd), ("heavy_ball", study.momentum)):
-        colour, mark = STYLES[name]
+        color, mark = STYLES[name]
         batches = np.array([o.global_batch for o in optima], dtype=np.float64)
         axes.plot(
-            batches, [o.steps for o in optima], mark, color=colour, label=name.replace("_", " ")
+            batches, [o.steps for o in optima], mark, color=color, label=name.replace("_", " ")
         )
         found = fit(optima)
-        axes.plot(batches, found.s_min * (1 + found.b_crit / batches), color=colour, linewidth=1)
+        axes.plot(batches, found.s_min * (1 + found.b_crit / batches), color=color, linewidth=1)
     _ideal(axes, study.sgd[0].global_batch, study.sgd[0].steps, study.sgd[-1].global_batch, 100)
     _finish(figure, axes, path, "steps to risk 0.01")
 
 
 def draw_steps(analysis: StudyAnalysis, path: Path) -> None:
-    """S of every curve with the range of its repeats and its fit; open marks: not reached by there."""
+    """Plot S with its range over repeats and its fit. Open markers are censored searches."""
     figure, axes = _axes()
     goal = analysis.main
     for place, curve in enumerate(goal.curves):
-        colour, mark = STYLES.get(curve, (OTHERS[place % len(OTHERS)], "o"))
+        color, mark = STYLES.get(curve, (OTHERS[place % len(OTHERS)], "o"))
         cells = goal.cells_of(curve)
         known = [c for c in cells if c.centre is not None and c.steps]
         if known:
@@ -56,7 +64,7 @@ def draw_steps(analysis: StudyAnalysis, path: Path) -> None:
             high = np.array([max(c.steps) for c in known]) - centres
             bars = np.clip([low, high], 0, None)
             axes.errorbar(
-                x, centres, yerr=bars, fmt=mark, color=colour, label=curve.replace("_", " ")
+                x, centres, yerr=bars, fmt=mark, color=color, label=curve.replace("_", " ")
             )
         for cell in cells:
             if cell.censored_at:
@@ -64,36 +72,34 @@ def draw_steps(analysis: StudyAnalysis, path: Path) -> None:
                     [cell.global_batch],
                     [max(cell.censored_at)],
                     mark,
-                    color=colour,
+                    color=color,
                     fillstyle="none",
                 )
         found = goal.fits.get(curve)
         if found is not None:
             x = np.geomspace(found.batches[0], found.batches[-1], 100)
-            axes.plot(x, [found.steps(b) for b in x], color=colour, linewidth=1)
+            axes.plot(x, [found.steps(b) for b in x], color=color, linewidth=1)
     _finish(figure, axes, path, f"steps to {goal.goal.metric} < {goal.goal.value:g}")
 
 
 def draw_rates(analysis: StudyAnalysis, path: Path) -> None:
-    """The best effective learning rates with the linear and the square-root rule."""
+    """Plot the best effective learning rates against the linear and square-root rules."""
     figure, axes = _axes()
     for place, curve in enumerate(analysis.main.curves):
-        colour, mark = STYLES.get(curve, (OTHERS[place % len(OTHERS)], "o"))
+        color, mark = STYLES.get(curve, (OTHERS[place % len(OTHERS)], "o"))
         rows = [o for o in analysis.main.optima if o.curve == curve]
         x = np.array([o.global_batch for o in rows], dtype=np.float64)
         y = [o.effective_lr for o in rows]
-        axes.plot(x, y, mark + "-", color=colour, linewidth=1, label=curve.replace("_", " "))
+        axes.plot(x, y, mark + "-", color=color, linewidth=1, label=curve.replace("_", " "))
         if place == 0 and rows:
-            axes.plot(x, y[0] * x / x[0], "--", color=GREY, linewidth=1, label="linear")
-            axes.plot(x, y[0] * np.sqrt(x / x[0]), "-.", color=GREY, linewidth=1, label="root")
+            axes.plot(x, y[0] * x / x[0], "--", color=GRAY, linewidth=1, label="linear")
+            axes.plot(x, y[0] * np.sqrt(x / x[0]), "-.", color=GRAY, linewidth=1, label="root")
     _finish(figure, axes, path, "best lr / (1 - momentum)")
 
 
-def draw_budgets(table: Mapping[tuple[Unit, int], Spread], path: Path) -> None:
-    """Best error under step budgets and sample budgets."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(9, 3.6), layout="constrained")
+def draw_budgets(table: Mapping[tuple[Unit, int], RepeatSummary], path: Path) -> None:
+    """Plot the best error under step and sample budgets."""
+    figure = new_figure(9, 3.6)
     panels = figure.subplots(1, 2, sharey=True)
     for axes, unit in zip(panels, ("steps", "samples"), strict=True):
         for (kind, budget), spread in table.items():
@@ -108,15 +114,12 @@ def draw_budgets(table: Mapping[tuple[Unit, int], Spread], path: Path) -> None:
         axes.set_yscale("log")
         axes.set_xlabel("global batch")
         axes.legend(frameon=False)
-        _plain(axes)
     panels[0].set_ylabel("best validation cross entropy")
-    _save(figure, path)
+    save_figure(figure, path)
 
 
 def _axes() -> tuple[Figure, Any]:
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(7, 4.2), layout="constrained")
+    figure = new_figure(7, 4.2)
     axes = figure.subplots()
     axes.set_xscale("log", base=2)
     axes.set_yscale("log", base=2)
@@ -126,7 +129,7 @@ def _axes() -> tuple[Figure, Any]:
 def _ideal(axes: Any, first: float, steps: float, last: float, floor: float) -> None:
     x: Sequence[float] = [first, min(last, first * steps / floor)]
     axes.plot(
-        x, [steps, steps * first / x[1]], "--", color=GREY, linewidth=1, label="perfect scaling"
+        x, [steps, steps * first / x[1]], "--", color=GRAY, linewidth=1, label="perfect scaling"
     )
 
 
@@ -136,18 +139,4 @@ def _finish(figure: Figure, axes: Any, path: Path, label: str) -> None:
     axes.grid(visible=True, color="#E3E5E8", linewidth=0.6)
     if axes.get_legend_handles_labels()[0]:
         axes.legend(frameon=False)
-    _plain(axes)
-    _save(figure, path)
-
-
-def _plain(axes: Any) -> None:
-    for side in ("top", "right"):
-        axes.spines[side].set_visible(False)
-
-
-def _save(figure: Figure, path: Path) -> None:
-    import matplotlib
-
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with matplotlib.rc_context({"svg.hashsalt": "shoal", "font.size": 11}):
-        figure.savefig(path, format="svg", metadata={"Date": None})
+    save_figure(figure, path)

@@ -1,8 +1,8 @@
-"""``--long``: Fashion-MNIST with a small CNN and fully connected nets; resumable, overnight if need be.
+"""Resumable Fashion-MNIST studies with a small CNN and fully connected networks.
 
-Goals are not chosen by hand: a pilot of 12 trials at B = 32 is trained on 16,384 samples, and the goal is its
-least validation error times 1.1, to two digits. The CNN has its own; the fully connected nets share that of
-the middle one, so that they can be compared. kappa is 1 and R is 2: steps to the goal, no edge check.
+Each goal is 1.1 times the best validation error of a pilot (12 trials, B = 32, 16,384 samples),
+rounded to two digits. The fully connected networks share one goal so that they are comparable.
+Searches stop at the goal (kappa = 1), run twice, and skip the boundary check.
 """
 
 from __future__ import annotations
@@ -13,13 +13,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TextIO
 
+from shoal._support.cpu import available_cpus
 from shoal.errors import UsageError
 from shoal.reproduce.batch_size import criteria
-from shoal.reproduce.batch_size.paper import judge_sizes, judge_spread
-from shoal.reproduce.batch_size.studies import HEAVY, SGD, Measured, measured
-from shoal.reproduce.claims import Claim
-from shoal.reproduce.result import Table
-from shoal.reproduce.side_by_side import usable_cores
+from shoal.reproduce.batch_size.studies import HEAVY, SGD, AnalyzedStudy, analyze_tables
+from shoal.reproduce.batch_size.verdicts import judge_sizes, judge_spread
+from shoal.reproduce.harness import (
+    ExperimentContext,
+)
+from shoal.reproduce.result import ClaimResult, ResultTable
 from shoal.study import Budget, CurveSpec, Goal, Grid, Log, ReverseLog, Space, StudySpec
 from shoal.study.analysis.fit import TradeoffFit
 from shoal.study.analysis.tables import read_study
@@ -40,16 +42,8 @@ _MOMENTA = ReverseLog(min=0.0, max=0.99)
 
 
 @dataclass(frozen=True, kw_only=True)
-class LongStudy:
-    """One workload of the long experiment.
-
-    Args:
-        name: of the study.
-        workload: registered name.
-        parameters: of the workload.
-        curves: optimizers.
-        pilot: the study whose pilot gives the goal.
-    """
+class FashionStudy:
+    """One Fashion-MNIST study. ``pilot`` names the study whose pilot sets its goal."""
 
     name: str
     workload: str
@@ -59,37 +53,31 @@ class LongStudy:
 
 
 _FC = "fc_128x3"
-STUDIES = (  # the quick ones first: with them alone C2 and C8 can be judged
-    LongStudy(name=_FC, workload="fashion_fc_128x3", pilot=_FC),
-    LongStudy(
+STUDIES = (  # the fast ones come first and suffice for C2 and C8
+    FashionStudy(name=_FC, workload="fashion_fc_128x3", pilot=_FC),
+    FashionStudy(
         name="fc_128x3_quarter",
         workload="fashion_fc_128x3",
         parameters={"train_samples": QUARTER},
         pilot=_FC,
     ),
-    LongStudy(name="fc_64x3", workload="fashion_fc_64x3", pilot=_FC),
-    LongStudy(name="fc_256x3", workload="fashion_fc_256x3", pilot=_FC),
-    LongStudy(name="cnn", workload="fashion_cnn", curves=(SGD, HEAVY), pilot="cnn"),
+    FashionStudy(name="fc_64x3", workload="fashion_fc_64x3", pilot=_FC),
+    FashionStudy(name="fc_256x3", workload="fashion_fc_256x3", pilot=_FC),
+    FashionStudy(name="cnn", workload="fashion_cnn", curves=(SGD, HEAVY), pilot="cnn"),
 )
 SEARCHES = 2 * len(BATCHES) * sum(len(study.curves) for study in STUDIES)
 
 
 @dataclass(frozen=True, kw_only=True)
-class LongResult:
-    """What of the long experiment is there.
+class FashionStudyResults:
+    """The analysis, goal and number of finished searches of each started study."""
 
-    Args:
-        studies: by name, those with a finished search.
-        goals: validation errors, by name of the study.
-        finished: finished searches by study.
-    """
-
-    studies: Mapping[str, Measured]
+    studies: Mapping[str, AnalyzedStudy]
     goals: Mapping[str, float]
     finished: Mapping[str, int]
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether every search is finished."""
         return sum(self.finished.values()) == SEARCHES
 
@@ -100,8 +88,8 @@ def _curve(name: str) -> CurveSpec:
     return CurveSpec(optimizer="heavy_ball", space=Space({"lr": _RATES, "momentum": _MOMENTA}))
 
 
-def pilot_spec(study: LongStudy) -> StudySpec:
-    """12 trials of SGD at B = 32, all trained on 16,384 samples, evaluated whole at each doubling."""
+def pilot_spec(study: FashionStudy) -> StudySpec:
+    """Define a pilot that is evaluated each time the step count doubles."""
     return StudySpec(
         name=f"{study.name}-pilot",
         workload=study.workload,
@@ -116,8 +104,8 @@ def pilot_spec(study: LongStudy) -> StudySpec:
     )
 
 
-def goal_of(pilot: Measured) -> float:
-    """The goal that a pilot gives."""
+def derive_goal(pilot: AnalyzedStudy) -> float:
+    """Derive the goal from a pilot."""
     column = pilot.tables.metric(pilot.spec.searches()[0], METRIC)
     finite = column.value[column.exact]
     least = min(float(v) for v in finite if math.isfinite(v))
@@ -125,8 +113,7 @@ def goal_of(pilot: Measured) -> float:
     return round(least * PILOT_SLACK, digits)
 
 
-def long_spec(study: LongStudy, goal: float) -> StudySpec:
-    """One study of the long experiment."""
+def long_spec(study: FashionStudy, goal: float) -> StudySpec:
     return StudySpec(
         name=study.name,
         workload=study.workload,
@@ -140,104 +127,99 @@ def long_spec(study: LongStudy, goal: float) -> StudySpec:
     )
 
 
-def run_long(directory: Path, stream: TextIO, *, most_searches: int | None = None) -> LongResult:
-    """Go on with the long experiment, study by study.
-
-    Args:
-        directory: holds a directory per study.
-        stream: where progress goes.
-        most_searches: stop in order after so many new searches.
-
-    Returns:
-        What is finished; not all of it where it was stopped.
-    """
+def run_long(context: ExperimentContext) -> FashionStudyResults:
+    """Run or resume the studies until they finish, are interrupted or reach the search limit."""
+    directory, stream = context.options.directory / "long", context.stream
     goals: dict[str, float] = {}
-    left = most_searches
+    left = context.remaining
     try:
         for study in STUDIES:
             goals[study.name] = _goal(directory, study, goals, stream)
             spec = long_spec(study, goals[study.name])
-            place = directory / study.name
-            before = _finished(place, spec)
+            path = directory / study.name
+            before = _finished(path, spec)
             if left is not None and left <= 0 and before < len(spec.searches()):
                 break
-            _carry_out(spec, place, stream, None if left is None else before + left)
+            _run_limited(spec, path, stream, None if left is None else before + left)
             if left is not None:
-                left -= _finished(place, spec) - before
+                left -= _finished(path, spec) - before
     except RunnersStopped:
         pass
-    return collected(directory, goals)
+    context.remaining = None if left is None else max(left, 0)
+    return load_results(directory, goals)
 
 
-def collected(directory: Path, goals: Mapping[str, float]) -> LongResult:
-    """What lies in the directory, of the studies whose goal is known."""
-    studies: dict[str, Measured] = {}
+def load_results(directory: Path, goals: Mapping[str, float]) -> FashionStudyResults:
+    """Load the finished searches of the studies whose goal is known."""
+    studies: dict[str, AnalyzedStudy] = {}
     finished: dict[str, int] = {}
     for study in STUDIES:
         if study.name not in goals:
             continue
-        spec, place = long_spec(study, goals[study.name]), directory / study.name
-        finished[study.name] = _finished(place, spec)
+        spec, path = long_spec(study, goals[study.name]), directory / study.name
+        finished[study.name] = _finished(path, spec)
         if finished[study.name]:
-            studies[study.name] = measured(spec, place, read_study(place))
-    return LongResult(studies=studies, goals=dict(goals), finished=finished)
+            studies[study.name] = analyze_tables(spec, path, read_study(path))
+    return FashionStudyResults(studies=studies, goals=dict(goals), finished=finished)
 
 
-def _goal(directory: Path, study: LongStudy, known: Mapping[str, float], stream: TextIO) -> float:
+def _goal(
+    directory: Path, study: FashionStudy, known: Mapping[str, float], stream: TextIO
+) -> float:
     if study.pilot in known:
         return known[study.pilot]
     own = next(one for one in STUDIES if one.name == study.pilot)
-    spec, place = pilot_spec(own), directory / f"{own.name}-pilot"
-    _carry_out(spec, place, stream, None)
-    return goal_of(measured(spec, place, read_study(place)))
+    spec, path = pilot_spec(own), directory / f"{own.name}-pilot"
+    _run_limited(spec, path, stream, None)
+    return derive_goal(analyze_tables(spec, path, read_study(path)))
 
 
-def _carry_out(spec: StudySpec, place: Path, stream: TextIO, most: int | None) -> None:
-    directory = StudyDirectory(place)
+def _run_limited(spec: StudySpec, path: Path, stream: TextIO, limit: int | None) -> None:
+    directory = StudyDirectory(path)
     with Onlooker(stream) as onlooker:
 
         def look(running: Running) -> None:
             onlooker.look(running)
             done = sum(directory.end_of(key) is not None for key in spec.searches())
-            if most is not None and most <= done < len(spec.searches()):
-                raise RunnersStopped(f"{done} searches are finished, as many as were asked for")
+            if limit is not None and limit <= done < len(spec.searches()):
+                raise RunnersStopped(
+                    f"Reached the --long-searches limit with {done} searches finished."
+                )
 
-        run_study(spec, place, processes=usable_cores(), confirm_seeds=0, look=look)
+        run_study(spec, path, processes=available_cpus(), confirm_seeds=0, look=look)
 
 
-def _finished(place: Path, spec: StudySpec) -> int:
-    directory = StudyDirectory(place)
+def _finished(path: Path, spec: StudySpec) -> int:
+    directory = StudyDirectory(path)
     return sum(directory.end_of(key) is not None for key in spec.searches())
 
 
 def check_data() -> None:
-    """Refuse early if Fashion-MNIST cannot be had.
-
-    Raises:
-        UsageError: it cannot, with what was tried.
-    """
+    """Raise UsageError if Fashion-MNIST is unavailable."""
     from shoal.data.fashion_mnist import DataMissing
     from shoal.data.image_tasks import image_task
 
     try:
         image_task("fashion-mnist")
     except DataMissing as error:
-        raise UsageError(f"--long = Fashion-MNIST, which is missing: {error}") from error
+        raise UsageError(f"--long needs Fashion-MNIST. {error}") from error
 
 
-def fit_of(long: LongResult, name: str) -> TradeoffFit | None:
-    """SGD's fit of one finished study."""
+def get_sgd_fit(long: FashionStudyResults, name: str) -> TradeoffFit | None:
+    """Return a study's SGD fit, or None if the study is unfinished."""
     study = long.studies.get(name)
     if study is None or long.finished.get(name, 0) < len(study.spec.searches()):
         return None
     return study.analysis.main.fits.get(SGD)
 
 
-def judge_long(long: LongResult | None, digits: TradeoffFit | None) -> tuple[Claim, Claim]:
-    """C2 and C8; not run unless the studies that they need are finished."""
+def judge_long(
+    long: FashionStudyResults | None, digits: TradeoffFit | None
+) -> tuple[ClaimResult, ClaimResult]:
+    """Judge C2 and C8 if the studies that they need are finished."""
     if long is None:
         return criteria.C2.not_run(), criteria.C8.not_run()
-    fits = {"digits": digits} | {study.name: fit_of(long, study.name) for study in STUDIES}
+    fits = {"digits": digits} | {study.name: get_sgd_fit(long, study.name) for study in STUDIES}
     names = (_FC, "fc_128x3_quarter", "fc_64x3", "fc_256x3")
     whole, quarter, narrow, wide = (fits[name] for name in names)
     return (
@@ -246,8 +228,8 @@ def judge_long(long: LongResult | None, digits: TradeoffFit | None) -> tuple[Cla
     )
 
 
-def table(long: LongResult) -> Table:
-    """Every cell, finished or not: S of both repeats."""
+def build_table(long: FashionStudyResults) -> ResultTable:
+    """Tabulate S for both repeats of each point."""
     rows: list[tuple[str | float | int | None, ...]] = []
     for study in STUDIES:
         analysis = long.studies[study.name].analysis if study.name in long.studies else None
@@ -260,12 +242,13 @@ def table(long: LongResult) -> Table:
                 said += [f">{end}" for end in cell.censored_at] if cell else []
                 words.append(" ".join(said) or "-")
             rows.append((study.name, curve, long.goals.get(study.name), *words))
-    return Table(
+    return ResultTable(
         title="Fashion-MNIST: steps to the goal, each of two searches",
         columns=("workload", "optimizer", "goal", *(str(b) for b in BATCHES)),
         rows=tuple(rows),
         note=(
-            "20 feasible trials per search, kappa 1. - : not finished; run the same command again. "
-            "> : not reached by then, or under way. Goals come from the pilot."
+            "20 feasible trials per search, kappa 1, goals from the pilot. '-' marks an "
+            "unfinished search; run the same command again. '>' marks a search that had not "
+            "reached the goal by that step."
         ),
     )

@@ -1,4 +1,4 @@
-"""The noisy quadratic's part: P1 and P2, exact and in seconds."""
+"""P1 and P2: exact steps to the goal on a noisy quadratic."""
 
 from __future__ import annotations
 
@@ -9,34 +9,27 @@ from dataclasses import dataclass
 import numpy as np
 
 from shoal.reproduce.batch_size import criteria
-from shoal.reproduce.claims import Claim, Statement
 from shoal.reproduce.problems.quadratic_study import (
-    Optimum,
+    QuadraticOptimum,
     QuadraticTask,
     heavy_ball_optima,
     sgd_optima,
 )
-from shoal.reproduce.result import Table
+from shoal.reproduce.result import ClaimResult, ClaimSpec, ResultTable
 
 BATCHES = tuple(4**k for k in range(1, 11))
 CAUTIOUS_LR = 1.9
 CAUTIOUS_PULL = 0.01
 
-# Steps in section 5.3 of the notes, computed there by other code on coarser grids (120 learning rates; 40 by
-# 15 for momentum).
+# Reference steps from an independent implementation with coarser grids (120 learning rates for SGD;
+# 40 rates x 15 momenta for heavy ball).
 REFERENCE_SGD = (1513608, 378337, 96518, 25808, 10496, 7884, 7203, 7064, 7031, 7023)
 REFERENCE_MOMENTUM = (1504149, 377520, 88912, 20395, 5332, 1380, 362, 202, 192, 188)
 
 
 @dataclass(frozen=True, kw_only=True)
-class LeastSquares:
-    """S = S_min (1 + B_crit / B), fitted to ln S.
-
-    Args:
-        s_min: steps of an endless batch.
-        b_crit: the batch at which steps and samples are twice their least.
-        rms: root mean square of the residuals of ln S.
-    """
+class LeastSquaresFit:
+    """A fit of S = S_min (1 + B_crit / B). ``rms`` is the root mean square residual of ln S."""
 
     s_min: float
     b_crit: float
@@ -44,18 +37,13 @@ class LeastSquares:
 
     @property
     def e_min(self) -> float:
-        """Least samples."""
         return self.s_min * self.b_crit
 
 
-def least_squares(batches: Sequence[int], steps: Sequence[float]) -> LeastSquares:
-    """The least-squares fit of the trade-off to exact values, which have no spread of their own.
+def least_squares(batches: Sequence[int], steps: Sequence[float]) -> LeastSquaresFit:
+    """Fit the trade-off curve to at least three exact points by least squares on ln S.
 
-    Args:
-        batches: at least three.
-        steps: S at each, > 0.
-
-    Source: McCandlish et al. 2018, section 2.3, fitted as in section 5.2 of the notes.
+    Source: McCandlish et al. 2018, section 2.3.
     """
     inverse = 1 / np.asarray(batches, dtype=np.float64)
     logs = np.log(np.asarray(steps, dtype=np.float64))
@@ -67,7 +55,7 @@ def least_squares(batches: Sequence[int], steps: Sequence[float]) -> LeastSquare
     def loss(log_crit: float) -> float:
         return float(np.mean(residuals(log_crit) ** 2))
 
-    # A fine grid finds the valley, bisection of the slope its bottom.
+    # Bracket the minimum on a grid, then refine it.
     grid = np.linspace(math.log(min(batches)) - 10, math.log(max(batches)) + 10, 400)
     start = int(np.argmin([loss(x) for x in grid]))
     best = _minimum(
@@ -75,11 +63,11 @@ def least_squares(batches: Sequence[int], steps: Sequence[float]) -> LeastSquare
     )
     crit = math.exp(best)
     s_min = math.exp(float(np.mean(logs - np.log1p(crit * inverse))))
-    return LeastSquares(s_min=s_min, b_crit=crit, rms=math.sqrt(loss(best)))
+    return LeastSquaresFit(s_min=s_min, b_crit=crit, rms=math.sqrt(loss(best)))
 
 
 def _minimum(loss: Callable[[float], float], low: float, high: float) -> float:
-    """Golden section on a valley."""
+    """Minimize a unimodal function by golden-section search."""
     shrink = (math.sqrt(5) - 1) / 2
     for _ in range(80):
         left, right = high - shrink * (high - low), low + shrink * (high - low)
@@ -101,13 +89,12 @@ class QuadraticStudy:
         cautious_momentum: momentum to 0.99 only.
     """
 
-    sgd: Sequence[Optimum]
-    momentum: Sequence[Optimum]
-    cautious_sgd: Sequence[Optimum]
-    cautious_momentum: Sequence[Optimum]
+    sgd: Sequence[QuadraticOptimum]
+    momentum: Sequence[QuadraticOptimum]
+    cautious_sgd: Sequence[QuadraticOptimum]
+    cautious_momentum: Sequence[QuadraticOptimum]
 
     def to_dict(self) -> dict[str, object]:
-        """Every optimum as plain values."""
         return {
             name: [
                 {
@@ -122,8 +109,8 @@ class QuadraticStudy:
         }
 
 
-def fit(optima: Sequence[Optimum]) -> LeastSquares:
-    """The trade-off fitted to exact optima."""
+def fit(optima: Sequence[QuadraticOptimum]) -> LeastSquaresFit:
+    """Fit the trade-off curve to exact optima."""
     return least_squares([o.global_batch for o in optima], [o.steps for o in optima])
 
 
@@ -138,8 +125,8 @@ def run_quadratic() -> QuadraticStudy:
     )
 
 
-def judge(study: QuadraticStudy) -> tuple[Claim, ...]:
-    """P1 and P2 over everything, P1r and P2r in the reference's ranges."""
+def judge(study: QuadraticStudy) -> tuple[ClaimResult, ...]:
+    """Judge P1 and P2 on the full search ranges, and P1r and P2r on the restricted ones."""
     return (
         _judge_sgd(criteria.P1, study.sgd),
         _judge_momentum(criteria.P2, study.sgd, study.momentum),
@@ -148,7 +135,7 @@ def judge(study: QuadraticStudy) -> tuple[Claim, ...]:
     )
 
 
-def _judge_sgd(statement: Statement, optima: Sequence[Optimum]) -> Claim:
+def _judge_sgd(statement: ClaimSpec, optima: Sequence[QuadraticOptimum]) -> ClaimResult:
     steps, crit = _steps(optima), fit(optima).b_crit
     shrinks, plateau = steps[4] / steps[64], steps[2**20] / steps[2**14]
     return statement.judge(
@@ -160,8 +147,8 @@ def _judge_sgd(statement: Statement, optima: Sequence[Optimum]) -> Claim:
 
 
 def _judge_momentum(
-    statement: Statement, sgd: Sequence[Optimum], momentum: Sequence[Optimum]
-) -> Claim:
+    statement: ClaimSpec, sgd: Sequence[QuadraticOptimum], momentum: Sequence[QuadraticOptimum]
+) -> ClaimResult:
     steps, heavy = _steps(sgd), _steps(momentum)
     ratios = {batch: heavy[batch] / steps[batch] for batch in steps}
     small = [ratio for batch, ratio in ratios.items() if batch <= 64]
@@ -180,7 +167,7 @@ def _judge_momentum(
 
 
 def caveats(study: QuadraticStudy) -> tuple[str, ...]:
-    """How P1 and P2 depend on what is searched."""
+    """Describe how P1 and P2 depend on the search ranges."""
     sgd, cautious = _steps(study.sgd), _steps(study.cautious_sgd)
     heavy, tame = _steps(study.momentum), _steps(study.cautious_momentum)
     small = [batch for batch in BATCHES if batch <= 64]
@@ -191,13 +178,12 @@ def caveats(study: QuadraticStudy) -> tuple[str, ...]:
         "P2's left part depends on how much momentum is searched: momentum / SGD at B <= 64 is at least "
         f"{min(heavy[b] / sgd[b] for b in small):.3f} with m to 0.99999, where it acts as averaging, and "
         f"{min(tame[b] / sgd[b] for b in small):.3f} with m to 0.99.",
-        "The quadratic has no evaluation noise and its optimum is exact: it says nothing about the luck of "
-        "a search, and nothing about generalisation.",
+        "The quadratic has no evaluation noise and an exact optimum, so it tests neither "
+        "search variance nor generalization.",
     )
 
 
-def table(study: QuadraticStudy) -> Table:
-    """Steps and best settings beside the reference."""
+def build_table(study: QuadraticStudy) -> ResultTable:
     rows = tuple(
         (
             f"{one.global_batch:,}",
@@ -219,7 +205,7 @@ def table(study: QuadraticStudy) -> Table:
         f"{found.rms:.2f}"
         for name, found in fits.items()
     )
-    return Table(
+    return ResultTable(
         title="Noisy quadratic: fewest steps to risk 0.01, exact",
         columns=(
             "B",
@@ -235,13 +221,13 @@ def table(study: QuadraticStudy) -> Table:
         ),
         rows=rows,
         note=(
-            f"h = 1/i, i = 1..10^4, gradient variance h/B. Fits: {words}. reference: section 5.3 of the "
-            "notes, other code on coarser grids."
+            f"h = 1/i, i = 1..10^4, gradient variance h/B. Fits: {words}. The reference is an "
+            "independent implementation with coarser grids."
         ),
     )
 
 
-def _steps(optima: Sequence[Optimum]) -> dict[int, int]:
+def _steps(optima: Sequence[QuadraticOptimum]) -> dict[int, int]:
     return {optimum.global_batch: optimum.steps for optimum in optima}
 
 

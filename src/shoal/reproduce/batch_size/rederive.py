@@ -1,7 +1,7 @@
-"""A second way from the raw rows to every analysed number; nothing of shoal is imported here.
+"""Derive every analyzed number from the raw rows, without importing shoal.
 
-Written from the definitions, step by step and without any of the shortcuts of the analysis, so that an
-error in either shows as a difference. Values that are not finite are stored as null and met by no goal.
+This is an oracle for the study analysis, so it follows the definitions without shortcuts.
+Non-finite values are stored as null and never meet a goal.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
-Place = tuple[str, int, int]
+SearchId = tuple[str, int, int]
 
 
 @dataclass(kw_only=True)
@@ -44,7 +44,7 @@ class RawTrial:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Derived:
+class DerivedSearch:
     """S of one search for one goal.
 
     Args:
@@ -53,7 +53,7 @@ class Derived:
         winner: the trial's id.
         end: the search's last step that counts.
         is_short: too few feasible trials were found.
-        best: the feasible trials that crossed by the end, first first: (crossing, id).
+        best: the feasible trials that crossed by the end, earliest first: (crossing, id).
         drawn: (unit, had diverged by the end) of every trial on file.
     """
 
@@ -66,15 +66,15 @@ class Derived:
     drawn: Sequence[tuple[Sequence[float], bool]]
 
 
-def read_rows(directory: Path) -> dict[Place, dict[int, RawTrial]]:
-    """Every search's trials, each with the attempt of its newest row."""
+def read_rows(directory: Path) -> dict[SearchId, dict[int, RawTrial]]:
+    """Read each search's trials, keeping the latest attempt of each."""
     rows: list[dict[str, Any]] = []
     for path in sorted((directory / "rows").glob("*.jsonl")):
         whole = path.read_bytes()
         for line in whole[: whole.rfind(b"\n") + 1].splitlines():
             rows.append(json.loads(line))
-    places: dict[str, Place] = {}
-    found: dict[Place, dict[int, RawTrial]] = {}
+    places: dict[str, SearchId] = {}
+    found: dict[SearchId, dict[int, RawTrial]] = {}
     for row in rows:
         if row["kind"] == "trial":
             place = (row["curve"], row["global_batch"], row["repeat"])
@@ -102,7 +102,7 @@ def read_rows(directory: Path) -> dict[Place, dict[int, RawTrial]]:
     return found
 
 
-def grid_of(spec: Mapping[str, Any]) -> list[int]:
+def build_grid(spec: Mapping[str, Any]) -> list[int]:
     """The evaluation steps of a study up to its budget."""
     ratio, stride = Fraction(repr(spec["grid"]["ratio"])), spec["grid"]["stride"]
     points, point = [0], 0
@@ -120,9 +120,9 @@ def derive(
     metric: str,
     goal: float,
     hardest: float,
-) -> Derived:
-    """S of one search by the words of its definition."""
-    budget, grid = spec["budget"], grid_of(spec)
+) -> DerivedSearch:
+    """Compute S for one search from its definition."""
+    budget, grid = spec["budget"], build_grid(spec)
     needed = budget["trials"]
     steps, _, short = _first(_events(trials, metric, hardest, grid[-1]), needed)
     end = grid[-1]
@@ -139,7 +139,7 @@ def derive(
         if crossing < diverged and crossing <= end and not _infeasible(events[i], at)
     ]
     earlier = [point for point in grid if steps is not None and point < steps]
-    return Derived(
+    return DerivedSearch(
         steps=steps,
         previous=earlier[-1] if earlier else None,
         winner=winner,
@@ -198,14 +198,13 @@ def _first(events: Mapping[int, Event], needed: int) -> tuple[int | None, int | 
 
 
 def effective(parameters: Mapping[str, float]) -> float:
-    """lr / (1 - momentum)."""
     return parameters["lr"] / (1 - parameters.get("momentum", 0.0))
 
 
 def best_rate(
-    searches: Sequence[Derived], trials: Sequence[Mapping[int, RawTrial]], count: int = 5
+    searches: Sequence[DerivedSearch], trials: Sequence[Mapping[int, RawTrial]], count: int = 5
 ) -> float | None:
-    """Geometric mean of the effective learning rate over the first crossers of all repeats."""
+    """Return the geometric mean effective learning rate of the fastest trials across repeats."""
     ranked = sorted(
         (crossing, repeat, i)
         for repeat, search in enumerate(searches)
@@ -240,14 +239,14 @@ def log_likelihood(
     sigma: float,
     train_samples: int | None,
 ) -> float:
-    """Of searches (B, step before, S), with S infinite and the step before the end where censored."""
+    """Return the log-likelihood of (B, previous step, S) points; censored ones are (B, end, inf)."""
     inverse = 0.0 if train_samples is None else 1 / train_samples
     total = 0.0
     for batch, above, upto in points:
         mean = math.log(s_min) + math.log1p(b_crit * (1 / batch - inverse))
         high = math.inf if math.isinf(upto) else (math.log(upto) - mean) / sigma
         low = -math.inf if above <= 0 else (math.log(above) - mean) / sigma
-        # In the tail where the difference keeps its digits.
+        # Use the lower tail to avoid cancellation.
         if low > 0:
             low, high = -high, -low
         total += math.log(max(_normal(high) - _normal(low), 1e-300))
@@ -258,12 +257,12 @@ def _normal(z: float) -> float:
     return 0.5 * math.erfc(-z / math.sqrt(2))
 
 
-def climb(
+def maximize_likelihood(
     points: Sequence[tuple[int, float, float]],
     train_samples: int | None,
     least_sigma: float,
 ) -> tuple[float, float, float, float]:
-    """(log-likelihood, S_min, B_crit, sigma) by pattern search from a grid of starts."""
+    """Maximize the likelihood by pattern search. Return (log-likelihood, S_min, B_crit, sigma)."""
     reached = [p for p in points if not math.isinf(p[2])]
     level = min(p[2] for p in reached)
 

@@ -1,4 +1,4 @@
-"""The studies on digits that the claims rest on: what is measured, and how it is carried out and read."""
+"""Define, run and analyze the digits studies."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TextIO
 
-from shoal.reproduce.side_by_side import usable_cores
+from shoal._support.cpu import available_cpus
 from shoal.study import Budget, CurveSpec, Goal, Log, ReverseLog, Space, StudySpec
 from shoal.study.analysis.boundaries import Place, recenter
 from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parameters, settings_of
@@ -40,7 +40,7 @@ def _curves(*names: str) -> dict[str, CurveSpec]:
 
 
 def digits_spec(*, repeats: int = 5) -> StudySpec:
-    """SGD, heavy ball and Nesterov at every power of two from 1 to the full batch; three goals."""
+    """Define the main study: three optimizers and three goals, from B = 1 to the full batch."""
     return StudySpec(
         name="digits",
         workload="digits_mlp",
@@ -54,7 +54,7 @@ def digits_spec(*, repeats: int = 5) -> StudySpec:
 
 
 def full_spec(*, repeats: int = 3) -> StudySpec:
-    """Heavy ball with every trial trained to 1,000 steps: what a budget buys, and the training error."""
+    """Define the budget study: heavy ball, with every trial trained for 1,000 steps."""
     return StudySpec(
         name="digits-full",
         workload="digits_mlp",
@@ -68,7 +68,7 @@ def full_spec(*, repeats: int = 3) -> StudySpec:
 
 
 def quick_spec() -> StudySpec:
-    """One small search per point, stopped at the goal: a smoke test of the study itself."""
+    """Define the smoke test: one small search per point, stopped at the goal."""
     return StudySpec(
         name="digits-quick",
         workload="digits_mlp",
@@ -82,15 +82,8 @@ def quick_spec() -> StudySpec:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Measured:
-    """A study that was carried out.
-
-    Args:
-        spec: what was asked.
-        directory: where it lies.
-        tables: what was measured.
-        analysis: what it says.
-    """
+class AnalyzedStudy:
+    """A study with its measurements and analysis."""
 
     spec: StudySpec
     directory: Path
@@ -98,25 +91,15 @@ class Measured:
     analysis: StudyAnalysis
 
 
-def carry_out(spec: StudySpec, directory: Path, stream: TextIO = sys.stderr) -> Measured:
-    """Run a study to its end, or go on with it, and analyse it.
-
-    Args:
-        spec: the study.
-        directory: its own; what is there already is not run again.
-        stream: where progress goes.
-
-    Raises:
-        RunnersStopped: it was interrupted; all that was measured is kept.
-    """
+def run_and_analyze(spec: StudySpec, directory: Path, stream: TextIO = sys.stderr) -> AnalyzedStudy:
+    """Run or resume a study and analyze it. An interrupted study keeps its measurements."""
     with Onlooker(stream) as onlooker:
-        run_study(spec, directory, processes=usable_cores(), confirm_seeds=0, look=onlooker.look)
-    return measured(spec, directory, read_study(directory))
+        run_study(spec, directory, processes=available_cpus(), confirm_seeds=0, look=onlooker.look)
+    return analyze_tables(spec, directory, read_study(directory))
 
 
-def measured(spec: StudySpec, directory: Path, tables: StudyTables) -> Measured:
-    """The analysis of what lies in memory."""
-    return Measured(
+def analyze_tables(spec: StudySpec, directory: Path, tables: StudyTables) -> AnalyzedStudy:
+    return AnalyzedStudy(
         spec=spec,
         directory=directory,
         tables=tables,
@@ -131,7 +114,7 @@ def measured(spec: StudySpec, directory: Path, tables: StudyTables) -> Measured:
 
 
 def at_boundary(analysis: StudyAnalysis) -> list[tuple[str, int]]:
-    """Curves and batches whose best settings lie at the edge of their range, for the hardest goal."""
+    """List the (curve, batch) points whose optimum for the hardest goal is at a boundary."""
     return sorted(
         place
         for place, edges in analysis.main.edges.items()
@@ -139,11 +122,11 @@ def at_boundary(analysis: StudyAnalysis) -> list[tuple[str, int]]:
     )
 
 
-def recentred(first: Measured) -> StudySpec | None:
-    """The study with moved ranges at the batches at an edge, and no others; None where there is none.
+def recenter_spec(first: AnalyzedStudy) -> StudySpec | None:
+    """Define a follow-up study with recentered ranges, or return None if none is needed.
 
-    A study has one list of batches for all its curves, so a curve is measured again at every batch of
-    the list; :func:`merged` takes only those that were at an edge.
+    All curves of a study share its batch sizes, so the follow-up may repeat extra points. Only the
+    boundary points are merged back.
     """
     places = at_boundary(first.analysis)
     spaces: dict[str, dict[int, Space]] = {}
@@ -165,8 +148,10 @@ def recentred(first: Measured) -> StudySpec | None:
     )
 
 
-def merged(first: Measured, again: Measured, places: Sequence[tuple[str, int]]) -> Measured:
-    """The first study with the searches of ``places`` taken from the recentred one."""
+def merge_recentered(
+    first: AnalyzedStudy, again: AnalyzedStudy, places: Sequence[tuple[str, int]]
+) -> AnalyzedStudy:
+    """Replace the searches at ``places`` with those of the recentered study."""
     taken = set(places)
 
     def chosen(key: SearchKey) -> SearchData:
@@ -174,11 +159,11 @@ def merged(first: Measured, again: Measured, places: Sequence[tuple[str, int]]) 
         return source.tables[key]
 
     tables = StudyTables.of([chosen(key) for key in first.spec.searches()], first.tables.spec)
-    return measured(first.spec, first.directory, tables)
+    return analyze_tables(first.spec, first.directory, tables)
 
 
-def steps_of(analysis: StudyAnalysis, curve: str, goal: int = 0) -> Mapping[int, float]:
-    """Geometric mean of S by batch, where every search of the batch reached the goal."""
+def mean_steps(analysis: StudyAnalysis, curve: str, goal: int = 0) -> Mapping[int, float]:
+    """Return the geometric mean of S at each batch size where all searches reached the goal."""
     return {
         cell.global_batch: cell.centre
         for cell in analysis.goals[goal].cells_of(curve)

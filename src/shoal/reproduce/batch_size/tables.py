@@ -1,38 +1,42 @@
-"""Tables and words of ``shoal reproduce batch-size``."""
+"""Tables and caveats of the batch-size reproduction."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
+from shoal.reproduce.batch_size.budgets import RepeatSummary
 from shoal.reproduce.batch_size.criteria import C9_ARGUED
-from shoal.reproduce.batch_size.full import Spread
-from shoal.reproduce.result import Cell, Table
+from shoal.reproduce.result import ResultTable, TableCell
 from shoal.study.analysis.budgets import Unit
 from shoal.study.analysis.results import StudyAnalysis
 
 CHOICES = (
-    "An evaluation grid of every step to 40 and then 5 % apart, one for all batch sizes: S is a crossing on "
-    "that grid, so it is known to 5 % only, and below 20 steps not well at all.",
-    "Feasible means not diverged by S, the most an early stop can know; the paper's trials must not diverge "
-    "within the whole budget. A trial has diverged when its loss is not finite or ten times that of step 0.",
-    "Five searches per point, each with its own scrambled Halton points; 40 feasible trials where the paper "
-    "has 100. The paper shows one search per point.",
-    "The split of the digits, 1,024 / 386 / 387, is ours. 386 validation samples are few: exchanging them for "
-    "the test set changed S by a quarter to two fifths in a pilot.",
+    "All batch sizes share one evaluation grid: every step up to 40, then steps 5 % apart. S "
+    "therefore has a resolution of 5 %, and is coarser below 20 steps.",
+    "A trial is feasible if it has not diverged by step S, because searches stop early. The "
+    "paper requires this for the whole budget. A trial has diverged when its loss is not "
+    "finite or ten times its initial loss.",
+    "Each point has five searches of 40 feasible trials, each with its own scrambled Halton "
+    "sequence. The paper uses one search of 100 trials.",
+    "We split the digits 1,024 / 386 / 387. The validation set is small: swapping it with the "
+    "test set changed S by 25 to 40 % in a pilot.",
     C9_ARGUED,
 )
 
 CAVEATS = (
-    "A small MLP on 1,797 images: sizes of effects say nothing about real networks. Nothing here tests label "
-    "smoothing, data size beyond Fashion-MNIST, or Transformers.",
-    "S is the best of many trials: its luck is part of it. What a later run takes is 1.3 to 1.5 times as "
-    "much; `shoal study run` measures that with fresh seeds, this command does not.",
-    "Steps are not seconds. A plateau in steps says only that more workers cannot help.",
+    "P9 and C6 are borderline: their verdicts differ between machines.",
+    "The model is a small MLP on 1,797 images, so effect sizes do not transfer to large "
+    "networks. Label smoothing, datasets larger than Fashion-MNIST and Transformers are not "
+    "tested.",
+    "S is the minimum over many trials and is therefore optimistic. A rerun takes 1.3 to 1.5 "
+    "times as many steps. `shoal study run` measures this with fresh seeds; this command does "
+    "not.",
+    "The results count steps, not time. A plateau shows only that more workers cannot help.",
 )
 
 
-def steps_table(analysis: StudyAnalysis, title: str) -> Table:
-    """S at every batch and curve, for the hardest goal."""
+def steps_table(analysis: StudyAnalysis, title: str) -> ResultTable:
+    """Tabulate S for the hardest goal."""
     goal = analysis.main
     rates = {(o.curve, o.global_batch): o.effective_lr for o in goal.optima}
     batches = sorted({cell.global_batch for cell in goal.cells})
@@ -40,9 +44,9 @@ def steps_table(analysis: StudyAnalysis, title: str) -> Table:
     for curve in goal.curves:
         name = curve.replace("_", " ")
         columns += [name, "range", "effective lr"]
-    rows: list[tuple[Cell, ...]] = []
+    rows: list[tuple[TableCell, ...]] = []
     for batch in batches:
-        row: list[Cell] = [str(batch)]
+        row: list[TableCell] = [str(batch)]
         for curve in goal.curves:
             cell = next((c for c in goal.cells_of(curve) if c.global_batch == batch), None)
             if cell is None:
@@ -54,13 +58,13 @@ def steps_table(analysis: StudyAnalysis, title: str) -> Table:
             row += [centre, spread.strip(), rates.get((curve, batch))]
         rows.append(tuple(row))
     fits = "; ".join(_fit_words(analysis, curve) for curve in goal.curves)
-    return Table(
+    return ResultTable(
         title=title,
         columns=tuple(columns),
         rows=tuple(rows),
         note=(
-            f"Steps to {goal.goal.metric} < {goal.goal.value:g}, geometric mean of the searches. Range: over "
-            f"the searches; > a search that had not reached it by then. {fits}."
+            f"Steps to {goal.goal.metric} < {goal.goal.value:g}: geometric mean and range over "
+            f"searches. '>' marks a search that had not reached the goal by that step. {fits}."
         ),
     )
 
@@ -79,8 +83,8 @@ def _fit_words(analysis: StudyAnalysis, curve: str) -> str:
     )
 
 
-def budgets_table(table: Mapping[tuple[Unit, int], Spread]) -> Table:
-    """Best error under every budget, by batch."""
+def budgets_table(table: Mapping[tuple[Unit, int], RepeatSummary]) -> ResultTable:
+    """Tabulate the best error by budget and batch size."""
     batches = sorted({batch for spread in table.values() for batch in spread.means})
     rows = tuple(
         (
@@ -90,8 +94,8 @@ def budgets_table(table: Mapping[tuple[Unit, int], Spread]) -> Table:
         )
         for (unit, budget), spread in table.items()
     )
-    return Table(
-        title="Digits, heavy ball: best validation cross entropy a budget buys",
+    return ResultTable(
+        title="Digits, heavy ball: best validation cross entropy within a budget",
         columns=("budget", *(str(b) for b in batches), "sd"),
         rows=rows,
         note="Mean over the searches of the best of 40 trials; sd of one search, pooled over B.",

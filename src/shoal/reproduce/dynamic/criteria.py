@@ -1,9 +1,7 @@
-"""What has to come out for each claim, fixed before anything runs, and the judges that apply it.
+"""Registered claims and pass criteria for Lin et al. 2019.
 
-T1-T6 and D1-D4 are the pass criteria of sections 6.2 and 6.3 of the notes on Dynamic Mini-batch
-SGD, unchanged. Q1, Q3 and Q4 apply the criteria of D1, D3 and D4 to the few seeds of ``--quick``;
-they are a smoke test and never stand for D1-D4. L1-L4 are ours, for the Fashion-MNIST runs behind
-``--long``.
+T1-T6 use a noisy quadratic, D1-D4 the digits, and L1-L4 Fashion-MNIST. Q1, Q3 and Q4 are smoke
+tests that apply the D criteria to the four seeds of ``--quick``.
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.reproduce.claims import Claim, Statement
+from shoal.reproduce.result import ClaimResult, ClaimSpec
 
 Array = NDArray[np.float64]
 
@@ -33,46 +31,46 @@ SPIKE_RATIO_AT_MOST = 0.5
 SHORT_RUN_GAP_POINTS = 20.0
 LONG_SEEDS_NEEDED = 3
 
-T1 = Statement(
+T1 = ClaimSpec(
     id="T1",
     claim="At a change 1x to 16x, raising the learning rate at once makes the loss jump.",
     criterion="noisy quadratic, peak / loss before, linear at once: at least 7",
 )
-T2 = Statement(
+T2 = ClaimSpec(
     id="T2",
     claim="A ramp of 8 steps removes the jump of 1x to 16x only in part.",
     criterion="noisy quadratic, peak / loss before, T=8: between 2 and 3.5",
 )
-T3 = Statement(
+T3 = ClaimSpec(
     id="T3",
     claim="A ramp of 8r steps removes the jump of 1x to 16x.",
     criterion="noisy quadratic, peak / loss before, T=8r: at most 1.05",
 )
-T4 = Statement(
+T4 = ClaimSpec(
     id="T4",
     claim="The first step at once multiplies the update's variance by k^2 mu^2 + k (1 - mu^2).",
     criterion="noisy quadratic, k = 16, mu = 0.9: within 2 % of 210.4",
 )
-T5 = Statement(
+T5 = ClaimSpec(
     id="T5",
     claim="At a change 16x to 1x, dropping the learning rate at once does no harm.",
     criterion="noisy quadratic, peak / loss before, 16 to 1 at once: at most 1.01",
 )
-T6 = Statement(
+T6 = ClaimSpec(
     id="T6",
     claim="At a change 16x to 1x, a symmetric ramp down over 128 steps is harmful.",
     criterion="noisy quadratic, peak / loss before, 16 to 1 over T=128: at least 10",
 )
-TIER1 = (T1, T2, T3, T4, T5, T6)
+QUADRATIC = (T1, T2, T3, T4, T5, T6)
 
 _SETTING = "digits, 1x and 16x alternating every 2 epochs, lr 0.02, paired by seed"
 
-D1 = Statement(
+D1 = ClaimSpec(
     id="D1",
     claim="With Dynamic the accuracy of the static small batch is kept.",
     criterion=f"{_SETTING}, 16 seeds: mean accuracy of Dynamic >= static 1x - 0.5 points",
 )
-D2 = Statement(
+D2 = ClaimSpec(
     id="D2",
     claim="Dynamic is more accurate than linear scaling at once.",
     criterion=(
@@ -80,12 +78,12 @@ D2 = Statement(
         "of 16 seeds"
     ),
 )
-D3 = Statement(
+D3 = ClaimSpec(
     id="D3",
     claim="Dynamic at least halves the loss spike after a scale-out.",
     criterion=f"{_SETTING}, 16 seeds: mean spike of Dynamic <= 0.5 x that of linear at once",
 )
-D4 = Statement(
+D4 = ClaimSpec(
     id="D4",
     claim="Without scaling the learning rate, a large batch does not train in few epochs.",
     criterion=(
@@ -93,13 +91,13 @@ D4 = Statement(
         "without scaling by at least 20 points"
     ),
 )
-TIER2 = (D1, D2, D3, D4)
+DIGITS = (D1, D2, D3, D4)
 
 
-def _smoke(statement: Statement, id: str) -> Statement:
-    return Statement(
+def _smoke(statement: ClaimSpec, id: str) -> ClaimSpec:
+    return ClaimSpec(
         id=id,
-        claim=f"Smoke test of {statement.id}, too few seeds to stand for it: {statement.claim}",
+        claim=f"Smoke test of {statement.id}, with too few seeds to establish it: {statement.claim}",
         criterion=statement.criterion.replace("16 seeds", "4 seeds"),
     )
 
@@ -110,22 +108,22 @@ QUICK = (Q1, Q3, Q4)
 _DRAWN = "Fashion-MNIST CNN, workers drawn from 1-16 every 2 epochs, at least 3 seeds"
 _TRACE = "Fashion-MNIST CNN, workers after a synthetic spot trace, at least 3 seeds"
 
-L1 = Statement(
+L1 = ClaimSpec(
     id="L1",
     claim="With drawn worker counts Dynamic keeps the accuracy of the static small batch.",
     criterion=f"{_DRAWN}: mean accuracy of Dynamic >= static 1x - 0.5 points",
 )
-L2 = Statement(
+L2 = ClaimSpec(
     id="L2",
     claim="With drawn worker counts Dynamic at least halves the loss spike of linear at once.",
     criterion=f"{_DRAWN}: mean spike of Dynamic <= 0.5 x that of linear at once",
 )
-L3 = Statement(
+L3 = ClaimSpec(
     id="L3",
     claim="Under a spot-like trace Dynamic keeps the accuracy of the static small batch.",
     criterion=f"{_TRACE}: mean accuracy of Dynamic >= static 1x - 0.5 points",
 )
-L4 = Statement(
+L4 = ClaimSpec(
     id="L4",
     claim="Under a spot-like trace Dynamic at least halves the loss spike of linear at once.",
     criterion=f"{_TRACE}: mean spike of Dynamic <= 0.5 x that of linear at once",
@@ -135,7 +133,7 @@ LONG = (L1, L2, L3, L4)
 
 @dataclass(frozen=True, kw_only=True)
 class QuadraticPeaks:
-    """What the noisy quadratic gave for the claims T1-T6.
+    """The noisy-quadratic measurements for T1-T6.
 
     Args:
         linear: peak / loss before, 1 to 16 at once.
@@ -164,8 +162,8 @@ class QuadraticPeaks:
         return self.ratio**2 * squared + self.ratio * (1 - squared)
 
 
-def judge_tier1(peaks: QuadraticPeaks) -> tuple[Claim, ...]:
-    """T1-T6 from the peaks."""
+def judge_quadratic(peaks: QuadraticPeaks) -> tuple[ClaimResult, ...]:
+    """Judge T1-T6."""
     expected = peaks.update_variance_expected
     off = abs(peaks.update_variance / expected - 1)
     low, high = T8_PEAK_BETWEEN
@@ -184,7 +182,7 @@ def judge_tier1(peaks: QuadraticPeaks) -> tuple[Claim, ...]:
 
 @dataclass(frozen=True, kw_only=True)
 class PairedRuns:
-    """Per seed, in the same order everywhere, what the claims D1-D4 compare.
+    """The measurements for D1-D4, with one entry per seed.
 
     Args:
         seeds: the seeds.
@@ -207,26 +205,28 @@ class PairedRuns:
     short_none: Array
 
 
-def judge_tier2(runs: PairedRuns) -> tuple[Claim, ...]:
-    """D1-D4 where there are 16 seeds; otherwise D1-D4 as not run, then Q1, Q3 and Q4."""
+def judge_digits(runs: PairedRuns) -> tuple[ClaimResult, ...]:
+    """Judge D1-D4, or Q1, Q3 and Q4 if there are fewer than 16 seeds."""
     seeds = tuple(runs.seeds)
     if len(seeds) >= SEEDS_NEEDED:
         return (
-            judge_kept(D1, seeds, runs.static, runs.dynamic),
+            judge_accuracy(D1, seeds, runs.static, runs.dynamic),
             _judge_gap(runs),
             judge_spike(D3, seeds, runs.linear_spike, runs.dynamic_spike),
             _judge_short(D4, runs),
         )
     return (
-        *(statement.not_run() for statement in TIER2),
-        judge_kept(Q1, seeds, runs.static, runs.dynamic),
+        *(statement.not_run() for statement in DIGITS),
+        judge_accuracy(Q1, seeds, runs.static, runs.dynamic),
         judge_spike(Q3, seeds, runs.linear_spike, runs.dynamic_spike),
         _judge_short(Q4, runs),
     )
 
 
-def judge_kept(statement: Statement, seeds: Sequence[int], static: Array, dynamic: Array) -> Claim:
-    """Whether the mean accuracy of Dynamic is at most 0.5 points below the static run's."""
+def judge_accuracy(
+    statement: ClaimSpec, seeds: Sequence[int], static: Array, dynamic: Array
+) -> ClaimResult:
+    """Check that Dynamic's mean accuracy is at most 0.5 points below the static run's."""
     difference = _difference(dynamic, static)
     return statement.judge(
         holds=difference >= -STATIC_MARGIN_POINTS,
@@ -239,12 +239,10 @@ def judge_kept(statement: Statement, seeds: Sequence[int], static: Array, dynami
     )
 
 
-def judge_spike(statement: Statement, seeds: Sequence[int], linear: Array, dynamic: Array) -> Claim:
-    """Whether the mean spike of Dynamic is at most half that of linear scaling at once.
-
-    A linear run that diverged has an infinite spike: any finite one is below half of it. An
-    infinite spike of Dynamic never meets the criterion.
-    """
+def judge_spike(
+    statement: ClaimSpec, seeds: Sequence[int], linear: Array, dynamic: Array
+) -> ClaimResult:
+    """Check that Dynamic's mean spike is finite and at most half that of immediate linear scaling."""
     dynamic_mean, linear_mean = float(dynamic.mean()), float(linear.mean())
     holds = np.isfinite(dynamic_mean) and dynamic_mean <= SPIKE_RATIO_AT_MOST * linear_mean
     ratio = dynamic_mean / linear_mean if linear_mean > 0 else float("nan")
@@ -255,7 +253,7 @@ def judge_spike(statement: Statement, seeds: Sequence[int], linear: Array, dynam
     )
 
 
-def _judge_gap(runs: PairedRuns) -> Claim:
+def _judge_gap(runs: PairedRuns) -> ClaimResult:
     difference = _difference(runs.dynamic, runs.linear)
     better = int((runs.dynamic > runs.linear + 1e-9).sum())
     worse = int((runs.dynamic < runs.linear - 1e-9).sum())
@@ -274,7 +272,7 @@ def _judge_gap(runs: PairedRuns) -> Claim:
     )
 
 
-def _judge_short(statement: Statement, runs: PairedRuns) -> Claim:
+def _judge_short(statement: ClaimSpec, runs: PairedRuns) -> ClaimResult:
     difference = _difference(runs.short_linear, runs.short_none)
     return statement.judge(
         holds=difference >= SHORT_RUN_GAP_POINTS,

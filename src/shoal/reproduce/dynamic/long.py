@@ -1,8 +1,7 @@
-"""The long experiment: Fashion-MNIST, a small CNN, drawn and trace-driven numbers of workers."""
+"""L1-L4: a small CNN on Fashion-MNIST with random and trace-driven worker counts."""
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
@@ -16,8 +15,6 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from shoal.data import Order, image_task
-from shoal.reproduce.cells import Cells
-from shoal.reproduce.claims import Claim
 from shoal.reproduce.dynamic import spot_trace
 from shoal.reproduce.dynamic.criteria import (
     L1,
@@ -27,21 +24,26 @@ from shoal.reproduce.dynamic.criteria import (
     LONG,
     LONG_SEEDS_NEEDED,
     Array,
-    judge_kept,
+    judge_accuracy,
     judge_spike,
 )
-from shoal.reproduce.dynamic.pace import Pace
 from shoal.reproduce.dynamic.spikes import spikes
+from shoal.reproduce.dynamic.stepping import RateScheduler
+from shoal.reproduce.harness import (
+    ExperimentContext,
+)
+from shoal.reproduce.jobs import (
+    ResultCache,
+    TrainingJob,
+)
 from shoal.reproduce.problems.counter_rng import keyed_integers
 from shoal.reproduce.problems.fashion_cnn import SmallCNN, evaluate
-from shoal.reproduce.progress import Progress
-from shoal.reproduce.side_by_side import EnoughError, Job, SideBySide, Values
-from shoal.reproduce.stopping import stop_on_sigterm
+from shoal.reproduce.result import ClaimResult
 from shoal.scaling import Dynamic, Linear, schedules
 from shoal.scaling.base import Rule
 
 LONG_SEED_BASE = 83_000
-MOST_WORKERS = 16
+MAX_WORKERS = 16
 _WORKERS_STREAM = 7
 
 # Workers at a step, as a function of (seed, epoch, step).
@@ -49,18 +51,13 @@ Availability = Callable[[int, int, int], int]
 
 
 @dataclass(frozen=True, kw_only=True)
-class LongSettings:
-    """Everything that decides the numbers of a cell besides its own name.
+class DynamicLongSettings:
+    """Settings shared by all runs. The field names are part of the cache key.
 
-    Args:
-        seeds: one run of each method for each.
-        epochs: full passes over the training samples.
-        block_epochs: how long a drawn number of workers stays.
-        worker_samples: samples per worker and step.
-        lr: base learning rate, for one worker.
-        warmup_epochs: linear warm-up from 0.
-        momentum: of SGD.
-        weight_decay: of SGD, coupled.
+    Attributes:
+        block_epochs: epochs between random changes of the worker count.
+        worker_samples: the local batch.
+        lr: base learning rate for one worker.
     """
 
     seeds: tuple[int, ...] = (LONG_SEED_BASE, LONG_SEED_BASE + 1, LONG_SEED_BASE + 2)
@@ -74,15 +71,8 @@ class LongSettings:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Images:
-    """Fashion-MNIST, normalised by its training part.
-
-    Args:
-        train: shape (samples, 1, 28, 28).
-        train_labels: shape (samples,).
-        test: shape (samples, 1, 28, 28).
-        test_labels: shape (samples,).
-    """
+class FashionImages:
+    """Standardized images of shape (samples, 1, 28, 28) with their labels."""
 
     train: Tensor
     train_labels: Tensor
@@ -91,15 +81,15 @@ class Images:
 
 
 @cache
-def load_images() -> Images:
-    """The 55,000 training and 10,000 test samples; the validation part is not used. Read once in a process.
+def load_images() -> FashionImages:
+    """Load the 55,000 training and 10,000 test images.
 
     Raises:
-        DataMissing: Fashion-MNIST cannot be had here.
-        UsageError: its files are damaged.
+        DataMissing: Fashion-MNIST is unavailable.
+        UsageError: its files are corrupt.
     """
     task = image_task("fashion-mnist")
-    return Images(
+    return FashionImages(
         train=task.train[0],
         train_labels=task.train[1],
         test=task.test[0],
@@ -108,14 +98,8 @@ def load_images() -> Images:
 
 
 @dataclass(frozen=True, kw_only=True)
-class LongCell:
-    """One training run.
-
-    Args:
-        scenario: ``static``, ``drawn`` or ``trace``.
-        method: ``1x``, ``linear at once`` or ``dynamic``.
-        seed: of weights, order and draws.
-    """
+class FashionRun:
+    """One training run. ``scenario`` is ``static``, ``drawn`` or ``trace``."""
 
     scenario: str
     method: str
@@ -123,12 +107,11 @@ class LongCell:
 
     @property
     def name(self) -> str:
-        """Its file name without the suffix."""
         return f"{self.scenario}-{self.method.replace(' ', '-')}-{self.seed}"
 
 
-def cells(settings: LongSettings) -> tuple[LongCell, ...]:
-    """All runs, seed by seed, so that an unfinished experiment has whole seeds first."""
+def list_runs(settings: DynamicLongSettings) -> tuple[FashionRun, ...]:
+    """List all runs by seed, so that an interrupted experiment has complete seeds."""
     kinds = (
         ("static", "1x"),
         ("drawn", "linear at once"),
@@ -137,18 +120,18 @@ def cells(settings: LongSettings) -> tuple[LongCell, ...]:
         ("trace", "dynamic"),
     )
     return tuple(
-        LongCell(scenario=scenario, method=method, seed=seed)
+        FashionRun(scenario=scenario, method=method, seed=seed)
         for seed in settings.seeds
         for scenario, method in kinds
     )
 
 
-def availability(scenario: str, settings: LongSettings) -> Availability:
-    """How many workers there are, for a scenario."""
+def availability(scenario: str, settings: DynamicLongSettings) -> Availability:
+    """Return a scenario's worker count function."""
 
     def drawn(seed: int, epoch: int, step: int) -> int:
         block = np.array([epoch // settings.block_epochs], dtype=np.int64)
-        return 1 + int(keyed_integers(seed, _WORKERS_STREAM, block, bound=MOST_WORKERS)[0])
+        return 1 + int(keyed_integers(seed, _WORKERS_STREAM, block, bound=MAX_WORKERS)[0])
 
     if scenario == "drawn":
         return drawn
@@ -157,27 +140,18 @@ def availability(scenario: str, settings: LongSettings) -> Availability:
     return lambda seed, epoch, step: 1
 
 
-def rule_of(method: str, settings: LongSettings) -> Rule[Any]:
-    """The scaling rule of a method; a static run at one worker never leaves its reference batch."""
+def make_rule(method: str, settings: DynamicLongSettings) -> Rule[Any]:
     if method == "dynamic":
         return Dynamic(reference_batch=settings.worker_samples)
     return Linear(reference_batch=settings.worker_samples)
 
 
-def run_cell(cell: LongCell, settings: LongSettings) -> dict[str, object]:
-    """Train one cell and score it.
-
-    Args:
-        cell: which one.
-        settings: what all cells have in common.
-
-    Returns:
-        Test accuracy, test loss, spike, the workers of each stretch, steps and seconds.
-    """
+def train_and_evaluate(run: FashionRun, settings: DynamicLongSettings) -> dict[str, object]:
+    """Train and evaluate one model."""
     started = time.perf_counter()
     images = load_images()
-    model = SmallCNN(cell.seed)
-    losses, batches = _train(model, cell, settings, images)
+    model = SmallCNN(run.seed)
+    losses, batches = _train(model, run, settings, images)
     accuracy, test_loss = evaluate(model, images.test, images.test_labels)
     return {
         "accuracy": accuracy,
@@ -191,20 +165,20 @@ def run_cell(cell: LongCell, settings: LongSettings) -> dict[str, object]:
 
 def _train(
     model: SmallCNN,
-    cell: LongCell,
-    settings: LongSettings,
-    images: Images,
+    run: FashionRun,
+    settings: DynamicLongSettings,
+    images: FashionImages,
 ) -> tuple[Array, NDArray[np.int64]]:
-    """Train ``model`` in place; the loss and the nominal global batch of every step."""
+    """Train ``model`` and return the loss and nominal global batch of every step."""
     count = len(images.train_labels)
-    workers = availability(cell.scenario, settings)
+    workers = availability(run.scenario, settings)
     schedule = schedules.cosine(warmup_samples=settings.warmup_epochs * count)
-    pace = Pace(
-        rule_of(cell.method, settings),
+    scheduler = RateScheduler(
+        make_rule(run.method, settings),
         schedule.resolve(settings.epochs * count),
         momentum=settings.momentum,
         epoch_samples=count,
-        global_batch=workers(cell.seed, 0, 0) * settings.worker_samples,
+        global_batch=workers(run.seed, 0, 0) * settings.worker_samples,
     )
     optimizer = torch.optim.SGD(
         model.parameters(),
@@ -215,13 +189,13 @@ def _train(
     losses: list[Tensor] = []
     batches: list[int] = []
     for epoch in range(settings.epochs):
-        left = torch.from_numpy(Order(n=count, seed=cell.seed, epoch=epoch).take(0, count))
+        left = torch.from_numpy(Order(n=count, seed=run.seed, epoch=epoch).take(0, count))
         while len(left):
-            batch = workers(cell.seed, epoch, pace.step) * settings.worker_samples
+            batch = workers(run.seed, epoch, scheduler.step) * settings.worker_samples
             chosen, left = left[:batch], left[batch:]
             logits = model(images.train[chosen])
             loss = nn.functional.cross_entropy(logits, images.train_labels[chosen])
-            pace.take_step(
+            scheduler.take_step(
                 optimizer, loss, base_lr=settings.lr, global_batch=batch, samples=len(chosen)
             )
             losses.append(loss.detach())
@@ -235,8 +209,9 @@ def _stretches(workers: NDArray[np.int64]) -> list[list[int]]:
     return [[start, int(workers[start])] for start in starts]
 
 
-def cell_store(directory: Path, settings: LongSettings, images: Images) -> Cells:
-    """The files of finished cells under ``directory``."""
+def open_cache(
+    directory: Path, settings: DynamicLongSettings, images: FashionImages
+) -> ResultCache:
     known = asdict(settings) | {
         "train_samples": len(images.train_labels),
         "test_samples": len(images.test_labels),
@@ -244,70 +219,47 @@ def cell_store(directory: Path, settings: LongSettings, images: Images) -> Cells
         "trace_row_steps": spot_trace.ROW_STEPS,
     }
     known.pop("seeds")
-    return Cells(directory=directory, settings=known)
+    return ResultCache(directory=directory, settings=known)
 
 
 Finished = dict[str, Mapping[str, Any]]
 
 
-def run_long(
-    settings: LongSettings,
-    runs: SideBySide,
-    progress: Progress,
-    *,
-    most_cells: int | None = None,
-) -> Finished:
-    """Run the cells that are not finished yet, each kept as soon as it is.
-
-    Args:
-        settings: what all cells have in common.
-        runs: makes and keeps them.
-        progress: told of every cell, in cells.
-        most_cells: stop in order after so many new cells; None for all of them.
-
-    Returns:
-        The numbers of every finished cell, by its name; also after Ctrl-C or SIGTERM.
-    """
-    finished: Finished = {}
-
-    def told(job: Job, values: Values, is_new: bool) -> None:
-        finished[job.name] = values
-        if is_new:
-            progress.advance(1, job.name)
-            progress.finish_piece(f"{job.name}: {values['accuracy']:.2f} %")
-        else:
-            progress.skip(1)
-            progress.finish_piece(f"{job.name}: kept from an earlier call")
-
-    jobs = [Job(name=cell.name, run=partial(run_cell, cell, settings)) for cell in cells(settings)]
-    with contextlib.suppress(EnoughError, KeyboardInterrupt), stop_on_sigterm():
-        runs.finish(jobs, told, most=most_cells)
-    return finished
+def run_long(settings: DynamicLongSettings, context: ExperimentContext) -> Finished:
+    """Run the uncached jobs and return all finished results, even if interrupted."""
+    jobs = [
+        TrainingJob(name=run.name, run=partial(train_and_evaluate, run, settings))
+        for run in list_runs(settings)
+    ]
+    cache = open_cache(context.options.directory / "long", settings, load_images())
+    with context.resumable_jobs(cache, len(jobs)) as pool:
+        pool.run(jobs)
+    return pool.finished
 
 
-def judge_long(settings: LongSettings, finished: Finished) -> tuple[Claim, ...]:
-    """L1-L4 over the seeds of which all runs are finished; not run with fewer than 3 of them."""
-    whole = [
+def judge_long(settings: DynamicLongSettings, finished: Finished) -> tuple[ClaimResult, ...]:
+    """Judge L1-L4 if all runs of at least three seeds are finished."""
+    complete = [
         seed
         for seed in settings.seeds
-        if all(cell.name in finished for cell in cells(settings) if cell.seed == seed)
+        if all(run.name in finished for run in list_runs(settings) if run.seed == seed)
     ]
-    if len(whole) < LONG_SEEDS_NEEDED:
+    if len(complete) < LONG_SEEDS_NEEDED:
         return tuple(statement.not_run() for statement in LONG)
 
     def column(scenario: str, method: str, field: str) -> Array:
-        names = [LongCell(scenario=scenario, method=method, seed=seed).name for seed in whole]
+        names = [FashionRun(scenario=scenario, method=method, seed=seed).name for seed in complete]
         values = [finished[name][field] for name in names]
         return np.array([np.inf if value is None else value for value in values], dtype=np.float64)
 
     static = column("static", "1x", "accuracy")
-    judged: list[Claim] = []
+    judged: list[ClaimResult] = []
     for scenario, kept, spike in (("drawn", L1, L2), ("trace", L3, L4)):
         judged += [
-            judge_kept(kept, whole, static, column(scenario, "dynamic", "accuracy")),
+            judge_accuracy(kept, complete, static, column(scenario, "dynamic", "accuracy")),
             judge_spike(
                 spike,
-                whole,
+                complete,
                 column(scenario, "linear at once", "spike"),
                 column(scenario, "dynamic", "spike"),
             ),

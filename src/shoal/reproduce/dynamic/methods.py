@@ -1,4 +1,4 @@
-"""What is compared: a scaling rule, and how many workers there are in each epoch."""
+"""The compared methods: a scaling rule and a worker count for each epoch."""
 
 from __future__ import annotations
 
@@ -24,31 +24,21 @@ NO_PILOT = (None, None, None, None)
 
 
 def alternating(epoch: int) -> int:
-    """1 worker and 16 by turns, two epochs each, beginning with 1."""
+    """Alternate between 1 and 16 workers every two epochs."""
     return LARGE if epoch // BLOCK_EPOCHS % 2 else SMALL
 
 
 def always_small(epoch: int) -> int:
-    """1 worker."""
     return SMALL
 
 
 def always_large(epoch: int) -> int:
-    """16 workers."""
     return LARGE
 
 
 @dataclass(frozen=True, kw_only=True)
-class Method:
-    """One row of a comparison.
-
-    Args:
-        name: as it stands in the tables.
-        rule: makes the scaling rule.
-        workers: how many there are in an epoch.
-        pilot: test accuracy in percent and its sd, test loss and spike in the pilot run;
-            None where it has none.
-    """
+class ScalingMethod:
+    """A compared method. ``pilot`` holds the pilot's accuracy (%), its sd, test loss and spike."""
 
     name: str
     rule: Callable[[], Rule[Any]]
@@ -85,69 +75,69 @@ def _legw() -> Rule[Any]:
 
 
 METHODS = (
-    Method(
+    ScalingMethod(
         name=STATIC,
         rule=_linear(),
         workers=always_small,
         pilot=(97.33, 0.59, 0.086, None),
     ),
-    Method(
+    ScalingMethod(
         name=STATIC_LARGE,
         rule=_linear(),
         workers=always_large,
         pilot=(97.14, 0.71, 0.095, None),
     ),
-    Method(
+    ScalingMethod(
         name=LINEAR,
         rule=_linear(),
         workers=alternating,
         pilot=(95.76, 1.29, 0.141, 0.724),
     ),
-    Method(
+    ScalingMethod(
         name="T=8 up, drop at once",
         rule=_dynamic(8),
         workers=alternating,
         pilot=(97.31, 0.66, 0.094, 0.296),
     ),
-    Method(
+    ScalingMethod(
         name="T=8 symmetric",
         rule=_dynamic(8, "ramp"),
         workers=alternating,
         pilot=(96.77, 0.88, 0.102, 0.306),
     ),
-    Method(
+    ScalingMethod(
         name=DYNAMIC,
         rule=_dynamic(),
         workers=alternating,
         pilot=(97.26, 0.65, 0.080, 0.098),
     ),
-    Method(
+    ScalingMethod(
         name="T=8r literal (also down)",
         rule=_dynamic("8r", "ramp"),
         workers=alternating,
         pilot=(97.50, 0.73, 0.082, 0.093),
     ),
-    Method(
+    ScalingMethod(
         name="noise-matched",
         rule=_noise_matched,
         workers=alternating,
         pilot=(97.36, 0.61, 0.090, 0.216),
     ),
-    Method(
+    ScalingMethod(
         name="linear, no momentum correction (v-form)",
         rule=_linear(momentum_correction=False),
         workers=alternating,
         pilot=(97.40, 0.86, 0.091, 0.093),
     ),
-    Method(
+    ScalingMethod(
         name="square root",
         rule=_square_root,
         workers=alternating,
         pilot=(97.50, None, 0.081, 0.177),
     ),
-    Method(name=LEGW, rule=_legw, workers=alternating, pilot=NO_PILOT),
-    Method(name=ADASCALE, rule=_adascale, workers=alternating, pilot=NO_PILOT),
-    Method(
+    ScalingMethod(name=LEGW, rule=_legw, workers=alternating, pilot=NO_PILOT),
+    ScalingMethod(name=ADASCALE, rule=_adascale, workers=alternating, pilot=NO_PILOT),
+    ScalingMethod(
         name="none",
         rule=_unscaled,
         workers=alternating,
@@ -162,14 +152,7 @@ SHORT_ADASCALE = "static 16x, AdaScale"
 
 @dataclass(frozen=True, kw_only=True)
 class ShortMethod:
-    """One row of the table of short static runs.
-
-    Args:
-        name: as it stands in the table.
-        rule: makes the scaling rule.
-        workers: how many there are in an epoch.
-        pilot: test accuracy in percent in the pilot run, by epochs.
-    """
+    """A method for the short static runs. ``pilot`` maps epochs to the pilot's accuracy (%)."""
 
     name: str
     rule: Callable[[], Rule[Any]]

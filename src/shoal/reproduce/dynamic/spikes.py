@@ -1,4 +1,4 @@
-"""The loss spike after a scale-out, defined once for every experiment."""
+"""Measure the loss spike after a scale-out."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ BEFORE_STEPS = 50
 
 
 def scale_outs(batches: NDArray[np.int64]) -> list[int]:
-    """Steps at which the global batch is larger than in the step before."""
+    """Return the steps at which the global batch grows."""
     return [int(step) for step in np.flatnonzero(np.diff(batches) > 0) + 1]
 
 
 def spikes(losses: Array, batches: NDArray[np.int64]) -> Array:
-    """Mean spike of each run over its scale-outs.
+    """Return each run's mean spike over its scale-outs.
 
     A spike is the largest loss in the 40 steps from a scale-out on (fewer where the run or the
     stretch at that batch ends earlier) minus the mean loss of the 50 steps before it.
@@ -44,17 +44,9 @@ def spikes(losses: Array, batches: NDArray[np.int64]) -> Array:
 
 
 def around_scale_outs(losses: Array, batches: NDArray[np.int64], steps: int = 64) -> list[float]:
-    """Loss from 50 steps before a scale-out to ``steps`` after, averaged over runs and scale-outs.
+    """Average ``losses`` (steps, runs) from 50 steps before each scale-out to ``steps`` after it.
 
-    Only scale-outs that have so many steps on both sides count.
-
-    Args:
-        losses: training loss of each step, shape (steps, runs).
-        batches: nominal global batch of each step, shape (steps,).
-        steps: how many after the scale-out, >= 1.
-
-    Returns:
-        50 + ``steps`` numbers, or none where no scale-out qualifies.
+    Incomplete windows are skipped. The result is empty if no window is complete.
     """
     windows = [
         losses[step - BEFORE_STEPS : step + steps].mean(axis=1)

@@ -1,9 +1,7 @@
-"""A synthetic trace of available workers, in the shape that real spot machines show.
+"""A synthetic trace of spot capacity, from 1 to 16 workers.
 
-Published traces of cloud spot capacity (one row about every minute, e.g. 56, 36, 31, 29 machines
-within minutes) have cliffs, when many machines go at once, then slow and partial recovery in small
-steps, with quiet stretches in between. The numbers below are made up in that shape and scaled to
-1-16 workers; they were not recorded anywhere.
+The numbers are invented. They imitate published traces, which show sudden large losses followed by
+slow, partial recovery and stable periods.
 """
 
 from __future__ import annotations
@@ -17,5 +15,5 @@ ROW_STEPS = 150
 
 
 def available(step: int) -> int:
-    """Workers there are at an optimizer step; each row holds 150 steps and the trace repeats."""
+    """Return the worker count at a step. The trace repeats."""
     return WORKERS[step // ROW_STEPS % len(WORKERS)]

@@ -1,4 +1,4 @@
-"""Tables and words of ``shoal reproduce dynamic``."""
+"""Tables and caveats of the Dynamic SGD reproduction."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from shoal.reproduce.dynamic.long import LongSettings, cells
+from shoal.reproduce.dynamic.digits import DigitsResults, sd
+from shoal.reproduce.dynamic.long import DynamicLongSettings, list_runs
 from shoal.reproduce.dynamic.methods import (
     ADASCALE,
     DYNAMIC,
@@ -16,48 +17,46 @@ from shoal.reproduce.dynamic.methods import (
     SHORT_METHODS,
     STATIC,
 )
-from shoal.reproduce.dynamic.tier2 import DigitsRows, sd
-from shoal.reproduce.result import Cell, Table
+from shoal.reproduce.result import ResultTable, TableCell
 
 PILOT = (
-    "pilot: an earlier run of other code on other seeds, from which settings and criteria come; it "
-    "may differ in the split and the start of the weights."
+    "The pilot is an independent implementation, run on other seeds to choose the settings "
+    "and criteria. Its data split and initialization may differ."
 )
 NO_CORRECTION = "linear, no momentum correction (v-form)"
 
 CHOICES = (
-    "The ramp is the paper's equation (6): the multiplier goes from its old value to k in a "
-    "straight line over T optimizer steps, the first step after a change still at the old learning "
-    "rate.",
-    "Its length T = 8r (r = new multiplier / multiplier in force) is our choice. Of the paper's T "
-    "only second-hand readings are known to us: 8, or 8 times the number of workers. On the noisy "
-    "quadratic 8r removes the spike at every ratio and 8 only at small ones (table of tier 1).",
-    "Dropping at once when workers leave is our choice; nothing was found on it. A large learning "
-    "rate with a small batch does harm: see 16 -> 1 in the table of tier 1.",
-    "Starting a ramp from any multiplier, and anchoring it anew at a change in mid-ramp, are ours "
-    "too.",
-    "The pilot's split of the digits, start of the weights and border of a shifted image are not "
-    "on record. Here: a stratified split with one seed, N(0, 2 / fan-in) and zeros. The short "
-    "static runs keep the 2 warm-up epochs of the main setting.",
+    "The ramp is the paper's equation (6): the multiplier moves linearly to k over T steps, "
+    "and the first step after a change uses the old learning rate.",
+    "We chose T = 8r, where r = new multiplier / current multiplier. Secondary sources give "
+    "the paper's T as 8, or 8 times the worker count. On the noisy quadratic, 8r removes the "
+    "spike at every ratio and 8 only at small ratios.",
+    "We drop the learning rate immediately when workers leave, because a large rate with a "
+    "small batch is harmful (16 -> 1 on the noisy quadratic). We found no source on the "
+    "paper's handling of this case.",
+    "Starting a ramp from any multiplier and restarting it during a ramp are our extensions.",
+    "The pilot's split, initialization and image padding were not recorded. We use a "
+    "stratified split, N(0, 2 / fan-in) and zero padding. The short static runs keep the 2 "
+    "warm-up epochs.",
 )
 
 
-def caveats(rows: DigitsRows) -> tuple[str, ...]:
-    """What must be read before the numbers are quoted."""
+def caveats(rows: DigitsResults) -> tuple[str, ...]:
+    """Describe the limits of the digits results."""
     v_form, dynamic = rows.main[NO_CORRECTION], rows.main[DYNAMIC]
     return (
-        "A small MLP without BatchNorm, in a setting chosen because linear scaling breaks there. "
-        "In milder settings the accuracies tie and only the spike differs; with numbers of workers "
-        "drawn at random the pilot saw no difference at all.",
+        "The model is a small MLP without BatchNorm, in a setting chosen because linear "
+        "scaling fails there. In milder settings only the spike differs. With random worker "
+        "counts, the pilot found no difference.",
         "A plain v-form without momentum correction does about as well here: "
         f"{v_form.accuracy.mean():.2f} % and spike {np.mean(v_form.spike):.3f}, against "
         f"{dynamic.accuracy.mean():.2f} % and {np.mean(dynamic.spike):.3f} for Dynamic.",
-        "AdaScale is compared at equal samples, like all others. Its schedule follows its own progress, "
-        f"of which it had made {100 * rows.main[ADASCALE].schedule_done:.0f} % by then: by its own rule "
-        "it would have trained longer. A single worker of 8 samples gives it nothing to measure.",
-        "LEGW is the square root after a warm-up of its own, which takes as many steps at any batch. "
-        "With workers by turns it is over before the first scale-out. In the short static runs at 16x it "
-        "is not over at the end: 2 epochs at 1x are 32 there.",
+        "All methods train on the same number of samples. AdaScale had completed only "
+        f"{100 * rows.main[ADASCALE].schedule_done:.0f} % of its own schedule by then. It "
+        "cannot estimate gradient noise with a single worker.",
+        "LEGW's warm-up takes the same number of steps at any batch size. With alternating "
+        "workers it ends before the first scale-out. At a static 16x it takes 32 epochs, "
+        "longer than the short runs.",
         "The paper's results on many GPUs (ImageNet, COCO, ADE20K) are not reproduced.",
         "360 test images: one image is 0.28 points.",
         "'square root' and 'none' look fine only because 30 epochs are plenty. The short static "
@@ -73,10 +72,10 @@ def _mean_sd(mean: float | None, deviation: float | None) -> str | None:
     return f"{mean:.2f}" if deviation is None else f"{mean:.2f} ({deviation:.2f})"
 
 
-def main_table(rows: DigitsRows) -> Table:
-    """Every method beside the numbers of the pilot."""
+def main_table(rows: DigitsResults) -> ResultTable:
+    """Tabulate each method's results next to the pilot's."""
 
-    def row(name: str, pilot: tuple[float | None, ...]) -> tuple[Cell, ...]:
+    def row(name: str, pilot: tuple[float | None, ...]) -> tuple[TableCell, ...]:
         outcome = rows.main[name]
         spike = float(np.mean(outcome.spike))
         accuracy, accuracy_sd, test_loss, pilot_spike = pilot
@@ -91,8 +90,8 @@ def main_table(rows: DigitsRows) -> Table:
         )
 
     settings = rows.settings
-    return Table(
-        title=f"Tier 2: digits, {len(settings.seeds)} paired seeds, {settings.epochs} epochs",
+    return ResultTable(
+        title=f"Digits, {len(settings.seeds)} paired seeds, {settings.epochs} epochs",
         columns=(
             "method",
             "acc % (sd)",
@@ -104,7 +103,7 @@ def main_table(rows: DigitsRows) -> Table:
         ),
         rows=tuple(row(method.name, method.pilot) for method in METHODS),
         note=(
-            f"Workers 1 and 16 by turns, 2 epochs each, unless static; lr {settings.lr}, momentum "
+            f"Alternating 1 and 16 workers, 2 epochs each, unless static; lr {settings.lr}, momentum "
             f"{settings.momentum}, weight decay {settings.weight_decay}, 8 samples per worker, "
             "cosine by samples. Spike: largest loss in the 40 steps after a scale-out minus the "
             f"mean of the 50 before. Seeds {settings.seeds[0]}-{settings.seeds[-1]}. {PILOT}"
@@ -112,8 +111,8 @@ def main_table(rows: DigitsRows) -> Table:
     )
 
 
-def seed_table(rows: DigitsRows) -> Table:
-    """The compared methods seed by seed; all others are in ``result.json``."""
+def seed_table(rows: DigitsResults) -> ResultTable:
+    """Tabulate the main methods by seed."""
     names = (STATIC, LINEAR, "T=8 up, drop at once", DYNAMIC)
     body = tuple(
         (
@@ -124,27 +123,27 @@ def seed_table(rows: DigitsRows) -> Table:
         )
         for row, seed in enumerate(rows.settings.seeds)
     )
-    return Table(
-        title="Tier 2, seed by seed: test accuracy in percent, and spikes",
+    return ResultTable(
+        title="Digits by seed: test accuracy in percent and loss spike",
         columns=("seed", *names, "spike, linear at once", "spike, T=8r"),
         rows=body,
     )
 
 
-def short_table(rows: DigitsRows) -> Table:
-    """Short static runs: why the learning rate has to follow the batch at all."""
+def short_table(rows: DigitsResults) -> ResultTable:
+    """Tabulate the short static runs."""
     epochs = tuple(rows.short)
     columns: list[str] = ["method"]
     for count in epochs:
         columns += [f"{count} epochs, acc % (sd)", "pilot"]
-    body: list[tuple[Cell, ...]] = []
+    body: list[tuple[TableCell, ...]] = []
     for method in SHORT_METHODS:
-        row: list[Cell] = [method.name]
+        row: list[TableCell] = [method.name]
         for count in epochs:
             accuracy = rows.short[count][method.name].accuracy
             row += [_mean_sd(float(accuracy.mean()), sd(accuracy)), method.pilot.get(count)]
         body.append(tuple(row))
-    return Table(
+    return ResultTable(
         title=f"Short static runs, lr {rows.settings.short_lr}",
         columns=tuple(columns),
         rows=tuple(body),
@@ -152,8 +151,10 @@ def short_table(rows: DigitsRows) -> Table:
     )
 
 
-def long_table(settings: LongSettings, finished: Mapping[str, Mapping[str, Any]]) -> Table:
-    """Every cell of the long experiment, finished or not."""
+def long_table(
+    settings: DynamicLongSettings, finished: Mapping[str, Mapping[str, Any]]
+) -> ResultTable:
+    """Tabulate all Fashion-MNIST runs, including unfinished ones."""
     body = tuple(
         (
             cell.scenario,
@@ -165,9 +166,9 @@ def long_table(settings: LongSettings, finished: Mapping[str, Mapping[str, Any]]
             ),
             "finished" if cell.name in finished else "not run",
         )
-        for cell in cells(settings)
+        for cell in list_runs(settings)
     )
-    return Table(
+    return ResultTable(
         title="Long: Fashion-MNIST, small CNN",
         columns=(
             "workers",
@@ -183,7 +184,7 @@ def long_table(settings: LongSettings, finished: Mapping[str, Mapping[str, Any]]
         rows=body,
         note=(
             f"{settings.epochs} epochs, {settings.worker_samples} samples per worker, lr "
-            f"{settings.lr}. drawn: 1-16 workers, anew every {settings.block_epochs} epochs. "
+            f"{settings.lr}. drawn: 1-16 workers, redrawn every {settings.block_epochs} epochs. "
             "trace: a synthetic trace in the shape of spot capacity, not a recording."
         ),
     )

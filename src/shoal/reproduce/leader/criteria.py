@@ -1,15 +1,12 @@
-"""What has to come out for each claim about Leader SGD, fixed before anything runs.
+"""Registered claims and pass criteria for Teng et al. 2019.
 
-E1-E14 are the pass criteria of section 6.3 of the notes on Teng et al. 2019, unchanged where they give
-numbers. What they leave open is said in the criterion's own words: over which runs a number is taken, what
-"about" means, which model of a fleet is meant. E7m repeats E7 as one mean over all cells, since nine separate
-comparisons at one standard error fail by chance too often; E13r and E14r are the parts of E13 and E14 that
-need real processes. L1-L3 are ours, for the Fashion-MNIST runs behind ``--long``.
+E7m averages E7 over all settings, because nine separate comparisons at one standard error often
+fail by chance. E13r and E14r use real processes. L1-L3 use Fashion-MNIST.
 """
 
 from __future__ import annotations
 
-from shoal.reproduce.claims import Statement
+from shoal.reproduce.result import ClaimSpec
 
 STATIONARY_BELOW = 1e-10
 ELASTIC_REST = 0.894427
@@ -47,7 +44,7 @@ ROUNDING_STEPS = 20
 LOST_ROUNDS_AT_MOST = 1
 TIMEOUT_FACTOR = 10.0
 
-E1 = Statement(
+E1 = ClaimSpec(
     id="E1",
     claim="The leader rule leaves stationary points where they are; elastic averaging does not.",
     criterion=(
@@ -55,7 +52,7 @@ E1 = Statement(
         "+-0.894427 within 1e-6; the follower is at 0.723607 within 1e-6"
     ),
 )
-E2 = Statement(
+E2 = ClaimSpec(
     id="E2",
     claim="The leader rule breaks out of symmetric traps.",
     criterion=(
@@ -65,7 +62,7 @@ E2 = Statement(
         "p = 4, >= 0.5 at p = 8 and 16"
     ),
 )
-E3 = Statement(
+E3 = ClaimSpec(
     id="E3",
     claim="Averaging leaves a floor that the leader rule does not.",
     criterion=(
@@ -73,7 +70,7 @@ E3 = Statement(
         "0.0127 r; LGD below 1e-10 in every instance; independent descent shown beside it"
     ),
 )
-E4 = Statement(
+E4 = ClaimSpec(
     id="E4",
     claim="A better leader brings an extra decrease of the loss.",
     criterion=(
@@ -81,7 +78,7 @@ E4 = Statement(
         "calculated exactly, so no sampling error is allowed for); 0 of 500 violate the frozen-leader bound"
     ),
 )
-E5 = Statement(
+E5 = ClaimSpec(
     id="E5",
     claim="For a small pull most leaders turn the step toward Newton's direction.",
     criterion=(
@@ -90,7 +87,7 @@ E5 = Statement(
         "point of every quadratic, so that the statement fails"
     ),
 )
-E6 = Statement(
+E6 = ClaimSpec(
     id="E6",
     claim="A leader chosen by noisy losses costs little.",
     criterion=(
@@ -98,7 +95,7 @@ E6 = Statement(
         "theorem 4's bound for sigma_f = 0.5 and 2, and at most 5 % above that of sigma_f = 0"
     ),
 )
-E7 = Statement(
+E7 = ClaimSpec(
     id="E7",
     claim="The leader rule is as accurate as synchronous SGD at less traffic.",
     criterion=(
@@ -108,7 +105,7 @@ E7 = Statement(
         "exactly [(p-1)N + 12p(p-1)]/tau"
     ),
 )
-E7M = Statement(
+E7M = ClaimSpec(
     id="E7m",
     claim=E7.claim,
     criterion=(
@@ -116,7 +113,7 @@ E7M = Statement(
         "over the seeds"
     ),
 )
-E8 = Statement(
+E8 = ClaimSpec(
     id="E8",
     claim="The leader rule reaches a target sooner than elastic averaging.",
     criterion=(
@@ -126,27 +123,29 @@ E8 = Statement(
         "the end of the run; otherwise not shown at this scale"
     ),
 )
-E9 = Statement(
+E9 = ClaimSpec(
     id="E9",
     claim="Leaders alternate on re-drawn data, and a lock-in is noticed.",
     criterion=(
         "runs of E7, p = 4: the most frequent leader's share of rounds is at most 0.5 in every run; on fixed "
-        "shards (6.2 L1: own training loss, tau = 4, pull 0.1) the lock-in alarm (share above 0.8) fires in "
+        "shards (Gaussian mixture, own training loss, tau = 4, pull 0.1) "
+        "the lock-in alarm (share above 0.8) fires in "
         "every run"
     ),
 )
-E10 = Statement(
+E10 = ClaimSpec(
     id="E10",
     claim="One bad worker does not matter to the leader rule.",
     criterion=(
-        "6.2 L3, p = 4, tau = 16, 600 steps, 3 seeds: with flipped, noise-only or NaN gradients, learning "
+        "Gaussian mixture, p = 4, tau = 16, 600 steps, 3 seeds: "
+        "with flipped, noise-only or NaN gradients, learning "
         "rates x 1/8, 1, 8, 64, or a frozen worker, the leader's mean test error is at most that of the clean "
         "run + 0.5 points, and the bad worker (of the spread: x 64) leads 0 rounds. A flipped worker that "
         "reports a loss of 0: the best worker's error is within 0.5 points of clean with verify=True, and "
         "more than 0.5 points above it without, by own losses and by a self-evaluated probe"
     ),
 )
-E11 = Statement(
+E11 = ClaimSpec(
     id="E11",
     claim="Several leaders cut the traffic between nodes.",
     criterion=(
@@ -156,7 +155,7 @@ E11 = Statement(
         "paired difference higher"
     ),
 )
-E12 = Statement(
+E12 = ClaimSpec(
     id="E12",
     claim="The total-count trigger hides stragglers.",
     criterion=(
@@ -164,7 +163,7 @@ E12 = Statement(
         "and 0.70 within 0.015, of total-count at most 0.03; the same seed gives the same run, bit for bit"
     ),
 )
-E13 = Statement(
+E13 = ClaimSpec(
     id="E13",
     claim="Degenerate settings and pauses are exact (one process).",
     criterion=(
@@ -174,7 +173,7 @@ E13 = Statement(
         "after 20 steps"
     ),
 )
-E13R = Statement(
+E13R = ClaimSpec(
     id="E13r",
     claim="One process and several real ones train the same weights.",
     criterion=(
@@ -182,7 +181,7 @@ E13R = Statement(
         "process: weights within 1e-5 (relative, largest number) after 20 steps"
     ),
 )
-E14 = Statement(
+E14 = ClaimSpec(
     id="E14",
     claim="Faults cost at most a round (simulated).",
     criterion=(
@@ -190,7 +189,7 @@ E14 = Statement(
         "round lost, the run ends with its samples used up within 10 times the undisturbed run's virtual time"
     ),
 )
-E14R = Statement(
+E14R = ClaimSpec(
     id="E14r",
     claim="Faults cost at most a round (real processes).",
     criterion=(
@@ -199,7 +198,7 @@ E14R = Statement(
     ),
 )
 
-L1 = Statement(
+L1 = ClaimSpec(
     id="L1",
     claim="On Fashion-MNIST the leader rule is as accurate as synchronous SGD.",
     criterion=(
@@ -208,7 +207,7 @@ L1 = Statement(
         "of synchronous SGD + 1 standard error over the seeds"
     ),
 )
-L2 = Statement(
+L2 = ClaimSpec(
     id="L2",
     claim="On Fashion-MNIST the leader rule beats elastic averaging at 16 workers.",
     criterion=(
@@ -216,7 +215,7 @@ L2 = Statement(
         "workers that do not communicate, by more than 2 standard errors over the seeds"
     ),
 )
-L3 = Statement(
+L3 = ClaimSpec(
     id="L3",
     claim="On Fashion-MNIST the leader rule moves at most half the bytes of averaging.",
     criterion=(

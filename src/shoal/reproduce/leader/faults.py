@@ -1,4 +1,4 @@
-"""E14 on the virtual cluster: deaths in and between rounds, a late join, a slow link; simulated."""
+"""E14: simulated worker failures, a late join and a slow link."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from shoal.reproduce.claims import Claim
+from shoal.reproduce.harness import ExperimentResult
 from shoal.reproduce.leader import criteria
-from shoal.reproduce.leader.fleets import Trained, cells, train
-from shoal.reproduce.leader.part import CONTROL, MODELS, MODELS_NOTE, Part, short
-from shoal.reproduce.result import Table
+from shoal.reproduce.leader.methods import CONTROL, MODELS, MODELS_NOTE, format_number
+from shoal.reproduce.leader.training import TrainedFleet, error_columns, train
+from shoal.reproduce.result import ClaimResult, ResultTable
 from shoal.simulation.clock import Pace
 from shoal.simulation.links import LinkClass, Network
 from shoal.simulation.setup import Happening, Setup
@@ -18,19 +18,17 @@ from shoal.simulation.stack import Optimizer
 from shoal.sync import Independent, Leader
 from shoal.workloads.load import load_workload
 
-Tick = Callable[[str], None]
-
 SEED = 99_000
 WORKERS, PERIOD, LOCAL_BATCH, ROUNDS = 4, 16, 4, 48
-STRUCK_ROUND = 20
+FAULT_ROUND = 20
 BEFORE_END_SECONDS = 0.05
-"""A broadcast takes 0.3 s here, so this is in the middle of it."""
+"""A broadcast takes 0.3 s, so a failure at this offset interrupts it."""
 
-QUIET = "undisturbed"
+BASELINE = "undisturbed"
 
 
 def base_setup() -> Setup:
-    """4 workers on links so slow that a round takes a third of a second."""
+    """Configure 4 workers with slow links, on which a round takes about 0.3 s."""
     return Setup(
         workload=load_workload("digits_mlp"),
         rule=Leader(sync_every=PERIOD, global_sync_every=PERIOD),
@@ -45,13 +43,9 @@ def base_setup() -> Setup:
     )
 
 
-def scenarios(quiet: Trained) -> dict[str, dict[str, Any]]:
-    """What differs from the undisturbed run, by scenario.
-
-    Args:
-        quiet: that run; it tells who leads the round that is struck, and when it ends.
-    """
-    struck = quiet.rounds[STRUCK_ROUND]
+def scenarios(quiet: TrainedFleet) -> dict[str, dict[str, Any]]:
+    """Return each scenario's overrides, using the fault-free run to pick the victim and the time."""
+    struck = quiet.rounds[FAULT_ROUND]
     end, leader = float(struck["virtual_seconds"]), int(struck["leader"])
     follower = (leader + 1) % WORKERS
 
@@ -72,16 +66,8 @@ def scenarios(quiet: Trained) -> dict[str, dict[str, Any]]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Survived:
-    """One scenario.
-
-    Args:
-        lost: rounds lost.
-        ended: ``finished`` or how else.
-        used: samples.
-        wanted: samples that the run had to use.
-        seconds: virtual.
-    """
+class RecoveryResult:
+    """One scenario's lost rounds, end status, used and required samples, and virtual duration."""
 
     lost: int
     ended: str
@@ -90,36 +76,32 @@ class Survived:
     seconds: float
 
 
-def run_faults(tick: Tick) -> Part:
-    """The undisturbed run, every scenario, and the control.
-
-    Args:
-        tick: told of every run.
-    """
+def run_faults(tick: Callable[[str], None]) -> ExperimentResult:
+    """Run E14, including a fault-free baseline and the control."""
     base = base_setup()
     quiet = train(base)
-    tick(f"E14, {QUIET}")
-    found: dict[str, Survived] = {QUIET: _survived(quiet, base)}
-    trained: dict[str, Trained] = {QUIET: quiet}
+    tick(f"E14, {BASELINE}")
+    found: dict[str, RecoveryResult] = {BASELINE: _summarize(quiet, base)}
+    trained: dict[str, TrainedFleet] = {BASELINE: quiet}
     for name, changes in scenarios(quiet).items():
         setup = replace(base, **changes)
         trained[name] = train(setup)
-        found[name] = _survived(trained[name], setup)
+        found[name] = _summarize(trained[name], setup)
         tick(f"E14, {name}")
     control = train(replace(base, rule=Independent()))
     rows = tuple(
         (
             name,
-            *cells(trained[name]),
+            *error_columns(trained[name]),
             survived.lost,
             len(trained[name].rounds),
             survived.ended,
-            short(survived.seconds),
+            format_number(survived.seconds),
         )
         for name, survived in found.items()
     )
-    alone = (CONTROL, *cells(control), None, None, control.record.ended)
-    table = Table(
+    alone = (CONTROL, *error_columns(control), None, None, control.record.ended)
+    table = ResultTable(
         title="E14: faults, 4 workers, tau 16 (simulated)",
         columns=(
             "scenario",
@@ -129,15 +111,17 @@ def run_faults(tick: Tick) -> Part:
             "ended",
             "virtual s",
         ),
-        rows=(*rows, (*alone, short(control.record.virtual_seconds))),
+        rows=(*rows, (*alone, format_number(control.record.virtual_seconds))),
         note="Test error in percent. " + MODELS_NOTE,
     )
-    return Part(claims=(judge_faults(found),), tables=(table,), raw={"E14": _raw(found)})
+    return ExperimentResult(
+        claims=(judge_faults(found),), tables=(table,), raw={"E14": _raw(found)}
+    )
 
 
-def _survived(trained: Trained, setup: Setup) -> Survived:
+def _summarize(trained: TrainedFleet, setup: Setup) -> RecoveryResult:
     record = trained.record
-    return Survived(
+    return RecoveryResult(
         lost=record.lost_rounds,
         ended=record.ended,
         used=record.used,
@@ -146,16 +130,16 @@ def _survived(trained: Trained, setup: Setup) -> Survived:
     )
 
 
-def _raw(found: Mapping[str, Survived]) -> dict[str, object]:
+def _raw(found: Mapping[str, RecoveryResult]) -> dict[str, object]:
     return {
         name: {"rounds_lost": s.lost, "ended": s.ended, "virtual_seconds": s.seconds}
         for name, s in found.items()
     }
 
 
-def judge_faults(found: Mapping[str, Survived]) -> Claim:
-    """E14 from every scenario and the undisturbed run among them."""
-    timeout = criteria.TIMEOUT_FACTOR * found[QUIET].seconds
+def judge_faults(found: Mapping[str, RecoveryResult]) -> ClaimResult:
+    """Judge E14."""
+    timeout = criteria.TIMEOUT_FACTOR * found[BASELINE].seconds
     holds = all(
         s.lost <= criteria.LOST_ROUNDS_AT_MOST
         and s.ended == "finished"
@@ -164,5 +148,7 @@ def judge_faults(found: Mapping[str, Survived]) -> Claim:
         for s in found.values()
     )
     value: dict[str, float] = {f"{name}, rounds lost": s.lost for name, s in found.items()}
-    value["longest / undisturbed"] = max(s.seconds for s in found.values()) / found[QUIET].seconds
+    value["longest / undisturbed"] = (
+        max(s.seconds for s in found.values()) / found[BASELINE].seconds
+    )
     return criteria.E14.judge(holds=holds, value=value, seeds=(SEED,))

@@ -1,8 +1,4 @@
-"""The long experiment: a small CNN on Fashion-MNIST, all methods, error against samples, bytes and seconds.
-
-Every run is a cell that is kept as soon as it has finished, so a stopped experiment goes on where it was. All
-seconds are simulated.
-"""
+"""L1-L3: resumable runs of all methods with a small CNN on Fashion-MNIST. Times are simulated."""
 
 from __future__ import annotations
 
@@ -11,46 +7,62 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
+from typing import Any
 
-from shoal.reproduce.cells import Cells
-from shoal.reproduce.leader.compare import outcome_of, score_of
-from shoal.reproduce.leader.fleets import ERROR, LOSS, model_bytes, train
-from shoal.reproduce.leader.methods import (
-    DELIVERED,
-    DOWNPOUR,
-    SYNC,
-    Case,
-    Unheard,
-    cases,
-    rule_of,
-    trigger_of,
+import numpy as np
+
+from shoal.reproduce.harness import (
+    ExperimentContext,
+    ExperimentResult,
+    FigureSpec,
 )
-from shoal.reproduce.leader.part import CONTROL
-from shoal.reproduce.leader.tuning import Score, Tuned, tune
-from shoal.reproduce.progress import Progress
-from shoal.reproduce.side_by_side import EnoughError, Job, SideBySide, Values
-from shoal.reproduce.stopping import stop_on_sigterm
+from shoal.reproduce.jobs import (
+    JobResult,
+    ResultCache,
+    TrainingJob,
+)
+from shoal.reproduce.leader import criteria, figures
+from shoal.reproduce.leader.comparison import extract_metrics, run_tuning_jobs
+from shoal.reproduce.leader.methods import (
+    CONTROL,
+    DOWNPOUR,
+    ELASTIC,
+    LOCAL,
+    LSGD,
+    MODELS,
+    MODELS_NOTE,
+    OUTPUT_MODEL,
+    PERIODIC,
+    SYNC,
+    Array,
+    MethodConfig,
+    PeriodicIndependent,
+    cases,
+    choose_trigger,
+    format_mean_error,
+    format_number,
+    make_rule,
+    standard_error,
+)
+from shoal.reproduce.leader.training import ERROR, LOSS, model_bytes, round_bytes, train
+from shoal.reproduce.leader.tuning import TuningResult, tune
+from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.simulation.clock import Pace
 from shoal.simulation.setup import Setup
 from shoal.simulation.stack import Optimizer
+from shoal.sync.traffic import SCORE_BYTES
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
 
 
 @dataclass(frozen=True, kw_only=True)
-class LongSettings:
-    """Everything that decides the numbers of a cell besides its own name.
+class LeaderLongSettings:
+    """Settings shared by all runs. The field names are part of the cache key.
 
-    Args:
-        workers: p.
-        periods: tau.
-        rounds: of the largest fleet with the longest period; it fixes the samples of every run.
-        local_batch: per worker and step.
-        rates: learning rates that every method tries first.
-        extensions: how often they may be extended.
-        tuning_seed: used for nothing else.
-        seeds: of the final runs.
-        validation_samples: on which learning rates are chosen and curves measured.
+    Attributes:
+        rounds: rounds of the largest fleet at the longest period; sets every run's sample count.
+        rates: the initial learning-rate grid.
+        extensions: how often the grid may be extended.
     """
 
     workers: tuple[int, ...] = (4, 16)
@@ -65,85 +77,80 @@ class LongSettings:
 
     @property
     def samples(self) -> int:
-        """Of every run."""
+        """Training samples per run."""
         return self.rounds * self.evaluate_every
 
     @property
     def evaluate_every(self) -> int:
-        """Samples of one round of the largest fleet with the longest period: all curves have its points."""
+        """Samples in the longest round, so that all curves share their evaluation points."""
         return max(self.workers) * max(self.periods) * self.local_batch
 
     @property
-    def cases(self) -> list[Case]:
-        """What is tuned and compared."""
+    def cases(self) -> list[MethodConfig]:
+        """The configurations to tune and compare."""
         return cases(self.workers, self.periods, (SYNC, DOWNPOUR, CONTROL))
 
 
 @cache
-def load_images(settings: LongSettings) -> Workload:
-    """Fashion-MNIST and the CNN; read once in a process.
-
-    Args:
-        settings: say how much of the validation set is used.
-
-    Raises:
-        DataMissing: Fashion-MNIST cannot be had here.
-    """
+def load_images(settings: LeaderLongSettings) -> Workload:
+    """Load the workload. Raises DataMissing if Fashion-MNIST is unavailable."""
     return load_workload("fashion_cnn", {"val_samples": settings.validation_samples})
 
 
-def cell_store(directory: Path, settings: LongSettings, workload: Workload) -> Cells:
-    """The files of finished cells under ``directory``."""
-    known = asdict(settings) | {"train": workload.samples("train"), "message": message_of(workload)}
+def open_cache(directory: Path, settings: LeaderLongSettings, workload: Workload) -> ResultCache:
+    known = asdict(settings) | {
+        "train": workload.samples("train"),
+        "message": count_model_bytes(workload),
+    }
     for name in ("seeds", "rates", "extensions"):
         known.pop(name)
-    return Cells(directory=directory, settings=known)
+    return ResultCache(directory=directory, settings=known)
 
 
-def message_of(workload: Workload) -> int:
-    """N, bytes of a model."""
+def count_model_bytes(workload: Workload) -> int:
+    """Return the model size N in bytes."""
     return sum(p.numel() * p.element_size() for p in workload.build(0).parameters())
 
 
 @dataclass(kw_only=True)
-class LongResult:
-    """What there is of the long experiment.
+class LeaderLongResults:
+    """The finished part of the experiment.
 
-    Args:
-        settings: of it.
-        message: N, bytes of a model.
-        tuned: learning rates; None while they are not all known.
-        finished: values of every final cell, by case and seed.
-        trials: cells of the tuning that have finished.
-        new: cells run by this call.
-        is_whole: whether everything has finished.
+    Attributes:
+        message: model size N in bytes.
+        tuned: the learning rates, or None until tuning ends.
+        finished: results of the final runs, by configuration and seed.
+        trials: number of finished tuning runs.
     """
 
-    settings: LongSettings
+    settings: LeaderLongSettings
     message: int
-    tuned: Tuned[Case] | None = None
-    finished: dict[tuple[Case, int], Values] = field(default_factory=dict[tuple[Case, int], Values])
+    tuned: TuningResult[MethodConfig] | None = None
+    finished: dict[tuple[MethodConfig, int], JobResult] = field(
+        default_factory=dict[tuple[MethodConfig, int], JobResult]
+    )
     trials: int = 0
-    new: int = 0
-    is_whole: bool = False
+    is_complete: bool = False
 
     @property
-    def at_least(self) -> int:
-        """Cells of the whole, if no learning rate has to be added."""
+    def min_runs(self) -> int:
+        """Total number of runs, unless the learning-rate grid is extended further."""
         count = len(self.settings.cases)
         rates = len(self.settings.rates) if self.tuned is None else self.tuned.trials
         return count * (rates + len(self.settings.seeds))
 
 
-def setup_of(case: Case, settings: LongSettings, workload: Workload, lr: float, seed: int) -> Setup:
-    """One run of a case; nothing of it is measured while it trains."""
-    rule = rule_of(case.method, case.sync_every)
+def make_setup(
+    case: MethodConfig, settings: LeaderLongSettings, workload: Workload, lr: float, seed: int
+) -> Setup:
+    """Configure a run without periodic evaluation."""
+    rule = make_rule(case.method, case.sync_every)
     if case.method == CONTROL:
-        rule = Unheard(sync_every=max(settings.periods))
+        rule = PeriodicIndependent(sync_every=max(settings.periods))
     return Setup(
         workload=workload,
         rule=rule,
-        trigger=trigger_of(rule),
+        trigger=choose_trigger(rule),
         samples=settings.samples,
         workers=case.workers,
         local_batch=settings.local_batch,
@@ -155,11 +162,11 @@ def setup_of(case: Case, settings: LongSettings, workload: Workload, lr: float, 
     )
 
 
-def trial(case: Case, settings: LongSettings, lr: float) -> dict[str, object]:
-    """A tuning cell: validation error and loss of the model that the method delivers."""
+def run_trial(case: MethodConfig, settings: LeaderLongSettings, lr: float) -> dict[str, object]:
+    """Run one tuning trial and return the output model's validation error and loss."""
     started = time.perf_counter()
-    trained = train(setup_of(case, settings, load_images(settings), lr, settings.tuning_seed))
-    found = trained.validation[DELIVERED[case.method]]
+    trained = train(make_setup(case, settings, load_images(settings), lr, settings.tuning_seed))
+    found = trained.validation[OUTPUT_MODEL[case.method]]
     return {
         "error": found[ERROR],
         "loss": found[LOSS],
@@ -167,17 +174,19 @@ def trial(case: Case, settings: LongSettings, lr: float) -> dict[str, object]:
     }
 
 
-def final(case: Case, settings: LongSettings, lr: float, seed: int) -> dict[str, object]:
-    """A final cell: test errors of the four models, the curve, and what travelled."""
+def run_final(
+    case: MethodConfig, settings: LeaderLongSettings, lr: float, seed: int
+) -> dict[str, object]:
+    """Train at the tuned rate and return the test errors, validation curve and traffic."""
     started = time.perf_counter()
     workload = load_images(settings)
     setup = replace(
-        setup_of(case, settings, workload, lr, seed),
+        make_setup(case, settings, workload, lr, seed),
         models=("leader", "mean", "center"),
         evaluate_every_samples=settings.evaluate_every,
     )
-    outcome = outcome_of(train(setup), setup)
-    assert model_bytes(setup) == message_of(workload)
+    outcome = extract_metrics(train(setup), setup)
+    assert model_bytes(setup) == count_model_bytes(workload)
     return {
         "lr": lr,
         "errors": dict(outcome.errors),
@@ -193,67 +202,227 @@ def final(case: Case, settings: LongSettings, lr: float, seed: int) -> dict[str,
     }
 
 
-def run_long(
-    settings: LongSettings,
-    message: int,
-    runs: SideBySide,
-    progress: Progress,
-    *,
-    most_cells: int | None = None,
-) -> LongResult:
-    """Run the cells that are not finished yet, each kept as soon as it is.
-
-    Args:
-        settings: what all cells have in common.
-        message: N, bytes of the CNN.
-        runs: makes and keeps them.
-        progress: told of every cell, in cells.
-        most_cells: stop in order after so many new cells; None for all of them.
-
-    Returns:
-        What has finished; also after Ctrl-C or SIGTERM.
-    """
-    found = LongResult(settings=settings, message=message)
-
-    def finish(jobs: Mapping[str, tuple[Job, tuple[Case, int] | None]]) -> list[Values]:
-        def told(job: Job, values: Values, is_new: bool) -> None:
-            key = jobs[job.name][1]
-            if key is None:
-                found.trials += 1
-            else:
-                found.finished[key] = values
-            if is_new:
-                found.new += 1
-                progress.advance(1, job.name)
-                progress.finish_piece(job.name)
-            else:
-                progress.skip(1)
-
-        left = None if most_cells is None else most_cells - found.new
-        return runs.finish([job for job, _ in jobs.values()], told, most=left)
-
-    def trials(pairs: Sequence[tuple[Case, float]]) -> list[Score]:
-        jobs = [
-            Job(name=f"tune {case.name} lr {lr:g}", run=partial(trial, case, settings, lr))
-            for case, lr in pairs
-        ]
-        return [score_of(values) for values in finish({job.name: (job, None) for job in jobs})]
-
-    try:
-        with stop_on_sigterm():
-            found.tuned = tune(
-                settings.cases, settings.rates, trials, extensions=settings.extensions
-            )
-            finals = {(c, s): found.tuned.best[c] for s in settings.seeds for c in settings.cases}
-            jobs = {
-                key: Job(
-                    name=f"final {key[0].name} lr {lr:g} seed {key[1]}",
-                    run=partial(final, key[0], settings, lr, key[1]),
+def run_long(context: ExperimentContext) -> ExperimentResult:
+    """Tune and train every method, and summarize the finished runs even if interrupted."""
+    settings = LeaderLongSettings()
+    workload = load_images(settings)
+    cache = open_cache(context.options.directory / "long", settings, workload)
+    found = LeaderLongResults(settings=settings, message=count_model_bytes(workload))
+    finals: dict[tuple[MethodConfig, int], TrainingJob] = {}
+    with context.resumable_jobs(cache, found.min_runs) as pool:
+        trials = partial(run_tuning_jobs, pool, run_trial, settings)
+        found.tuned = tune(settings.cases, settings.rates, trials, extensions=settings.extensions)
+        for seed in settings.seeds:
+            for case, lr in found.tuned.best.items():
+                finals[case, seed] = TrainingJob(
+                    name=f"final {case.name} lr {lr:g} seed {seed}",
+                    run=partial(run_final, case, settings, lr, seed),
                 )
-                for key, lr in finals.items()
-            }
-            finish({job.name: (job, key) for key, job in jobs.items()})
-            found.is_whole = True
-    except (EnoughError, KeyboardInterrupt):
-        pass
-    return found
+        pool.run(list(finals.values()))
+        found.is_complete = True
+    found.finished = {
+        key: pool.finished[job.name] for key, job in finals.items() if job.name in pool.finished
+    }
+    found.trials = len(pool.finished) - len(found.finished)
+    return summarize(found)
+
+
+METHODS = (LSGD, SYNC, LOCAL, ELASTIC, DOWNPOUR, CONTROL)
+TARGET_PERCENT = 20.0
+
+
+def summarize(found: LeaderLongResults) -> ExperimentResult:
+    """Summarize the finished runs."""
+    done = found.trials + len(found.finished)
+    status = f"{done} of at least {found.min_runs} long runs are finished."
+    return ExperimentResult(
+        claims=judge_long(found) if found.is_complete else (),
+        tables=(build_table(found), trial_table(found)) if found.tuned is not None else (),
+        raw={"long": {f"{c.name} seed {s}": dict(v) for (c, s), v in found.finished.items()}},
+        figures=_figures(found),
+        unfinished=None if found.is_complete else status,
+        caveats=_edges(found),
+    )
+
+
+def make_case(method: str, workers: int, tau: int) -> MethodConfig:
+    """Return a method's configuration at (p, tau)."""
+    every = tau if method in PERIODIC else 1
+    return MethodConfig(method=method, workers=workers, sync_every=every)
+
+
+def get_runs(found: LeaderLongResults, case: MethodConfig) -> list[Mapping[str, Any]]:
+    """Return a configuration's finished runs in seed order."""
+    keys = [(case, seed) for seed in found.settings.seeds]
+    return [found.finished[key] for key in keys if key in found.finished]
+
+
+def get_errors(found: LeaderLongResults, case: MethodConfig, model: str) -> Array:
+    """Return test errors in percent by seed; empty if the method has no such model."""
+    runs = get_runs(found, case)
+    return np.array([run["errors"][model] for run in runs if model in run["errors"]], dtype=float)
+
+
+def _cells(found: LeaderLongResults) -> list[tuple[int, int]]:
+    return [(p, tau) for p in found.settings.workers for tau in found.settings.periods]
+
+
+def judge_long(found: LeaderLongResults) -> tuple[ClaimResult, ...]:
+    """Judge L1-L3. L1 and L2 fail if a tuned learning rate is at the edge of the grid."""
+    seeds = found.settings.seeds
+    assert found.tuned is not None
+    inside = not found.tuned.at_edge
+    accuracy = np.mean(
+        [
+            get_errors(found, make_case(LSGD, p, tau), "leader")
+            - get_errors(found, make_case(SYNC, p, tau), "mean")
+            for p, tau in _cells(found)
+        ],
+        axis=0,
+    )
+    mean, error = float(accuracy.mean()), standard_error(accuracy)
+    first = criteria.L1.judge(
+        holds=inside and mean <= criteria.STANDARD_ERRORS_EQUAL * error,
+        value={"difference_points": mean, "standard_error": error, "optima_inside": float(inside)},
+        seeds=seeds,
+    )
+    return (first, _judge_elastic(found, inside), _judge_bytes(found))
+
+
+def _judge_elastic(found: LeaderLongResults, inside: bool) -> ClaimResult:
+    most = max(found.settings.workers)
+    holds, value = inside, {"optima_inside": float(inside)}
+    for other in (ELASTIC, CONTROL):
+        difference = np.mean(
+            [
+                get_errors(found, make_case(LSGD, most, tau), "mean")
+                - get_errors(found, make_case(other, most, tau), "mean")
+                for tau in found.settings.periods
+            ],
+            axis=0,
+        )
+        mean, error = float(difference.mean()), standard_error(difference)
+        holds = holds and mean < -criteria.STANDARD_ERRORS_FASTER * error
+        value |= {f"less {other}, points": mean, f"less {other}, standard error": error}
+    return criteria.L2.judge(holds=holds, value=value, seeds=found.settings.seeds)
+
+
+def _judge_bytes(found: LeaderLongResults) -> ClaimResult:
+    holds, worst = True, 0.0
+    for p, tau in _cells(found):
+        mine, theirs = (get_runs(found, make_case(method, p, tau)) for method in (LSGD, LOCAL))
+        for run, other in zip(mine, theirs, strict=True):
+            scores = run["rounds"] * SCORE_BYTES * p * (p - 1)
+            holds = holds and run["rounds"] == run["steps"] / tau
+            holds = holds and run["bytes"] == run["rounds"] * round_bytes(p, found.message)
+            holds = holds and run["bytes"] <= 0.5 * other["bytes"] + scores
+            worst = max(worst, run["bytes"] / other["bytes"])
+    value = {"largest_share_of_local_sgd": worst, "as_the_formula_says": float(holds)}
+    return criteria.L3.judge(holds=holds, value=value, seeds=found.settings.seeds)
+
+
+def build_table(found: LeaderLongResults) -> ResultTable:
+    """Tabulate the finished runs."""
+    rows: list[tuple[TableCell, ...]] = []
+    assert found.tuned is not None
+    for p, tau in _cells(found):
+        for method in METHODS:
+            case = make_case(method, p, tau)
+            runs = get_runs(found, case)
+            models = (format_mean_error(get_errors(found, case, model)) for model in MODELS)
+            reached = [_reached(runs, which, OUTPUT_MODEL[method]) for which in range(3)]
+            rows.append((p, tau, method, format_number(found.tuned.best[case]), *models, *reached))
+    count = len(found.settings.seeds)
+    return ResultTable(
+        title=f"Fashion-MNIST, CNN, test error in percent, up to {count} seeds (simulated clock)",
+        columns=("p", "tau", "method", "lr", *MODELS, "samples", "bytes", "virtual s"),
+        rows=tuple(rows),
+        note=(
+            "The last three columns give the cost for the output model to reach "
+            f"{TARGET_PERCENT:g} % validation error, averaged over the seeds that did. "
+            f"Independent workers use their mean. Each method tried {found.tuned.trials} "
+            f"learning rates. {MODELS_NOTE}"
+        ),
+    )
+
+
+def _reached(runs: Sequence[Mapping[str, Any]], which: int, model: str) -> TableCell:
+    there: list[float] = []
+    for run in runs:
+        for point in run["curve"]:
+            errors = point[3]
+            error = errors.get(model, errors["mean"])
+            if error is not None and error <= TARGET_PERCENT:
+                there.append(float(point[which]))
+                break
+    return format_number(float(np.mean(there))) if there else None
+
+
+def trial_table(found: LeaderLongResults) -> ResultTable:
+    """Tabulate the tuning results."""
+    assert found.tuned is not None
+    rates = sorted(next(iter(found.tuned.scores.values())))
+    rows = tuple(
+        (case.name, *(f"{100 * scores[rate][0]:.1f}" for rate in rates))
+        for case, scores in found.tuned.scores.items()
+    )
+    return ResultTable(
+        title="Fashion-MNIST, tuning: validation error in percent by learning rate, one seed",
+        columns=("method", *(f"{rate:g}" for rate in rates)),
+        rows=rows,
+        note="Errors are those of each method's output model.",
+    )
+
+
+def _edges(found: LeaderLongResults) -> tuple[str, ...]:
+    if found.tuned is None or not found.tuned.at_edge:
+        return ()
+    named = ", ".join(case.name for case in found.tuned.at_edge)
+    return (f"Fashion-MNIST: the best learning rate is at an edge of those tried for {named}.",)
+
+
+def _figures(found: LeaderLongResults) -> tuple[FigureSpec, ...]:
+    drawn: list[FigureSpec] = []
+    for p, tau in _cells(found):
+        curves = _curves(found, p, tau)
+        if curves is not None:
+            drawn.append(
+                FigureSpec(
+                    name=f"fashion-p{p}-tau{tau}",
+                    caption=(
+                        f"Fashion-MNIST, p = {p}, tau = {tau}: validation error of the output model "
+                        "(seconds are simulated)"
+                    ),
+                    draw=lambda path, c=curves: figures.draw_curves(c, path),
+                )
+            )
+    return tuple(drawn)
+
+
+def _curves(
+    found: LeaderLongResults, workers: int, tau: int
+) -> dict[str, Mapping[str, tuple[Array, Array]]] | None:
+    """Return validation curves by x-axis quantity and method, or None if no run is finished."""
+    quantities = ("samples", "bytes", "virtual seconds (simulated)")
+    curves: dict[str, dict[str, tuple[Array, Array]]] = {name: {} for name in quantities}
+    for method in METHODS:
+        runs = get_runs(found, make_case(method, workers, tau))
+        if not runs:
+            continue
+        length = min(len(run["curve"]) for run in runs)
+        errors = np.mean(
+            [
+                [
+                    point[3].get(OUTPUT_MODEL[method], point[3]["mean"])
+                    for point in run["curve"][:length]
+                ]
+                for run in runs
+            ],
+            axis=0,
+        )
+        for which, name in enumerate(quantities):
+            at = np.mean(
+                [[point[which] for point in run["curve"][:length]] for run in runs], axis=0
+            )
+            curves[name][method] = (at, errors)
+    return dict(curves) if any(curves["samples"]) else None

@@ -1,17 +1,61 @@
-"""The methods that E7 to E10 and the long runs compare."""
+"""The compared synchronization methods and the models reported for each."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor
 
-from shoal.reproduce.leader.part import CONTROL
 from shoal.simulation.triggers import TriggerName
 from shoal.sync import EASGD, AllReduce, Downpour, Independent, Leader, LocalSGD
 from shoal.sync.contract import Exchange, Outcome, Signals, SyncRule
 from shoal.sync.states import Counters
+
+Array = NDArray[np.float64]
+
+MODELS = ("center", "mean", "best worker", "leader")
+"""The model columns of every table."""
+
+CONTROL = "no communication"
+"""Independent workers, the control of every table."""
+
+MODELS_NOTE = (
+    "'center' is the rule's center variable, if any (for LSGD, the paper's center is the "
+    "mean). 'leader' is chosen by the rule, or otherwise by the loss on a probe of training "
+    "samples. 'best worker' is chosen by validation error."
+)
+
+
+def standard_error(values: Sequence[float] | Array) -> float:
+    """Return the standard error of the mean, or 0 for a single value.
+
+    Example:
+        >>> round(standard_error([1.0, 2.0, 3.0]), 4)
+        0.5774
+    """
+    return float(np.std(values, ddof=1) / np.sqrt(len(values))) if len(values) > 1 else 0.0
+
+
+def format_mean_error(values: Sequence[float] | Array, digits: int = 2) -> str | None:
+    """Format values as "mean (standard error)", or return None if there are none.
+
+    Example:
+        >>> with_error([1.0, 2.0, 3.0])
+        '2.00 (0.58)'
+    """
+    if len(values) == 0:
+        return None
+    return f"{np.mean(values):.{digits}f} ({standard_error(values):.{digits}f})"
+
+
+def format_number(value: float) -> str:
+    """Format a number to four significant digits."""
+    return f"{value:.4g}"
+
 
 LSGD = "LSGD"
 SYNC = "synchronous SGD"
@@ -24,7 +68,7 @@ PERIODIC = (LSGD, LOCAL, ELASTIC)
 BETA = 0.43
 PULL = 0.1
 
-DELIVERED = {
+OUTPUT_MODEL = {
     LSGD: "leader",
     SYNC: "mean",
     LOCAL: "mean",
@@ -32,16 +76,11 @@ DELIVERED = {
     DOWNPOUR: "center",
     CONTROL: "leader",
 }
-"""The model that each method delivers, and that its learning rate is tuned by."""
+"""Each method's output model, which is also used for tuning."""
 
 
-def rule_of(method: str, sync_every: int) -> SyncRule[Any]:
-    """The sync rule of a method.
-
-    Args:
-        method: its name.
-        sync_every: tau; of no effect on methods without a period.
-    """
+def make_rule(method: str, sync_every: int) -> SyncRule[Any]:
+    """Create a method's sync rule. Methods without a period ignore ``sync_every``."""
     rules: dict[str, SyncRule[Any]] = {
         LSGD: Leader(sync_every=sync_every, global_sync_every=sync_every, pull=PULL),
         SYNC: AllReduce(),
@@ -53,42 +92,30 @@ def rule_of(method: str, sync_every: int) -> SyncRule[Any]:
     return rules[method]
 
 
-def trigger_of(rule: SyncRule[Any]) -> TriggerName:
-    """Workers visit a server each by itself, as in the papers; otherwise all meet."""
+def choose_trigger(rule: SyncRule[Any]) -> TriggerName:
+    """Run parameter-server rules asynchronously, as their papers do, and others in lockstep."""
     return "background" if rule.center_at == "server" else "fixed"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Unheard(Independent):
-    """No communication, but an account of it as often as other rules have rounds, to be measured as often.
-
-    Args:
-        sync_every: steps from one account to the next, >= 1.
-    """
+class PeriodicIndependent(Independent):
+    """Independent workers with empty rounds, so that they are evaluated as often as other methods."""
 
     sync_every: int = 64
 
     @property
     def period(self) -> int:
-        """``sync_every``."""
         return self.sync_every
 
     def exchange_round(
         self, state: Counters, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[Counters]:
-        """Nothing is sent or changed."""
         return Outcome(x=x, state=replace(state, since=0))
 
 
 @dataclass(frozen=True, kw_only=True, order=True)
-class Case:
-    """A method in a fleet.
-
-    Args:
-        method: its name.
-        workers: p.
-        sync_every: tau; 1 for methods without a period.
-    """
+class MethodConfig:
+    """A method, a worker count and a period (1 for methods without one)."""
 
     method: str
     workers: int
@@ -96,17 +123,18 @@ class Case:
 
     @property
     def name(self) -> str:
-        """In progress lines, tables of trials and file names."""
         period = f" tau {self.sync_every}" if self.method in PERIODIC else ""
         return f"{self.method} p {self.workers}{period}"
 
 
 def cases(
     workers: tuple[int, ...], periods: tuple[int, ...], others: tuple[str, ...]
-) -> list[Case]:
-    """What is tuned: methods with a period in every cell, the others once for each number of workers."""
-    found: list[Case] = []
+) -> list[MethodConfig]:
+    """List the periodic methods for each (p, tau) and the ``others`` for each p."""
+    found: list[MethodConfig] = []
     for p in workers:
-        found += [Case(method=m, workers=p, sync_every=tau) for m in PERIODIC for tau in periods]
-        found += [Case(method=m, workers=p) for m in others]
+        found += [
+            MethodConfig(method=m, workers=p, sync_every=tau) for m in PERIODIC for tau in periods
+        ]
+        found += [MethodConfig(method=m, workers=p) for m in others]
     return found

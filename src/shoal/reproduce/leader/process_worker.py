@@ -1,10 +1,10 @@
-"""The script of E13's and E14's real processes: digits under the leader rule, each worker leaving an account.
+"""Worker script for E13r and E14r: train on digits with Leader SGD.
 
     shoal run --workers 3 process_worker.py DIRECTORY STEPS [--pace SECONDS] [--misled NAME ...] [--await NAME]
 
-Every worker writes ``DIRECTORY/NAME.pt``: the samples of each of its steps, and its own weights after the last
-of them. A misled worker trains on random labels, so that it is known beforehand who does not lead. With
-``--await`` workers go on until the worker of that name has made a few steps among them.
+Each worker saves its batches and final weights to ``DIRECTORY/NAME.pt``. ``--misled`` workers train
+on random labels, so they do not lead. With ``--await``, training continues until the named worker
+has joined and taken a few steps.
 """
 
 from __future__ import annotations
@@ -26,18 +26,17 @@ SEED = 98_500
 LR, MOMENTUM, LOCAL_BATCH, SYNC_EVERY = 0.05, 0.9, 4, 5
 WORKLOAD = "digits_mlp"
 EPOCHS = 1000
-"""More than any run here comes to."""
+"""An upper bound that no run reaches."""
 ARRIVAL_STEPS = 10
 AWAIT_SECONDS = 90.0
 
 
 def leader() -> Leader:
-    """The rule of these runs."""
     return Leader(sync_every=SYNC_EVERY, global_sync_every=SYNC_EVERY)
 
 
 def main() -> None:
-    """Train until this worker has made its steps."""
+    """Train for the requested number of steps."""
     parser = argparse.ArgumentParser()
     parser.add_argument("directory", type=Path)
     parser.add_argument("steps", type=int)
@@ -71,7 +70,7 @@ def main() -> None:
                 targets = torch.randint_like(targets, 10)
             fleet.backward(cross_entropy(model(inputs), targets).mean())
             fleet.step()
-            # Scripted faults come by the fleet's steps: a step must take longer than it takes to be told.
+            # Slow the steps down so that the launcher can inject a fault at the scripted step.
             time.sleep(options.pace)
             trained.append(rows.tolist())
             if is_over(len(trained)):

@@ -1,7 +1,6 @@
-"""E13 and E14 in real processes: small fleets on loopback under ``shoal run``, and what they leave behind.
+"""E13r and E14r: real worker processes on loopback.
 
-A run that cannot be had here (no torchft, or a fleet that refuses the rule) makes both claims ``not run``, with
-the line that says why.
+Both claims are ``not run`` if torchft is missing or ``shoal run`` rejects the configuration.
 """
 
 from __future__ import annotations
@@ -23,38 +22,33 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import UsageError
-from shoal.reproduce.claims import Claim
+from shoal.reproduce.harness import ExperimentResult
 from shoal.reproduce.leader import criteria, process_worker
-from shoal.reproduce.leader.exactness import PlainFleet, relative_difference
-from shoal.reproduce.leader.part import CONTROL, MODELS, Part
-from shoal.reproduce.result import Cell, Table
+from shoal.reproduce.leader.equivalence import PlainFleet, relative_difference
+from shoal.reproduce.leader.methods import CONTROL, MODELS
+from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.sync import Independent
 from shoal.sync.contract import SyncRule
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload, classification_error
 
-Tick = Callable[[str], None]
-
 WORKERS = 3
 TIMEOUT_SECONDS = 150.0
-FAULT_STEPS, STRUCK_STEP, PACE_SECONDS = 60, 22, 0.05
+FAULT_STEPS, FAULT_STEP, PACE_SECONDS = 60, 22, 0.05
 LEADER, FOLLOWERS, JOINER = "w0", ("w1", "w2"), "w3"
 """Followers train on random labels in the runs with faults, so that w0 leads."""
 LEADER_KILLED, FOLLOWER_KILLED, LATE_JOIN = "leader killed", "follower killed", "late join"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Launch:
-    """One fleet to start.
+class ProcessScenario:
+    """One ``shoal run`` scenario.
 
-    Args:
-        name: of the scenario.
-        steps: of every worker.
-        workers: as ``shoal run --workers`` takes them.
-        events: TOML of joins and kills; none where it is empty.
+    Attributes:
+        events: a TOML script of joins and kills.
         misled: workers that train on random labels.
-        awaited: a worker without which the run does not end.
-        pace_seconds: the least that a step takes.
+        awaited: a worker that must join before the run ends.
+        pace_seconds: minimum duration of a step.
     """
 
     name: str
@@ -67,65 +61,60 @@ class Launch:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ran:
-    """What a fleet left.
+class ProcessRunResult:
+    """The result of ``shoal run``.
 
-    Args:
-        exit_code: of ``shoal run``; None where it did not end in time.
-        seconds: it took, real ones.
-        rounds: of its events, in order.
-        accounts: by worker, what its script wrote.
-        said: the last lines on its standard error.
+    Attributes:
+        exit_code: None after a timeout.
+        rounds: the round events, in order.
+        accounts: each worker's saved batches and weights.
+        stderr: the last lines of stderr.
     """
 
     exit_code: int | None
     seconds: float
     rounds: tuple[Mapping[str, Any], ...]
     accounts: Mapping[str, Mapping[str, Any]]
-    said: str
+    stderr: str
 
     @property
     def lost(self) -> int:
-        """Rounds that fell due between two that were held, and were not."""
+        """Number of skipped rounds between completed ones."""
         steps = [int(event["step"]) for event in self.rounds]
         gaps = [after - before for before, after in pairwise(steps)]
         return sum(max(0, round(gap / process_worker.SYNC_EVERY) - 1) for gap in gaps)
 
 
 def _kill(name: str) -> str:
-    return f'[[event]]\nat_step = {STRUCK_STEP}\nkill = 1\nname = "{name}"\n'
+    return f'[[event]]\nat_step = {FAULT_STEP}\nkill = 1\nname = "{name}"\n'
 
 
-def launches() -> tuple[Launch, ...]:
-    """The runs with faults."""
+def fault_scenarios() -> tuple[ProcessScenario, ...]:
+    """List the fault scenarios."""
     paced: dict[str, Any] = {
         "steps": FAULT_STEPS,
         "pace_seconds": PACE_SECONDS,
         "misled": FOLLOWERS,
     }
-    join = f"[[event]]\nat_step = {STRUCK_STEP}\njoin = 1\n"
+    join = f"[[event]]\nat_step = {FAULT_STEP}\njoin = 1\n"
     return (
-        Launch(name=LEADER_KILLED, events=_kill(LEADER), **paced),
-        Launch(name=FOLLOWER_KILLED, events=_kill(FOLLOWERS[-1]), **paced),
-        Launch(name=LATE_JOIN, events=join, awaited=JOINER, **paced),
+        ProcessScenario(name=LEADER_KILLED, events=_kill(LEADER), **paced),
+        ProcessScenario(name=FOLLOWER_KILLED, events=_kill(FOLLOWERS[-1]), **paced),
+        ProcessScenario(name=LATE_JOIN, events=join, awaited=JOINER, **paced),
     )
 
 
 def missing() -> str | None:
-    """Why there can be no real fleet here; None where there can."""
+    """Return why real workers cannot run here, or None."""
     if importlib.util.find_spec("torchft") is None:
-        return "needs torchft, which is not installed: pip install 'shoal' on Linux"
+        return "torchft is not installed. It is installed with shoal on Linux."
     return None
 
 
-def start(launch: Launch, directory: Path, *, timeout: float = TIMEOUT_SECONDS) -> Ran:
-    """Start a fleet on loopback and wait for its end.
-
-    Args:
-        launch: what.
-        directory: an empty one, for its files.
-        timeout: seconds after which it is killed; its workers end with it.
-    """
+def start(
+    launch: ProcessScenario, directory: Path, *, timeout: float = TIMEOUT_SECONDS
+) -> ProcessRunResult:
+    """Run a scenario in an empty directory, killing it after ``timeout`` seconds."""
     directory.mkdir(parents=True, exist_ok=True)
     command = [sys.executable, "-m", "shoal", "run", "--workers", launch.workers]
     command += ["--run-dir", str(directory / "run"), "--no-report", "--json"]
@@ -146,10 +135,10 @@ def start(launch: Launch, directory: Path, *, timeout: float = TIMEOUT_SECONDS) 
             timeout=timeout,
             check=False,
         )
-        code, said = done.returncode, done.stderr
+        code, stderr = done.returncode, done.stderr
     except subprocess.TimeoutExpired as error:
-        code, said = None, _text(error.stderr)
-    return Ran(
+        code, stderr = None, _text(error.stderr)
+    return ProcessRunResult(
         exit_code=code,
         seconds=time.monotonic() - begun,
         rounds=_rounds(directory / "run" / "events.jsonl"),
@@ -157,7 +146,7 @@ def start(launch: Launch, directory: Path, *, timeout: float = TIMEOUT_SECONDS) 
             path.stem: torch.load(path, weights_only=True)
             for path in sorted(directory.glob("*.pt"))
         },
-        said="\n".join(said.strip().splitlines()[-5:]),
+        stderr="\n".join(stderr.strip().splitlines()[-5:]),
     )
 
 
@@ -174,19 +163,10 @@ def _rounds(path: Path) -> tuple[Mapping[str, Any], ...]:
     return tuple(row for row in rows if row.get("kind") == "round")
 
 
-# The same in one process ----------------------------------------------------------------------------
-
-
 def replay(
     accounts: Mapping[str, Mapping[str, Any]], rule: SyncRule[Any], steps: int
 ) -> PlainFleet:
-    """The steps of an undisturbed fleet, on the samples it trained, in this process.
-
-    Args:
-        accounts: of its workers, with the samples of each step.
-        rule: the sync rule.
-        steps: of every worker.
-    """
+    """Repeat a fault-free run in this process, on the batches that its workers saved."""
     names = sorted(accounts)
     fleet = PlainFleet(
         workload=load_workload(process_worker.WORKLOAD),
@@ -201,47 +181,44 @@ def replay(
     return fleet
 
 
-def weights_of(ran: Ran) -> Tensor:
-    """``[workers, d]``: every worker's weights at its end, in the order of their names."""
+def stack_weights(ran: ProcessRunResult) -> Tensor:
+    """Stack the workers' final weights in name order."""
     return torch.stack([ran.accounts[name]["weights"] for name in sorted(ran.accounts)])
 
 
-# Both claims ----------------------------------------------------------------------------------------
-
-
-def run_processes(tick: Tick) -> Part:
-    """One undisturbed fleet against one process, and three with faults.
-
-    Args:
-        tick: told of every fleet.
-    """
+def run_processes(tick: Callable[[str], None]) -> ExperimentResult:
+    """Run one fault-free fleet for E13r and three fault scenarios for E14r."""
     why = missing()
     if why is None:
         with tempfile.TemporaryDirectory(prefix="shoal-reproduce-") as place:
             directory = Path(place)
-            quiet = start(
-                Launch(name="undisturbed", steps=criteria.ROUNDING_STEPS), directory / "0"
+            baseline = start(
+                ProcessScenario(name="undisturbed", steps=criteria.ROUNDING_STEPS), directory / "0"
             )
             tick("E13r, undisturbed")
-            if quiet.exit_code == UsageError.exit_code:
-                why = f"the fleet refused: {quiet.said.splitlines()[-1]}"
+            if baseline.exit_code == UsageError.exit_code:
+                why = f"the fleet refused: {baseline.stderr.splitlines()[-1]}"
             else:
-                return _judged(quiet, directory, tick)
+                return _run_faults_and_judge(baseline, directory, tick)
     reasons = dict.fromkeys((criteria.E13R.id, criteria.E14R.id), why)
-    return Part(claims=(criteria.E13R.not_run(), criteria.E14R.not_run()), reasons=reasons)
+    return ExperimentResult(
+        claims=(criteria.E13R.not_run(), criteria.E14R.not_run()), reasons=reasons
+    )
 
 
-def _judged(quiet: Ran, directory: Path, tick: Tick) -> Part:
-    found: dict[str, Ran] = {}
-    for number, launch in enumerate(launches(), start=1):
+def _run_faults_and_judge(
+    baseline: ProcessRunResult, directory: Path, tick: Callable[[str], None]
+) -> ExperimentResult:
+    found: dict[str, ProcessRunResult] = {}
+    for number, launch in enumerate(fault_scenarios(), start=1):
         found[launch.name] = start(launch, directory / str(number))
         tick(f"E14r, {launch.name}")
     workload = load_workload(process_worker.WORKLOAD)
-    rows = [_row(name, ran, workload) for name, ran in {"undisturbed": quiet, **found}.items()]
-    if len(quiet.accounts) == WORKERS:
-        alone = replay(quiet.accounts, Independent(), criteria.ROUNDING_STEPS)
+    rows = [_row(name, ran, workload) for name, ran in {"undisturbed": baseline, **found}.items()]
+    if len(baseline.accounts) == WORKERS:
+        alone = replay(baseline.accounts, Independent(), criteria.ROUNDING_STEPS)
         rows.append((CONTROL, *_models(alone.x, None, workload), None, None, None, None))
-    table = Table(
+    table = ResultTable(
         title="E13r, E14r: real processes on loopback (real seconds, start included)",
         columns=("run", *(f"{m}, %" for m in MODELS), "rounds held", "lost", "exit", "seconds"),
         rows=tuple(rows),
@@ -252,39 +229,34 @@ def _judged(quiet: Ran, directory: Path, tick: Tick) -> Part:
         ),
     )
     raw = {
-        name: {"exit": ran.exit_code, "seconds": ran.seconds, "lost": ran.lost, "said": ran.said}
-        for name, ran in {"undisturbed": quiet, **found}.items()
+        name: {"exit": ran.exit_code, "seconds": ran.seconds, "lost": ran.lost, "said": ran.stderr}
+        for name, ran in {"undisturbed": baseline, **found}.items()
     }
-    return Part(
-        claims=(judge_weights(quiet), judge_survival(found)),
+    return ExperimentResult(
+        claims=(judge_weights(baseline), judge_survival(found)),
         tables=(table,),
         raw={"processes": raw},
     )
 
 
-def judge_weights(quiet: Ran) -> Claim:
-    """E13r: the weights of real workers against those of the same steps in one process."""
-    whole = quiet.exit_code == 0 and len(quiet.accounts) == WORKERS
-    counts = [len(account["trained"]) for account in quiet.accounts.values()]
+def judge_weights(baseline: ProcessRunResult) -> ClaimResult:
+    """Judge E13r by replaying the run in one process."""
+    whole = baseline.exit_code == 0 and len(baseline.accounts) == WORKERS
+    counts = [len(account["trained"]) for account in baseline.accounts.values()]
     if not whole or any(count != criteria.ROUNDING_STEPS for count in counts):
-        value = f"the fleet ended with {quiet.exit_code}: {quiet.said}"
+        value = f"the fleet ended with {baseline.exit_code}: {baseline.stderr}"
         return criteria.E13R.judge(holds=False, value=value)
-    replayed = replay(quiet.accounts, process_worker.leader(), criteria.ROUNDING_STEPS)
-    difference = relative_difference(weights_of(quiet), replayed.x)
+    replayed = replay(baseline.accounts, process_worker.leader(), criteria.ROUNDING_STEPS)
+    difference = relative_difference(stack_weights(baseline), replayed.x)
     return criteria.E13R.judge(
         holds=difference <= criteria.ROUNDING,
-        value={"largest_difference": difference, "rounds": len(quiet.rounds)},
+        value={"largest_difference": difference, "rounds": len(baseline.rounds)},
         seeds=(process_worker.SEED,),
     )
 
 
-def took_place(name: str, ran: Ran) -> bool:
-    """Whether what the scenario is about has happened, by the events and by who left an account.
-
-    Args:
-        name: of the scenario.
-        ran: its fleet.
-    """
+def fault_occurred(name: str, ran: ProcessRunResult) -> bool:
+    """Return whether the scenario's join or failure actually occurred."""
     if name == LATE_JOIN:
         return any(len(event["scores"]) > WORKERS for event in ran.rounds)
     before = [event for event in ran.rounds if len(event["scores"]) == WORKERS]
@@ -294,14 +266,18 @@ def took_place(name: str, ran: Ran) -> bool:
     return led and bool(after) and victim not in ran.accounts
 
 
-def judge_survival(found: Mapping[str, Ran]) -> Claim:
-    """E14r: every fleet ended in order and in time, and lost at most one round by what befell it."""
+def judge_survival(found: Mapping[str, ProcessRunResult]) -> ClaimResult:
+    """Judge E14r."""
     holds = all(
-        ran.exit_code == 0 and ran.lost <= criteria.LOST_ROUNDS_AT_MOST and took_place(name, ran)
+        ran.exit_code == 0
+        and ran.lost <= criteria.LOST_ROUNDS_AT_MOST
+        and fault_occurred(name, ran)
         for name, ran in found.items()
     )
     value: dict[str, float] = {f"{name}, rounds lost": ran.lost for name, ran in found.items()}
-    value |= {f"{name}, took place": float(took_place(name, ran)) for name, ran in found.items()}
+    value |= {
+        f"{name}, took place": float(fault_occurred(name, ran)) for name, ran in found.items()
+    }
     value |= {
         f"{name}, exit": -1 if ran.exit_code is None else ran.exit_code
         for name, ran in found.items()
@@ -309,19 +285,19 @@ def judge_survival(found: Mapping[str, Ran]) -> Claim:
     return criteria.E14R.judge(holds=holds, value=value, seeds=(process_worker.SEED,))
 
 
-def _row(name: str, ran: Ran, workload: Workload) -> tuple[Cell, ...]:
-    models: tuple[Cell, ...] = (None,) * len(MODELS)
+def _row(name: str, ran: ProcessRunResult, workload: Workload) -> tuple[TableCell, ...]:
+    models: tuple[TableCell, ...] = (None,) * len(MODELS)
     if ran.accounts:
         leader = str(ran.rounds[-1]["leader"]) if ran.rounds else None
         names = sorted(ran.accounts)
         models = _models(
-            weights_of(ran), names.index(leader) if leader in names else None, workload
+            stack_weights(ran), names.index(leader) if leader in names else None, workload
         )
-    ended: Cell = "timed out" if ran.exit_code is None else ran.exit_code
+    ended: TableCell = "timed out" if ran.exit_code is None else ran.exit_code
     return (name, *models, len(ran.rounds), ran.lost, ended, round(ran.seconds, 1))
 
 
-def _models(x: Tensor, leader: int | None, workload: Workload) -> tuple[Cell, ...]:
+def _models(x: Tensor, leader: int | None, workload: Workload) -> tuple[TableCell, ...]:
     """Test errors in percent of center, mean, best worker by validation, and leader."""
     validation = [_error(row, workload, "val") for row in x]
     best = validation.index(min(validation))

@@ -1,4 +1,4 @@
-"""E4, E5 and E6: what the theorems say about leaders, on random convex quadratics."""
+"""E4-E6: check the paper's theorems on random convex quadratics."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from math import sqrt
 import torch
 from torch import Tensor
 
-from shoal.reproduce.claims import Claim
+from shoal.reproduce.harness import ExperimentResult
 from shoal.reproduce.leader import criteria
-from shoal.reproduce.leader.part import CONTROL, MODELS, Part, short
+from shoal.reproduce.leader.methods import CONTROL, MODELS, format_number
 from shoal.reproduce.problems import convex_quadratics as quadratics
 from shoal.reproduce.problems.convex_quadratics import ConvexQuadratic
-from shoal.reproduce.result import Cell, Table
+from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.sync import Independent, Leader
 from shoal.sync.descent import descend
 
@@ -34,11 +34,8 @@ def _draw(seed: int) -> torch.Generator:
     return torch.Generator().manual_seed(seed)
 
 
-# E4 -------------------------------------------------------------------------------------------------
-
-
-def run_decrease() -> Part:
-    """Theorem 2 and the frozen-leader bound on random cases."""
+def run_decrease() -> ExperimentResult:
+    """Check theorem 2 and the frozen-leader bound on random cases."""
     violations, worst = 0, 0.0
     for seed in range(criteria.DECREASE_CASES):
         task, x, leader, fraction = random_case(seed)
@@ -53,14 +50,19 @@ def run_decrease() -> Part:
         bound = quadratics.frozen_leader_bound(task, leader, penalty=penalty)
         ratios.append(float(task.losses(rest) / bound))
         frozen += ratios[-1] > 1 + 1e-12
-    table = Table(
+    table = ResultTable(
         title="E4: bounds on random quadratics",
         columns=("statement", "cases", "violations", "largest value / bound"),
         rows=(
-            ("one step, expectation exact", criteria.DECREASE_CASES, violations, short(worst)),
-            ("frozen leader", criteria.FROZEN_CASES, frozen, short(max(ratios))),
+            (
+                "one step, expectation exact",
+                criteria.DECREASE_CASES,
+                violations,
+                format_number(worst),
+            ),
+            ("frozen leader", criteria.FROZEN_CASES, frozen, format_number(max(ratios))),
         ),
-        note="Statements about single points: there is no fleet here, so no center, mean or control.",
+        note="The bounds concern single points, so no fleet is trained.",
     )
     claim = criteria.E4.judge(
         holds=violations == 0 and frozen == 0,
@@ -71,11 +73,11 @@ def run_decrease() -> Part:
         },
     )
     raw = {"E4": {"largest_ratio_one_step": worst, "frozen_ratios": ratios}}
-    return Part(claims=(claim,), tables=(table,), raw=raw)
+    return ExperimentResult(claims=(claim,), tables=(table,), raw=raw)
 
 
 def random_case(seed: int) -> tuple[ConvexQuadratic, Tensor, Tensor, float]:
-    """(quadratic, point, a leader that is no worse, a number in [0, 1])."""
+    """Draw a quadratic, a point, a leader that is no worse, and a number in [0, 1]."""
     generator = _draw(seed)
     spread = torch.rand(4, generator=generator).tolist()
     task = ConvexQuadratic.random(
@@ -91,13 +93,10 @@ def random_case(seed: int) -> tuple[ConvexQuadratic, Tensor, Tensor, float]:
 
 
 def decrease_ratio(task: ConvexQuadratic, x: Tensor, leader: Tensor, fraction: float) -> float:
-    """E f after a step over theorem 2's bound, at the largest penalty that its conditions allow.
+    """Return the expected loss after a step divided by theorem 2's bound.
 
-    Args:
-        task: the quadratic.
-        x: the point.
-        leader: no worse than it.
-        fraction: of the largest learning rate that the conditions allow.
+    The step uses ``fraction`` of the largest allowed learning rate, and the largest allowed
+    penalty.
     """
     lr = fraction / (2 * task.largest)
     kappa = task.condition
@@ -109,17 +108,9 @@ def decrease_ratio(task: ConvexQuadratic, x: Tensor, leader: Tensor, fraction: f
     return float(after / bound)
 
 
-# E5 -------------------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True, kw_only=True)
-class Turned:
-    """Theorem 5 for one quadratic and one penalty.
-
-    Args:
-        dimensions, condition, penalty: which.
-        shares: of improved candidates, one for each point.
-    """
+class DirectionResult:
+    """The fraction of leaders that improve the step direction, at each point of one quadratic."""
 
     dimensions: int
     condition: float
@@ -128,18 +119,12 @@ class Turned:
 
     @property
     def mean(self) -> float:
-        """Over the points."""
         return sum(self.shares) / len(self.shares)
 
 
-def run_direction(*, points: int = POINTS, candidates: int = CANDIDATES) -> Part:
-    """Theorem 5: how many candidates turn the step the right way.
-
-    Args:
-        points: for each quadratic.
-        candidates: for each point.
-    """
-    found: list[Turned] = []
+def run_direction(*, points: int = POINTS, candidates: int = CANDIDATES) -> ExperimentResult:
+    """Check theorem 5 with ``candidates`` leaders at each of ``points`` points per quadratic."""
+    found: list[DirectionResult] = []
     for dimensions in DIMENSIONS:
         for condition in CONDITIONS:
             task = ConvexQuadratic.random(dimensions=dimensions, condition=condition)
@@ -155,20 +140,21 @@ def run_direction(*, points: int = POINTS, candidates: int = CANDIDATES) -> Part
                     for s, x in enumerate(starts)
                 )
                 found.append(
-                    Turned(
+                    DirectionResult(
                         dimensions=dimensions, condition=condition, penalty=penalty, shares=shares
                     )
                 )
     rows = tuple(
-        (t.dimensions, t.condition, t.penalty, short(min(t.shares)), short(t.mean)) for t in found
+        (t.dimensions, t.condition, t.penalty, format_number(min(t.shares)), format_number(t.mean))
+        for t in found
     )
-    table = Table(
+    table = ResultTable(
         title=f"E5: share of leaders that turn the step toward Newton's, {points} points each",
         columns=("d", "kappa", "lambda", "worst point", "mean"),
         rows=rows,
         note=(
-            "lambda is the penalty weight. Statements about single points: no fleet, so no center, mean or "
-            "control."
+            "lambda is the penalty weight. The theorem concerns single points, so no fleet is "
+            "trained."
         ),
     )
     raw = {
@@ -177,11 +163,11 @@ def run_direction(*, points: int = POINTS, candidates: int = CANDIDATES) -> Part
             for t in found
         ]
     }
-    return Part(claims=(judge_direction(found, candidates),), tables=(table,), raw=raw)
+    return ExperimentResult(claims=(judge_direction(found, candidates),), tables=(table,), raw=raw)
 
 
-def judge_direction(found: list[Turned], candidates: int) -> Claim:
-    """E5 from all quadratics and penalties."""
+def judge_direction(found: list[DirectionResult], candidates: int) -> ClaimResult:
+    """Judge E5."""
     least = criteria.IMPROVED_AT_LEAST - 3 * 0.5 / sqrt(candidates)
     small = [min(t.shares) for t in found if t.penalty <= criteria.SMALL_PENALTY]
     large = [t for t in found if t.penalty == criteria.LARGE_PENALTY]
@@ -196,21 +182,14 @@ def judge_direction(found: list[Turned], candidates: int) -> Claim:
     )
 
 
-# E6 -------------------------------------------------------------------------------------------------
-
-
-def run_noisy_choice(*, steps: int = REST_STEPS) -> Part:
-    """Theorem 4: leaders chosen by losses with an error.
-
-    Args:
-        steps: of every run.
-    """
+def run_noisy_choice(*, steps: int = REST_STEPS) -> ExperimentResult:
+    """Check theorem 4, in which leaders are chosen by noisy losses."""
     task = ConvexQuadratic.random(dimensions=10, condition=10.0, noise=1.0)
     gaps = {f"LGD, sigma_f {noise:g}": _rest(task, noise, steps) for noise in SCORE_NOISES}
     gaps[CONTROL] = _rest(task, None, steps)
     bounds = {noise: choice_bound(task, noise) for noise in SCORE_NOISES}
     named = {f"LGD, sigma_f {noise:g}": bounds[noise] for noise in SCORE_NOISES}
-    table = Table(
+    table = ResultTable(
         title="E6: mean loss at rest when leaders are chosen by noisy losses",
         columns=("method", *MODELS, "mean of workers", "bound"),
         rows=tuple(
@@ -223,22 +202,22 @@ def run_noisy_choice(*, steps: int = REST_STEPS) -> Part:
             for name, values in gaps.items()
         ),
         note=(
-            "f less its minimum, averaged over the last steps; 'mean' is f of the mean of the workers, 'mean "
-            "of workers' the mean of their f, which the theorem bounds."
+            "Excess loss, averaged over the last steps. 'mean' is the loss of the averaged "
+            "weights. 'mean of workers' is the average loss, which the theorem bounds."
         ),
     )
     losses = {noise: gaps[f"LGD, sigma_f {noise:g}"]["workers"] for noise in SCORE_NOISES}
     assert all(value is not None for value in losses.values())
     claim = judge_noisy_choice({n: float(v or 0.0) for n, v in losses.items()}, bounds)
-    return Part(claims=(claim,), tables=(table,), raw={"E6": gaps})
+    return ExperimentResult(claims=(claim,), tables=(table,), raw={"E6": gaps})
 
 
-def _cell(value: float | None) -> Cell:
-    return None if value is None else short(value)
+def _cell(value: float | None) -> TableCell:
+    return None if value is None else format_number(value)
 
 
-def _bound(named: Mapping[str, float], name: str) -> Cell:
-    return short(named[name]) if name in named else None
+def _bound(named: Mapping[str, float], name: str) -> TableCell:
+    return format_number(named[name]) if name in named else None
 
 
 def choice_bound(task: ConvexQuadratic, score_noise: float) -> float:
@@ -248,7 +227,7 @@ def choice_bound(task: ConvexQuadratic, score_noise: float) -> float:
 
 
 def _rest(task: ConvexQuadratic, score_noise: float | None, steps: int) -> dict[str, float | None]:
-    """f of each model, averaged over the steps after settling; None: independent workers."""
+    """Return each model's steady-state loss. ``score_noise=None`` runs independent workers."""
     gradient_noise, errors = _draw(0), _draw(1)
     settled: dict[str, list[float]] = {}
 
@@ -280,8 +259,8 @@ def _rest(task: ConvexQuadratic, score_noise: float | None, steps: int) -> dict[
     return {"center": None} | {name: sum(values) / len(values) for name, values in settled.items()}
 
 
-def judge_noisy_choice(losses: Mapping[float, float], bounds: Mapping[float, float]) -> Claim:
-    """E6 from the mean loss of the workers and its bound, by the error of their scores."""
+def judge_noisy_choice(losses: Mapping[float, float], bounds: Mapping[float, float]) -> ClaimResult:
+    """Judge E6 from the mean loss and its bound at each noise level."""
     worse = {noise: losses[noise] / losses[0.0] - 1 for noise in losses if noise > 0}
     holds = all(losses[noise] < bounds[noise] for noise in worse) and all(
         share <= criteria.NOISY_WORSE_AT_MOST for share in worse.values()

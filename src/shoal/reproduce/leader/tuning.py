@@ -1,4 +1,4 @@
-"""A learning rate for each method, every method with the same trials."""
+"""Tune learning rates with an equal number of trials for every method."""
 
 from __future__ import annotations
 
@@ -10,18 +10,12 @@ from typing import Generic, TypeVar
 KeyT = TypeVar("KeyT", bound=Hashable)
 
 Score = tuple[float, float]
-"""Error, and loss to break ties; the lower the better."""
+"""(error, loss), compared in that order. Lower is better."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Tuned(Generic[KeyT]):
-    """What tuning gave.
-
-    Args:
-        best: the learning rate of each method.
-        scores: of each method at each rate.
-        at_edge: methods whose best rate is still the lowest or highest that was tried.
-    """
+class TuningResult(Generic[KeyT]):
+    """Each method's best rate and scores, and the methods whose best rate is at the grid's edge."""
 
     best: Mapping[KeyT, float]
     scores: Mapping[KeyT, Mapping[float, Score]]
@@ -39,17 +33,13 @@ def tune(
     trials: Callable[[Sequence[tuple[KeyT, float]]], Sequence[Score]],
     *,
     extensions: int,
-) -> Tuned[KeyT]:
-    """Try the same learning rates with every method, and more of them while an optimum is at an edge.
-
-    Where one method's best rate is at an edge, every method is tried one rate further on that side, so that
-    all have equal numbers of trials.
+) -> TuningResult[KeyT]:
+    """Search a shared grid, extending it for all methods while any optimum is at its edge.
 
     Args:
-        methods: what is tuned, at least one.
-        rates: rising by a constant factor, at least two.
-        trials: pairs of a method and a rate -> their scores; one that is not finite counts as the worst.
-        extensions: how often the rates may be extended, both sides together, >= 0.
+        rates: an increasing geometric grid of at least two rates.
+        trials: maps (method, rate) pairs to scores. Non-finite scores rank last.
+        extensions: how often the grid may be extended.
 
     Example:
         >>> def trials(pairs):
@@ -74,7 +64,9 @@ def tune(
         tried = [*tried, *([tried[-1] * factor] if high else [])]
         left -= 1
     edges = (tried[0], tried[-1])
-    return Tuned(best=best, scores=scores, at_edge=tuple(m for m in methods if best[m] in edges))
+    return TuningResult(
+        best=best, scores=scores, at_edge=tuple(m for m in methods if best[m] in edges)
+    )
 
 
 def _finite(score: Score) -> Score:

@@ -19,7 +19,7 @@ class ConvexQuadratic:
         minimum: x*, ``[d]``; f is 0 there.
         noise: sigma: the gradient's noise has expected squared norm sigma^2, equal in all directions.
 
-    Source: the checks of theorems 2 to 5 in section 4 of the notes on Teng et al. 2019.
+    Source: the setting of theorems 2 to 5 in Teng et al. 2019.
     """
 
     curvatures: Tensor
@@ -31,14 +31,7 @@ class ConvexQuadratic:
     def random(
         cls, *, dimensions: int, condition: float, noise: float = 0.0, seed: int = 0
     ) -> ConvexQuadratic:
-        """Curvatures from 1 to ``condition``, evenly in their logarithm, in a random basis.
-
-        Args:
-            dimensions: d, >= 2.
-            condition: kappa = M / m, >= 1.
-            noise: sigma.
-            seed: of basis and minimum.
-        """
+        """Draw a quadratic with curvatures log-spaced from 1 to ``condition``, in a random basis."""
         generator = torch.Generator().manual_seed(seed)
         matrix = torch.randn(dimensions, dimensions, generator=generator, dtype=torch.float64)
         return cls(
@@ -91,14 +84,9 @@ class ConvexQuadratic:
 
 
 def step_conditions_hold(task: ConvexQuadratic, lr: float, penalty: float) -> bool:
-    """Whether theorem 2's conditions on the step hold: noise that does not grow with the gradient.
+    """Check theorem 2's step conditions for constant noise, where lambda is ``penalty``.
 
     lr <= 1 / (2 M),  lr lambda <= 1 / (2 kappa),  lr sqrt(lambda) <= 1 / (kappa sqrt(2 m)).
-
-    Args:
-        task: the quadratic.
-        lr: eta.
-        penalty: lambda.
     """
     return (
         lr <= 1 / (2 * task.largest)
@@ -110,16 +98,9 @@ def step_conditions_hold(task: ConvexQuadratic, lr: float, penalty: float) -> bo
 def expected_after_step(
     task: ConvexQuadratic, x: Tensor, leader: Tensor, *, lr: float, penalty: float
 ) -> Tensor:
-    """E f(x+) after x+ = x - lr (noisy gradient + penalty (x - leader)), exactly.
+    """Return the exact E f(x+) for x+ = x - lr (noisy gradient + penalty (x - leader)).
 
     The noise adds lr^2 tr(A) sigma^2 / (2 d) to the loss of the mean point.
-
-    Args:
-        task: the quadratic.
-        x: ``[..., d]``.
-        leader: ``[..., d]``.
-        lr: eta.
-        penalty: lambda.
     """
     mean = x - lr * (task.gradients(x) + penalty * (x - leader))
     dimensions = len(task.curvatures)
@@ -130,11 +111,9 @@ def expected_after_step(
 def leader_bound(
     task: ConvexQuadratic, x: Tensor, leader: Tensor, *, lr: float, penalty: float
 ) -> Tensor:
-    """Theorem 2's bound on E f(x+): the leader's extra decrease is its middle term.
+    """Return theorem 2's bound on E f(x+). The middle term is the leader's contribution.
 
     (1 - m lr) f(x) - lr lambda (f(x) - f(z)) + lr^2 M sigma^2 / 2
-
-    Args: as :func:`expected_after_step`.
     """
     own, best = task.losses(x), task.losses(leader)
     return (
@@ -145,7 +124,7 @@ def leader_bound(
 
 
 def rest_at_frozen_leader(task: ConvexQuadratic, leader: Tensor, *, penalty: float) -> Tensor:
-    """The minimiser of f + (penalty / 2) |x - leader|^2, ``[..., d]``: where a stale leader holds a worker."""
+    """Return the minimizer of f + (penalty / 2) |x - leader|^2 for a fixed leader."""
     along = (leader - task.minimum) @ task.axes
     return task.minimum + (along * penalty / (task.curvatures + penalty)) @ task.axes.mT
 
@@ -163,19 +142,10 @@ def share_improved(
     candidates: int,
     generator: torch.Generator,
 ) -> float:
-    """Theorem 5: of points no worse than ``x``, the share that as leaders turn its step toward Newton's.
+    """Return the fraction of leaders that turn the step at ``x`` toward the Newton direction.
 
-    The step -grad f + penalty (z - x) is compared with -grad f by the angle to the direction of the minimum.
-
-    Args:
-        task: the quadratic.
-        x: ``[d]``.
-        penalty: lambda.
-        candidates: points z drawn uniformly from f(z) <= f(x).
-        generator: of the draw.
-
-    Returns:
-        In [0, 1]; the theorem promises at least 0.5 for a small penalty.
+    Leaders z are uniform in f(z) <= f(x), and the step is -grad f + penalty (z - x). Theorem 5
+    predicts at least 0.5 for a small penalty.
     """
     leaders = task.points_below(float(task.losses(x)), candidates, generator)
     plain = -task.gradients(x)

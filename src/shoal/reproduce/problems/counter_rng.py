@@ -1,9 +1,6 @@
-"""Counter-based draws: the i-th number of a stream is a pure function of (key, stream, i).
+"""Counter-based random numbers: each is a pure function of (key, stream, counter).
 
-Runs that are compared must see the same samples, whatever the number of steps each of them takes,
-so a draw belongs to a sample's position and never to a generator that was advanced some number of
-times. Which sample stands at a position is :mod:`shoal.data.order`'s business; these draws are for
-what happens to it.
+Keying augmentation by sample position gives compared runs the same data at any batch size.
 """
 
 from __future__ import annotations
@@ -21,15 +18,7 @@ def _mix(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
 
 
 def keyed_bits(key: int, stream: int, counters: NDArray[np.int64]) -> NDArray[np.uint64]:
-    """64 pseudo-random bits for each counter.
-
-    Args:
-        key: the run's seed, >= 0.
-        stream: which purpose the draw serves, >= 0; streams of one key are unrelated.
-        counters: positions, any shape, each >= 0.
-
-    Returns:
-        A new array of the same shape.
+    """Return 64 random bits per counter. All arguments are >= 0, and streams are independent.
 
     Source: the SplitMix64 finaliser (Steele, Lea, Flood 2014), keyed twice.
     """
@@ -41,15 +30,5 @@ def keyed_bits(key: int, stream: int, counters: NDArray[np.int64]) -> NDArray[np
 def keyed_integers(
     key: int, stream: int, counters: NDArray[np.int64], *, bound: int
 ) -> NDArray[np.int64]:
-    """Integers in [0, bound), one for each counter; the modulo bias is below bound / 2**64.
-
-    Args:
-        key: the run's seed, >= 0.
-        stream: which purpose the draw serves, >= 0.
-        counters: positions, each >= 0.
-        bound: exclusive upper end, >= 1.
-
-    Returns:
-        A new array of the shape of ``counters``.
-    """
+    """Return an integer in [0, bound) per counter. The modulo bias is below bound / 2**64."""
     return (keyed_bits(key, stream, counters) % np.uint64(bound)).astype(np.int64)

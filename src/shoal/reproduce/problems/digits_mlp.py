@@ -63,16 +63,7 @@ class DigitsTask:
         return torch.stack(moved).reshape(9, len(self.train_labels), SIDE * SIDE)
 
     def epoch(self, seeds: Sequence[int], start: int, samples: int) -> tuple[Tensor, Tensor]:
-        """Inputs and labels at stream positions ``start ... start + samples - 1`` of every seed.
-
-        Args:
-            seeds: the runs, in the order of the first axis.
-            start: first position, >= 0.
-            samples: how many, >= 1.
-
-        Returns:
-            Inputs (seeds, samples, 64) float32 and labels (seeds, samples) int64, newly allocated.
-        """
+        """Return inputs (seeds, samples, 64) and labels (seeds, samples) from stream position ``start``."""
         positions = np.arange(start, start + samples, dtype=np.int64)
         count = len(self.train_labels)
         rows = np.empty((len(seeds), samples), dtype=np.int64)
@@ -88,7 +79,7 @@ class DigitsTask:
 
 
 def _stream(seed: int, start: int, stop: int, count: int) -> NDArray[np.int64]:
-    """The samples at positions ``start ... stop - 1`` of an endless row of shuffled passes."""
+    """Return sample indices ``start:stop`` of an endless sequence of shuffled epochs."""
     pieces: list[NDArray[np.int64]] = []
     while start < stop:
         number, offset = divmod(start, count)
@@ -99,15 +90,10 @@ def _stream(seed: int, start: int, stop: int, count: int) -> NDArray[np.int64]:
 
 
 def load_digits_task() -> DigitsTask:
-    """The 1,797 digits bundled with scikit-learn, split 1,437 / 360 with every class in proportion.
-
-    Returns:
-        The task; pixel values are divided by 16.
+    """Load scikit-learn's digits, scaled to [0, 1], with a stratified 1,437 / 360 split.
 
     Raises:
         UsageError: scikit-learn is not installed.
-
-    Deviates: the notes do not name the split; this one is scikit-learn's stratified split, seed 0.
     """
     data = load_digits()
     from sklearn.model_selection import train_test_split
@@ -130,12 +116,7 @@ def load_digits_task() -> DigitsTask:
 class StackedMLP(nn.Module):
     """One MLP for each seed, 64-64-64-10 with ReLU, stacked along the first axis of each parameter.
 
-    Weights are drawn per seed from N(0, 2 / fan_in), biases start at 0, so seed ``s`` has the same
-    weights whatever other seeds stand beside it.
-
-    Args:
-        seeds: one run for each, >= 0.
-        widths: layer widths from input to output.
+    Weights are drawn from N(0, 2 / fan_in) and depend only on their own seed. Biases start at 0.
     """
 
     def __init__(self, seeds: Sequence[int], widths: Sequence[int] = (64, 64, 64, CLASSES)) -> None:
@@ -152,14 +133,7 @@ class StackedMLP(nn.Module):
         return zip(self.weights, self.biases, strict=True)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """Logits.
-
-        Args:
-            inputs: shape (seeds, samples, 64), or (1, samples, 64) to give all seeds the same.
-
-        Returns:
-            Logits of shape (seeds, samples, 10).
-        """
+        """Map inputs of shape (seeds or 1, samples, 64) to logits of shape (seeds, samples, 10)."""
         hidden = inputs.expand(len(self.weights[0]), -1, -1)
         last = len(self.weights) - 1
         for layer, (weight, bias) in enumerate(self._layers()):
@@ -181,15 +155,7 @@ class StackedMLP(nn.Module):
 
 
 def losses(logits: Tensor, labels: Tensor) -> Tensor:
-    """Mean cross-entropy of each seed.
-
-    Args:
-        logits: shape (seeds, samples, classes).
-        labels: shape (seeds, samples).
-
-    Returns:
-        Shape (seeds,). Its sum has, for each seed's parameters, the gradient of that seed's mean.
-    """
+    """Return each seed's mean cross entropy. Backpropagating the sum gives each seed's gradient."""
     seeds, samples, classes = logits.shape
     each = nn.functional.cross_entropy(
         logits.reshape(-1, classes), labels.reshape(-1), reduction="none"

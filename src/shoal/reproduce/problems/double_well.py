@@ -1,4 +1,4 @@
-"""A double well: where an average is stationary and no worker is at a minimum."""
+"""A double well on which elastic averaging converges to points that are not minima."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FOLLOWER_BASIN = 0.25
 class DoubleWell:
     """f(x) = (x^2 - 1)^2 / 4, summed over coordinates: minima at -1 and 1, a maximum between them at 0.
 
-    Source: the exact check of theorem 1 in section 4 of the notes on Teng et al. 2019.
+    Source: our example for theorem 1 of Teng et al. 2019.
 
     Example:
         >>> import torch
@@ -32,10 +32,10 @@ class DoubleWell:
         return points * (points.square() - 1)
 
 
-def elastic_rest(penalty: float) -> float:
-    """Where two workers of elastic averaging, one in each well, come to rest: +- sqrt(1 - rho), center at 0.
+def elastic_fixed_point(penalty: float) -> float:
+    """Return |x| = sqrt(1 - rho) at EASGD's fixed point, with one worker per well and the center at 0.
 
-    There x^3 - x + rho x = 0. Neither they nor their center are stationary for f.
+    It solves x^3 - x + rho x = 0, so neither worker is at a stationary point of f.
 
     Args:
         penalty: rho of the objective f + (rho / 2) |x - center|^2, in [0, 1].
@@ -47,8 +47,8 @@ def elastic_rest(penalty: float) -> float:
     return sqrt(1 - penalty)
 
 
-def follower_rest(penalty: float) -> float:
-    """Where a follower in the well at 1 comes to rest, its leader at the bottom of the other one, at -1.
+def follower_fixed_point(penalty: float) -> float:
+    """Return the fixed point of a follower in the well at 1 whose leader is at -1.
 
     There x^3 - x + lambda (x + 1) = 0, that is x (x - 1) = -lambda. It is at no minimum of f, and the
     average of the two is on the barrier.
@@ -66,7 +66,7 @@ def follower_rest(penalty: float) -> float:
     """
     if not 0 <= penalty <= FOLLOWER_BASIN:
         raise ValueError(
-            f"penalty = {penalty:g}; the far well holds a follower up to {FOLLOWER_BASIN:g} only; use a "
-            "penalty in [0, 0.25]"
+            f"penalty must be in [0, {FOLLOWER_BASIN:g}] for the follower to stay in its well, "
+            f"got {penalty:g}."
         )
     return (1 + sqrt(1 - 4 * penalty)) / 2

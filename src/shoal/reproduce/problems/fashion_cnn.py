@@ -14,11 +14,7 @@ CLASSES = 10
 
 
 class SmallCNN(nn.Module):
-    """Two convolutions of 3x3 with 8 and 16 channels, each pooled, then 24 hidden units.
-
-    Args:
-        seed: of its weights, which are drawn as PyTorch's layers draw them.
-    """
+    """Two pooled 3x3 convolutions (8 and 16 channels) and 24 hidden units, with default initialization."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -44,13 +40,7 @@ class SmallCNN(nn.Module):
 
 @torch.no_grad()
 def evaluate(model: nn.Module, images: Tensor, labels: Tensor) -> tuple[float, float]:
-    """Accuracy in percent and mean cross-entropy over all samples.
-
-    Args:
-        model: gives logits.
-        images: standardised, shape (samples, 1, 28, 28).
-        labels: int64, shape (samples,).
-    """
+    """Return the accuracy in percent and the mean cross entropy."""
     right, loss = 0, 0.0
     for part, wanted in zip(images.split(1_000), labels.split(1_000), strict=True):
         logits = model(part)

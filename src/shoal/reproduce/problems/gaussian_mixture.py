@@ -1,4 +1,4 @@
-"""A Gaussian mixture and a small MLP: the task on which the notes found lock-in and robustness (6.2)."""
+"""A Gaussian mixture classification task for the lock-in and faulty-worker experiments."""
 
 from __future__ import annotations
 
@@ -17,11 +17,7 @@ _DATA_SEED = 20190607
 
 
 def gaussian_mixture() -> Workload:
-    """Ten normal clouds in 32 dimensions and an MLP 32-64-10 (2,762 parameters), split 1,024 / 1,000 / 4,000.
-
-    Source: section 6.2 of the notes on Teng et al. 2019 names the net and the kind of data; the clouds'
-        distances and the number of samples are ours.
-    """
+    """Create ten Gaussian classes in 32 dimensions and a 32-64-10 MLP. This task is not from a paper."""
     generator = torch.Generator().manual_seed(_DATA_SEED)
     centers = torch.randn(CLASSES, INPUTS, generator=generator) * DISTANCE
     train, val, test = (_draw(centers, count, generator) for count in (TRAIN, VALIDATION, TEST))

@@ -1,4 +1,4 @@
-"""Low-rank matrices: factorisation of one that is seen whole, completion of one that is seen in part."""
+"""Low-rank matrix factorization and completion."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ STARTING_LOSS_PER_RANK = 5e5
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Factorisation:
+class MatrixFactorization:
     """F(X) = |X X^T - U U^T|^2 / 4 (Frobenius) for a factor X of ``size`` rows and ``rank`` columns.
 
     Args:
         factor: U, ``[size, rank]``.
 
-    Source: Teng et al. 2019, the poster's figure 3, as reconstructed in section 3.5 of the notes: size 1000, U
+    Source: Teng et al. 2019, reconstructed from figure 3 of the poster: size 1000, U
         and all starts drawn from N(0, 1), lr 5e-4, penalty weight 0.2, 8 workers, 50 iterations.
 
     Example:
@@ -31,17 +31,12 @@ class Factorisation:
     factor: Tensor
 
     @classmethod
-    def random(cls, *, size: int = 1000, rank: int, seed: int = 0) -> Factorisation:
+    def random(cls, *, size: int = 1000, rank: int, seed: int = 0) -> MatrixFactorization:
         """An instance with U drawn from N(0, 1)."""
         return cls(factor=_normal((size, rank), seed))
 
     def starts(self, workers: int, *, seed: int = 0) -> Tensor:
-        """Starting points drawn from N(0, 1), ``[workers, size * rank]``.
-
-        Args:
-            workers: how many.
-            seed: of the draw; the instance's own seed does not give the same numbers.
-        """
+        """Draw ``[workers, size * rank]`` starting points from N(0, 1), independent of the instance."""
         return _normal((workers, self.factor.numel()), seed + 1_000_003)
 
     def losses(self, x: Tensor) -> Tensor:
@@ -65,17 +60,10 @@ class Factorisation:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Completion:
-    """Half the mean squared error of L R^T on the entries of a matrix that are seen.
+class MatrixCompletion:
+    """Half the mean squared error of L R^T on the observed entries (``seen``) of a matrix.
 
-    A point is L and R after one another, (rows + columns) * rank numbers.
-
-    Args:
-        matrix: ``[rows, columns]``; entries that are not seen serve only :meth:`unseen_losses`.
-        seen: ``[rows, columns]`` bool.
-        rank: columns of L and of R, >= 1.
-
-    Source: matrix completion with entries missing; the paper's own figure sees all entries (notes, 3.5).
+    A point is the concatenation of L and R. The paper's figure observes all entries.
     """
 
     matrix: Tensor
@@ -83,15 +71,10 @@ class Completion:
     rank: int
 
     @classmethod
-    def of(cls, matrix: Tensor, *, seen_share: float = 0.3, rank: int, seed: int = 0) -> Completion:
-        """A given matrix, for example of pixels, of which a random share is seen.
-
-        Args:
-            matrix: ``[rows, columns]``.
-            seen_share: of the entries, in (0, 1); each is seen independently of others.
-            rank: of the factors.
-            seed: of the choice.
-        """
+    def of(
+        cls, matrix: Tensor, *, seen_share: float = 0.3, rank: int, seed: int = 0
+    ) -> MatrixCompletion:
+        """Observe each entry of ``matrix`` independently with probability ``seen_share``."""
         generator = torch.Generator().manual_seed(seed)
         seen = torch.rand(matrix.shape, generator=generator) < seen_share
         return cls(matrix=matrix, seen=seen, rank=rank)
@@ -99,18 +82,8 @@ class Completion:
     @classmethod
     def of_pixels(
         cls, images: Tensor, *, seen_share: float = 0.3, rank: int = 10, seed: int = 0
-    ) -> Completion:
-        """Pictures, one a row, of whose pixels a random share is seen.
-
-        Args:
-            images: ``[n, height, width]``, 0 to 255, for example the first thousand of Fashion-MNIST.
-            seen_share: of the pixels, in (0, 1).
-            rank: of the factors.
-            seed: of the choice.
-
-        Returns:
-            The task, in float64, of brightness from 0 to 1 less the mean of what is seen.
-        """
+    ) -> MatrixCompletion:
+        """Create a task with one row per image, scaling pixels from 0-255 to [0, 1] and centering them."""
         matrix = images.reshape(len(images), -1).double() / 255
         task = cls.of(matrix, seen_share=seen_share, rank=rank, seed=seed)
         return cls(matrix=matrix - matrix[task.seen].mean(), seen=task.seen, rank=rank)
@@ -124,7 +97,7 @@ class Completion:
         rank: int,
         seen_share: float = 0.3,
         seed: int = 0,
-    ) -> Completion:
+    ) -> MatrixCompletion:
         """A matrix of exactly that rank, with entries of variance 1."""
         left, right = _normal((rows, rank), seed), _normal((columns, rank), seed + 1)
         matrix = left @ right.mT / rank**0.5
@@ -136,16 +109,15 @@ class Completion:
         return scale * _normal((workers, numbers), seed + 1_000_003).to(self.matrix.dtype)
 
     def losses(self, x: Tensor) -> Tensor:
-        """Half the mean squared error of each row of ``x`` on the entries that are seen."""
+        """Return each row's loss on the observed entries."""
         return self._errors(x, self.seen).square().sum(dim=(1, 2)) / (2 * self.seen.sum())
 
     def unseen_losses(self, x: Tensor) -> Tensor:
-        """The same on the entries that are not seen: what completion is for."""
+        """Return each row's loss on the unobserved entries."""
         hidden = ~self.seen
         return self._errors(x, hidden).square().sum(dim=(1, 2)) / (2 * hidden.sum())
 
     def gradients(self, x: Tensor) -> Tensor:
-        """Of :meth:`losses`, for each row."""
         left, right = self._factors(x)
         errors = self._errors(x, self.seen) / self.seen.sum()
         slopes = [errors @ right, errors.mT @ left]
@@ -162,13 +134,9 @@ class Completion:
 
 
 def elastic_floor(rank: int, penalty: float = 0.2) -> float:
-    """What elastic averaging cannot get below while its center hardly moves: r lambda^2 (1/4 + 1/16).
+    """Return EASGD's loss floor, r lambda^2 (1/4 + 1/16), where lambda is ``penalty``.
 
-    Each worker comes to rest where the spring to the center, near the mean of the starts, holds it.
-
-    Args:
-        rank: r.
-        penalty: lambda of f + (lambda / 2) |x - center|^2.
+    It holds while the center stays near the mean of the starting points.
 
     Example:
         >>> f"{elastic_floor(10):.3f}"

@@ -20,52 +20,34 @@ Array = NDArray[np.float64]
 
 @dataclass(frozen=True, kw_only=True)
 class NoisyQuadratic:
-    """The task: curvatures, and gradient noise proportional to them.
-
-    Use it to judge learning-rate rules without seeds. It has no minimum that moves and no
-    non-convexity, so it says nothing about generalisation.
+    """A quadratic with gradient noise proportional to its curvatures.
 
     Args:
         curvatures: eigenvalues h_i of the Hessian, each > 0. The default is 30 of them, log-spaced
             from 0.01 to 1, the setting of the reference table.
 
     Raises:
-        ValueError: a curvature that is not positive.
+        ValueError: a curvature is not positive.
 
-    Source: the noise model of section 6.2 of the notes on Dynamic Mini-batch SGD (variance h/B).
+    Source: the noisy quadratic model of Zhang et al. 2019 (arXiv 1907.04164).
     """
 
     curvatures: tuple[float, ...] = tuple(float(h) for h in np.logspace(-2, 0, 30))
 
     def __post_init__(self) -> None:
         if not self.curvatures or min(self.curvatures) <= 0:
-            raise ValueError(
-                f"curvatures = {self.curvatures}: at least one is needed and each must be "
-                "positive; pass the Hessian's positive eigenvalues"
-            )
+            raise ValueError(f"curvatures must be positive and non-empty, got {self.curvatures}.")
 
-    def moments(self, start: float = 0.0) -> Moments:
-        """Second moments at ``w = start`` in every coordinate, with an empty momentum buffer.
-
-        Args:
-            start: the common starting point; 0 is the minimum.
-
-        Returns:
-            Moments with the covariance of shape (curvatures, 2, 2).
-        """
+    def moments(self, start: float = 0.0) -> SecondMoments:
+        """Return the second moments at ``w = start`` with a zero momentum buffer."""
         covariance = np.zeros((len(self.curvatures), 2, 2))
         covariance[:, 0, 0] = start**2
-        return Moments(task=self, covariance=covariance)
+        return SecondMoments(task=self, covariance=covariance)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Moments:
-    """Exact second moments of ``(w, u)`` per curvature at one step.
-
-    Args:
-        task: the quadratic.
-        covariance: E[(w, u)(w, u)^T], shape (curvatures, 2, 2).
-    """
+class SecondMoments:
+    """The exact E[(w, u)(w, u)^T] at one step, of shape (curvatures, 2, 2)."""
 
     task: NoisyQuadratic
     covariance: Array
@@ -82,20 +64,11 @@ class Moments:
 
     def step(
         self, *, lr: float, momentum: float, global_batch: int, momentum_factor: float = 1.0
-    ) -> Moments:
-        """Moments after one step of momentum SGD.
+    ) -> SecondMoments:
+        """Return the moments after one step of momentum SGD.
 
         With ``P`` the covariance, ``P' = A P A^T + (h / B) b b^T``,
         ``A = [[1 - lr h, -lr c], [h, c]]``, ``b = (-lr, 1)``, ``c = momentum * momentum_factor``.
-
-        Args:
-            lr: learning rate of this step, > 0.
-            momentum: momentum coefficient mu, in [0, 1).
-            global_batch: B, samples in this step's gradient, >= 1.
-            momentum_factor: what the buffer is multiplied by before the step.
-
-        Returns:
-            New moments; ``self`` is unchanged.
         """
         h = np.asarray(self.task.curvatures)
         carried = momentum * momentum_factor
@@ -107,4 +80,4 @@ class Moments:
         kick = np.array([-lr, 1.0])
         noise = (h / global_batch)[:, None, None] * np.outer(kick, kick)
         covariance = transition @ self.covariance @ transition.transpose(0, 2, 1) + noise
-        return Moments(task=self.task, covariance=covariance)
+        return SecondMoments(task=self.task, covariance=covariance)

@@ -1,16 +1,15 @@
 """Steps to a goal against batch size on a noisy quadratic, known in closed form up to B = 2**20.
 
-The task is ``sum_i h_i x_i^2 / 2`` with ``h_i = 1 / i``, ``i = 1 .. 10^4``, a gradient of ``B`` samples
-being ``h_i x_i + n_i`` with ``Var(n_i) = h_i / B``, and ``E x_i(0)^2 = 1``. For any linear optimizer the
-expected loss (*risk*) after t steps splits into what is left of the start and what the noise added,
+The task is ``sum_i h_i x_i^2 / 2`` with ``h_i = 1 / i``, ``i = 1 .. 10^4``, a gradient of ``B``
+samples being ``h_i x_i + n_i`` with ``Var(n_i) = h_i / B``, and ``E x_i(0)^2 = 1``. For any linear
+optimizer the expected loss (*risk*) after t steps splits into what is left of the start and what
+the noise added,
 
     risk(t) = start(t) + noise(t) / B,
 
-with both terms free of B. So one setting is solved once and serves every batch size, and a study whose
-truth is known, optimum included, costs seconds. It shows that batch sizes scale perfectly, then less,
-then not at all, and that momentum only moves the end of perfect scaling. It says nothing about
-generalisation or moving curvature, and nothing in it is random: evaluation noise is what
-:mod:`shoal.testing.synthetic_curves` adds.
+Neither term depends on B, so each setting is solved once for all batch sizes. The model shows
+perfect scaling, diminishing returns and a plateau, and that momentum only extends perfect scaling.
+It does not model generalization, changing curvature or evaluation noise.
 
 SGD, per coordinate: ``s_t = s* + (1 - lr h)^(2t) (1 - s*)``, ``s* = lr / (B (2 - lr h))``.
 Heavy ball (``v' = m v + g``, ``x' = x - lr v'``) with ``l1, l2`` the roots of
@@ -18,8 +17,9 @@ Heavy ball (``v' = m v + g``, ``x' = x - lr v'``) with ``l1, l2`` the roots of
 
     E x_t = x_0 (p_t - m p_(t-1))        Var x_t = lr^2 h / B sum_(j < t) p_j^2.
 
-Source: Zhang et al. 2019 (arXiv 1907.04164), the noisy quadratic model with the settings of its released
-code; the closed form of heavy ball is elementary and checked against the moment recursion in the tests.
+Source: Zhang et al. 2019 (arXiv 1907.04164), the noisy quadratic model with the settings of its
+released code; the closed form of heavy ball is elementary and checked against the moment recursion
+in the tests.
 """
 
 from __future__ import annotations
@@ -34,20 +34,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 Array = NDArray[np.float64]
-MOST_STEPS = 2**32
+MAX_STEPS = 2**32
 
 
 @dataclass(frozen=True, kw_only=True)
 class QuadraticTask:
-    """The task of the study.
-
-    Args:
-        coordinates: number of curvatures ``1 / i``.
-        goal: the risk to come below, strictly; > 0.
-
-    Raises:
-        ValueError: a number outside its range.
-    """
+    """A quadratic with curvatures ``1 / i`` whose risk must fall strictly below ``goal``."""
 
     coordinates: int = 10_000
     goal: float = 0.01
@@ -56,13 +48,12 @@ class QuadraticTask:
     def __post_init__(self) -> None:
         if self.coordinates < 1 or not self.goal > 0:
             raise ValueError(
-                f"coordinates = {self.coordinates}, goal = {self.goal}; there is at least 1 "
-                "coordinate and the goal is positive"
+                f"coordinates and goal must be positive, got {self.coordinates} and {self.goal}."
             )
         object.__setattr__(self, "curvatures", 1.0 / np.arange(1, self.coordinates + 1))
 
 
-class Setting(Protocol):
+class RiskModel(Protocol):
     """One optimizer with its learning rate and momentum on a task."""
 
     @property
@@ -76,20 +67,11 @@ class Setting(Protocol):
         """``noise(t)`` as t grows; infinite where the setting is unstable."""
         ...
 
-    def risk(self, step: int) -> tuple[float, float]:
-        """``(start(t), noise(t))``."""
-        ...
+    def risk(self, step: int) -> tuple[float, float]: ...
 
 
-class Sgd:
-    """Plain SGD at one learning rate.
-
-    Its risk falls strictly where it comes near a goal at all: ``1 - s*`` is positive there.
-
-    Args:
-        task: the quadratic.
-        lr: learning rate, > 0.
-    """
+class SgdRisk:
+    """The closed-form risk of SGD. It decreases monotonically whenever the goal is reachable."""
 
     momentum = 0.0
 
@@ -99,35 +81,27 @@ class Sgd:
         self._h = h
         kept = (1 - lr * h) ** 2
         self._stable = bool(lr * h[0] < 2)
-        # log(0) is right: a coordinate solved in one step.
+        # log(0) is valid: that coordinate converges in one step.
         with np.errstate(divide="ignore"):
             self._log = np.log(kept)
         self._steady = lr / (2 - lr * h) if self._stable else np.full_like(h, math.inf)
 
     @property
     def noise_limit(self) -> float:
-        """``noise(t)`` as t grows."""
         return float(self._h @ self._steady / 2)
 
     def risk(self, step: int) -> tuple[float, float]:
-        """``(start(t), noise(t))``."""
         if step == 0:
             return float(self._h.sum() / 2), 0.0
         left = np.exp(step * self._log)
         return float(self._h @ left / 2), float(self._h @ (self._steady * (1 - left)) / 2)
 
 
-class HeavyBall:
-    """SGD with momentum in buffer form at one setting.
+class HeavyBallRisk:
+    """The closed-form risk of SGD with momentum in (0, 1), in buffer form."""
 
-    Args:
-        task: the quadratic.
-        lr: learning rate, > 0; the effective one is ``lr / (1 - momentum)``.
-        momentum: m, in (0, 1).
-    """
-
-    # Where the roots meet, the closed form divides by their distance; that far apart it is exact to
-    # 1e-4 of the one coordinate concerned.
+    # The closed form divides by the distance between the roots. This minimum distance keeps the
+    # affected coordinate accurate to 1e-4.
     _apart = 1e-6
 
     def __init__(self, task: QuadraticTask, lr: float, momentum: float) -> None:
@@ -153,7 +127,6 @@ class HeavyBall:
 
     @property
     def noise_limit(self) -> float:
-        """``noise(t)`` as t grows."""
         if not self._stable:
             return math.inf
         total = self._over_gap2 * (self._first_sum - 2 * self._cross_sum + self._second_sum)
@@ -165,7 +138,7 @@ class HeavyBall:
             return float(self._h.sum() / 2), 0.0
         first = np.exp(step * self._log)
         both = math.exp(step * self._log_momentum)
-        # The second power is no larger than the first: below that it adds nothing.
+        # The second power is at most the first, so it is negligible when the first underflows.
         second = np.divide(both, first, out=np.zeros_like(first), where=np.abs(first) > 1e-150)
         impulse = (first * self._first - second * self._second) * self._over_gap
         before = (first - second) * self._over_gap
@@ -180,15 +153,8 @@ class HeavyBall:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Optimum:
-    """The best setting at one global batch.
-
-    Args:
-        global_batch: B.
-        steps: S, the fewest steps to the goal over all settings tried.
-        lr: of the best setting.
-        momentum: of the best setting.
-    """
+class QuadraticOptimum:
+    """The setting that reaches the goal in the fewest steps at one global batch."""
 
     global_batch: int
     steps: int
@@ -201,26 +167,18 @@ class Optimum:
         return self.lr / (1 - self.momentum)
 
 
-def steps_to_goal(task: QuadraticTask, setting: Setting, global_batch: int) -> int | None:
-    """The steps after which the risk is below the goal, for one setting.
+def steps_to_goal(task: QuadraticTask, setting: RiskModel, global_batch: int) -> int | None:
+    """Return the steps needed to reach the goal, or None if noise keeps the risk above it.
 
-    By doubling and bisection; exact where the risk falls (always for SGD). Heavy ball may oscillate: then
-    an earlier dip of the risk below the goal, shorter than the points looked at, goes unseen.
-
-    Args:
-        task: the quadratic.
-        setting: optimizer, learning rate and momentum.
-        global_batch: B, >= 1.
-
-    Returns:
-        Steps, or None where the noise keeps the risk above the goal for ever.
+    The bisection is exact for SGD. Heavy ball can oscillate, so a brief earlier crossing may be
+    missed.
     """
     if setting.noise_limit / global_batch >= task.goal:
         return None
     high = 1
     while not _is_met(task, setting, global_batch, high):
         high *= 2
-        if high > MOST_STEPS:
+        if high > MAX_STEPS:
             return None
     low = high // 2
     if low == 0 and _is_met(task, setting, global_batch, 0):
@@ -228,8 +186,8 @@ def steps_to_goal(task: QuadraticTask, setting: Setting, global_batch: int) -> i
     return _bisect(task, setting, global_batch, low, high)
 
 
-def _bisect(task: QuadraticTask, setting: Setting, global_batch: int, low: int, high: int) -> int:
-    """The step after ``low``, where the goal is not met, at which it is met as at ``high``."""
+def _bisect(task: QuadraticTask, setting: RiskModel, global_batch: int, low: int, high: int) -> int:
+    """Find a crossing in (low, high], given that only ``high`` meets the goal."""
     while high - low > 1:
         middle = (low + high) // 2
         if _is_met(task, setting, global_batch, middle):
@@ -239,7 +197,7 @@ def _bisect(task: QuadraticTask, setting: Setting, global_batch: int, low: int, 
     return high
 
 
-def _is_met(task: QuadraticTask, setting: Setting, global_batch: int, step: int) -> bool:
+def _is_met(task: QuadraticTask, setting: RiskModel, global_batch: int, step: int) -> bool:
     start, noise = setting.risk(step)
     return start + noise / global_batch < task.goal
 
@@ -250,26 +208,18 @@ def sgd_optima(
     *,
     learning_rates: int = 2_000,
     largest_lr: float = 1.999,
-) -> list[Optimum]:
-    """The fewest steps plain SGD takes at each batch size, over a fine grid of learning rates.
+) -> list[QuadraticOptimum]:
+    """Find SGD's optimum at each batch size by grid search.
 
-    Args:
-        task: the quadratic.
-        batches: global batches, each >= 1.
-        learning_rates: how many, log-spaced in ``lr / (2 - lr)`` from 1e-3 on, so that both ends are
-            resolved.
-        largest_lr: the largest, below 2, the stability limit. The largest batches have their optimum
-            there: a grid that leaves it out makes the plateau look flatter than it is.
-
-    Returns:
-        One optimum per batch, in order. About 2 s for ten batches and 2,000 learning rates.
+    The grid is log-spaced in ``lr / (2 - lr)`` to resolve both ends. Large batches have their
+    optimum near the stability limit of 2, so a lower ``largest_lr`` flattens the plateau.
     """
     odds = np.geomspace(1e-3 / 1.999, largest_lr / (2 - largest_lr), learning_rates)
     rates = 2 * odds / (1 + odds)
-    # From the middle outwards, so that good settings come early and rule the others out.
+    # Try a coarse subgrid first, so that most other settings are pruned.
     order = sorted(range(learning_rates), key=lambda k: (k % 32 != 16, k))
-    best = _Best(task, batches)
-    best.try_all(Sgd(task, float(rates[k])) for k in order)
+    best = _OptimumTracker(task, batches)
+    best.try_all(SgdRisk(task, float(rates[k])) for k in order)
     return best.optima()
 
 
@@ -281,8 +231,8 @@ def heavy_ball_optima(
     rates: int = 24,
     momenta: int = 17,
     zooms: int = 4,
-) -> list[Optimum]:
-    """The fewest steps heavy ball takes at each batch size: a grid, then zooms on its best point.
+) -> list[QuadraticOptimum]:
+    """Find heavy ball's optimum at each batch size by grid search and local refinement.
 
     Args:
         task: the quadratic.
@@ -291,15 +241,12 @@ def heavy_ball_optima(
         least_pull: the smallest ``1 - m``, in (0, 0.9).
         momenta: values of ``1 - m``, log-spaced from there to 0.9; m = 0 is SGD's and tried too.
         zooms: rounds of 25 settings around the best, each of half the spacing of the one before.
-
-    Returns:
-        One optimum per batch, in order. About 10 s for ten batches.
     """
     effective = np.geomspace(3e-3, 300.0, rates)
     pull = np.geomspace(least_pull, 0.9, momenta)
-    best = _Best(task, batches)
+    best = _OptimumTracker(task, batches)
     for optimum in sgd_optima(task, batches, learning_rates=10 * rates):
-        best.try_all([Sgd(task, optimum.lr)], [optimum.global_batch])
+        best.try_all([SgdRisk(task, optimum.lr)], [optimum.global_batch])
     best.try_all(_grid(task, effective, pull))
     ratios = (effective[1] / effective[0], pull[1] / pull[0])
     for zoom in range(zooms):
@@ -314,22 +261,22 @@ def heavy_ball_optima(
     return [_without_earlier_dip(task, optimum) for optimum in best.optima()]
 
 
-def _grid(task: QuadraticTask, effective: Array, pull: Array) -> Iterable[HeavyBall]:
+def _grid(task: QuadraticTask, effective: Array, pull: Array) -> Iterable[HeavyBallRisk]:
     for one_less in pull:
         for rate in effective:
             lr, momentum = float(rate * one_less), float(1 - one_less)
             if 0 < momentum < 1 and lr < 2 * (1 + momentum):
-                yield HeavyBall(task, lr, momentum)
+                yield HeavyBallRisk(task, lr, momentum)
 
 
-class _Best:
-    """The best setting per batch; a setting that is no better costs one look per batch."""
+class _OptimumTracker:
+    """Tracks the best setting per batch size, pruning worse ones with one evaluation."""
 
     def __init__(self, task: QuadraticTask, batches: Sequence[int]) -> None:
         self._task = task
-        self._best: dict[int, Optimum | None] = dict.fromkeys(batches)
+        self._best: dict[int, QuadraticOptimum | None] = dict.fromkeys(batches)
 
-    def try_all(self, settings: Iterable[Setting], batches: Sequence[int] | None = None) -> None:
+    def try_all(self, settings: Iterable[RiskModel], batches: Sequence[int] | None = None) -> None:
         """Try each setting at each of ``batches``, all of them by default."""
         for setting in settings:
             limit = setting.noise_limit
@@ -337,7 +284,7 @@ class _Best:
                 if limit / batch < self._task.goal:
                     self._try(setting, batch)
 
-    def _try(self, setting: Setting, batch: int) -> None:
+    def _try(self, setting: RiskModel, batch: int) -> None:
         best = self._best[batch]
         if best is not None and (
             best.steps == 0 or not _is_met(self._task, setting, batch, best.steps - 1)
@@ -345,25 +292,25 @@ class _Best:
             return
         steps = steps_to_goal(self._task, setting, batch)
         if steps is not None and (best is None or steps < best.steps):
-            self._best[batch] = Optimum(
+            self._best[batch] = QuadraticOptimum(
                 global_batch=batch, steps=steps, lr=setting.lr, momentum=setting.momentum
             )
 
-    def optima(self) -> list[Optimum]:
+    def optima(self) -> list[QuadraticOptimum]:
         missing = [batch for batch, best in self._best.items() if best is None]
         if missing:
             raise ValueError(
-                f"global batches = {missing}; no setting of the grid comes below the goal "
-                f"{self._task.goal} there; choose larger batches or an easier goal"
+                f"No setting reaches the goal {self._task.goal} at global batches {missing}. "
+                "Choose larger batches or an easier goal."
             )
         return [best for best in self._best.values() if best is not None]
 
 
-def _without_earlier_dip(task: QuadraticTask, optimum: Optimum) -> Optimum:
+def _without_earlier_dip(task: QuadraticTask, optimum: QuadraticOptimum) -> QuadraticOptimum:
     """The optimum with the earliest crossing found at 200 points down to a quarter of its steps."""
     if optimum.momentum == 0:
         return optimum
-    setting = HeavyBall(task, optimum.lr, optimum.momentum)
+    setting = HeavyBallRisk(task, optimum.lr, optimum.momentum)
     points = np.unique(np.geomspace(max(optimum.steps / 4, 1), optimum.steps, 200).astype(int))
     batch = optimum.global_batch
     for low, high in itertools.pairwise(int(point) for point in points):

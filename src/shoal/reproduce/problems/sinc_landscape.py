@@ -23,7 +23,7 @@ STARTS: tuple[tuple[float, float], ...] = ((-6.0, -4.0), (-15.0, -18.0), (20.0, 
 class SincLandscape:
     """f(x, y) = sin(pi r) / (pi r), r the distance from the origin; 1 at the origin, its maximum.
 
-    Source: Teng et al. 2019, the poster's figures 1 and 2, as reconstructed in section 3.4 of the notes.
+    Source: Teng et al. 2019, reconstructed from figures 1 and 2 of the poster.
 
     Example:
         >>> task = SincLandscape()
@@ -51,31 +51,13 @@ class SincLandscape:
         return torch.tensor(STARTS, dtype=torch.float64)
 
     def random_starts(self, *, trials: int, workers: int, seed: int = 0) -> Tensor:
-        """Starting points uniform in [-20, 20]^2.
-
-        Args:
-            trials: how many independent runs.
-            workers: p, points per run.
-            seed: of the draw.
-
-        Returns:
-            ``[trials, workers, 2]``.
-        """
+        """Draw ``[trials, workers, 2]`` starting points uniformly from [-20, 20]^2."""
         generator = torch.Generator().manual_seed(seed)
         return torch.rand(trials, workers, 2, generator=generator, dtype=torch.float64) * 40 - 20
 
 
 def descend_alone(points: Tensor, *, lr: float = 0.1, steps: int = 300) -> Tensor:
-    """Gradient descent of every worker by itself.
-
-    Args:
-        points: ``[trials, workers, 2]``, where they start.
-        lr: learning rate.
-        steps: how many.
-
-    Returns:
-        ``[trials, workers, 2]``, where they end.
-    """
+    """Run independent gradient descent from ``[trials, workers, 2]`` points."""
     task = SincLandscape()
     for _ in range(steps):
         points = points - task.gradients(points) * lr
@@ -90,22 +72,11 @@ def descend_to_leader(
     steps: int = 300,
     coupled: bool = False,
 ) -> Tensor:
-    """Many runs of leader gradient descent at once, communicating in every step.
+    """Run leader gradient descent from ``[trials, workers, 2]`` points.
 
-    Each run is what :class:`shoal.sync.Leader` does with ``sync_every=1`` and the loss of the weights after
-    the step as score; this is its arithmetic with one dimension more, since thousands of runs would take the
-    rule minutes.
-
-    Args:
-        points: ``[trials, workers, 2]``, where they start.
-        lr: learning rate.
-        pull: fraction of the way to the leader.
-        steps: how many.
-        coupled: choose and pull by the points before the step, x - lr g(x) - pull (x - z), as the paper's
-            figure does, instead of after it, as its algorithm does.
-
-    Returns:
-        ``[trials, workers, 2]``, where they end.
+    This is :class:`shoal.sync.Leader` with ``sync_every=1``, vectorized over trials for speed. The
+    pull follows the step, as in the paper's algorithm. With ``coupled`` it uses the points from
+    before the step, as in the paper's figure.
     """
     task = SincLandscape()
     runs = torch.arange(len(points))
@@ -120,18 +91,9 @@ def descend_to_leader(
 def descend_elastically(
     points: Tensor, *, lr: float = 0.1, beta: float = 0.43, steps: int = 300
 ) -> tuple[Tensor, Tensor]:
-    """Many runs of synchronous elastic averaging at once, communicating in every step.
+    """Run elastic averaging from ``[trials, workers, 2]`` points and return (workers, centers).
 
-    Each run is what :class:`shoal.sync.EASGD` does with ``sync_every=1`` and ``synchronous=True``.
-
-    Args:
-        points: ``[trials, workers, 2]``, where they start.
-        lr: learning rate.
-        beta: how far the center moves; a worker moves by beta / workers.
-        steps: how many.
-
-    Returns:
-        (``[trials, workers, 2]`` workers, ``[trials, 1, 2]`` centers), where they end.
+    This is synchronous :class:`shoal.sync.EASGD` with ``sync_every=1``, vectorized over trials.
     """
     task = SincLandscape()
     center = points.mean(dim=1, keepdim=True)
@@ -144,17 +106,9 @@ def descend_elastically(
 
 
 def reached(points: Tensor, *, within: float = 0.005) -> Tensor:
-    """Whether the best worker of each run has reached the deepest ring.
+    """Return whether each trial's best worker is within ``within`` of the global minimum value.
 
-    Where elastic averaging ends depends on it: it holds workers on the ring's slopes. With 16 workers and beta
-    0.43 some worker is anywhere in the deepest valley (``within=0.1``) in 63 % of runs, and at its bottom in
-    12 %. The leader rule and independent workers end at the bottom of a ring or not there at all.
-
-    Args:
-        points: ``[trials, workers, 2]``.
-        within: of the deepest value, > 0.
-
-    Returns:
-        ``[trials]`` bool.
+    The tolerance matters only for elastic averaging, which holds workers on a ring's slopes. With
+    16 workers and beta 0.43, 63 % of its runs pass at 0.1 and 12 % at the default.
     """
     return SincLandscape().losses(points).amin(dim=1) < GLOBAL_VALUE + within

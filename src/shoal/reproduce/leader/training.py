@@ -1,4 +1,4 @@
-"""One virtual fleet, trained and measured: what E7 to E12 and E14 are made of. All times are simulated."""
+"""Train and evaluate a simulated fleet."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any
 from torch import Tensor
 
 from shoal.errors import DivergedError
-from shoal.reproduce.leader.part import MODELS
-from shoal.reproduce.result import Cell
+from shoal.reproduce.leader.methods import MODELS
+from shoal.reproduce.result import TableCell
 from shoal.simulation.crew import Crew
 from shoal.simulation.record import SimulatedRun
 from shoal.simulation.rounds import Rounds
@@ -26,15 +26,13 @@ LOSS = "cross_entropy_error"
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Trained:
-    """A fleet at its end.
+class TrainedFleet:
+    """The final metrics of a simulated fleet.
 
-    Args:
-        record: what the virtual cluster has to tell.
-        validation, test: by model (see ``MODELS``) and metric; a model that the method does not have is
-            missing, errors are shares.
-        workers: every worker's validation error.
-        leader: number of the worker that is the leader.
+    Attributes:
+        validation, test: metrics by model (see ``MODELS``), with errors as fractions.
+        workers: each worker's validation error.
+        leader: the leader's worker number.
     """
 
     record: SimulatedRun
@@ -44,27 +42,20 @@ class Trained:
     leader: int
 
     def error(self, model: str) -> float | None:
-        """Test error of a model in percent; None where the method does not have it."""
+        """Return a model's test error in percent, or None if the method has no such model."""
         return 100 * self.test[model][ERROR] if model in self.test else None
 
     @property
     def rounds(self) -> list[dict[str, Any]]:
-        """The events of its rounds with a leader."""
+        """The events of the leader rounds."""
         return [event for event in self.record.events if event["kind"] == "round"]
 
 
-def train(setup: Setup) -> Trained:
-    """Train a virtual fleet and measure its models once it has ended.
-
-    Args:
-        setup: a workload with a classification error and a test split, without buffers.
-
-    Returns:
-        The fleet's models. Nothing of the training is touched by measuring them.
-    """
+def train(setup: Setup) -> TrainedFleet:
+    """Train and evaluate. The workload needs a classification error, a test split and no buffers."""
     crew = Crew(setup)
     record, center = _run(crew)
-    assert crew.members, "nobody is left to be measured"
+    assert crew.members, "no workers survived"
     x = crew.x.clone()
     validation = [crew.judge.metrics(row, {}, "val") for row in x]
     leader, mean = _leader_and_mean(crew, x, record)
@@ -73,7 +64,7 @@ def train(setup: Setup) -> Trained:
     vectors["leader"] = x[leader]
     if center is not None:
         vectors["center"] = center[0]
-    return Trained(
+    return TrainedFleet(
         record=record,
         validation={n: crew.judge.metrics(v, {}, "val") for n, v in vectors.items()},
         test={n: crew.judge.metrics(v, {}, "test") for n, v in vectors.items()},
@@ -83,7 +74,7 @@ def train(setup: Setup) -> Trained:
 
 
 def _run(crew: Crew) -> tuple[SimulatedRun, Tensor | None]:
-    """The record and the rule's own average ``[1, d]``."""
+    """Return the run record and the rule's center variable, of shape ``[1, d]``."""
     if crew.setup.trigger == "background":
         if crew.setup.rule.center_at != "server":
             return run_crew(crew), None
@@ -94,7 +85,7 @@ def _run(crew: Crew) -> tuple[SimulatedRun, Tensor | None]:
 
 
 def _leader_and_mean(crew: Crew, x: Tensor, record: SimulatedRun) -> tuple[int, Tensor]:
-    """The leader's row, by the rule's last choice or else by the probe, and the mean of sound workers."""
+    """Return the last leader's row (or the best on the probe) and the mean of the finite workers."""
     losses = crew.judge.losses(x, [crew.probe] * len(x))
     try:
         delivered = deliver(x, losses, crew.exchange(), step=record.steps)
@@ -105,30 +96,25 @@ def _leader_and_mean(crew: Crew, x: Tensor, record: SimulatedRun) -> tuple[int, 
     return delivered.leader_rank if row is None else row, delivered.mean[0]
 
 
-def cells(trained: Trained) -> tuple[Cell, ...]:
-    """Test errors in percent, in the order of ``MODELS``."""
+def error_columns(trained: TrainedFleet) -> tuple[TableCell, ...]:
+    """Return test errors in percent, in the order of ``MODELS``."""
     return tuple(
         None if error is None else round(error, 2)
         for error in (trained.error(model) for model in MODELS)
     )
 
 
-def leader_shares(trained: Trained) -> dict[int, float]:
-    """Each worker's share of the rounds, of those that led any."""
+def leader_shares(trained: TrainedFleet) -> dict[int, float]:
+    """Return the fraction of rounds led by each worker that led any."""
     leaders = [int(event["leader"]) for event in trained.rounds]
     return {who: leaders.count(who) / len(leaders) for who in sorted(set(leaders))}
 
 
 def round_bytes(workers: int, message: int) -> int:
-    """Payload of one round of the leader rule in one group: (p - 1) N + 12 p (p - 1).
-
-    Args:
-        workers: p.
-        message: N, bytes of a model.
-    """
+    """Return the bytes of one Leader round, (p - 1) N + 12 p (p - 1), where N is ``message``."""
     return (workers - 1) * message + SCORE_BYTES * workers * (workers - 1)
 
 
 def model_bytes(setup: Setup) -> int:
-    """N: bytes of one model's parameters."""
+    """Return the model size N in bytes."""
     return sum(p.numel() * p.element_size() for p in setup.workload.build(0).parameters())

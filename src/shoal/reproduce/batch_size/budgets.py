@@ -1,4 +1,4 @@
-"""What needs every trial trained to the same step: budgets, test error, and how wide the good region is."""
+"""P9, C5 and C7: claims that need every trial trained for the full step budget."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from shoal.reproduce.batch_size import criteria
-from shoal.reproduce.batch_size.studies import GOALS, HEAVY, METRIC, Measured
-from shoal.reproduce.claims import Claim
+from shoal.reproduce.batch_size.studies import GOALS, HEAVY, METRIC, AnalyzedStudy
+from shoal.reproduce.result import ClaimResult
 from shoal.study.analysis.budgets import Unit, best_errors, complete_trials, scatter, share_within
 from shoal.study.analysis.fit import TradeoffFit, fit_curve
 from shoal.study.analysis.intervals import pooled_spread
@@ -30,30 +30,25 @@ TRAIN_GOAL = Goal(metric="train/cross_entropy_error", value=GOALS[0].value)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Spread:
-    """A quantity measured in several repeats at each batch.
-
-    Args:
-        means: by batch.
-        sd: pooled over batches; NaN where nothing was repeated.
-    """
+class RepeatSummary:
+    """Means by batch size and the pooled standard deviation (NaN without repeats)."""
 
     means: Mapping[int, float]
     sd: float
 
 
-def spread_of(values: Mapping[int, Sequence[float]]) -> Spread:
-    """Means and the pooled sd of repeats; batches with a missing value are left out."""
+def summarize_repeats(values: Mapping[int, Sequence[float]]) -> RepeatSummary:
+    """Summarize repeats, skipping batch sizes with a missing value."""
     whole = {batch: row for batch, row in sorted(values.items()) if row and all(map(_finite, row))}
     pooled = pooled_spread(whole.values())
-    return Spread(
+    return RepeatSummary(
         means={batch: float(np.mean(row)) for batch, row in whole.items()},
         sd=math.nan if pooled is None else pooled.sd,
     )
 
 
-def budget_table(full: Measured) -> dict[tuple[Unit, int], Spread]:
-    """Best validation cross entropy under each budget, by batch."""
+def budget_table(full: AnalyzedStudy) -> dict[tuple[Unit, int], RepeatSummary]:
+    """Compute the best validation cross entropy for each budget and batch size."""
     wanted: list[tuple[Unit, Sequence[int]]] = [
         ("steps", STEP_BUDGETS),
         ("samples", SAMPLE_BUDGETS),
@@ -68,17 +63,17 @@ def budget_table(full: Measured) -> dict[tuple[Unit, int], Spread]:
             for row in best_errors(column, data.key, METRIC, members, budgets, unit):
                 batch = data.key.global_batch
                 if unit == "samples" and row.budget > batch * full.spec.budget.steps:
-                    # Trained for fewer samples than that: the budget was not spent.
+                    # These trials ended before using up the sample budget.
                     continue
                 value = math.nan if row.value is None else row.value
                 found[unit, row.budget].setdefault(batch, []).append(value)
-    return {place: spread_of(values) for place, values in found.items()}
+    return {place: summarize_repeats(values) for place, values in found.items()}
 
 
 def judge_budgets(
-    table: Mapping[tuple[Unit, int], Spread], perfect_to: float | None, seeds: Sequence[int]
-) -> Claim:
-    """P9, from the batch on to which scaling is perfect."""
+    table: Mapping[tuple[Unit, int], RepeatSummary], perfect_to: float | None, seeds: Sequence[int]
+) -> ClaimResult:
+    """Judge P9. Sample budgets count only from ``perfect_to``, the end of perfect scaling."""
     worst: dict[str, float] = {}
     for (unit, budget), spread in table.items():
         start = 0.0 if unit == "steps" else (math.nan if perfect_to is None else perfect_to)
@@ -93,19 +88,19 @@ def judge_budgets(
     )
 
 
-def training_fit(full: Measured) -> TradeoffFit | None:
-    """The trade-off fitted to the training cross entropy, which was measured at every point."""
+def training_fit(full: AnalyzedStudy) -> TradeoffFit | None:
+    """Fit the trade-off curve for the training cross entropy goal."""
     summaries = [summarise(data, TRAIN_GOAL, full.analysis.settings) for data in full.tables]
     return fit_curve(summaries, train_samples=full.analysis.settings.train_samples, resamples=0)
 
 
-def test_errors(full: Measured) -> Spread:
-    """Test cross entropy of each search where its validation cross entropy was least."""
+def test_errors(full: AnalyzedStudy) -> RepeatSummary:
+    """Summarize each search's test cross entropy at its best validation point."""
     values: dict[int, list[float]] = {}
     for data in full.tables:
         members = set(complete_trials(data, full.analysis.settings))
         values.setdefault(data.key.global_batch, []).append(_test_at_best(data, members))
-    return spread_of(values)
+    return summarize_repeats(values)
 
 
 def _test_at_best(data: SearchData, members: set[int]) -> float:
@@ -119,8 +114,8 @@ def _test_at_best(data: SearchData, members: set[int]) -> float:
     return min(points)[1] if points else math.nan
 
 
-def judge_test(spread: Spread, seeds: Sequence[int]) -> Claim:
-    """C5."""
+def judge_test(spread: RepeatSummary, seeds: Sequence[int]) -> ClaimResult:
+    """Judge C5."""
     means = {batch: mean for batch, mean in spread.means.items() if batch >= TEST_FROM}
     if len(means) < 2:
         return criteria.C5.judge(holds=False, value=None, seeds=seeds)
@@ -139,8 +134,8 @@ def judge_test(spread: Spread, seeds: Sequence[int]) -> Claim:
     )
 
 
-def good_shares(full: Measured) -> dict[Unit, dict[int, float]]:
-    """Share of all draws that reached the easiest goal within a budget, by unit and batch."""
+def good_shares(full: AnalyzedStudy) -> dict[Unit, dict[int, float]]:
+    """Compute the fraction of draws that reach the easiest goal, by budget unit and batch size."""
     easiest = max(GOALS, key=lambda goal: goal.value)
     points: dict[Unit, dict[int, list[float]]] = {"steps": {}, "samples": {}}
     for data in full.tables:
@@ -157,8 +152,8 @@ def good_shares(full: Measured) -> dict[Unit, dict[int, float]]:
     }
 
 
-def judge_shares(shares: Mapping[Unit, Mapping[int, float]], seeds: Sequence[int]) -> Claim:
-    """C7."""
+def judge_shares(shares: Mapping[Unit, Mapping[int, float]], seeds: Sequence[int]) -> ClaimResult:
+    """Judge C7."""
     samples = {b: share for b, share in shares["samples"].items() if b >= SHARE_FROM}
     up, down = rank_correlation(shares["steps"]), rank_correlation(samples)
     return criteria.C7.judge(
@@ -169,7 +164,7 @@ def judge_shares(shares: Mapping[Unit, Mapping[int, float]], seeds: Sequence[int
 
 
 def rank_correlation(values: Mapping[int, float]) -> float:
-    """Spearman's correlation of values with their keys; NaN where all values are equal."""
+    """Return Spearman's correlation of the values with their keys, or NaN if it is undefined."""
     from scipy.stats import rankdata
 
     keys = np.argsort(np.argsort(list(values)))
@@ -179,8 +174,8 @@ def rank_correlation(values: Mapping[int, float]) -> float:
     return float(np.corrcoef(keys, ranks)[0, 1])
 
 
-def perfect_to(main: Measured) -> float | None:
-    """Heavy ball's fitted B_ps, if it may be used."""
+def perfect_to(main: AnalyzedStudy) -> float | None:
+    """Return heavy ball's fitted end of perfect scaling, B_ps, if it is usable."""
     found = main.analysis.main.regimes[HEAVY].perfect_to
     return None if found is None else found.value
 

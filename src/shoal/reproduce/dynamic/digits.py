@@ -1,4 +1,4 @@
-"""Tier 2: real images of digits, every rule on the same samples, all seeds in one program."""
+"""D1-D4: train on digits under each scaling rule, with all seeds in one stacked model."""
 
 from __future__ import annotations
 
@@ -12,12 +12,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from shoal.reproduce.dynamic.measured import MeasuredRuns
 from shoal.reproduce.dynamic.methods import METHODS, SHORT_METHODS, WARMUP_EPOCHS, WORKER_SAMPLES
-from shoal.reproduce.dynamic.pace import Pace
 from shoal.reproduce.dynamic.spikes import around_scale_outs, spikes
+from shoal.reproduce.dynamic.stepping import NoiseMeasuringStepper, RateScheduler
 from shoal.reproduce.problems.digits_mlp import DigitsTask, StackedMLP, evaluate, losses
-from shoal.reproduce.progress import Progress
+from shoal.reproduce.progress import ProgressMeter
 from shoal.scaling import schedules
 from shoal.scaling.base import At, Rule
 
@@ -31,18 +30,9 @@ QUICK_SEEDS = 4
 
 @dataclass(frozen=True, kw_only=True)
 class DigitsSettings:
-    """Section 6.3 of the notes, in one place.
+    """Settings of the main comparison and the short static runs.
 
-    Args:
-        seeds: the paired runs.
-        epochs: of the main comparison.
-        epoch_samples: samples in an epoch; a multiple of every global batch used.
-        warmup_epochs: linear warm-up from 0.
-        lr: base learning rate of the main comparison.
-        short_epochs: lengths of the short static runs.
-        short_lr: their base learning rate.
-        momentum: of SGD.
-        weight_decay: of SGD, coupled.
+    ``epoch_samples`` must be a multiple of every global batch used.
     """
 
     seeds: tuple[int, ...]
@@ -57,15 +47,14 @@ class DigitsSettings:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Training:
-    """What a training of all seeds leaves.
+class TrainingHistory:
+    """Trained models and their history.
 
-    Args:
-        model: the trained models.
-        losses: training loss of each step before its update, shape (steps, seeds).
+    Attributes:
+        losses: training loss before each update, shape (steps, seeds).
         batches: nominal global batch of each step.
-        schedule_done: how much of the schedule the runs have gone through; 1 but for a rule with a
-            progress of its own.
+        schedule_done: completed fraction of the schedule; below 1 if the rule tracks its own
+            progress.
     """
 
     model: StackedMLP
@@ -75,16 +64,8 @@ class Training:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Row:
-    """One method's outcome; arrays have one entry per seed.
-
-    Args:
-        accuracy: test accuracy in percent.
-        test_loss: mean cross-entropy on the test samples.
-        spike: mean loss spike over the run's scale-outs; NaN where there was none.
-        around: mean loss around a scale-out, see :func:`~.spikes.around_scale_outs`.
-        schedule_done: as in :class:`Training`.
-    """
+class MethodResult:
+    """One method's test accuracy (%), test loss and spike by seed, and its loss around a scale-out."""
 
     accuracy: Array
     test_loss: Array
@@ -93,7 +74,6 @@ class Row:
     schedule_done: float
 
     def to_dict(self) -> dict[str, object]:
-        """Every number, as plain JSON values."""
         return {
             "accuracy": self.accuracy.tolist(),
             "test_loss": self.test_loss.tolist(),
@@ -112,26 +92,22 @@ def train(
     epochs: int,
     lr: float,
     tick: Callable[[float], None] = lambda work: None,
-) -> Training:
-    """Train one model per seed with SGD under a scaling rule.
+) -> TrainingHistory:
+    """Train one model per seed with SGD and a cosine schedule.
 
     Args:
-        task: the data.
-        settings: what all methods have in common.
-        rule: a scaling rule with a reference batch of 8 samples.
-        workers: virtual workers of 8 samples each, by epoch.
-        epochs: length of the run; the cosine ends there.
-        lr: base learning rate.
-        tick: told after each epoch what it has cost, see :func:`epoch_work`.
+        rule: a scaling rule with a reference batch of 8.
+        workers: maps an epoch to its number of virtual workers, with 8 samples each.
+        tick: called with the cost of each finished epoch.
     """
     size = settings.epoch_samples
     model = StackedMLP(settings.seeds)
-    # Runs whose rule measures go their own ways, all others the same.
-    paces = [
+    # A noise-based rule needs one state per seed. Other rules share one.
+    schedulers = [
         _start(rule, settings, workers(0) * WORKER_SAMPLES, epochs)
         for _ in (settings.seeds if rule.needs_noise else (0,))
     ]
-    take_step = _steps(model, paces, settings, lr, is_measured=rule.needs_noise)
+    take_step = _steps(model, schedulers, settings, lr, is_measured=rule.needs_noise)
     seen: list[Tensor] = []
     batches: list[int] = []
     for epoch in range(epochs):
@@ -142,21 +118,24 @@ def train(
             seen.append(take_step(inputs[:, part], labels[:, part]))
             batches.append(batch)
         tick(epoch_work(size, batch))
-    return Training(
+    return TrainingHistory(
         model=model,
         losses=torch.stack(seen).double().numpy(),
         batches=np.array(batches, dtype=np.int64),
-        schedule_done=float(np.mean([pace.progress for pace in paces])) / (epochs * size),
+        schedule_done=float(np.mean([scheduler.progress for scheduler in schedulers]))
+        / (epochs * size),
     )
 
 
-def _start(rule: Rule[Any], settings: DigitsSettings, first_batch: int, epochs: int) -> Pace:
+def _start(
+    rule: Rule[Any], settings: DigitsSettings, first_batch: int, epochs: int
+) -> RateScheduler:
     size, momentum = settings.epoch_samples, settings.momentum
     at = At(step=0, samples=0, global_batch=first_batch, momentum=momentum, epoch_samples=size)
     # A rule with a warm-up of its own gets none from the schedule.
     has_warmup = rule.ramp_end(rule.init(at), at) is not None
     schedule = schedules.cosine(warmup_samples=0 if has_warmup else settings.warmup_epochs * size)
-    return Pace(
+    return RateScheduler(
         rule,
         schedule.resolve(epochs * size),
         momentum=momentum,
@@ -166,14 +145,19 @@ def _start(rule: Rule[Any], settings: DigitsSettings, first_batch: int, epochs: 
 
 
 def _steps(
-    model: StackedMLP, paces: list[Pace], settings: DigitsSettings, lr: float, *, is_measured: bool
+    model: StackedMLP,
+    schedulers: list[RateScheduler],
+    settings: DigitsSettings,
+    lr: float,
+    *,
+    is_measured: bool,
 ) -> Callable[[Tensor, Tensor], Tensor]:
-    """What takes one step of all seeds on (inputs, labels), and gives their losses before it."""
+    """Build a function that steps all seeds on (inputs, labels) and returns their losses."""
     momentum, weight_decay = settings.momentum, settings.weight_decay
     if is_measured:
-        runs = MeasuredRuns(
+        runs = NoiseMeasuringStepper(
             model,
-            paces,
+            schedulers,
             worker_samples=WORKER_SAMPLES,
             momentum=momentum,
             weight_decay=weight_decay,
@@ -185,16 +169,15 @@ def _steps(
 
     def take_step(inputs: Tensor, labels: Tensor) -> Tensor:
         each = losses(model(inputs), labels)
-        paces[0].take_step(optimizer, each.sum(), base_lr=lr, global_batch=labels.shape[1])
+        schedulers[0].take_step(optimizer, each.sum(), base_lr=lr, global_batch=labels.shape[1])
         return each.detach()
 
     return take_step
 
 
-def outcome(training: Training, task: DigitsTask) -> Row:
-    """Test scores and spikes of a finished training."""
+def evaluate_history(training: TrainingHistory, task: DigitsTask) -> MethodResult:
     accuracy, test_loss = evaluate(training.model, task)
-    return Row(
+    return MethodResult(
         accuracy=accuracy.numpy(),
         test_loss=test_loss.double().numpy(),
         spike=spikes(training.losses, training.batches),
@@ -204,27 +187,21 @@ def outcome(training: Training, task: DigitsTask) -> Row:
 
 
 @dataclass(frozen=True, kw_only=True)
-class DigitsRows:
-    """All outcomes of tier 2.
-
-    Args:
-        settings: what was run.
-        main: the long comparison, by method.
-        short: the short static runs, by epochs and method.
-    """
+class DigitsResults:
+    """Results of the main comparison by method, and of the short runs by epochs and method."""
 
     settings: DigitsSettings
-    main: dict[str, Row]
-    short: dict[int, dict[str, Row]]
+    main: dict[str, MethodResult]
+    short: dict[int, dict[str, MethodResult]]
 
 
 def epoch_work(epoch_samples: int, batch: int) -> float:
-    """What an epoch costs, in steps of the small batch: a step has a fixed and a growing part."""
+    """Estimate an epoch's cost as a fixed cost per step plus a cost per sample."""
     return epoch_samples / batch * (1 + batch / 100)
 
 
 def total_work(settings: DigitsSettings) -> float:
-    """What all of tier 2 costs, the unit of its progress."""
+    """Estimate the total cost, for progress reporting."""
     runs = [(method.workers, settings.epochs) for method in METHODS]
     runs += [
         (method.workers, epochs) for method in SHORT_METHODS for epochs in settings.short_epochs
@@ -236,21 +213,15 @@ def total_work(settings: DigitsSettings) -> float:
     )
 
 
-def run_tier2(
+def run_digits(
     task: DigitsTask,
     settings: DigitsSettings,
-    progress: Progress,
-) -> DigitsRows:
-    """Train every method on every seed.
-
-    Args:
-        task: the data.
-        settings: section 6.3 and the seeds.
-        progress: told of every epoch, see :func:`epoch_work`.
-    """
+    progress: ProgressMeter,
+) -> DigitsResults:
+    """Train every method on every seed."""
     largest = max(method.workers(epoch) for method in METHODS for epoch in range(settings.epochs))
     assert settings.epoch_samples % (largest * WORKER_SAMPLES) == 0, settings.epoch_samples
-    main: dict[str, Row] = {}
+    main: dict[str, MethodResult] = {}
     for method in METHODS:
         label = f"digits, {method.name}"
         training = train(
@@ -262,9 +233,9 @@ def run_tier2(
             lr=settings.lr,
             tick=lambda work, label=label: progress.advance(work, label),
         )
-        main[method.name] = outcome(training, task)
-        progress.finish_piece(f"{label}: {main[method.name].accuracy.mean():.2f} %")
-    short: dict[int, dict[str, Row]] = {}
+        main[method.name] = evaluate_history(training, task)
+        progress.log(f"{label}: {main[method.name].accuracy.mean():.2f} %")
+    short: dict[int, dict[str, MethodResult]] = {}
     for epochs in settings.short_epochs:
         short[epochs] = {}
         for method in SHORT_METHODS:
@@ -278,13 +249,12 @@ def run_tier2(
                 lr=settings.short_lr,
                 tick=lambda work, label=label: progress.advance(work, label),
             )
-            short[epochs][method.name] = outcome(training, task)
-            progress.finish_piece(f"{label}: {short[epochs][method.name].accuracy.mean():.2f} %")
-    return DigitsRows(settings=settings, main=main, short=short)
+            short[epochs][method.name] = evaluate_history(training, task)
+            progress.log(f"{label}: {short[epochs][method.name].accuracy.mean():.2f} %")
+    return DigitsResults(settings=settings, main=main, short=short)
 
 
 def seeds_from(base: int, count: int) -> tuple[int, ...]:
-    """``count`` seeds in a row from ``base``."""
     return tuple(range(base, base + count))
 
 

@@ -1,4 +1,4 @@
-"""E11 and E12: bytes between nodes and waiting for stragglers, on the simulated clock."""
+"""E11 and E12: inter-node traffic and stragglers on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -8,11 +8,17 @@ from typing import Any
 
 import numpy as np
 
-from shoal.reproduce.claims import Claim
+from shoal.reproduce.harness import ExperimentResult
 from shoal.reproduce.leader import criteria
-from shoal.reproduce.leader.fleets import ERROR, Trained, cells, model_bytes, train
-from shoal.reproduce.leader.part import CONTROL, MODELS, MODELS_NOTE, Part, short, standard_error
-from shoal.reproduce.result import Cell, Table
+from shoal.reproduce.leader.methods import (
+    CONTROL,
+    MODELS,
+    MODELS_NOTE,
+    format_number,
+    standard_error,
+)
+from shoal.reproduce.leader.training import ERROR, TrainedFleet, error_columns, model_bytes, train
+from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.simulation.clock import Pace
 from shoal.simulation.links import Network
 from shoal.simulation.setup import Setup
@@ -24,16 +30,12 @@ from shoal.sync.traffic import Transfer, link_bytes
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
 
-Tick = Callable[[str], None]
-
-# E12 ------------------------------------------------------------------------------------------------
-
 STRAGGLER_WORKERS, STRAGGLER_PERIOD, STRAGGLER_ROUNDS = 16, 64, 8
 STRAGGLER_SEED = 5
 
 
 def straggler_setup(workload: Workload, trigger: Any, slowdown: float, rule: Any = None) -> Setup:
-    """16 workers, tau 64, 50 ms steps, jitter 10 %, the last worker slower."""
+    """Configure 16 workers, of which the last is slower."""
     return Setup(
         workload=workload,
         rule=Leader(sync_every=STRAGGLER_PERIOD) if rule is None else rule,
@@ -49,15 +51,11 @@ def straggler_setup(workload: Workload, trigger: Any, slowdown: float, rule: Any
     )
 
 
-def run_stragglers(tick: Tick) -> Part:
-    """Every trigger with one worker 2x and 4x slower, each run twice.
-
-    Args:
-        tick: told of every run.
-    """
+def run_stragglers(tick: Callable[[str], None]) -> ExperimentResult:
+    """Run every trigger with a 2x and a 4x straggler, twice each to check determinism."""
     workload = load_workload("digits_tiny")
     idle: dict[tuple[str, float], float] = {}
-    same, rows = True, list[tuple[Cell, ...]]()
+    same, rows = True, list[tuple[TableCell, ...]]()
     for slowdown in criteria.FIXED_IDLE:
         for trigger in TRIGGERS:
             setup = straggler_setup(workload, trigger, slowdown)
@@ -71,7 +69,7 @@ def run_stragglers(tick: Tick) -> Part:
             found = train(straggler_setup(workload, "fixed", slowdown, rule))
             rows.append(_straggler_row(name, slowdown, found))
             tick(f"E12, {name}, {slowdown:g}x")
-    table = Table(
+    table = ResultTable(
         title="E12: one of 16 workers is slower, tau 64 (simulated clock)",
         columns=(
             "method",
@@ -86,21 +84,27 @@ def run_stragglers(tick: Tick) -> Part:
             + MODELS_NOTE
         ),
     )
-    return Part(
+    return ExperimentResult(
         claims=(judge_stragglers(idle, same=same),),
         tables=(table,),
         raw={"E12": {f"{t} {s:g}x": value for (t, s), value in idle.items()}},
     )
 
 
-def _straggler_row(name: str, slowdown: float, found: Trained) -> tuple[Cell, ...]:
+def _straggler_row(name: str, slowdown: float, found: TrainedFleet) -> tuple[TableCell, ...]:
     steps = [worker.steps for worker in found.record.workers]
     share = steps[-1] / (sum(steps[:-1]) / (len(steps) - 1))
-    return (name, f"{slowdown:g}x", *cells(found), short(found.record.idle_share), round(share, 2))
+    return (
+        name,
+        f"{slowdown:g}x",
+        *error_columns(found),
+        format_number(found.record.idle_share),
+        round(share, 2),
+    )
 
 
-def judge_stragglers(idle: Mapping[tuple[str, float], float], *, same: bool) -> Claim:
-    """E12 from idle shares by trigger and slowdown, and whether equal seeds gave equal runs."""
+def judge_stragglers(idle: Mapping[tuple[str, float], float], *, same: bool) -> ClaimResult:
+    """Judge E12 from the idle fractions and whether repeated runs were identical."""
     fixed = all(
         abs(idle["fixed", slowdown] - expected) <= criteria.FIXED_IDLE_WITHIN
         for slowdown, expected in criteria.FIXED_IDLE.items()
@@ -114,8 +118,6 @@ def judge_stragglers(idle: Mapping[tuple[str, float], float], *, same: bool) -> 
     return criteria.E12.judge(holds=fixed and total and same, value=value, seeds=(STRAGGLER_SEED,))
 
 
-# E11 ------------------------------------------------------------------------------------------------
-
 GROUPS, GROUP_WORKERS = 4, 4
 GROUP_PERIOD = 4
 GROUP_SEEDS = (94_000, 94_001, 94_002, 94_003, 94_004, 94_005)
@@ -128,14 +130,7 @@ _STEP_SECONDS = 0.002
 
 @dataclass(frozen=True, kw_only=True)
 class GroupMethod:
-    """One row of E11.
-
-    Args:
-        name: as it stands in the table.
-        rule: of the fleet.
-        groups: it forms.
-        global_every: rounds from one global round to the next; None: there is no global leader.
-    """
+    """A method in E11. ``global_every`` counts the rounds per global round, or is None for one group."""
 
     name: str
     rule: SyncRule[Any]
@@ -144,7 +139,7 @@ class GroupMethod:
 
 
 def group_methods() -> tuple[GroupMethod, ...]:
-    """One leader, several leaders with two global periods, and the controls."""
+    """List the methods: one leader, four leaders at two global periods, and the control."""
     several = [
         GroupMethod(
             name=f"4 leaders, tau_G = {every} tau",
@@ -167,7 +162,7 @@ SINGLE = "1 leader"
 
 
 def group_setup(workload: Workload, method: GroupMethod, lr: float, seed: int) -> Setup:
-    """16 workers on 4 nodes, tau 4, 2 ms steps so that the links matter at this size of model."""
+    """Configure 16 workers on 4 nodes. Steps take 2 ms so that the links matter for this small model."""
     return Setup(
         workload=workload,
         rule=method.rule,
@@ -186,13 +181,12 @@ def group_setup(workload: Workload, method: GroupMethod, lr: float, seed: int) -
 
 @dataclass(frozen=True, kw_only=True)
 class GroupRuns:
-    """What one row of E11 gave; lists have one entry per seed.
+    """The results of one E11 method, with one list entry per seed.
 
-    Args:
-        lr: as tuned.
+    Attributes:
         models: test error in percent, by model.
-        seconds: virtual, of the leader to the target; the run's length where it was not reached.
-        inter_bytes, formula_bytes: between nodes, counted and by formula.
+        seconds: virtual time to the target, or the run's duration if it was not reached.
+        inter_bytes, formula_bytes: measured and predicted inter-node traffic.
         per_sample: inter-node bytes per sample.
     """
 
@@ -204,26 +198,23 @@ class GroupRuns:
     per_sample: float
 
 
-def run_groups(tick: Tick, *, seeds: Sequence[int] = GROUP_SEEDS) -> Part:
-    """One leader against several on 4 nodes of 4 workers.
-
-    Args:
-        tick: told of every run.
-        seeds: of the paired runs.
-    """
+def run_groups(
+    tick: Callable[[str], None], *, seeds: Sequence[int] = GROUP_SEEDS
+) -> ExperimentResult:
+    """Compare one leader with one leader per node."""
     workload = load_workload("digits_mlp")
     found = {m.name: _group_runs(workload, m, seeds, tick) for m in group_methods()}
     rows = tuple(
         (
             name,
-            short(runs.lr),
+            format_number(runs.lr),
             *(_mean(runs.models.get(model)) for model in MODELS),
-            short(runs.per_sample),
-            short(float(np.mean(runs.seconds))),
+            format_number(runs.per_sample),
+            format_number(float(np.mean(runs.seconds))),
         )
         for name, runs in found.items()
     )
-    table = Table(
+    table = ResultTable(
         title="E11: 16 workers on 4 nodes, tau 4 (simulated clock)",
         columns=(
             "method",
@@ -241,15 +232,15 @@ def run_groups(tick: Tick, *, seeds: Sequence[int] = GROUP_SEEDS) -> Part:
     raw = {
         name: {"lr": r.lr, "models": r.models, "seconds": r.seconds} for name, r in found.items()
     }
-    return Part(claims=(judge_groups(found, seeds),), tables=(table,), raw={"E11": raw})
+    return ExperimentResult(claims=(judge_groups(found, seeds),), tables=(table,), raw={"E11": raw})
 
 
-def _mean(values: list[float] | None) -> Cell:
+def _mean(values: list[float] | None) -> TableCell:
     return None if not values else round(float(np.mean(values)), 2)
 
 
 def _group_runs(
-    workload: Workload, method: GroupMethod, seeds: Sequence[int], tick: Tick
+    workload: Workload, method: GroupMethod, seeds: Sequence[int], tick: Callable[[str], None]
 ) -> GroupRuns:
     lr = _tuned(workload, method, tick)
     models: dict[str, list[float]] = {}
@@ -279,8 +270,8 @@ def _group_runs(
     )
 
 
-def _tuned(workload: Workload, method: GroupMethod, tick: Tick) -> float:
-    """The learning rate with the lowest mean validation error of the leader; ties by its loss."""
+def _tuned(workload: Workload, method: GroupMethod, tick: Callable[[str], None]) -> float:
+    """Pick the learning rate with the lowest validation error, breaking ties by loss."""
     scores: dict[float, tuple[float, float]] = {}
     for lr in GROUP_RATES:
         runs = [train(group_setup(workload, method, lr, seed)) for seed in GROUP_TUNING_SEEDS]
@@ -292,13 +283,7 @@ def _tuned(workload: Workload, method: GroupMethod, tick: Tick) -> float:
 
 
 def inter_formula(setup: Setup, method: GroupMethod, rounds: int) -> int:
-    """Inter-node bytes of ``rounds`` rounds: (n - 1) N for each broadcast to all, and the scores' share.
-
-    Args:
-        setup: the run.
-        method: what it ran.
-        rounds: held.
-    """
+    """Predict inter-node bytes: (nodes - 1) N per global broadcast, plus the scores."""
     if isinstance(method.rule, Independent):
         return 0
     everyone = tuple(range(setup.workers))
@@ -308,8 +293,8 @@ def inter_formula(setup: Setup, method: GroupMethod, rounds: int) -> int:
     return rounds * scores + broadcasts * (GROUPS - 1) * model_bytes(setup)
 
 
-def judge_groups(found: Mapping[str, GroupRuns], seeds: Sequence[int]) -> Claim:
-    """E11: bytes exact, less time to the target, accuracy within a standard error."""
+def judge_groups(found: Mapping[str, GroupRuns], seeds: Sequence[int]) -> ClaimResult:
+    """Judge E11."""
     single = found[SINGLE]
     holds = all(runs.inter_bytes == runs.formula_bytes for runs in found.values())
     value: dict[str, float] = {"bytes_exact": float(holds)}

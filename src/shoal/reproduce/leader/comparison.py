@@ -1,4 +1,4 @@
-"""E7, E8 and E9: accuracy, traffic, time to a target and leaders on digits. All times are simulated."""
+"""Tune and train all methods on digits for E7-E9. All times are simulated."""
 
 from __future__ import annotations
 
@@ -11,48 +11,46 @@ from typing import Any
 
 import numpy as np
 
-from shoal.reproduce.cells import Cells
-from shoal.reproduce.leader.fleets import ERROR, LOSS, Trained, leader_shares, model_bytes, train
+from shoal.reproduce.jobs import JobPool, ResultCache, TrainingJob
 from shoal.reproduce.leader.methods import (
-    DELIVERED,
+    CONTROL,
+    OUTPUT_MODEL,
     PERIODIC,
     SYNC,
-    Case,
-    Unheard,
+    MethodConfig,
+    PeriodicIndependent,
     cases,
-    rule_of,
-    trigger_of,
+    choose_trigger,
+    make_rule,
 )
-from shoal.reproduce.leader.part import CONTROL
-from shoal.reproduce.leader.tuning import Score, Tuned, tune
-from shoal.reproduce.side_by_side import Job, SideBySide
+from shoal.reproduce.leader.training import (
+    ERROR,
+    LOSS,
+    TrainedFleet,
+    leader_shares,
+    model_bytes,
+    train,
+)
+from shoal.reproduce.leader.tuning import Score, TuningResult, tune
 from shoal.simulation.clock import Pace
 from shoal.simulation.setup import Setup
 from shoal.simulation.stack import Optimizer
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
 
-Tick = Callable[[str], None]
-
 _WATCHED = ("leader", "mean", "best", "center")
 _NAMES = {"best": "best worker"}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Settings:
-    """What is compared, and on how much.
+class ComparisonSettings:
+    """Settings of the digits comparison. The field names are part of the cache key.
 
-    Args:
-        workers: numbers of workers, p.
-        periods: tau.
-        samples: of every run.
-        local_batch: per worker and step.
-        rates: learning rates that every method tries first.
-        extensions: how often they may be extended.
-        tuning_seeds: used for nothing else.
-        seeds: of the paired runs.
-        target: validation error that E8 waits for.
-        evaluate_every: samples between evaluations, or a round's samples if these are more.
+    Attributes:
+        rates: the initial learning-rate grid.
+        extensions: how often the grid may be extended.
+        target: validation error for E8.
+        evaluate_every: samples between evaluations; at least one round is used.
     """
 
     workers: tuple[int, ...] = (4, 8, 16)
@@ -69,17 +67,18 @@ class Settings:
 
 @cache
 def digits() -> Workload:
-    """The data and the model, read once in each process."""
     return load_workload("digits_mlp")
 
 
-def setup_of(case: Case, settings: Settings, workload: Workload, lr: float, seed: int) -> Setup:
-    """One run, not watched while it trains."""
-    rule = rule_of(case.method, case.sync_every)
+def make_setup(
+    case: MethodConfig, settings: ComparisonSettings, workload: Workload, lr: float, seed: int
+) -> Setup:
+    """Configure a run without periodic evaluation."""
+    rule = make_rule(case.method, case.sync_every)
     return Setup(
         workload=workload,
         rule=rule,
-        trigger=trigger_of(rule),
+        trigger=choose_trigger(rule),
         samples=settings.samples,
         workers=case.workers,
         local_batch=settings.local_batch,
@@ -91,8 +90,8 @@ def setup_of(case: Case, settings: Settings, workload: Workload, lr: float, seed
     )
 
 
-def watched(setup: Setup, settings: Settings, sync_every: int) -> Setup:
-    """The same run, its models measured as often as its cell's rounds allow, for every method alike."""
+def with_evaluation(setup: Setup, settings: ComparisonSettings, sync_every: int) -> Setup:
+    """Add periodic evaluation, at the same interval for all methods with this period."""
     every = max(settings.evaluate_every, setup.workers * sync_every * setup.local_batch)
     return replace(
         setup,
@@ -103,19 +102,17 @@ def watched(setup: Setup, settings: Settings, sync_every: int) -> Setup:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outcome:
-    """One run.
+class RunMetrics:
+    """The measurements of one run. The field names are stored in the cache.
 
-    Args:
+    Attributes:
         errors: test error in percent, by model.
-        steps: optimizer steps of each worker.
-        seconds: virtual, of the run.
-        bytes: counted on the links.
-        rounds: of the leader rule.
-        reached: by model, (steps, virtual seconds) at which the target was reached; None if it was not.
-        shares: of rounds, by leader.
-        switches: of the leader.
-        curve: (samples, bytes, virtual seconds, {model: validation error in percent}).
+        steps: optimizer steps per worker.
+        seconds: virtual duration.
+        reached: (steps, virtual seconds) to the target by model, or None if not reached.
+        shares: fraction of rounds led by each worker.
+        switches: number of leader changes.
+        curve: (samples, bytes, virtual seconds, {model: validation error in percent}) points.
     """
 
     errors: Mapping[str, float]
@@ -129,12 +126,11 @@ class Outcome:
     curve: tuple[tuple[int, int, float, Mapping[str, float]], ...] = ()
 
     def to_values(self) -> dict[str, object]:
-        """As plain JSON values."""
         return asdict(self)
 
     @classmethod
-    def from_values(cls, values: Mapping[str, Any]) -> Outcome:
-        """The inverse of :meth:`to_values`, by way of JSON."""
+    def from_values(cls, values: Mapping[str, Any]) -> RunMetrics:
+        """Restore a cached result."""
         held = dict(values)
         held["reached"] = {
             n: None if at is None else tuple(at) for n, at in held["reached"].items()
@@ -145,14 +141,14 @@ class Outcome:
 
     @property
     def entropy(self) -> float:
-        """Of the leaders, in nats: ln p where all p workers lead equally often, 0 where one always does."""
+        """Entropy of the leader distribution in nats, from 0 to ln p."""
         if len(self.shares) < 2:
             return 0.0
         return -sum(share * log(share) for share in self.shares.values())
 
 
-def outcome_of(trained: Trained, setup: Setup) -> Outcome:
-    """The numbers of a trained fleet that was watched."""
+def extract_metrics(trained: TrainedFleet, setup: Setup) -> RunMetrics:
+    """Extract the measurements of a run with periodic evaluation."""
     record = trained.record
     has_leader = bool(trained.rounds)
     per_step = setup.workers * setup.local_batch
@@ -181,7 +177,7 @@ def outcome_of(trained: Trained, setup: Setup) -> Outcome:
         )
         for at in record.evaluations
     )
-    return Outcome(
+    return RunMetrics(
         errors={name: 100 * scores[ERROR] for name, scores in trained.test.items()},
         steps=record.steps / setup.workers,
         seconds=record.virtual_seconds,
@@ -195,46 +191,42 @@ def outcome_of(trained: Trained, setup: Setup) -> Outcome:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Comparison:
-    """All runs.
+class MethodComparison:
+    """All runs of the digits comparison.
 
-    Args:
-        settings: what was run.
-        message: N, bytes of a model.
-        tuned: learning rates, by case.
-        runs: by method and cell (p, tau), one outcome per seed in the order of the seeds. Methods without
-            a period stand in every cell of their p.
+    Attributes:
+        message: model size N in bytes.
+        runs: results by method, (p, tau) and seed. Methods without a period appear under every tau.
     """
 
-    settings: Settings
+    settings: ComparisonSettings
     message: int
-    tuned: Tuned[Case]
-    runs: Mapping[str, Mapping[tuple[int, int], tuple[Outcome, ...]]]
+    tuned: TuningResult[MethodConfig]
+    runs: Mapping[str, Mapping[tuple[int, int], tuple[RunMetrics, ...]]]
 
     @property
     def cells(self) -> list[tuple[int, int]]:
-        """(p, tau)."""
+        """All (p, tau) pairs."""
         return [(p, tau) for p in self.settings.workers for tau in self.settings.periods]
 
     def lr(self, method: str, cell: tuple[int, int]) -> float:
-        """As tuned."""
         tau = cell[1] if method in PERIODIC else 1
-        return self.tuned.best[Case(method=method, workers=cell[0], sync_every=tau)]
+        return self.tuned.best[MethodConfig(method=method, workers=cell[0], sync_every=tau)]
 
     def errors(self, method: str, cell: tuple[int, int], model: str) -> list[float]:
-        """Test errors in percent, one per seed; empty where the method has no such model."""
+        """Return test errors in percent by seed; empty if the method has no such model."""
         runs = self.runs[method][cell]
         return [run.errors[model] for run in runs if model in run.errors]
 
-    def delivered(
+    def output_errors(
         self, method: str, cell: tuple[int, int]
     ) -> np.ndarray[Any, np.dtype[np.float64]]:
-        """Test errors of the model that the method delivers."""
-        return np.array(self.errors(method, cell, DELIVERED[method]))
+        """Return the test errors of the method's output model."""
+        return np.array(self.errors(method, cell, OUTPUT_MODEL[method]))
 
 
-def score(trained: Sequence[Trained], model: str) -> Score:
-    """Mean validation error of a model, and its mean loss."""
+def score(trained: Sequence[TrainedFleet], model: str) -> Score:
+    """Return a model's mean validation error and loss."""
     found = [run.validation[model] for run in trained]
     return (
         float(np.mean([scores[ERROR] for scores in found])),
@@ -242,97 +234,91 @@ def score(trained: Sequence[Trained], model: str) -> Score:
     )
 
 
-def cell_store(directory: Path, settings: Settings) -> Cells:
-    """Files of finished runs under ``directory``, for one who stops and goes on.
-
-    Args:
-        directory: where they lie.
-        settings: of the comparison.
-    """
+def open_cache(directory: Path, settings: ComparisonSettings) -> ResultCache:
     known = asdict(settings)
     for name in ("workers", "periods", "rates", "extensions", "seeds"):
         known.pop(name)
-    return Cells(directory=directory, settings=known)
+    return ResultCache(directory=directory, settings=known)
 
 
-def run_comparison(settings: Settings, tick: Tick, runs: SideBySide) -> Comparison:
-    """Tune every case, then run every method in every cell on every seed.
-
-    Args:
-        settings: what to run.
-        tick: told of every run.
-        runs: makes them, and keeps them or not.
-    """
-
-    def told(job: Job, values: Mapping[str, Any], is_new: bool) -> None:
-        if is_new:
-            tick(f"digits, {job.name}")
-
-    def trials(pairs: Sequence[tuple[Case, float]]) -> list[Score]:
-        jobs = [
-            Job(name=f"tune {case.name} lr {lr:g}", run=partial(_trial, case, settings, lr))
-            for case, lr in pairs
-        ]
-        return [score_of(values) for values in runs.finish(jobs, told)]
-
+def run_comparison(settings: ComparisonSettings, pool: JobPool) -> MethodComparison:
+    """Tune each method's learning rate, then train it for every (p, tau) and seed."""
+    trials = partial(run_tuning_jobs, pool, _trial, settings)
     wanted = cases(settings.workers, settings.periods, (SYNC, CONTROL))
     tuned = tune(wanted, settings.rates, trials, extensions=settings.extensions)
     finals = {
         (case, tau, seed): _final_job(case, settings, tuned.best[case], seed, tau)
         for case in wanted
-        for tau in _watched_as(case, settings)
+        for tau in _evaluation_periods(case, settings)
         for seed in settings.seeds
     }
-    values = dict(zip(finals, runs.finish(list(finals.values()), told), strict=True))
-    found: dict[str, dict[tuple[int, int], tuple[Outcome, ...]]] = {}
+    values = dict(zip(finals, pool.run(list(finals.values())), strict=True))
+    found: dict[str, dict[tuple[int, int], tuple[RunMetrics, ...]]] = {}
     for case in wanted:
-        watched_as = _watched_as(case, settings)
+        watched_as = _evaluation_periods(case, settings)
         for tau in (case.sync_every,) if case.method in PERIODIC else settings.periods:
             at = tau if tau in watched_as else watched_as[0]
             found.setdefault(case.method, {})[case.workers, tau] = tuple(
-                Outcome.from_values(values[case, at, seed]) for seed in settings.seeds
+                RunMetrics.from_values(values[case, at, seed]) for seed in settings.seeds
             )
-    message = model_bytes(setup_of(wanted[0], settings, digits(), 0.1, 0))
-    return Comparison(settings=settings, message=message, tuned=tuned, runs=found)
+    message = model_bytes(make_setup(wanted[0], settings, digits(), 0.1, 0))
+    return MethodComparison(settings=settings, message=message, tuned=tuned, runs=found)
 
 
-def score_of(values: Mapping[str, Any]) -> Score:
-    """Of a kept trial; a number that is not finite is kept as null."""
+def run_tuning_jobs(
+    pool: JobPool,
+    trial: Callable[..., Mapping[str, object]],
+    settings: object,
+    pairs: Sequence[tuple[MethodConfig, float]],
+) -> list[Score]:
+    """Score each (case, lr) pair by running ``trial(case, settings, lr)`` in the pool."""
+    jobs = [
+        TrainingJob(name=f"tune {case.name} lr {lr:g}", run=partial(trial, case, settings, lr))
+        for case, lr in pairs
+    ]
+    return [read_score(values) for values in pool.run(jobs)]
+
+
+def read_score(values: Mapping[str, Any]) -> Score:
+    """Read a cached tuning score, in which null means not finite."""
     error, loss = values["error"], values["loss"]
     return error if error is not None else inf, loss if loss is not None else inf
 
 
-def _watched_as(case: Case, settings: Settings) -> tuple[int, ...]:
-    """The periods as which a case is measured: control runs as seldom as each cell's rounds; synchronous SGD
-    serves all cells."""
+def _evaluation_periods(case: MethodConfig, settings: ComparisonSettings) -> tuple[int, ...]:
+    """Return the evaluation periods. The control uses each tau; synchronous SGD uses the first."""
     if case.method in PERIODIC:
         return (case.sync_every,)
     return settings.periods if case.method == CONTROL else settings.periods[:1]
 
 
-def _trial(case: Case, settings: Settings, lr: float) -> dict[str, object]:
-    trained = [train(setup_of(case, settings, digits(), lr, s)) for s in settings.tuning_seeds]
-    error, loss = score(trained, DELIVERED[case.method])
+def _trial(case: MethodConfig, settings: ComparisonSettings, lr: float) -> dict[str, object]:
+    trained = [train(make_setup(case, settings, digits(), lr, s)) for s in settings.tuning_seeds]
+    error, loss = score(trained, OUTPUT_MODEL[case.method])
     return {"error": error, "loss": loss}
 
 
-def _final_job(case: Case, settings: Settings, lr: float, seed: int, tau: int) -> Job:
+def _final_job(
+    case: MethodConfig, settings: ComparisonSettings, lr: float, seed: int, tau: int
+) -> TrainingJob:
     watch = f" watched as tau {tau}" if case.method == CONTROL else ""
-    return Job(
+    return TrainingJob(
         name=f"final {case.name}{watch} lr {lr:g} seed {seed}",
         run=partial(_final, case, settings, lr, seed, tau),
     )
 
 
-def _final(case: Case, settings: Settings, lr: float, seed: int, tau: int) -> dict[str, object]:
-    setup = watched(setup_of(case, settings, digits(), lr, seed), settings, tau)
+def _final(
+    case: MethodConfig, settings: ComparisonSettings, lr: float, seed: int, tau: int
+) -> dict[str, object]:
+    setup = with_evaluation(make_setup(case, settings, digits(), lr, seed), settings, tau)
     if case.method == CONTROL:
-        setup = replace(setup, rule=Unheard(sync_every=tau))
-    return outcome_of(train(setup), setup).to_values()
+        setup = replace(setup, rule=PeriodicIndependent(sync_every=tau))
+    return extract_metrics(train(setup), setup).to_values()
 
 
-def ticks_of(settings: Settings) -> int:
-    """How often a comparison tells of its progress if no rate has to be added."""
+def count_jobs(settings: ComparisonSettings) -> int:
+    """Count the jobs, assuming that the learning-rate grid is not extended."""
     cells = len(settings.workers) * len(settings.periods)
     tuned = cells * len(PERIODIC) + 2 * len(settings.workers)
     final = cells * (len(PERIODIC) + 1) + len(settings.workers)

@@ -1,4 +1,4 @@
-"""E10: one bad worker among four (6.2 L3), and one that lies about its loss."""
+"""E10: one faulty worker among four, including one that misreports its loss."""
 
 from __future__ import annotations
 
@@ -8,41 +8,38 @@ from typing import Any
 
 import numpy as np
 
-from shoal.reproduce.claims import Claim
+from shoal.reproduce.harness import ExperimentResult
 from shoal.reproduce.leader import criteria
-from shoal.reproduce.leader.fleets import Trained, leader_shares, train
-from shoal.reproduce.leader.leaders import LOCAL_BATCH, OPTIMIZER, PROBE, WORKERS
-from shoal.reproduce.leader.methods import BETA
-from shoal.reproduce.leader.part import CONTROL, MODELS, MODELS_NOTE, Part, with_error
+from shoal.reproduce.leader.lock_in import LOCAL_BATCH, OPTIMIZER, PROBE, WORKERS
+from shoal.reproduce.leader.methods import BETA, CONTROL, MODELS, MODELS_NOTE, format_mean_error
+from shoal.reproduce.leader.training import TrainedFleet, leader_shares, train
 from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
-from shoal.reproduce.result import Cell, Table
+from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.simulation.faults import Fault
 from shoal.simulation.setup import Setup
 from shoal.sync import EASGD, Independent, Leader, LocalSGD
 from shoal.sync.contract import SyncRule
 from shoal.workloads.study_workload import Workload
 
-Tick = Callable[[str], None]
-
 SEEDS = (97_000, 97_001, 97_002)
 PERIOD, STEPS = 16, 600
-BAD = 3
-"""The worker that is bad; of the spread the one with the largest learning rate."""
+FAULTY_WORKER = 3
+"""Index of the faulty worker. In the "lr spread" scenario it has the largest learning rate."""
 
 Faults = Mapping[int, tuple[Fault, ...]]
 
 SCENARIOS: Mapping[str, Faults] = {
     "clean": {},
-    "flip": {BAD: (Fault(kind="flip"),)},
-    "noise": {BAD: (Fault(kind="noise", scale=1.0),)},
-    "nan": {BAD: (Fault(kind="nan"),)},
+    "flip": {FAULTY_WORKER: (Fault(kind="flip"),)},
+    "noise": {FAULTY_WORKER: (Fault(kind="noise", scale=1.0),)},
+    "nan": {FAULTY_WORKER: (Fault(kind="nan"),)},
     "lr spread": {
         worker: (Fault(kind="lr", scale=scale),)
         for worker, scale in ((0, 0.125), (2, 8.0), (3, 64.0))
     },
-    "frozen": {BAD: (Fault(kind="frozen"),)},
+    "frozen": {FAULTY_WORKER: (Fault(kind="frozen"),)},
 }
-LIAR: Faults = {BAD: (Fault(kind="flip"), Fault(kind="lie", scale=0.0))}
+LIAR: Faults = {FAULTY_WORKER: (Fault(kind="flip"), Fault(kind="lie", scale=0.0))}
 LIES: Mapping[str, Leader] = {
     "own loss": Leader(sync_every=PERIOD, global_sync_every=PERIOD, pull=0.1),
     "self-evaluated probe": Leader(
@@ -53,7 +50,6 @@ LIES: Mapping[str, Leader] = {
 
 
 def methods() -> Mapping[str, SyncRule[Any]]:
-    """What meets every scenario."""
     return {
         "LSGD": Leader(sync_every=PERIOD, global_sync_every=PERIOD, pull=0.1),
         "Local SGD": LocalSGD(sync_every=PERIOD),
@@ -63,60 +59,50 @@ def methods() -> Mapping[str, SyncRule[Any]]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Suffered:
-    """LSGD in one scenario; one entry per seed.
-
-    Args:
-        leader: test error of the leader in percent.
-        best: of the best worker.
-        led: rounds that the bad worker led.
-    """
+class FaultImpact:
+    """LSGD's test errors (%) and the number of rounds led by the faulty worker, by seed."""
 
     leader: tuple[float, ...]
     best: tuple[float, ...]
     led: tuple[int, ...]
 
 
-def run_bad(tick: Tick, *, seeds: Sequence[int] = SEEDS, steps: int = STEPS) -> Part:
-    """Every method in every scenario, then the liar under three settings of the leader rule.
-
-    Args:
-        tick: told of every method in a scenario.
-        seeds: of the runs.
-        steps: of every worker.
-    """
+def run_faulty_worker(
+    tick: Callable[[str], None], *, seeds: Sequence[int] = SEEDS, steps: int = STEPS
+) -> ExperimentResult:
+    """Run every method with every fault, then three Leader settings with a misreported loss."""
     workload = gaussian_mixture()
-    rows: list[tuple[Cell, ...]] = []
-    faults: dict[str, Suffered] = {}
-    lies: dict[str, Suffered] = {}
+    rows: list[tuple[TableCell, ...]] = []
+    faults: dict[str, FaultImpact] = {}
+    lies: dict[str, FaultImpact] = {}
     for scenario, bad in SCENARIOS.items():
         for name, rule in methods().items():
             runs = [train(_setup(workload, rule, bad, seed, steps)) for seed in seeds]
             rows.append(_row(scenario, name, runs))
             if name == "LSGD":
-                faults[scenario] = _suffered(runs)
+                faults[scenario] = _measure_impact(runs)
             tick(f"E10, {scenario}, {name}")
     for name, rule in LIES.items():
         runs = [train(_setup(workload, rule, LIAR, seed, steps)) for seed in seeds]
         rows.append(_row("flip and lie", f"LSGD, {name}", runs))
-        lies[name] = _suffered(runs)
+        lies[name] = _measure_impact(runs)
         tick(f"E10, lie, {name}")
-    table = Table(
+    table = ResultTable(
         title=f"E10: Gaussian mixture, one bad worker of 4, tau 16, {steps} steps, {len(seeds)} seeds",
         columns=("fault", "method", *MODELS, "rounds led by it", "refused"),
         rows=tuple(rows),
         note=(
-            "Test error in percent, mean (standard error); rounds led by the bad worker and pulls refused in "
-            "all runs. A liar that leads is the rule's leader: look at the best worker there. "
-            + MODELS_NOTE
+            "Test error in percent, mean (standard error). Rounds led by the faulty worker "
+            "and refused pulls are totals over all runs. If a misreporting worker leads, "
+            "compare the best worker instead. " + MODELS_NOTE
         ),
     )
     raw = {
         name: {"leader": found.leader, "best_worker": found.best, "led": found.led}
         for name, found in (faults | {f"lie, {n}": f for n, f in lies.items()}).items()
     }
-    return Part(
-        claims=(judge_bad(faults, lies, seeds),),
+    return ExperimentResult(
+        claims=(judge_faulty_worker(faults, lies, seeds),),
         tables=(table,),
         raw={"E10": raw},
     )
@@ -138,34 +124,34 @@ def _setup(workload: Workload, rule: SyncRule[Any], faults: Faults, seed: int, s
     )
 
 
-def _led(run: Trained) -> int:
-    return round(leader_shares(run).get(BAD, 0.0) * len(run.rounds)) if run.rounds else 0
+def _led(run: TrainedFleet) -> int:
+    return round(leader_shares(run).get(FAULTY_WORKER, 0.0) * len(run.rounds)) if run.rounds else 0
 
 
-def _suffered(runs: Sequence[Trained]) -> Suffered:
+def _measure_impact(runs: Sequence[TrainedFleet]) -> FaultImpact:
     def errors(model: str) -> tuple[float, ...]:
         return tuple(float(run.error(model) or 0.0) for run in runs)
 
-    return Suffered(
+    return FaultImpact(
         leader=errors("leader"), best=errors("best worker"), led=tuple(_led(run) for run in runs)
     )
 
 
-def _row(scenario: str, name: str, runs: Sequence[Trained]) -> tuple[Cell, ...]:
-    models: list[Cell] = []
+def _row(scenario: str, name: str, runs: Sequence[TrainedFleet]) -> tuple[TableCell, ...]:
+    models: list[TableCell] = []
     for model in MODELS:
         errors = [error for error in (run.error(model) for run in runs) if error is not None]
-        models.append(with_error(errors))
+        models.append(format_mean_error(errors))
     if not runs[0].rounds:
         return (scenario, name, *models, None, None)
     refused = sum(event["kind"] == "refused" for run in runs for event in run.record.events)
     return (scenario, name, *models, sum(_led(run) for run in runs), refused)
 
 
-def judge_bad(
-    faults: Mapping[str, Suffered], lies: Mapping[str, Suffered], seeds: Sequence[int]
-) -> Claim:
-    """E10 from what LSGD suffered by fault, and by how the leader is chosen when one lies."""
+def judge_faulty_worker(
+    faults: Mapping[str, FaultImpact], lies: Mapping[str, FaultImpact], seeds: Sequence[int]
+) -> ClaimResult:
+    """Judge E10."""
     clean_leader = float(np.mean(faults["clean"].leader))
     clean_best = float(np.mean(faults["clean"].best))
     value: dict[str, float] = {"clean, %": clean_leader}

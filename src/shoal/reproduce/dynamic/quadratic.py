@@ -1,4 +1,4 @@
-"""Tier 1: what each rule does to the expected loss of a noisy quadratic, calculated exactly."""
+"""T1-T6: the exact expected loss of a noisy quadratic under each scaling rule."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from shoal.reproduce.dynamic.criteria import QuadraticPeaks
-from shoal.reproduce.dynamic.pace import Pace
+from shoal.reproduce.dynamic.stepping import RateScheduler
 from shoal.reproduce.problems.noisy_quadratic import NoisyQuadratic
-from shoal.reproduce.result import Table
+from shoal.reproduce.result import ResultTable
 from shoal.scaling import Dynamic, Linear, NoiseMatched, schedules
 from shoal.scaling.base import Rule
 
@@ -30,8 +30,7 @@ RULES: dict[str, Callable[[], Rule[Any]]] = {
     "T=128": lambda: Dynamic(reference_batch=WORKER_SAMPLES, ramp_steps=128, down="ramp"),
 }
 
-# (change, rule) -> peak / loss before, mean relative excess: section 1.5 of the notes, calculated
-# there by other code.
+# (change, rule) -> (relative peak, mean relative excess), from an independent implementation.
 REFERENCE: dict[tuple[tuple[int, int], str], tuple[float, float]] = {
     ((1, 2), "linear, at once"): (1.24, 0.043),
     ((1, 2), "T=8"): (1.05, 0.010),
@@ -66,8 +65,8 @@ REFERENCE: dict[tuple[tuple[int, int], str], tuple[float, float]] = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class Response:
-    """How the expected loss answers a change of the number of workers.
+class LossResponse:
+    """The expected loss after a change in the worker count.
 
     Args:
         before: expected loss before the change.
@@ -90,16 +89,10 @@ class Response:
         return sum(self.losses[:EXCESS_STEPS]) / EXCESS_STEPS - 1.0
 
 
-def respond(rule: Rule[Any], workers_before: int, workers_after: int) -> Response:
-    """The response of ``rule`` to one change, after 4,000 steps at ``workers_before``.
-
-    Args:
-        rule: a scaling rule with a reference batch of 8 samples.
-        workers_before: k before the change.
-        workers_after: k after it.
-    """
+def compute_response(rule: Rule[Any], workers_before: int, workers_after: int) -> LossResponse:
+    """Compute the response to one change from steady state. The rule's reference batch must be 8."""
     batch = workers_before * WORKER_SAMPLES
-    pace = Pace(
+    scheduler = RateScheduler(
         rule,
         schedules.constant(),
         momentum=MOMENTUM,
@@ -112,35 +105,36 @@ def respond(rule: Rule[Any], workers_before: int, workers_after: int) -> Respons
     for step in range(SETTLING_STEPS + PEAK_STEPS):
         changed = step >= SETTLING_STEPS
         batch = (workers_after if changed else workers_before) * WORKER_SAMPLES
-        rate = pace.next(batch)
+        rate = scheduler.next(batch)
         lr = rate.lr(LR)
         moments = moments.step(
             lr=lr, momentum=MOMENTUM, global_batch=batch, momentum_factor=rate.momentum_factor
         )
-        pace.commit(rate, batch)
+        scheduler.commit(rate, batch)
         if step == SETTLING_STEPS - 1:
             before, update_before = moments.loss, lr**2 * moments.buffer_variance
         elif step == SETTLING_STEPS:
             first_update = lr**2 * moments.buffer_variance
         if changed:
             losses.append(moments.loss / before)
-    return Response(
+    return LossResponse(
         before=before, losses=tuple(losses), update_variance=first_update / update_before
     )
 
 
-Responses = dict[tuple[tuple[int, int], str], Response]
+Responses = dict[tuple[tuple[int, int], str], LossResponse]
 
 
-def run_tier1() -> Responses:
-    """The response of every cell of the reference table; a few seconds."""
+def run_quadratic() -> Responses:
+    """Compute the response for every entry of the reference table."""
     return {
-        (change, name): respond(RULES[name](), change[0], change[1]) for change, name in REFERENCE
+        (change, name): compute_response(RULES[name](), change[0], change[1])
+        for change, name in REFERENCE
     }
 
 
 def peaks(responses: Responses) -> QuadraticPeaks:
-    """What the claims T1-T6 are judged by."""
+    """Extract the measurements for T1-T6."""
     up, down = (1, 16), (16, 1)
     return QuadraticPeaks(
         linear=responses[up, "linear, at once"].peak,
@@ -154,8 +148,8 @@ def peaks(responses: Responses) -> QuadraticPeaks:
     )
 
 
-def table(responses: Responses) -> Table:
-    """Measured peak and excess beside the reference, a row for each cell."""
+def build_table(responses: Responses) -> ResultTable:
+    """Tabulate the peak and excess next to the reference values."""
     rows = tuple(
         (
             f"{before} -> {after}",
@@ -167,8 +161,8 @@ def table(responses: Responses) -> Table:
         )
         for ((before, after), name), (peak, excess) in REFERENCE.items()
     )
-    return Table(
-        title="Tier 1: noisy quadratic, exact second moments",
+    return ResultTable(
+        title="Noisy quadratic, exact second moments",
         columns=("workers", "rule", "peak", "reference", "mean excess", "reference"),
         rows=rows,
         note=(
@@ -176,6 +170,6 @@ def table(responses: Responses) -> Table:
             f"{WORKER_SAMPLES}. Peak: largest expected loss in {PEAK_STEPS} steps / loss before "
             f"the change. Mean excess: over the first {EXCESS_STEPS} steps; it is negative partly "
             "because the learning rate is lower during a ramp, so judge by the peak. "
-            "reference: the same table, calculated by other code before this one existed."
+            "The reference is an independent implementation."
         ),
     )

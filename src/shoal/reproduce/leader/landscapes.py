@@ -1,4 +1,4 @@
-"""E1, E2 and E3: problems whose every number is known, without data and without luck."""
+"""E1-E3: deterministic descent on problems with known solutions."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from itertools import groupby
 import torch
 from torch import Tensor
 
-from shoal.reproduce.claims import Claim
+from shoal.reproduce.harness import ExperimentResult, FigureSpec
 from shoal.reproduce.leader import criteria, figures
-from shoal.reproduce.leader.part import CONTROL, MODELS, Part, Picture, short
+from shoal.reproduce.leader.methods import CONTROL, MODELS, format_number
 from shoal.reproduce.problems import sinc_landscape as rings
 from shoal.reproduce.problems.double_well import DoubleWell
-from shoal.reproduce.problems.matrix_factorization import Factorisation, elastic_floor
+from shoal.reproduce.problems.matrix_factorization import MatrixFactorization, elastic_floor
 from shoal.reproduce.problems.sinc_landscape import SincLandscape
-from shoal.reproduce.result import Cell, Table
+from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.sync import EASGD, Independent, Leader
 from shoal.sync.descent import Descent, Objective, descend
 
@@ -31,8 +31,10 @@ MATRIX_STEPS = 49
 MATRIX_WORKERS = 8
 
 
-def _row(name: str, task: Objective, found: Descent, center: Tensor | None) -> tuple[Cell, ...]:
-    """f of a fleet's models at its end."""
+def _row(
+    name: str, task: Objective, found: Descent, center: Tensor | None
+) -> tuple[TableCell, ...]:
+    """Tabulate the final loss of each model."""
     losses = task.losses(found.x)
     leader = found.leaders[-1] if found.leaders else int(losses.argmin())
     values = (
@@ -41,17 +43,14 @@ def _row(name: str, task: Objective, found: Descent, center: Tensor | None) -> t
         float(losses.min()),
         float(losses[leader]),
     )
-    return (name, *(None if v is None else short(v) for v in values))
+    return (name, *(None if v is None else format_number(v) for v in values))
 
 
-# E1 -------------------------------------------------------------------------------------------------
-
-
-def run_wells() -> Part:
-    """Two workers, one in each well."""
+def run_wells() -> ExperimentResult:
+    """Run E1 with one worker in each well."""
     task = DoubleWell()
     starts = torch.tensor([[-1.3], [0.8]], dtype=torch.float64)
-    # A pull after the step rests where this fraction has the penalty's own point of rest.
+    # Applied after the step, this pull has the same fixed point as the penalized objective.
     pull = LR * PENALTY / (1 + LR * PENALTY)
     leader = descend(
         Leader(sync_every=1, global_sync_every=1, pull=pull), task, starts, lr=LR, steps=WELL_STEPS
@@ -68,21 +67,21 @@ def run_wells() -> Part:
             (CONTROL, alone, None),
         )
     )
-    table = Table(
-        title="E1: double well, f where each model comes to rest",
+    table = ResultTable(
+        title="E1: double well, f at convergence",
         columns=("method", *MODELS, "workers at"),
         rows=rows,
         note="Minima at -1 and 1 with f = 0, the barrier at 0 with f = 0.25.",
     )
-    return Part(
+    return ExperimentResult(
         claims=(judge_wells(task, leader.x, elastic.x),),
         tables=(table,),
         raw={"E1": {"leader": leader.x.flatten().tolist(), "easgd": elastic.x.flatten().tolist()}},
     )
 
 
-def judge_wells(task: DoubleWell, leader: Tensor, elastic: Tensor) -> Claim:
-    """E1 from where two workers, the first of them leading, came to rest."""
+def judge_wells(task: DoubleWell, leader: Tensor, elastic: Tensor) -> ClaimResult:
+    """Judge E1 from the final positions. The first worker is the leader."""
     slope = float(task.gradients(leader[:1]).abs())
     follower = float(leader[1])
     at = sorted(elastic.flatten().tolist())
@@ -103,18 +102,11 @@ def judge_wells(task: DoubleWell, leader: Tensor, elastic: Tensor) -> Claim:
     )
 
 
-# E2 -------------------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True, kw_only=True)
 class RingEnds:
-    """What the exact starts gave.
+    """Final worker losses from the paper's starting points, and the sequence of leaders.
 
-    Args:
-        leader: f of LGD's workers.
-        coupled: f of LGD's workers where the pull is coupled to the step, as in the paper's figure.
-        elastic: f of EAGD's workers.
-        sequence: leaders, each once per reign.
+    ``coupled`` is LGD with the pull computed before the step, as in the paper's figure.
     """
 
     leader: list[float]
@@ -123,12 +115,8 @@ class RingEnds:
     sequence: tuple[int, ...]
 
 
-def run_rings(*, trials: int = RANDOM_TRIALS) -> Part:
-    """Four exact starts, then many random ones at once.
-
-    Args:
-        trials: random starts for each number of workers.
-    """
+def run_rings(*, trials: int = RANDOM_TRIALS) -> ExperimentResult:
+    """Run E2 from the paper's starting points and from ``trials`` random ones per worker count."""
     task = SincLandscape()
     starts = task.starts()
     leader = descend(
@@ -148,7 +136,7 @@ def run_rings(*, trials: int = RANDOM_TRIALS) -> Part:
         elastic=task.losses(elastic.x).tolist(),
         sequence=tuple(who for who, _ in groupby(leader.leaders)),
     )
-    exact = Table(
+    exact = ResultTable(
         title="E2: ring landscape, exact starts, f after 100 steps",
         columns=("method", *MODELS),
         rows=(
@@ -162,7 +150,7 @@ def run_rings(*, trials: int = RANDOM_TRIALS) -> Part:
     rows = tuple(
         (p, name, *models) for p, found in shares.items() for name, models in found.items()
     )
-    random = Table(
+    random = ResultTable(
         title=f"E2: {trials} random starts, share of runs whose model reaches the deepest ring",
         columns=("p", "method", *MODELS),
         rows=rows,
@@ -174,7 +162,7 @@ def run_rings(*, trials: int = RANDOM_TRIALS) -> Part:
     best = {
         p: {name: _best(models) for name, models in found.items()} for p, found in shares.items()
     }
-    return Part(
+    return ExperimentResult(
         claims=(judge_rings(ends, best),),
         tables=(exact, random),
         raw={
@@ -184,8 +172,8 @@ def run_rings(*, trials: int = RANDOM_TRIALS) -> Part:
                 "best_worker": best,
             }
         },
-        pictures=(
-            Picture(
+        figures=(
+            FigureSpec(
                 name="rings",
                 caption="E2: ring landscape, share of random starts that reach the deepest ring",
                 draw=lambda path: figures.draw_rings(best, path),
@@ -194,14 +182,14 @@ def run_rings(*, trials: int = RANDOM_TRIALS) -> Part:
     )
 
 
-def _best(models: tuple[Cell, ...]) -> float:
+def _best(models: tuple[TableCell, ...]) -> float:
     value = models[MODELS.index("best worker")]
     assert isinstance(value, float)
     return value
 
 
-def ring_shares(workers: int, trials: int) -> dict[str, tuple[Cell, ...]]:
-    """By method: share of random runs in which each of ``MODELS`` reaches the deepest ring."""
+def ring_shares(workers: int, trials: int) -> dict[str, tuple[TableCell, ...]]:
+    """Return the fraction of random starts that reach the deepest ring, by method and model."""
     starts = SincLandscape().random_starts(trials=trials, workers=workers)
 
     def share(points: Tensor) -> float:
@@ -212,7 +200,7 @@ def ring_shares(workers: int, trials: int) -> dict[str, tuple[Cell, ...]]:
 
     led = rings.descend_to_leader(starts, steps=RANDOM_STEPS)
     alone = rings.descend_alone(starts, steps=RANDOM_STEPS)
-    found: dict[str, tuple[Cell, ...]] = {"LGD": (None, mean(led), share(led), share(led))}
+    found: dict[str, tuple[TableCell, ...]] = {"LGD": (None, mean(led), share(led), share(led))}
     for beta in BETAS:
         points, centers = rings.descend_elastically(starts, beta=beta, steps=RANDOM_STEPS)
         found[f"EAGD, beta {beta:g}"] = (
@@ -225,8 +213,8 @@ def ring_shares(workers: int, trials: int) -> dict[str, tuple[Cell, ...]]:
     return found
 
 
-def judge_rings(ends: RingEnds, best: dict[int, dict[str, float]]) -> Claim:
-    """E2: endpoints, order of leaders, and the margins over the best of the others."""
+def judge_rings(ends: RingEnds, best: dict[int, dict[str, float]]) -> ClaimResult:
+    """Judge E2."""
 
     def near(values: list[float], goal: float) -> bool:
         return all(abs(value - goal) <= criteria.RING_WITHIN for value in values)
@@ -249,17 +237,10 @@ def judge_rings(ends: RingEnds, best: dict[int, dict[str, float]]) -> Claim:
     return criteria.E2.judge(holds=holds, value=value)
 
 
-# E3 -------------------------------------------------------------------------------------------------
-
-
-def run_matrices(*, instances: int) -> Part:
-    """Low-rank factorisation by 8 workers.
-
-    Args:
-        instances: random ones for each rank.
-    """
+def run_matrices(*, instances: int) -> ExperimentResult:
+    """Run E3 on ``instances`` random matrices per rank."""
     best: dict[int, dict[str, list[float]]] = {}
-    models: dict[int, dict[str, tuple[Cell, ...]]] = {}
+    models: dict[int, dict[str, tuple[TableCell, ...]]] = {}
     curves: dict[str, tuple[float, ...]] = {}
     for rank in (1, 10):
         for seed in range(instances):
@@ -269,25 +250,25 @@ def run_matrices(*, instances: int) -> Part:
                     models.setdefault(rank, {})[name] = row
                     curves[f"{name}, r = {rank}"] = found.best
     rows = tuple(
-        (rank, *models[rank][name], short(min(values)), short(max(values)))
+        (rank, *models[rank][name], format_number(min(values)), format_number(max(values)))
         for rank, found in best.items()
         for name, values in found.items()
     )
-    table = Table(
+    table = ResultTable(
         title=f"E3: matrix factorisation, F after 49 steps, {instances} instances",
         columns=("r", "method", *MODELS, "best worker, least", "most"),
         rows=rows,
         note=(
-            "The models are those of the first instance. The floor by theory: "
-            f"{elastic_floor(1):.4f} r. Independent descent does as well as LGD: no harm, and no gain."
+            "The model columns show the first instance. The theoretical floor is "
+            f"{elastic_floor(1):.4f} r. Independent descent does as well as LGD."
         ),
     )
-    return Part(
+    return ExperimentResult(
         claims=(judge_matrices(best),),
         tables=(table,),
         raw={"E3": {str(rank): found for rank, found in best.items()}},
-        pictures=(
-            Picture(
+        figures=(
+            FigureSpec(
                 name="factorisation",
                 caption="E3: matrix factorisation, best of 8 workers",
                 draw=lambda path: figures.draw_factorisation(curves, path),
@@ -296,8 +277,8 @@ def run_matrices(*, instances: int) -> Part:
     )
 
 
-def _factorise(rank: int, seed: int) -> dict[str, tuple[Descent, tuple[Cell, ...]]]:
-    task = Factorisation.random(rank=rank, seed=seed)
+def _factorise(rank: int, seed: int) -> dict[str, tuple[Descent, tuple[TableCell, ...]]]:
+    task = MatrixFactorization.random(rank=rank, seed=seed)
     starts = task.starts(MATRIX_WORKERS, seed=seed)
     elastic = EASGD(
         sync_every=1, alpha=MATRIX_PULL, beta=MATRIX_WORKERS * MATRIX_PULL, synchronous=True
@@ -307,15 +288,15 @@ def _factorise(rank: int, seed: int) -> dict[str, tuple[Descent, tuple[Cell, ...
         "EAGD": elastic,
         CONTROL: Independent(),
     }
-    results: dict[str, tuple[Descent, tuple[Cell, ...]]] = {}
+    results: dict[str, tuple[Descent, tuple[TableCell, ...]]] = {}
     for name, rule in rules.items():
         found = descend(rule, task, starts, lr=MATRIX_LR, steps=MATRIX_STEPS)
         results[name] = (found, _row(name, task, found, found.center(rule)))
     return results
 
 
-def judge_matrices(best: dict[int, dict[str, list[float]]]) -> Claim:
-    """E3: a floor for averaging that is where theory has it, and none for the leader."""
+def judge_matrices(best: dict[int, dict[str, list[float]]]) -> ClaimResult:
+    """Judge E3."""
     low, high = criteria.FLOOR_BETWEEN
     holds, value = True, dict[str, float]()
     for rank, found in best.items():

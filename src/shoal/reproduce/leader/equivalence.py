@@ -1,4 +1,4 @@
-"""E13 in one process: what must be equal to the last bit, and what to rounding."""
+"""E13: equivalence of degenerate settings, resumed runs and vectorized training."""
 
 from __future__ import annotations
 
@@ -12,11 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from shoal.data.order import Order
-from shoal.reproduce.claims import Claim
+from shoal.reproduce.harness import ExperimentResult
 from shoal.reproduce.leader import criteria
-from shoal.reproduce.leader.methods import Unheard
-from shoal.reproduce.leader.part import Part
-from shoal.reproduce.result import Table
+from shoal.reproduce.leader.methods import PeriodicIndependent
+from shoal.reproduce.result import ClaimResult, ResultTable
 from shoal.simulation.crew import Crew
 from shoal.simulation.rounds import Rounds
 from shoal.simulation.setup import Setup
@@ -31,21 +30,19 @@ SEED = 98_000
 LR, MOMENTUM, LOCAL_BATCH = 0.05, 0.9, 8
 STEPS, PERIOD, WORKERS = 40, 7, 3
 PAUSE_AT = 24
-"""Not a multiple of the period: the pause is in the middle of one."""
+"""Not a multiple of the period, so that the checkpoint falls between rounds."""
 
 
 def weights_hash(x: Tensor) -> str:
-    """SHA-256 over the bytes of weights, shortened."""
+    """Return a short hash of the weights."""
     data = x.detach().contiguous().numpy().tobytes()
     return hashlib.sha256(data).hexdigest()[:16]
 
 
 def relative_difference(x: Tensor, other: Tensor) -> float:
-    """Largest difference, relative to the largest number."""
+    """Return the largest difference relative to the largest magnitude in ``other``."""
     return float((x - other).abs().max() / other.abs().max())
 
-
-# A fleet of plain modules and optimizers, one step after another ------------------------------------
 
 Batches = Callable[[int, int], Tensor]
 """(worker, step) -> indices of training samples."""
@@ -53,16 +50,7 @@ Batches = Callable[[int, int], Tensor]
 
 @dataclass(kw_only=True)
 class PlainFleet:
-    """Workers of one process as a user would write them: a module and a torch optimizer each.
-
-    Args:
-        workload: model, loss and data.
-        rule: the sync rule.
-        batches: the samples of each worker's steps.
-        workers: how many.
-        lr, momentum: of SGD.
-        model_seed: of the weights that all start from.
-    """
+    """A single-process reference with a plain module and torch optimizer for each worker."""
 
     workload: Workload
     rule: SyncRule[Any]
@@ -89,7 +77,7 @@ class PlainFleet:
         return torch.stack(rows).detach()
 
     def advance(self, steps: int) -> None:
-        """Do ``steps`` steps of every worker, with the rounds that fall due."""
+        """Step every worker ``steps`` times, synchronizing when a round is due."""
         inputs, targets = self.workload.split("train")
         for _ in range(steps):
             losses: list[Tensor] = []
@@ -114,7 +102,7 @@ class PlainFleet:
             nn.utils.vector_to_parameters(row.clone(), model.parameters())
 
     def pause(self) -> bytes:
-        """Everything as a file would hold it."""
+        """Serialize the training state."""
         held = {
             "models": [model.state_dict() for model in self.models],
             "optimizers": [optimizer.state_dict() for optimizer in self.optimizers],
@@ -126,7 +114,7 @@ class PlainFleet:
         return file.getvalue()
 
     def resume(self, written: bytes) -> None:
-        """The inverse of :meth:`pause`, in a fleet that has just been made."""
+        """Load the state saved by :meth:`pause`."""
         held = torch.load(io.BytesIO(written), weights_only=True)
         for model, values in zip(self.models, held["models"], strict=True):
             model.load_state_dict(values)
@@ -136,8 +124,8 @@ class PlainFleet:
         self.step = held["step"]
 
 
-def in_turn(samples: int, workers: int, local_batch: int, seed: int) -> Batches:
-    """Batches dealt in turn from one order per epoch: step s of worker w is batch s x workers + w."""
+def round_robin(samples: int, workers: int, local_batch: int, seed: int) -> Batches:
+    """Assign batches round-robin: worker w gets batch s * workers + w at step s."""
 
     def batch(worker: int, step: int) -> Tensor:
         first = (step * workers + worker) * local_batch
@@ -150,18 +138,9 @@ def in_turn(samples: int, workers: int, local_batch: int, seed: int) -> Batches:
     return batch
 
 
-# The checks -----------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True, kw_only=True)
-class Check:
-    """Two ways to the same weights.
-
-    Args:
-        name: what is compared.
-        left, right: the weights of both.
-        is_exact: whether they must be equal to the last bit.
-    """
+class EquivalenceCheck:
+    """Two sets of weights that must match, bitwise if ``is_exact``."""
 
     name: str
     left: Tensor
@@ -170,29 +149,28 @@ class Check:
 
     @property
     def difference(self) -> float:
-        """Largest, relative to the largest number."""
         return relative_difference(self.left, self.right)
 
     @property
     def holds(self) -> bool:
-        """Whether they are as equal as they must be."""
+        """Whether the weights match."""
         if self.is_exact:
             return weights_hash(self.left) == weights_hash(self.right)
         return self.difference <= criteria.ROUNDING
 
 
-def run_exactness() -> Part:
-    """All checks of E13 that one process can make."""
+def run_equivalence() -> ExperimentResult:
+    """Run E13."""
     workload = load_workload("digits_tiny")
     checks = (
-        alone(workload),
-        no_pull(workload),
-        whole_pull(workload),
-        paused(workload),
-        vectorised(workload),
+        check_single_worker(workload),
+        check_zero_pull(workload),
+        check_full_pull(workload),
+        check_resume(workload),
+        check_vectorized(workload),
     )
-    table = Table(
-        title="E13: two ways to the same weights, one process",
+    table = ResultTable(
+        title="E13: equivalent configurations, one process",
         columns=("check", "hash", "hash", "largest difference", "needed", "holds"),
         rows=tuple(
             (
@@ -205,17 +183,17 @@ def run_exactness() -> Part:
             )
             for check in checks
         ),
-        note="Weights are compared here, not accuracies, so there is no center, mean or control to show.",
+        note="Each row compares the final weights of two runs.",
     )
-    return Part(
-        claims=(judge_exactness(checks),),
+    return ExperimentResult(
+        claims=(judge_equivalence(checks),),
         tables=(table,),
         raw={"E13": {check.name: check.difference for check in checks}},
     )
 
 
-def judge_exactness(checks: Sequence[Check]) -> Claim:
-    """E13 from its checks."""
+def judge_equivalence(checks: Sequence[EquivalenceCheck]) -> ClaimResult:
+    """Judge E13."""
     value: Mapping[str, float] = {
         "checks_that_hold": sum(check.holds for check in checks),
         "of": len(checks),
@@ -251,46 +229,46 @@ def _leader(**settings: Any) -> Leader:
     return Leader(sync_every=every, global_sync_every=every, **settings)
 
 
-def alone(workload: Workload) -> Check:
-    """One worker under the leader rule, and torch's own loop."""
+def check_single_worker(workload: Workload) -> EquivalenceCheck:
+    """Compare one Leader worker with a plain torch loop."""
     found = _simulated(_setup(workload, _leader(sync_every=8), workers=1, steps=STEPS))
     model = workload.build(SEED).train()
-    # The virtual cluster's own loop takes torch's fused kernel; another one rounds otherwise.
+    # The simulator uses the fused kernel. Other kernels round differently.
     optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=MOMENTUM, fused=True)
     inputs, targets = workload.split("train")
-    batches = in_turn(len(inputs), 1, LOCAL_BATCH, SEED)
+    batches = round_robin(len(inputs), 1, LOCAL_BATCH, SEED)
     for step in range(STEPS):
         rows = batches(0, step)
         optimizer.zero_grad()
         workload.loss(model(inputs[rows]), targets[rows]).mean().backward()
         optimizer.step()
     plain = nn.utils.parameters_to_vector(model.parameters()).detach().unsqueeze(0)
-    return Check(name="p = 1 and a plain torch loop", left=found, right=plain)
+    return EquivalenceCheck(name="p = 1 and a plain torch loop", left=found, right=plain)
 
 
-def no_pull(workload: Workload) -> Check:
-    """Pull 0 and no communication, on the same samples."""
+def check_zero_pull(workload: Workload) -> EquivalenceCheck:
+    """Compare pull 0 with independent workers."""
     setup = _setup(workload, _leader(sync_every=8, pull=0.0), workers=WORKERS, steps=STEPS)
-    other = replace(setup, rule=Unheard(sync_every=8))
-    return Check(
+    other = replace(setup, rule=PeriodicIndependent(sync_every=8))
+    return EquivalenceCheck(
         name="lambda = 0 and independent workers", left=_simulated(setup), right=_simulated(other)
     )
 
 
-def whole_pull(workload: Workload) -> Check:
-    """After a whole pull in every step all workers are the leader."""
+def check_full_pull(workload: Workload) -> EquivalenceCheck:
+    """Check that pull 1 on every step makes all workers equal."""
     rule = _leader(sync_every=1, pull=1.0)
     found = _simulated(_setup(workload, rule, workers=WORKERS, steps=STEPS))
-    return Check(
+    return EquivalenceCheck(
         name="lambda = 1, tau = 1: every worker and the first",
         left=found,
         right=found[:1].expand_as(found).clone(),
     )
 
 
-def paused(workload: Workload) -> Check:
-    """A run that is written to a file in mid-period and read again, and one that is not."""
-    batches = in_turn(workload.samples("train"), WORKERS, LOCAL_BATCH, SEED)
+def check_resume(workload: Workload) -> EquivalenceCheck:
+    """Compare a run resumed between rounds with an uninterrupted one."""
+    batches = round_robin(workload.samples("train"), WORKERS, LOCAL_BATCH, SEED)
 
     def fleet() -> PlainFleet:
         return PlainFleet(workload=workload, rule=_leader(), batches=batches, workers=WORKERS)
@@ -300,14 +278,14 @@ def paused(workload: Workload) -> Check:
     first.advance(PAUSE_AT)
     second.resume(first.pause())
     second.advance(STEPS - PAUSE_AT)
-    return Check(name="paused in mid-period and not", left=second.x, right=whole.x)
+    return EquivalenceCheck(name="paused in mid-period and not", left=second.x, right=whole.x)
 
 
-def vectorised(workload: Workload) -> Check:
-    """Rows trained as one program, and worker after worker, after 20 steps."""
+def check_vectorized(workload: Workload) -> EquivalenceCheck:
+    """Compare vectorized and sequential training."""
     steps = criteria.ROUNDING_STEPS
     setup = _setup(workload, _leader(sync_every=5), workers=WORKERS, steps=steps)
-    return Check(
+    return EquivalenceCheck(
         name="vectorised and loop, 20 steps",
         left=_simulated(replace(setup, mode="vectorised")),
         right=_simulated(setup),

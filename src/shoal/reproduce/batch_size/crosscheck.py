@@ -1,4 +1,4 @@
-"""P11: the analysis held against the second derivation, number by number."""
+"""P11: compare the study analysis with an independent derivation from the raw rows."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from shoal.reproduce.batch_size import criteria, rederive
-from shoal.reproduce.batch_size.full import SAMPLE_BUDGETS, STEP_BUDGETS
-from shoal.reproduce.batch_size.rederive import Derived, Place, RawTrial
-from shoal.reproduce.batch_size.studies import METRIC, Measured
-from shoal.reproduce.claims import Claim
+from shoal.reproduce.batch_size.budgets import SAMPLE_BUDGETS, STEP_BUDGETS
+from shoal.reproduce.batch_size.rederive import DerivedSearch, RawTrial, SearchId
+from shoal.reproduce.batch_size.studies import METRIC, AnalyzedStudy
+from shoal.reproduce.result import ClaimResult
 from shoal.study.analysis.budgets import best_errors, complete_trials
 from shoal.study.analysis.results import GoalAnalysis
 
@@ -19,32 +19,26 @@ _SHOWN = 3
 
 
 @dataclass(kw_only=True)
-class Differences:
-    """What was compared.
-
-    Args:
-        searches: searches derived again.
-        numbers: numbers compared.
-        found: the differences, in words.
-    """
+class CrossCheck:
+    """Counts of the compared searches and numbers, and a description of each mismatch."""
 
     searches: int = 0
     numbers: int = 0
     found: list[str] = field(default_factory=list[str])
 
     def equal(self, what: str, ours: object, theirs: object, within: float = 0.0) -> None:
-        """Count a number, and note it where the two ways do not agree."""
+        """Compare two values and record a mismatch."""
         self.numbers += 1
         if isinstance(ours, float) and isinstance(theirs, float):
             same = math.isclose(ours, theirs, rel_tol=max(within, 1e-12))
         else:
             same = ours == theirs
         if not same:
-            self.found.append(f"{what}: {ours} and again {theirs}")
+            self.found.append(f"{what}: analysis gives {ours}, rederivation gives {theirs}")
 
 
-def judge_rederived(differences: Differences, seeds: Sequence[int]) -> Claim:
-    """P11."""
+def judge_rederived(differences: CrossCheck, seeds: Sequence[int]) -> ClaimResult:
+    """Judge P11."""
     words = f"{differences.numbers} numbers of {differences.searches} searches"
     if differences.found:
         words += f"; {len(differences.found)} differ: " + "; ".join(differences.found[:_SHOWN])
@@ -53,16 +47,10 @@ def judge_rederived(differences: Differences, seeds: Sequence[int]) -> Claim:
     )
 
 
-def check(
-    study: Measured, differences: Differences, instead: Mapping[tuple[str, int], Measured]
+def check_study(
+    study: AnalyzedStudy, differences: CrossCheck, instead: Mapping[tuple[str, int], AnalyzedStudy]
 ) -> None:
-    """Derive a study's numbers again from its rows.
-
-    Args:
-        study: what the analysis says.
-        differences: counts and notes.
-        instead: for curves and batches whose searches came from another study, that study.
-    """
+    """Rederive a study's numbers. ``instead`` maps recentered (curve, batch) points to their study."""
     raw = rederive.read_rows(study.directory)
     for place, other in instead.items():
         again = rederive.read_rows(other.directory)
@@ -84,7 +72,7 @@ def check(
 
 
 def _check_searches(
-    goal: GoalAnalysis, derived: Mapping[Place, Derived], differences: Differences
+    goal: GoalAnalysis, derived: Mapping[SearchId, DerivedSearch], differences: CrossCheck
 ) -> None:
     for summary in goal.summaries:
         key = summary.key
@@ -102,9 +90,9 @@ def _check_searches(
 
 def _check_rates(
     goal: GoalAnalysis,
-    derived: Mapping[Place, Derived],
-    raw: Mapping[Place, Mapping[int, RawTrial]],
-    differences: Differences,
+    derived: Mapping[SearchId, DerivedSearch],
+    raw: Mapping[SearchId, Mapping[int, RawTrial]],
+    differences: CrossCheck,
 ) -> None:
     for optimum in goal.optima:
         place = (optimum.curve, optimum.global_batch)
@@ -119,7 +107,10 @@ def _check_rates(
 
 
 def _check_fits(
-    study: Measured, goal: GoalAnalysis, derived: Mapping[Place, Derived], differences: Differences
+    study: AnalyzedStudy,
+    goal: GoalAnalysis,
+    derived: Mapping[SearchId, DerivedSearch],
+    differences: CrossCheck,
 ) -> None:
     for curve, fit in goal.fits.items():
         if fit is None:
@@ -142,14 +133,14 @@ def _check_fits(
         ours = rederive.log_likelihood(
             points, fit.s_min.value, fit.b_crit.value, fit.sigma, samples
         )
-        best = rederive.climb(points, samples, least)[0]
+        best = rederive.maximize_likelihood(points, samples, least)[0]
         slack = criteria.REDERIVED_WITHIN * max(1.0, abs(best))
         differences.equal(f"fit of {what} is at its optimum", ours >= best - slack, True)
 
 
-def _limited(curve: str, derived: Mapping[Place, Derived]) -> set[Place]:
-    """Searches at the edge of their range, in the words of the rule."""
-    limited: set[Place] = set()
+def _limited(curve: str, derived: Mapping[SearchId, DerivedSearch]) -> set[SearchId]:
+    """Find the searches whose optimum is at a boundary of the search space."""
+    limited: set[SearchId] = set()
     cells = {place[:2] for place in derived if place[0] == curve}
     for cell in cells:
         keys = sorted(place for place in derived if place[:2] == cell)
@@ -166,14 +157,14 @@ def _limited(curve: str, derived: Mapping[Place, Derived]) -> set[Place]:
     return limited
 
 
-def _median_of_best(search: Derived, axis: int) -> float:
+def _median_of_best(search: DerivedSearch, axis: int) -> float:
     return statistics.median(search.drawn[i][0][axis] for _, i in search.best[:5])
 
 
 def _side(
-    median: float, keys: Sequence[Place], derived: Mapping[Place, Derived], axis: int
+    median: float, keys: Sequence[SearchId], derived: Mapping[SearchId, DerivedSearch], axis: int
 ) -> str | None:
-    """The side whose edge is too near; None inside, or where most draws beyond diverged."""
+    """Return the nearby boundary, or None if there is none or most draws beyond the median diverged."""
     if 0.1 <= median <= 0.9:
         return None
     side = "upper" if median > 0.9 else "lower"
@@ -187,7 +178,7 @@ def _side(
 
 
 def _check_budgets(
-    study: Measured, raw: Mapping[Place, Mapping[int, RawTrial]], differences: Differences
+    study: AnalyzedStudy, raw: Mapping[SearchId, Mapping[int, RawTrial]], differences: CrossCheck
 ) -> None:
     for data in study.tables:
         key = data.key
