@@ -153,6 +153,8 @@ def train(
                 break
         if fleet.step_count == stops_at:
             break
+    if stops_at is not None and group == best:
+        time.sleep(2.0)  # Injected delay: the other group reaches the final sync first.
     result = {
         "drawn": drawn,
         "hashes": hashes,

@@ -50,7 +50,9 @@ class Agenda:
         starting = all(note["starting"] for note in self._notes)
         patient = all(note["patient"] for note in self._notes)
         wanted = max(int(note["expected"]) for note in self._notes)
-        return starting and patient and len(self._notes) < wanted
+        # Groups that stop early disconnect first, so the quorum does not wait for them.
+        regrouping = self.is_last and any(note.get("regrouping") for note in self._notes)
+        return ((starting and patient) or regrouping) and len(self._notes) < wanted
 
     @property
     def key(self) -> str:

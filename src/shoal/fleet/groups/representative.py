@@ -43,6 +43,8 @@ START_SECONDS = 60.0
 
 # A slower group is waited for as long as it lives; its supervisor ends a worker that hangs.
 _PATIENCE_SECONDS = 3600.0
+# How long a group that reconnects for the final sync waits for the other live groups.
+_REGROUP_SECONDS = 25.0
 _RETRY_SECONDS = 0.1
 
 
@@ -193,6 +195,7 @@ class Delegate:
         self._holder = FleetHolder(replica, mends=rounds.rule.capabilities.recovers_nonfinite)
         self._seat: Seat | None = None
         self._seats = 0
+        self._regroup_until = -inf
         self._meetings = 0
         self.present: Attempt | None = None
 
@@ -208,6 +211,7 @@ class Delegate:
         attempt = self.present = Attempt(errand, lineage)
         if self._seat is None:
             self._seats += 1
+            self._regroup_until = time.monotonic() + _REGROUP_SECONDS if errand == "end" else -inf
             self._seat = Seat(self.link, self._seats, self._device, self._holder, self._sent)
         self._holder.standing = standing
         threading.Thread(
@@ -285,6 +289,7 @@ class Delegate:
             "ended": standing.ended,
             "expected": max(1, sum(size > 0 for size in self.link.group_sizes)),
             "patient": patient,
+            "regrouping": time.monotonic() < self._regroup_until,
             "meetings": self._meetings,
         }
         if standing.is_blank and self._rounds.rule.capabilities.replaces_nonfinite:
