@@ -16,7 +16,7 @@ from shoal.simulation.pricing import (
     score_all_gather,
     tree,
 )
-from shoal.sync.traffic import SERVER, Transfer, hops
+from shoal.sync.traffic import SERVER, TransferRecord, hops
 
 A, B = 1e-4, 117e6
 FLAT = Network(inter=LinkClass(latency_seconds=A, bytes_per_second=B))
@@ -115,7 +115,7 @@ def test_links_counts_by_class():
 def test_a_rule_s_transfers_cost_the_messages_that_its_own_record_lists(kind):
     workers = {"send": (2, 9), "fetch": (SERVER, 9)}.get(kind, tuple(range(3, 14)))
     source = 7 if kind == "broadcast" else None
-    transfer = Transfer(kind=kind, workers=workers, size=1001, source=source)
+    transfer = TransferRecord(kind=kind, workers=workers, size=1001, source=source)
     price = price_of(NODES, transfer)
     nodes = {w: NODES.node(w) for w in workers}
     assert sorted(price.hops) == sorted(Hop(*hop) for hop in hops(transfer, nodes))
@@ -123,7 +123,7 @@ def test_a_rule_s_transfers_cost_the_messages_that_its_own_record_lists(kind):
 
 
 def test_a_tree_may_be_asked_for():
-    transfer = Transfer(kind="broadcast", workers=tuple(range(8)), size=10**6, source=0)
+    transfer = TransferRecord(kind="broadcast", workers=tuple(range(8)), size=10**6, source=0)
     chained, treed = price_of(FLAT, transfer), price_of(FLAT, transfer, broadcast="tree")
     assert treed.seconds == pytest.approx(3 * (A + 1e6 / B))
     assert chained.seconds < treed.seconds

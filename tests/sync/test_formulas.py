@@ -25,7 +25,7 @@ from shoal.sync import (
     SlowMo,
     Stacked,
 )
-from shoal.sync.contract import Signals
+from shoal.sync.base import Signals
 from shoal.sync.states import reseat
 from shoal.testing.sync_task import integer_trace
 from tests.sync import sync_by_hand as naive

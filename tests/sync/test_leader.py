@@ -10,8 +10,8 @@ from torch import Tensor
 
 from shoal.errors import DivergedError, UsageError
 from shoal.sync import Independent, Leader, Signals, Stacked, pull_scalings, pulling
-from shoal.sync.apart import Apart
-from shoal.sync.contract import Outcome
+from shoal.sync.asynchronous import AsyncExchange
+from shoal.sync.base import Outcome
 from shoal.sync.leader import LeaderState
 from shoal.sync.pulling import scalings_of
 from shoal.sync.states import reseat
@@ -43,7 +43,7 @@ def test_followers_move_by_the_fraction_and_the_leader_stays() -> None:
     assert outcome.pulls[0].rows == (0, 2)
 
 
-class Follower(Apart):
+class Follower(AsyncExchange):
     """One of two workers in a process of its own; the other one leads."""
 
     def __init__(self, leader: Tensor) -> None:

@@ -8,7 +8,13 @@ from torch import nn
 
 from shoal.errors import UsageError
 from shoal.sync import Leader, LocalSGD, Lookahead, Pull, Signals, Stacked
-from shoal.sync.policies import Carried, carry, merge_momentum, merge_statistics, recomputed
+from shoal.sync.policies import (
+    AuxiliaryState,
+    apply_policies,
+    merge_momentum,
+    merge_statistics,
+    recompute_statistics,
+)
 
 TO_LEADER = Pull(toward="workers", fraction=0.25, rows=(1, 2), sources=(0, 0, 0))
 REPAIR = Pull(
@@ -58,18 +64,18 @@ def test_interpolate_moves_momentum_as_the_weights_were_moved() -> None:
 
 def test_lookahead_pulls_momentum_back_to_its_past() -> None:
     rule, exchange = Lookahead(sync_every=1, momentum_policy="interpolate"), Stacked(1)
-    carried = Carried(momentum={"b": torch.tensor([[8.0]])})
+    carried = AuxiliaryState(momentum={"b": torch.tensor([[8.0]])})
     state, x = rule.init(torch.zeros(1, 1), exchange), torch.zeros(1, 1)
     for expected in (4.0, 6.0):
         outcome = rule.after_step(state, x, exchange, Signals())
-        carried = carry(rule, outcome, carried, exchange)
+        carried = apply_policies(rule, outcome, carried, exchange)
         assert carried.momentum["b"].item() == expected
-        carried = Carried(
+        carried = AuxiliaryState(
             momentum={"b": torch.tensor([[8.0]])}, slow_momentum=carried.slow_momentum
         )
     reset = Lookahead(sync_every=1, momentum_policy="reset")
     outcome = reset.after_step(state, x, exchange, Signals())
-    assert carry(reset, outcome, carried, exchange).momentum["b"].item() == 0.0
+    assert apply_policies(reset, outcome, carried, exchange).momentum["b"].item() == 0.0
 
 
 def statistics_of(shift: float, batches: int) -> dict[str, torch.Tensor]:
@@ -135,11 +141,11 @@ def test_after_a_whole_round_everything_is_finite_again(policy: str) -> None:
     x = torch.tensor([[1.0], [2.0], [nan]])
     own = stacked(*(statistics_of(float(shift), 2) for shift in range(3)))
     own["bn.running_mean"][2] = nan
-    carried = Carried(momentum={"b": torch.tensor([[1.0], [3.0], [nan]])}, statistics=own)
+    carried = AuxiliaryState(momentum={"b": torch.tensor([[1.0], [3.0], [nan]])}, statistics=own)
     outcome = rule.after_step(
         rule.init(x, exchange), x, exchange, Signals(losses=torch.tensor([0.1, 0.2, nan]))
     )
-    carried = carry(rule, outcome, carried, exchange)
+    carried = apply_policies(rule, outcome, carried, exchange)
     assert torch.isfinite(outcome.x).all()
     assert torch.isfinite(carried.momentum["b"]).all()
     assert torch.isfinite(carried.statistics["bn.running_mean"]).all()
@@ -147,9 +153,9 @@ def test_after_a_whole_round_everything_is_finite_again(policy: str) -> None:
 
 def test_a_step_without_a_round_carries_the_very_same() -> None:
     rule, exchange, x = LocalSGD(sync_every=2), Stacked(2), torch.zeros(2, 1)
-    carried = Carried(momentum={"b": torch.ones(2, 1)})
+    carried = AuxiliaryState(momentum={"b": torch.ones(2, 1)})
     outcome = rule.after_step(rule.init(x, exchange), x, exchange, Signals())
-    assert carry(rule, outcome, carried, exchange) is carried
+    assert apply_policies(rule, outcome, carried, exchange) is carried
 
 
 def test_recomputed_statistics_are_the_plain_mean_over_batches_and_touch_nothing() -> None:
@@ -159,7 +165,7 @@ def test_recomputed_statistics_are_the_plain_mean_over_batches_and_touch_nothing
     batches = [torch.randn(16, 2, generator=generator) for _ in range(3)]
     before = {name: value.clone() for name, value in model.state_dict().items()}
     random_state = torch.get_rng_state()
-    found = recomputed(model, batches)
+    found = recompute_statistics(model, batches)
     with torch.no_grad():
         means = torch.stack([model[0](batch).mean(dim=0) for batch in batches]).mean(dim=0)
     assert set(found) == {"1.running_mean", "1.running_var", "1.num_batches_tracked"}
@@ -168,5 +174,5 @@ def test_recomputed_statistics_are_the_plain_mean_over_batches_and_touch_nothing
     assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
     assert torch.equal(torch.get_rng_state(), random_state) and model.training
     with pytest.raises(UsageError, match="0 batches"):
-        recomputed(model, [])
-    assert recomputed(nn.Linear(2, 1), batches) == {}
+        recompute_statistics(model, [])
+    assert recompute_statistics(nn.Linear(2, 1), batches) == {}

@@ -11,8 +11,8 @@ import torch
 from torch import Size, Tensor
 
 from shoal.sync import EASGD, SGP, Leader, PowerSGD, Stacked, SyncRule
-from shoal.sync.contract import Signals
-from shoal.sync.policies import Carried, carry
+from shoal.sync.base import Signals
+from shoal.sync.policies import AuxiliaryState, apply_policies
 from shoal.testing.fleets import check_in_fleets, train_in_turn
 from tests.pretended_gpu import CPU, pretended_gpu
 from tests.sync.test_sync_conformance import CASES, label, make
@@ -20,7 +20,7 @@ from tests.sync.test_sync_conformance import CASES, label, make
 WORKERS, STEPS = 4, 9
 
 
-def trained(rule: SyncRule[Any], device: str) -> tuple[Tensor, Carried]:
+def trained(rule: SyncRule[Any], device: str) -> tuple[Tensor, AuxiliaryState]:
     """Weights after some steps toward zero, and the momentum that was carried along."""
     generator = torch.Generator().manual_seed(1)
     x = torch.randn((WORKERS, 12), generator=generator).to(device)
@@ -30,7 +30,7 @@ def trained(rule: SyncRule[Any], device: str) -> tuple[Tensor, Carried]:
     signals = Signals(
         lr=0.1, losses=losses, counts=counts, judge=lambda rows: rows.square().sum(1).tolist()
     )
-    carried = Carried(
+    carried = AuxiliaryState(
         momentum={"0.exp_avg": x.clone(), "0.step": torch.arange(float(WORKERS))},
         statistics={"0.running_mean": x[:, :3].clone(), "0.running_var": x[:, :3].square()},
     )
@@ -46,7 +46,7 @@ def trained(rule: SyncRule[Any], device: str) -> tuple[Tensor, Carried]:
             outcome = rule.exchange_round(state, x, exchange, signals)
         else:
             outcome = rule.rest(state, x, exchange)
-        carried = carry(rule, outcome, carried, exchange)
+        carried = apply_policies(rule, outcome, carried, exchange)
         x, state = outcome.x, outcome.state
     return x, carried
 

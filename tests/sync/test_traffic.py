@@ -9,8 +9,8 @@ from shoal.errors import UsageError
 from shoal.simulation import pricing
 from shoal.simulation.links import Network
 from shoal.sync import Stacked
-from shoal.sync.groups import even_groups, rebalanced
-from shoal.sync.traffic import SCORE_BYTES, Traffic, Transfer, hops, link_bytes
+from shoal.sync.groups import even_groups, rebalance_groups
+from shoal.sync.traffic import SCORE_BYTES, TrafficLog, TransferRecord, hops, link_bytes
 
 NODES = {3: 0, 5: 0, 8: 1, 9: 2, 12: 1}
 WORKERS = tuple(NODES)
@@ -21,12 +21,15 @@ def test_messages_are_those_that_the_virtual_network_prices(size: int) -> None:
     network = Network(nodes=NODES)
     for transfer, price in (
         (
-            Transfer(kind="broadcast", workers=WORKERS, size=size, source=9),
+            TransferRecord(kind="broadcast", workers=WORKERS, size=size, source=9),
             pricing.chain(network, 9, WORKERS, size),
         ),
-        (Transfer(kind="mean", workers=WORKERS, size=size), pricing.ring(network, WORKERS, size)),
         (
-            Transfer(kind="scores", workers=WORKERS, size=size),
+            TransferRecord(kind="mean", workers=WORKERS, size=size),
+            pricing.ring(network, WORKERS, size),
+        ),
+        (
+            TransferRecord(kind="scores", workers=WORKERS, size=size),
             pricing.score_all_gather(network, WORKERS, size),
         ),
     ):
@@ -39,17 +42,17 @@ def test_messages_are_those_that_the_virtual_network_prices(size: int) -> None:
 
 
 def test_a_chain_enters_each_node_once() -> None:
-    traffic = Traffic(nodes=NODES)
-    traffic.add(Transfer(kind="broadcast", workers=WORKERS, size=100, source=12))
+    traffic = TrafficLog(nodes=NODES)
+    traffic.add(TransferRecord(kind="broadcast", workers=WORKERS, size=100, source=12))
     assert traffic.payload_bytes == {"intra": 200, "inter": 200}
     assert len(traffic.take()) == 1 and traffic.take() == []
     assert traffic.total_bytes() == 400
 
 
 def test_a_long_run_keeps_counts_and_no_list() -> None:
-    traffic = Traffic(nodes=NODES, is_listed=False)
+    traffic = TrafficLog(nodes=NODES, is_listed=False)
     for _ in range(3):
-        traffic.add(Transfer(kind="broadcast", workers=WORKERS, size=100, source=12))
+        traffic.add(TransferRecord(kind="broadcast", workers=WORKERS, size=100, source=12))
     assert traffic.total_bytes() == 1200 and traffic.transfers == []
 
 
@@ -124,8 +127,8 @@ def test_no_server_variable_before_a_rule_has_placed_one() -> None:
 
 def test_groups_are_balanced_with_few_moves() -> None:
     assert even_groups(6, 3) == (0, 0, 1, 1, 2, 2)
-    assert rebalanced([0, 0, 1, 1]) == (0, 0, 1, 1)
-    assert rebalanced([0, 0, 0, 2]) == (0, 0, 1, 2)
-    assert rebalanced([1, 1, 1]) == (1, 1, 0)
-    assert rebalanced([0, 0, 0, 1, 2]) == (0, 0, 1, 1, 2)
-    assert rebalanced([]) == ()
+    assert rebalance_groups([0, 0, 1, 1]) == (0, 0, 1, 1)
+    assert rebalance_groups([0, 0, 0, 2]) == (0, 0, 1, 2)
+    assert rebalance_groups([1, 1, 1]) == (1, 1, 0)
+    assert rebalance_groups([0, 0, 0, 1, 2]) == (0, 0, 1, 1, 2)
+    assert rebalance_groups([]) == ()

@@ -31,7 +31,7 @@ from shoal.fleet.step.guards import check_parameters
 from shoal.fleet.step.plan import Batching
 from shoal.fleet.weights import write_final_weights, write_weights
 from shoal.scaling.schedules import Schedule
-from shoal.sync.choice import check_probe
+from shoal.sync.scoring import check_probe
 
 
 class Fleet:

@@ -22,9 +22,9 @@ from shoal.simulation.crew import Crew, Member
 from shoal.simulation.record import SimulatedRun
 from shoal.simulation.setup import Happening
 from shoal.simulation.training import Work
-from shoal.sync.contract import Signals
+from shoal.sync.base import Signals
 from shoal.sync.states import reseat
-from shoal.sync.traffic import Transfer
+from shoal.sync.traffic import TransferRecord
 
 
 @dataclass(kw_only=True)
@@ -214,7 +214,7 @@ class Alone(ABC):
         for place in new:
             member = crew.members[place]
             hops = (donor.number, member.number)
-            transfer = Transfer(kind="send", workers=hops, size=crew.stack.snapshot_bytes)
+            transfer = TransferRecord(kind="send", workers=hops, size=crew.stack.snapshot_bytes)
             self.exchange.traffic.add(transfer)
             ready = dict.fromkeys(hops, donor.ready)
             carried = carry(crew.links, self.exchange.traffic.take(), ready)
@@ -264,7 +264,7 @@ class Alone(ABC):
                 x, leader=self._leader(), center=self._center(), force=force, now=self.time
             )
 
-    def _carry(self, transfers: Sequence[Transfer], member: Member) -> None:
+    def _carry(self, transfers: Sequence[TransferRecord], member: Member) -> None:
         """Transfers that a worker waits for."""
         carried = carry(
             self.crew.links,

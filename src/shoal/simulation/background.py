@@ -20,10 +20,10 @@ from shoal.errors import UsageError
 from shoal.simulation.alone import Alone
 from shoal.simulation.crew import Crew, Member
 from shoal.simulation.pricing import messages, price_of
-from shoal.sync.apart import Apart, check_apart
-from shoal.sync.contract import Outcome, Signals, SyncRule
+from shoal.sync.asynchronous import AsyncExchange, check_supports_async
+from shoal.sync.base import Outcome, Signals, SyncRule
 from shoal.sync.policies import merge_momentum
-from shoal.sync.traffic import SCORE_BYTES, Transfer
+from shoal.sync.traffic import SCORE_BYTES, TransferRecord
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -45,7 +45,7 @@ class Snapshot:
     done: int
 
 
-class Behind(Apart):
+class Behind(AsyncExchange):
     """One worker's view of what the others have published: an ``Exchange`` of one local row.
 
     Args:
@@ -109,7 +109,7 @@ def check_background(rule: SyncRule[Any]) -> None:
     Raises:
         UsageError: the rule's rounds take all workers together, or a policy needs more than a snapshot.
     """
-    check_apart(rule)
+    check_supports_async(rule)
     if not rule.capabilities.follows_leader:
         return
     if rule.momentum_policy == "interpolate" or rule.statistics_policy == "mean":
@@ -201,7 +201,7 @@ class BackgroundRun(Alone):
         size = self._snapshot_bytes()
         arrival = member.ready
         for source in dict.fromkeys(view.wanted):
-            hop = Transfer(kind="send", workers=(source, member.number), size=size)
+            hop = TransferRecord(kind="send", workers=(source, member.number), size=size)
             self.exchange.traffic.add(hop)
             price = price_of(crew.links.network, hop)
             begin = crew.links.start(price.ports, arrival, price.seconds)
@@ -229,7 +229,7 @@ class BackgroundRun(Alone):
         others = [m.number for m in crew.members if m is not member]
         for other in others:
             self.exchange.traffic.add(
-                Transfer(kind="send", workers=(member.number, other), size=SCORE_BYTES)
+                TransferRecord(kind="send", workers=(member.number, other), size=SCORE_BYTES)
             )
         self.exchange.traffic.take()
         price = messages(crew.links.network, [(member.number, o, SCORE_BYTES) for o in others])

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from shoal.simulation.links import Links
 from shoal.simulation.pricing import BroadcastName, Price, messages, price_of
-from shoal.sync.traffic import Transfer
+from shoal.sync.traffic import TransferRecord
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,7 +29,7 @@ class Carried:
 
 def carry(
     links: Links,
-    transfers: Sequence[Transfer],
+    transfers: Sequence[TransferRecord],
     ready: Mapping[int, float],
     *,
     broadcast: BroadcastName = "chain",
@@ -65,11 +65,11 @@ def carry(
 
 
 def _priced(
-    links: Links, transfers: Sequence[Transfer], broadcast: BroadcastName
+    links: Links, transfers: Sequence[TransferRecord], broadcast: BroadcastName
 ) -> list[tuple[tuple[int, ...], Price]]:
     """Who takes part in each transfer, and its price; neighbouring sends as one."""
     found: list[tuple[tuple[int, ...], Price]] = []
-    sends: list[Transfer] = []
+    sends: list[TransferRecord] = []
     for place, transfer in enumerate(transfers):
         if transfer.kind != "send":
             found.append((transfer.workers, price_of(links.network, transfer, broadcast=broadcast)))
@@ -84,6 +84,6 @@ def _priced(
     return found
 
 
-def _sends_again(sends: Sequence[Transfer], other: Transfer) -> bool:
+def _sends_again(sends: Sequence[TransferRecord], other: TransferRecord) -> bool:
     """Whether a worker of ``other`` has sent already: then it belongs to the next exchange."""
     return other.workers[0] in {one.workers[0] for one in sends}

@@ -26,8 +26,9 @@ from shoal.simulation.setup import Happening, Setup
 from shoal.simulation.stack import Stack
 from shoal.simulation.training import Training, Work
 from shoal.simulation.vectorised import VectorisedTraining
-from shoal.sync.choice import ScoreName, resolve_score
-from shoal.sync.groups import even_groups, rebalanced
+from shoal.sync.base import ScoreName
+from shoal.sync.groups import even_groups, rebalance_groups
+from shoal.sync.scoring import resolve_score
 from shoal.sync.stacked import Stacked
 
 _PROBE_SEED = 20190527
@@ -284,7 +285,7 @@ class Crew:
             return
         present = [member.group for member in self.members]
         count = self.setup.group_count
-        padded = rebalanced([*present, *([count - 1] if max(present) < count - 1 else [])])
+        padded = rebalance_groups([*present, *([count - 1] if max(present) < count - 1 else [])])
         groups = padded[: len(present)]
         if list(groups) != present:
             for member, group in zip(self.members, groups, strict=True):

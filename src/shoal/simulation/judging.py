@@ -10,7 +10,7 @@ from torch.func import functional_call
 
 from shoal.data.order import Indices
 from shoal.simulation.stack import Stack
-from shoal.sync.policies import recomputed
+from shoal.sync.policies import recompute_statistics
 from shoal.workloads.study_workload import Workload
 
 _AT_ONCE = 1024
@@ -74,7 +74,7 @@ class Judge:
         model = self._workload.build(0)
         model.load_state_dict(dict(self._stack.named(vector, buffers)))
         x = self._x.index_select(0, torch.from_numpy(samples))
-        return {**buffers, **recomputed(model, x.split(_STATISTICS_BATCH))}
+        return {**buffers, **recompute_statistics(model, x.split(_STATISTICS_BATCH))}
 
     def losses(self, vectors: Tensor, samples: Sequence[Indices | None]) -> list[float]:
         """Each row's loss of the weights ``[rows, d]``, on its own samples, with its own buffers."""

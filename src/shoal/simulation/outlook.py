@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from shoal.errors import UsageError
-from shoal.sync.contract import Signals, SyncRule
+from shoal.sync.base import Signals, SyncRule
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import Counters
 

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from shoal.simulation.links import Hop, LinkName, Network, Port
-from shoal.sync.traffic import SERVER, Transfer
+from shoal.sync.traffic import SERVER, TransferRecord
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -197,7 +197,9 @@ def messages(network: Network, sent: Sequence[tuple[int, int, int]]) -> Price:
 BroadcastName = Literal["chain", "tree"]
 
 
-def price_of(network: Network, transfer: Transfer, *, broadcast: BroadcastName = "chain") -> Price:
+def price_of(
+    network: Network, transfer: TransferRecord, *, broadcast: BroadcastName = "chain"
+) -> Price:
     """What a transfer costs that a sync rule asked for.
 
     Args:

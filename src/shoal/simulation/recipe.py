@@ -17,7 +17,7 @@ from shoal.simulation.links import LinkClass, Network
 from shoal.simulation.setup import Happening, Setup
 from shoal.simulation.stack import Optimizer
 from shoal.sync.pulling import scalings_of
-from shoal.sync.table import by_name
+from shoal.sync.registry import by_name
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 
 from shoal.simulation.links import LINKS
-from shoal.sync.traffic import Traffic
+from shoal.sync.traffic import TrafficLog
 
 SIMULATED = "simulated: virtual workers in one process, on a clock that no hardware drives"
 """Put on every output."""
@@ -128,7 +128,7 @@ class SimulatedRun:
     late_pulls: int = 0
     notes: list[str] = field(default_factory=list[str])
 
-    def take_payload(self, traffic: Traffic) -> None:
+    def take_payload(self, traffic: TrafficLog) -> None:
         """Move an exchange's bytes into the record, once."""
         for name, size in traffic.payload_bytes.items():
             self.payload_bytes[name] += size

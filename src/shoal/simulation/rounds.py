@@ -17,13 +17,12 @@ from shoal.simulation.outlook import Outlook, outlook
 from shoal.simulation.periods import Periods
 from shoal.simulation.record import SimulatedRun
 from shoal.simulation.training import Work
-from shoal.sync.choice import ScoreName
-from shoal.sync.contract import Outcome, Signals
-from shoal.sync.policies import Carried as Held
-from shoal.sync.policies import carry as follow
+from shoal.sync.base import Outcome, ScoreName, Signals
+from shoal.sync.policies import AuxiliaryState as Held
+from shoal.sync.policies import apply_policies as follow
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import reseat
-from shoal.sync.traffic import Transfer
+from shoal.sync.traffic import TransferRecord
 
 
 class Rounds:
@@ -331,7 +330,7 @@ class Rounds:
         self._renew_exchange()
         for row in rows:
             hop = (source, crew.members[row].number)
-            self.exchange.traffic.add(Transfer(kind="send", workers=hop, size=size))
+            self.exchange.traffic.add(TransferRecord(kind="send", workers=hop, size=size))
             carried = carry(crew.links, self.exchange.traffic.take(), crew.ready)
             crew.record.formula_bytes += carried.formula_bytes
             for member in crew.members:
@@ -368,7 +367,7 @@ class Rounds:
             )
 
 
-def _blocks(transfer: Transfer, dead: set[int]) -> bool:
+def _blocks(transfer: TransferRecord, dead: set[int]) -> bool:
     """Whether these deaths break a transfer for the others: a sum lacks a part, a broadcast its source."""
     if transfer.kind == "mean":
         return not dead.isdisjoint(transfer.workers)

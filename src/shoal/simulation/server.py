@@ -7,8 +7,8 @@ from torch import Tensor
 from shoal.simulation.alone import Alone
 from shoal.simulation.crew import Member
 from shoal.simulation.outlook import outlook
-from shoal.sync.apart import visit
-from shoal.sync.policies import carry
+from shoal.sync.asynchronous import sync_with_server
+from shoal.sync.policies import apply_policies
 
 
 class ServerRun(Alone):
@@ -31,12 +31,12 @@ class ServerRun(Alone):
     def _stop(self, row: int) -> None:
         crew, member = self.crew, self.crew.members[row]
         mine, alone = crew.x[row : row + 1], self.exchange.only(row)
-        outcome = visit(
+        outcome = sync_with_server(
             self.rule, self.states[member.number], mine, alone, self.signals[member.number]
         )
         if outcome.pulls:
             held = crew.stack.carried(1, {}, first=row)
-            crew.stack.take(carry(self.rule, outcome, held, alone), 1, first=row)
+            crew.stack.take(apply_policies(self.rule, outcome, held, alone), 1, first=row)
         mine.copy_(outcome.x)
         self.states[member.number] = outcome.state
         self.published[member.number] = mine[0].clone()

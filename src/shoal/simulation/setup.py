@@ -16,7 +16,7 @@ from shoal.simulation.links import Network
 from shoal.simulation.pricing import BroadcastName
 from shoal.simulation.stack import Optimizer
 from shoal.simulation.triggers import TRIGGERS, TriggerName
-from shoal.sync.contract import SyncRule
+from shoal.sync.base import SyncRule
 from shoal.sync.groups import even_groups
 from shoal.sync.stacked import Wire
 from shoal.workloads.study_workload import Workload

@@ -17,7 +17,7 @@ from torch import Size, Tensor, nn
 from shoal.engines.block import Layout, NotStackable, Place
 from shoal.engines.update import SLOTS
 from shoal.errors import UsageError
-from shoal.sync.policies import Carried
+from shoal.sync.policies import AuxiliaryState
 from shoal.trials.curve_spec import OptimizerName
 
 
@@ -185,7 +185,7 @@ class Stack:
             tensor[target] = tensor[source]
         self.steps[target] = self.steps[source]
 
-    def carried(self, rows: int, slow: Mapping[str, Tensor], *, first: int = 0) -> Carried:
+    def carried(self, rows: int, slow: Mapping[str, Tensor], *, first: int = 0) -> AuxiliaryState:
         """What some rows hold beside their weights, for a rule's policies.
 
         Args:
@@ -199,10 +199,10 @@ class Stack:
             steps = torch.tensor(self.steps[part], dtype=torch.float64)
             momentum["step"] = steps.unsqueeze(1)
         statistics = {name: buffer[part] for name, buffer in self.buffers.items()}
-        return Carried(momentum=momentum, statistics=statistics, slow_momentum=slow)
+        return AuxiliaryState(momentum=momentum, statistics=statistics, slow_momentum=slow)
 
     @torch.no_grad()
-    def take(self, carried: Carried, rows: int, *, first: int = 0) -> None:
+    def take(self, carried: AuxiliaryState, rows: int, *, first: int = 0) -> None:
         """The inverse of :meth:`carried`: what the policies made of it."""
         part = slice(first, first + rows)
         for name, value in carried.momentum.items():

@@ -1,8 +1,8 @@
-"""Sync rules: how replicas exchange what they learn."""
+"""Sync rules: the algorithms by which replicas exchange gradients or weights."""
 
 from shoal.sync.allreduce import AllReduce
+from shoal.sync.base import Event, Exchange, Outcome, Pull, RuleCapabilities, Signals, SyncRule
 from shoal.sync.bmuf import BMUF
-from shoal.sync.contract import Event, Exchange, Outcome, Pull, RuleCapabilities, Signals, SyncRule
 from shoal.sync.diloco import DiLoCo
 from shoal.sync.downpour import Downpour
 from shoal.sync.eamsgd import EAMSGD
@@ -13,11 +13,11 @@ from shoal.sync.local_sgd import LocalSGD
 from shoal.sync.lookahead import Lookahead
 from shoal.sync.powersgd import PowerSGD
 from shoal.sync.pulling import pull_scalings
+from shoal.sync.registry import RULES, ShippedRule, by_name
 from shoal.sync.sgp import SGP
 from shoal.sync.slowmo import SlowMo
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import reseat
-from shoal.sync.table import RULES, ShippedRule, by_name
 
 __all__ = [
     "BMUF",

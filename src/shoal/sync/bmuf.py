@@ -1,4 +1,4 @@
-"""BMUF: blockwise model update filtering, momentum over whole blocks of local steps."""
+"""BMUF: blockwise model-update filtering."""
 
 from __future__ import annotations
 
@@ -9,19 +9,13 @@ import torch
 from torch import Size, Tensor
 
 from shoal.scaling.checks import flag, number_in, whole_number
-from shoal.sync.contract import CenterPlace, Exchange, Outcome, Pull, Signals, SyncRule
+from shoal.sync.base import CenterPlace, Exchange, Outcome, Pull, Signals, SyncRule
 from shoal.sync.states import Counters
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class BMUFState(Counters):
-    """What BMUF remembers.
-
-    Args:
-        weights: ``[1, d]``, W, the filtered model.
-        start: ``[1, d]``, where the present block began.
-        change: ``[1, d]``, D, the last filtered update.
-    """
+    """The filtered model W, the block's starting point s and the last update D, each ``[1, d]``."""
 
     weights: Tensor
     start: Tensor
@@ -30,27 +24,26 @@ class BMUFState(Counters):
 
 @dataclass(frozen=True, kw_only=True)
 class BMUF(SyncRule[BMUFState]):
-    """Average every ``sync_every`` steps and pass what the block has moved through a momentum filter.
+    """Average every ``sync_every`` steps and apply momentum to the block's update.
 
-    Use it as SlowMo without a learning rate in it. Like every average it is spoiled by one bad worker.
-
-    With W the filtered model, s where the block began, zeta -> ``block_momentum``, eta -> ``block_lr``::
+    This resembles SlowMo but does not depend on the learning rate. One bad worker corrupts the average.
+    With filtered model W and the block's starting point s::
 
         D <- zeta D + eta (mean x - s);   W <- W + D;   x <- s <- W  (``nesterov``: W + zeta D)
 
     Args:
-        sync_every: optimizer steps in a block, >= 1.
+        sync_every: Optimizer steps per block, >= 1.
         block_momentum: zeta, in [0, 1).
         block_lr: eta, > 0.
-        nesterov: begin the next block ahead of the filtered model, where momentum will carry it.
+        nesterov: Start the next block at the look-ahead point.
 
     Raises:
-        UsageError: an argument outside its range.
+        UsageError: An argument is out of range.
 
-    Source: BMUF in section 5 of the notes on Teng et al. 2019: zeta 0.875, eta 1, block 50.
-    Deviates: the notes measure the block's movement from W; with ``nesterov`` we measure it from where
-        the block began, W + zeta D, or the momentum would count twice and, at the defaults, grow without
-        end. Without ``nesterov`` the two are the same.
+    Source: BMUF (Chen and Huo 2016).
+
+    Deviates: With ``nesterov``, the update is measured from W + zeta D rather than W. Otherwise momentum
+        would count twice and diverge at the default settings.
 
     Example:
         >>> from shoal.sync.stacked import Stacked
@@ -83,24 +76,24 @@ class BMUF(SyncRule[BMUFState]):
 
     @property
     def center_at(self) -> CenterPlace:
-        """Every worker has it."""
+        """Every worker holds the center."""
         return "state"
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> BMUFState:
-        """At rest, at the mean of the starting weights."""
+        """Start at the mean of the initial weights, with zero momentum."""
         start = exchange.mean(x).clone()
         return BMUFState(weights=start, start=start, change=torch.zeros_like(start))
 
     def center(self, state: BMUFState) -> Tensor:
-        """The filtered model."""
+        """Return the filtered model."""
         return state.weights
 
     def exchange_round(
         self, state: BMUFState, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[BMUFState]:
-        """The mean, filtered."""
+        """Average the weights and filter the update."""
         moved = exchange.mean(x) - state.start
         change = state.change * self.block_momentum + moved * self.block_lr
         weights = state.weights + change

@@ -1,4 +1,4 @@
-"""Descent on an exact objective under a sync rule: no data, no clock, all workers in one process."""
+"""Run a sync rule on an analytic objective, with all workers in one process."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from shoal.sync.contract import Event, Signals, SyncRule
+from shoal.sync.base import Event, Signals, SyncRule
 from shoal.sync.stacked import Stacked
 
 
@@ -25,16 +25,8 @@ class Objective(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Descent:
-    """Where a descent ended, and how it got there.
-
-    Args:
-        x: ``[workers, d]``, the last points.
-        state: of the rule.
-        exchange: with the bytes that travelled, and the server's variable.
-        best: the lowest loss of any worker after each step.
-        events: in order.
-    """
+class DescentResult:
+    """The final ``[workers, d]`` points and state, and the lowest loss after each step."""
 
     x: Tensor
     state: Any
@@ -44,19 +36,18 @@ class Descent:
 
     @property
     def leaders(self) -> list[int]:
-        """Who led each round, of a rule that has leaders."""
+        """The leader of each round, for a rule that has leaders."""
         values = [event.values for event in self.events if event.kind == "round"]
         return [leader for leader in (v["leader"] for v in values) if isinstance(leader, int)]
 
     def center(self, rule: SyncRule[Any]) -> Tensor | None:
-        """The rule's own average ``[1, d]``, in its state or at the server; None: it keeps none."""
+        """Return the rule's center variable from its state or the server, if it has one."""
         own = rule.center(self.state)
         if own is not None:
             return own
         return self.exchange.server if self.exchange.has_server else None
 
 
-# The state's type is of no concern here.
 def descend(
     rule: SyncRule[Any],
     objective: Objective,
@@ -67,23 +58,12 @@ def descend(
     exchange: Stacked | None = None,
     gradients: Callable[[int, Tensor], Tensor] | None = None,
     scores: Callable[[int, Tensor], Tensor] | None = None,
-) -> Descent:
-    """Gradient descent of all workers under a rule.
+) -> DescentResult:
+    """Run gradient descent from the ``[workers, d]`` points ``starts``.
 
-    The score of a worker is the loss of its point after the step, as on a common probe set.
-
-    Args:
-        rule: the sync rule.
-        objective: what is minimised.
-        starts: ``[workers, d]``.
-        lr: learning rate.
-        steps: how many.
-        exchange: the workers, for example in groups; None: one group on one node.
-        gradients: other gradients than the objective's: noisy ones, or a bad worker's, from (step, points).
-        scores: other scores than the losses, from (step, points).
-
-    Returns:
-        The descent.
+    A worker's score is its loss after the step. ``gradients`` and ``scores`` are functions of (step,
+    points) that override the objective's, for example to add noise or a faulty worker. The default
+    exchange has one group on one node.
 
     Example:
         >>> import torch
@@ -113,4 +93,6 @@ def descend(
         x, state = outcome.x, outcome.state
         best.append(float(objective.losses(x).min()))
         events += outcome.events
-    return Descent(x=x, state=state, exchange=exchange, best=tuple(best), events=tuple(events))
+    return DescentResult(
+        x=x, state=state, exchange=exchange, best=tuple(best), events=tuple(events)
+    )

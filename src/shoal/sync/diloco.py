@@ -1,4 +1,4 @@
-"""DiLoCo and streaming DiLoCo: an outer optimizer over what many inner steps have moved."""
+"""DiLoCo and Streaming DiLoCo: an outer optimizer applied to many inner steps."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from torch import Size, Tensor
 
 from shoal.errors import UsageError
 from shoal.scaling.checks import flag, number_in, whole_number
-from shoal.sync.checks import multiple
-from shoal.sync.contract import CenterPlace, Exchange, Outcome, Pull, Signals, SyncRule
-from shoal.sync.pulling import toward
+from shoal.sync.base import CenterPlace, Exchange, Outcome, Pull, Signals, SyncRule
+from shoal.sync.checks import check_multiple
+from shoal.sync.pulling import interpolate
 from shoal.sync.states import Counters
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class DiLoCoState(Counters):
-    """What DiLoCo remembers.
+    """State of the outer optimizer.
 
-    Args:
-        rounds: fragments exchanged.
-        center: ``[1, d]``, the outer weights.
-        buffer: ``[1, d]``, the outer momentum.
-        pending: the fragment that is on its way to the workers, -1 if there is none.
+    Attributes:
+        rounds: Number of fragments exchanged.
+        center: ``[1, d]`` outer weights.
+        buffer: ``[1, d]`` outer momentum.
+        pending: The fragment in flight, or -1.
     """
 
     rounds: int = 0
@@ -35,33 +35,33 @@ class DiLoCoState(Counters):
 
 @dataclass(frozen=True, kw_only=True)
 class DiLoCo(SyncRule[DiLoCoState]):
-    """Every ``sync_every`` inner steps, one outer step of Nesterov SGD on what the mean has moved.
+    """Every ``sync_every`` inner steps, apply Nesterov SGD to the workers' mean update.
 
-    Use it with AdamW inside and few, slow exchanges. With ``fragments`` it streams: the weights are cut
-    into as many pieces, one of which is exchanged every sync_every / fragments steps, so that the peak of
-    traffic is as much smaller; with ``delay`` training goes on while a piece travels.
+    Use it with AdamW as the inner optimizer when exchanges are slow. With ``fragments``, one part of the
+    model is exchanged every sync_every / fragments steps, which divides the peak traffic by that number.
+    With ``delay``, training continues while a fragment is in flight.
 
-    For a fragment, with c the outer weights, mu -> ``outer_momentum`` and b its buffer::
+    For a fragment with outer weights c and momentum buffer b::
 
-        D = c - mean x;   b <- mu b + D;   c <- c - outer_lr (D + mu b)      (without nesterov: b for D + mu b)
-
-    and, ``delay`` steps later, x <- c + mixing (x - c).
+        D = c - mean x;   b <- mu b + D;   c <- c - outer_lr (D + mu b)
+        x <- c + mixing (x - c)                                  ``delay`` steps later
 
     Args:
-        sync_every: inner steps between two exchanges of one fragment (H), a multiple of ``fragments``.
-        outer_lr: > 0.
-        outer_momentum: in [0, 1).
-        nesterov: whether the outer step looks ahead.
-        fragments: P, >= 1. Fragment f holds the numbers from d f / P to d (f + 1) / P.
-        delay: steps from the exchange until its result is used, >= 0 and below sync_every / fragments.
-        mixing: part of a worker's own weights that stays, in [0, 1]; 0: the outer weights are taken.
+        sync_every: Inner steps between exchanges of the same fragment (H), a multiple of ``fragments``.
+        outer_lr: Outer learning rate, > 0.
+        outer_momentum: mu, in [0, 1).
+        nesterov: If False, the outer step uses b instead of D + mu b.
+        fragments: P >= 1. Fragment f covers elements d f / P to d (f + 1) / P.
+        delay: Steps until an exchange takes effect, in [0, sync_every / fragments).
+        mixing: Share of its own weights that a worker keeps, in [0, 1].
 
     Raises:
-        UsageError: an argument outside its range.
+        UsageError: An argument is out of range.
 
-    Source: DiLoCo and Streaming DiLoCo in section 5 of the notes on Teng et al. 2019: H 500, outer lr
-        0.7, momentum 0.9 with Nesterov.
-    Deviates: fragments are cut from the flat vector, not along layers; outer gradients are not quantised.
+    Source: DiLoCo (Douillard et al. 2023) and Streaming DiLoCo (Douillard et al. 2025).
+
+    Deviates: Fragments are slices of the flat vector rather than layers. Outer gradients are not
+        quantized.
 
     Example:
         >>> from shoal.sync.stacked import Stacked
@@ -91,7 +91,9 @@ class DiLoCo(SyncRule[DiLoCoState]):
     def __post_init__(self) -> None:
         whole_number("DiLoCo", "sync_every", self.sync_every, at_least=1)
         whole_number("DiLoCo", "fragments", self.fragments, at_least=1)
-        multiple("DiLoCo", "sync_every", self.sync_every, of=self.fragments, of_field="fragments")
+        check_multiple(
+            "DiLoCo", "sync_every", self.sync_every, of=self.fragments, of_field="fragments"
+        )
         number_in("DiLoCo", "outer_lr", self.outer_lr, low=0, high=float("inf"), open_low=True)
         number_in("DiLoCo", "outer_momentum", self.outer_momentum, low=0, high=1 - 1e-9)
         flag("DiLoCo", "nesterov", self.nesterov)
@@ -99,8 +101,8 @@ class DiLoCo(SyncRule[DiLoCoState]):
         whole_number("DiLoCo", "delay", self.delay, at_least=0)
         if self.delay >= self.period:
             raise UsageError(
-                f"delay = {self.delay}; a fragment is exchanged every sync_every / fragments = {self.period} "
-                f"steps and must have arrived by then; write DiLoCo(delay={self.period - 1}) or less"
+                f"delay must be below sync_every / fragments = {self.period}, got {self.delay}. Use "
+                f"DiLoCo(delay={self.period - 1}) or less."
             )
 
     @property
@@ -110,39 +112,39 @@ class DiLoCo(SyncRule[DiLoCoState]):
 
     @property
     def center_at(self) -> CenterPlace:
-        """Every worker has it."""
+        """Every worker holds the center."""
         return "state"
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> DiLoCoState:
-        """Outer weights at the mean of the starting ones.
+        """Start the outer weights at the mean of the initial weights.
 
         Raises:
-            UsageError: more fragments than parameters.
+            UsageError: There are more fragments than parameters.
         """
         if self.fragments > x.shape[1]:
             raise UsageError(
-                f"fragments = {self.fragments}; the model has {x.shape[1]} parameters; use as many "
-                "fragments or fewer"
+                f"Cannot split {x.shape[1]} parameters into {self.fragments} fragments. Use fewer "
+                "fragments."
             )
         center = exchange.mean(x).clone()
         return DiLoCoState(center=center, buffer=torch.zeros_like(center))
 
     def rest(self, state: DiLoCoState, x: Tensor, exchange: Exchange) -> Outcome[DiLoCoState]:
-        """Take up a fragment whose delay is over."""
+        """Apply the pending fragment once its delay has passed."""
         if state.pending < 0 or state.since < self.delay:
             return Outcome(x=x, state=state)
-        return self._arrive(state, x)
+        return self._apply_fragment(state, x)
 
     def center(self, state: DiLoCoState) -> Tensor:
-        """The outer weights."""
+        """Return the outer weights."""
         return state.center
 
     def exchange_round(
         self, state: DiLoCoState, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[DiLoCoState]:
-        """One outer step of the fragment whose turn it is."""
+        """Take an outer step on the next fragment."""
         fragment = state.rounds % self.fragments
         piece = self._piece(fragment, x)
         center, buffer = state.center.clone(), state.buffer.clone()
@@ -160,17 +162,16 @@ class DiLoCo(SyncRule[DiLoCoState]):
             pending=fragment,
         )
         if self.delay == 0:
-            return self._arrive(state, x, is_round=True)
+            return self._apply_fragment(state, x, is_round=True)
         return Outcome(x=x, state=state, is_round=True)
 
-    def _arrive(
+    def _apply_fragment(
         self, state: DiLoCoState, x: Tensor, *, is_round: bool = False
     ) -> Outcome[DiLoCoState]:
-        """The pending fragment's outer weights, mixed with the workers' own."""
         piece = self._piece(state.pending, x)
         own = x[:, piece]
         x = x.clone()
-        x[:, piece] = toward(state.center[:, piece].expand_as(own), own, self.mixing)
+        x[:, piece] = interpolate(state.center[:, piece].expand_as(own), own, self.mixing)
         rows = tuple(range(x.shape[0]))
         return Outcome(
             x=x,

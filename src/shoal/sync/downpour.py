@@ -1,4 +1,4 @@
-"""DOWNPOUR: workers push what they have moved to a server, and go on from what it has."""
+"""Downpour SGD: workers push updates to a parameter server and continue from its weights."""
 
 from __future__ import annotations
 
@@ -9,42 +9,37 @@ import torch
 from torch import Size, Tensor
 
 from shoal.scaling.checks import whole_number
-from shoal.sync.contract import CenterPlace, Exchange, Outcome, Signals, SyncRule
+from shoal.sync.base import CenterPlace, Exchange, Outcome, Signals, SyncRule
 from shoal.sync.states import PER_ROW, Counters
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class DownpourState(Counters):
-    """What DOWNPOUR remembers.
-
-    Args:
-        fetched: ``[rows, d]``, the server's weights as each worker last fetched them.
-    """
+    """The ``[rows, d]`` server weights that each worker last pulled."""
 
     fetched: Tensor = field(metadata=PER_ROW)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Downpour(SyncRule[DownpourState]):
-    """Add a worker's movement to the server's weights and continue from those, every ``sync_every`` steps.
+    """Push the accumulated update and pull the server's weights every ``sync_every`` steps.
 
-    Use it to compare with; updates of many workers add up, so the learning rate must fall with their number.
-    With ``trigger="background"`` each worker visits the server alone, after its own steps: the asynchronous
-    algorithm. With ``"fixed"`` all meet for it, and wait for the slowest.
-
-    With x the worker's weights, f what it last fetched and s the server's::
+    This is mainly a baseline. Updates add up, so the learning rate must fall as workers are added.
+    ``trigger="background"`` gives the asynchronous algorithm. With ``"fixed"``, workers wait for the
+    slowest. With server weights s and last pulled weights f::
 
         s <- s + (x - f);   f <- s;   x <- s
 
     Args:
-        sync_every: optimizer steps between pushes, which are also fetches, >= 1. 1 is asynchronous SGD.
+        sync_every: Optimizer steps between pushes, >= 1. A value of 1 is asynchronous SGD.
 
     Raises:
-        UsageError: an argument outside its range.
+        UsageError: An argument is out of range.
 
-    Source: Dean et al. 2012, as in section 5 of the notes on Teng et al. 2019; tau 1 as in the latter.
-    Deviates: the server adds; theirs may run Adagrad. What is pushed is the movement x - f, which is
-        the accumulated -lr g for plain SGD and right for any other optimizer too.
+    Source: Dean et al. 2012, with the period used by Teng et al. 2019.
+
+    Deviates: The server adds updates rather than running Adagrad. Workers push x - f, which equals the
+        accumulated -lr g for plain SGD and also works for other optimizers.
 
     Example:
         >>> from shoal.sync.stacked import Stacked
@@ -70,20 +65,20 @@ class Downpour(SyncRule[DownpourState]):
 
     @property
     def center_at(self) -> CenterPlace:
-        """A server has it."""
+        """The parameter server holds the center."""
         return "server"
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> DownpourState:
-        """The server at the mean of the starting weights."""
+        """Start the server at the mean of the initial weights."""
         exchange.place(exchange.mean(x).clone())
         return DownpourState(fetched=x.clone())
 
     def welcome(
         self, state: DownpourState, x: Tensor, rows: Sequence[int], exchange: Exchange
     ) -> tuple[Tensor, DownpourState]:
-        """Newcomers fetch; a donor's weights may hold movement that the donor will push itself."""
+        """Start joiners from the server, because their donor may still push its own update."""
         x, fetched = x.clone(), state.fetched.clone()
         for row in rows:
             x[row] = fetched[row] = exchange.fetch(row)[0]
@@ -92,13 +87,13 @@ class Downpour(SyncRule[DownpourState]):
     def exchange_round(
         self, state: DownpourState, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[DownpourState]:
-        """Push, fetch and go on from there, one local row after the other."""
+        """Push, then pull, for each local row in turn."""
         state = replace(state, since=0)
         if exchange.workers == 1:
             change = x - state.fetched
             exchange.push(0, change)
             server = exchange.fetch(0)
-            # Unless somebody has pushed who has left since, what comes back is x but for rounding.
+            # Keep x to avoid rounding, unless a departed worker has also pushed.
             x = x if torch.equal(server, state.fetched + change) else server
             return Outcome(x=x, state=replace(state, fetched=server.clone()), is_round=True)
         rows: list[Tensor] = []

@@ -1,4 +1,4 @@
-"""EAMSGD: elastic averaging of workers that step with Nesterov's momentum."""
+"""EAMSGD: elastic averaging with Nesterov momentum."""
 
 from __future__ import annotations
 
@@ -9,19 +9,14 @@ import torch
 from torch import Size, Tensor
 
 from shoal.scaling.checks import number_in, whole_number
-from shoal.sync.contract import CenterPlace, Exchange, Outcome, RuleCapabilities, Signals, SyncRule
-from shoal.sync.easgd import elastic_alone
+from shoal.sync.base import CenterPlace, Exchange, Outcome, RuleCapabilities, Signals, SyncRule
+from shoal.sync.easgd import pull_elastic_async
 from shoal.sync.states import PER_ROW, Counters
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class EAMSGDState(Counters):
-    """What EAMSGD remembers.
-
-    Args:
-        velocity: ``[rows, d]``, v.
-        before: ``[rows, d]``, x before the step now being made; None between steps.
-    """
+    """The ``[rows, d]`` velocity and, during a step, the weights before it."""
 
     velocity: Tensor = field(metadata=PER_ROW)
     before: Tensor | None = field(default=None, metadata=PER_ROW)
@@ -31,30 +26,26 @@ class EAMSGDState(Counters):
 class EAMSGD(SyncRule[EAMSGDState]):
     """Asynchronous elastic averaging with Nesterov momentum inside the rule.
 
-    With ``trigger="background"`` each worker visits the center alone, as under
-    :class:`~shoal.sync.easgd.EASGD`; with ``"fixed"`` all meet for it.
+    The optimizer must be plain SGD *without* momentum, or momentum is applied twice. Triggers behave as
+    for :class:`~shoal.sync.easgd.EASGD`. With velocity v and center x~::
 
-    The optimizer must be plain SGD *without* momentum of its own, or there are two. In every step, with x
-    the weights, v the velocity and delta -> ``momentum``::
+        every step:   v <- delta v - lr g(x + delta v);   x <- x + v
+        in a round:   x <- x - alpha (x_old - x~);        x~ <- x~ + alpha (x_old - x~)
 
-        v <- delta v - lr g(x + delta v);   x <- x + v;   and in a round   x <- x - alpha (x_old - x~)
-
-    The gradient is taken at x + delta v, where ``before_step`` puts the weights; plain SGD from there
-    arrives at x + v, and v is the difference. The center x~ moves by alpha (x_old - x~).
+    ``before_step`` moves the weights to x + delta v, so the SGD step lands on x + v.
 
     Args:
-        sync_every: optimizer steps between a worker's rounds, >= 1.
-        beta: how far the center moves per round of all workers, in [0, 1].
-        alpha: how far a worker moves per round, in [0, 1]; None: beta / p.
-        momentum: delta, in [0, 1).
+        sync_every: Optimizer steps between a worker's rounds, >= 1.
+        beta: The center's moving rate per round of all workers, in [0, 1].
+        alpha: A worker's moving rate, in [0, 1]. Defaults to beta / workers.
+        momentum: delta, in [0, 1). The velocity is not rescaled when the learning rate changes.
 
     Raises:
-        UsageError: an argument outside its range.
+        UsageError: An argument is out of range.
 
-    Source: Zhang, Choromanska and LeCun 2015, as in section 5 of the notes on Teng et al. 2019; delta 0.99,
-        beta 0.9.
-    Deviates: a round falls in the last step of its period, as in :class:`~shoal.sync.easgd.EASGD`. With a
-        learning rate that changes, v keeps what it was, as in theirs.
+    Source: Zhang, Choromanska and LeCun 2015.
+
+    Deviates: A round happens in the last step of its period, as in :class:`~shoal.sync.easgd.EASGD`.
     """
 
     sync_every: int = 64
@@ -81,7 +72,7 @@ class EAMSGD(SyncRule[EAMSGDState]):
 
     @property
     def center_at(self) -> CenterPlace:
-        """A server has it."""
+        """The parameter server holds the center."""
         return "server"
 
     @property
@@ -92,25 +83,25 @@ class EAMSGD(SyncRule[EAMSGDState]):
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> EAMSGDState:
-        """At rest, the center at the mean of the starting weights."""
+        """Start the center at the mean of the initial weights, with zero velocity."""
         exchange.place(exchange.mean(x).clone())
         return EAMSGDState(velocity=torch.zeros_like(x))
 
     def before_step(self, state: EAMSGDState, x: Tensor) -> tuple[Tensor, EAMSGDState]:
-        """The point x + delta v at which the gradient is taken."""
+        """Move to the look-ahead point x + delta v."""
         return x + state.velocity * self.momentum, replace(state, before=x.clone())
 
     def rest(self, state: EAMSGDState, x: Tensor, exchange: Exchange) -> Outcome[EAMSGDState]:
-        """The velocity is how far the step went."""
+        """Set the velocity to the step's displacement."""
         assert state.before is not None, "before_step comes first"
         return Outcome(x=x, state=replace(state, velocity=x - state.before, before=None))
 
     def exchange_round(
         self, state: EAMSGDState, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[EAMSGDState]:
-        """The elastic part, of the weights before the step; it does not enter the velocity."""
+        """Apply the elastic term, which does not enter the velocity."""
         before = x if state.before is None else state.before
         velocity = state.velocity if state.before is None else x - before
         alpha = self.beta / exchange.workers if self.alpha is None else self.alpha
         state = replace(state, since=0, before=None, velocity=velocity)
-        return Outcome(x=elastic_alone(x, before, alpha, exchange), state=state, is_round=True)
+        return Outcome(x=pull_elastic_async(x, before, alpha, exchange), state=state, is_round=True)

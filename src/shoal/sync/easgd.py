@@ -1,4 +1,4 @@
-"""Elastic averaging SGD: workers are tied to a center by a spring, and the center to them."""
+"""Elastic averaging SGD: workers and a center variable pull on each other."""
 
 from __future__ import annotations
 
@@ -9,18 +9,13 @@ import torch
 from torch import Size, Tensor
 
 from shoal.scaling.checks import flag, number_in, whole_number
-from shoal.sync.contract import CenterPlace, Exchange, Outcome, Signals, SyncRule
+from shoal.sync.base import CenterPlace, Exchange, Outcome, Signals, SyncRule
 from shoal.sync.states import PER_ROW, Counters
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class EASGDState(Counters):
-    """What elastic averaging remembers.
-
-    Args:
-        center: ``[1, d]``, the center of the synchronous form; None: the server has it.
-        before: ``[rows, d]``, weights before the step of a coming round.
-    """
+    """The ``[1, d]`` center (synchronous form only) and the weights before a round's step."""
 
     center: Tensor | None = None
     before: Tensor | None = field(default=None, metadata=PER_ROW)
@@ -30,35 +25,30 @@ class EASGDState(Counters):
 class EASGD(SyncRule[EASGDState]):
     """Pull workers and a center variable toward each other every ``sync_every`` optimizer steps.
 
-    Use it as a gentler average: workers may explore between rounds. The center lags behind the workers, and
-    one bad worker drags it along. A fleet evaluates and saves the mean of the workers, or the center with
-    ``which="center"``.
+    Workers can explore more than under full averaging. The center lags behind them, and one bad worker
+    drags it along. A fleet evaluates and saves the workers' mean, or the center with ``which="center"``.
 
-    With ``trigger="background"`` each worker visits the center alone, after its own steps, and waits for
-    nobody: the asynchronous algorithm. With ``"fixed"`` they do so in meetings of all, in rank order.
+    ``trigger="background"`` gives the asynchronous algorithm. With ``"fixed"``, workers wait for each
+    other and update the center in rank order.
 
-    In the step of a round, with x a worker's weights before that step and x~ the center::
+    With weights x before the step, center x~, and old values on every right-hand side::
 
-        asynchronous, each worker alone     d = alpha (x - x~);  x~ <- x~ + d;  x <- step(x) - d
-        synchronous, all at once            x <- step(x) - alpha (x - x~)
-                                            x~ <- (1 - beta) x~ + beta mean x
-
-    where all right-hand sides use old values, so that one step with a round is x - lr g(x) - alpha (x - x~).
+        asynchronous    d = alpha (x - x~);  x~ <- x~ + d;  x <- step(x) - d
+        synchronous     x <- step(x) - alpha (x - x~);  x~ <- (1 - beta) x~ + beta mean x
 
     Args:
-        sync_every: optimizer steps between a worker's rounds (tau), >= 1.
-        beta: how far the center moves per round of all workers, in [0, 1].
-        alpha: how far a worker moves per round, in [0, 1]; None: beta / p with p the workers then.
-        synchronous: one round of all workers, with the same center everywhere, instead of a server
-            that each worker visits alone.
+        sync_every: Optimizer steps between a worker's rounds (tau), >= 1.
+        beta: The center's moving rate per round of all workers, in [0, 1].
+        alpha: A worker's moving rate, in [0, 1]. Defaults to beta over the current number of workers.
+        synchronous: Replicate the center on every worker instead of using a parameter server.
 
     Raises:
-        UsageError: an argument outside its range.
+        UsageError: An argument is out of range.
 
-    Source: Zhang, Choromanska and LeCun 2015, as in section 5 of the notes on Teng et al. 2019: alpha =
-        beta / p, beta 0.9 (the reproduction of the latter uses 0.43).
-    Deviates: a round falls in the last step of its period; theirs in the first, where, at the start of a
-        run, workers and center are equal. The center begins at the mean of the starting weights.
+    Source: Zhang, Choromanska and LeCun 2015. The reproduction of Teng et al. 2019 uses beta 0.43.
+
+    Deviates: A round happens in the last step of its period rather than the first, when workers would
+        initially equal the center. The center starts at the mean of the initial weights.
 
     Example:
         >>> from shoal.sync.stacked import Stacked
@@ -94,13 +84,13 @@ class EASGD(SyncRule[EASGDState]):
 
     @property
     def center_at(self) -> CenterPlace:
-        """Every worker has the center of the synchronous form; a server that of the other."""
+        """The center is replicated in the synchronous form, and otherwise on the server."""
         return "state" if self.synchronous else "server"
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> EASGDState:
-        """The center at the mean of the starting weights."""
+        """Start the center at the mean of the initial weights."""
         start = exchange.mean(x).clone()
         if self.synchronous:
             return EASGDState(center=start)
@@ -114,34 +104,34 @@ class EASGD(SyncRule[EASGDState]):
         return x, replace(state, before=x.clone())
 
     def center(self, state: EASGDState) -> Tensor | None:
-        """The center of the synchronous form; the server has that of the other."""
+        """Return the center of the synchronous form."""
         return state.center
 
     def exchange_round(
         self, state: EASGDState, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[EASGDState]:
-        """The elastic part, of the weights before the step where they were kept."""
+        """Apply the elastic term, using the pre-step weights if they were saved."""
         before = x if state.before is None else state.before
         alpha = self.beta / exchange.workers if self.alpha is None else self.alpha
         state = replace(state, since=0, before=None)
         if self.synchronous:
-            x, center = elastic_together(x, before, state, alpha, self.beta, exchange)
+            x, center = pull_elastic_sync(x, before, state, alpha, self.beta, exchange)
             return Outcome(x=x, state=replace(state, center=center), is_round=True)
-        return Outcome(x=elastic_alone(x, before, alpha, exchange), state=state, is_round=True)
+        return Outcome(x=pull_elastic_async(x, before, alpha, exchange), state=state, is_round=True)
 
 
-def elastic_together(
+def pull_elastic_sync(
     x: Tensor, before: Tensor, state: EASGDState, alpha: float, beta: float, exchange: Exchange
 ) -> tuple[Tensor, Tensor]:
-    """The synchronous elastic part: (weights, center) after it."""
+    """Return the weights and center after a synchronous elastic update."""
     assert state.center is not None
     center = state.center
     mean = exchange.mean(before)
     return x - (before - center) * alpha, center + (mean - center) * beta
 
 
-def elastic_alone(x: Tensor, before: Tensor, alpha: float, exchange: Exchange) -> Tensor:
-    """The asynchronous elastic part, one local row after the other."""
+def pull_elastic_async(x: Tensor, before: Tensor, alpha: float, exchange: Exchange) -> Tensor:
+    """Apply the elastic update through the server, for each local row in turn."""
     rows: list[Tensor] = []
     for row in range(x.shape[0]):
         difference = (before[row : row + 1] - exchange.fetch(row)) * alpha

@@ -1,4 +1,4 @@
-"""Which group a worker belongs to."""
+"""Assign ranks to groups."""
 
 from __future__ import annotations
 
@@ -9,17 +9,10 @@ from shoal.errors import UsageError
 
 
 def even_groups(workers: int, groups: int) -> tuple[int, ...]:
-    """Groups of neighbouring ranks, all of one size.
-
-    Args:
-        workers: p, >= 1.
-        groups: how many, >= 1; must divide ``workers``.
-
-    Returns:
-        The group of each rank.
+    """Split consecutive ranks into equal groups, and return each rank's group.
 
     Raises:
-        UsageError: ``groups`` below 1, or does not divide ``workers``.
+        UsageError: ``groups`` is not a positive divisor of ``workers``.
 
     Example:
         >>> even_groups(4, 2)
@@ -27,25 +20,19 @@ def even_groups(workers: int, groups: int) -> tuple[int, ...]:
     """
     if groups < 1 or workers % groups:
         raise UsageError(
-            f"groups = {groups} with {workers} workers; groups must divide the workers evenly; use "
-            f"{_divisors(workers)}"
+            f"Cannot split {workers} workers evenly into {groups} groups. Set groups to one of "
+            f"{_divisors(workers)}."
         )
     return tuple(rank * groups // workers for rank in range(workers))
 
 
-def neighbours(nodes: Sequence[int], groups: int) -> tuple[int, ...]:
-    """Groups for a fleet whose size changes: workers of one node together, as far as it goes.
+def group_by_node(nodes: Sequence[int], groups: int) -> tuple[int, ...]:
+    """Return each rank's group, keeping the workers of a node together where possible.
 
-    Args:
-        nodes: the node of each rank.
-        groups: how many are wanted, >= 1.
-
-    Returns:
-        The group of each rank. With as many nodes as groups each node is one. Otherwise groups are cut
-        node by node, of sizes that differ by at most one; of fewer workers each is a group by itself.
+    With as many nodes as groups, each node is a group. Otherwise group sizes differ by at most one.
 
     Example:
-        >>> neighbours([0, 0, 1, 0], 2), neighbours([0, 0, 0], 2), neighbours([0], 2)
+        >>> group_by_node([0, 0, 1, 0], 2), group_by_node([0, 0, 0], 2), group_by_node([0], 2)
         ((0, 0, 1, 0), (0, 0, 1), (0,))
     """
     known, workers = sorted(set(nodes)), len(nodes)
@@ -56,20 +43,13 @@ def neighbours(nodes: Sequence[int], groups: int) -> tuple[int, ...]:
     return tuple(order.index(rank) * count // workers for rank in range(workers))
 
 
-def rebalanced(group_of: Sequence[int]) -> tuple[int, ...]:
-    """The same number of groups, as even as can be, with as few moves as can be.
+def rebalance_groups(group_of: Sequence[int]) -> tuple[int, ...]:
+    """Even out group sizes after a membership change, moving as few workers as possible.
 
-    Use it after workers have died or joined: no group may be left empty while another has two.
-
-    Args:
-        group_of: the group of each rank, however uneven; every group is numbered below the largest
-            number given.
-
-    Returns:
-        The group of each rank. Sizes differ by at most one. Of an overfull group the highest ranks leave.
+    The highest ranks leave an oversized group.
 
     Example:
-        >>> rebalanced([0, 0, 0, 2])        # group 1 has died out
+        >>> rebalance_groups([0, 0, 0, 2])        # group 1 has died out
         (0, 0, 1, 2)
     """
     if not group_of:
@@ -77,7 +57,7 @@ def rebalanced(group_of: Sequence[int]) -> tuple[int, ...]:
     count = max(group_of) + 1
     sizes = Counter(group_of)
     small, extra = divmod(len(group_of), count)
-    # The groups that are largest now keep the larger size: nobody moves only to make up a number.
+    # Give the extra places to the largest groups, which avoids needless moves.
     largest_first = sorted(range(count), key=lambda g: (-sizes[g], g))
     room = {g: small + (place < extra) for place, g in enumerate(largest_first)}
     kept: list[int | None] = []

@@ -1,4 +1,4 @@
-"""Independent: no communication, the control of every comparison."""
+"""Independent training: the no-communication baseline."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from dataclasses import dataclass, replace
 
 from torch import Size, Tensor
 
-from shoal.sync.contract import Exchange, RuleCapabilities, SyncRule
+from shoal.sync.base import Exchange, RuleCapabilities, SyncRule
 from shoal.sync.states import Counters
 
 
 @dataclass(frozen=True, kw_only=True)
 class Independent(SyncRule[Counters]):
-    """Every worker trains by itself, and nothing is sent.
+    """Train every worker separately, without communication.
 
-    Show it beside every other rule: on an easy task the best, or the mean, of workers that never talked
-    can look like a speed-up (notes on Teng et al. 2019, 6.2 L2).
+    Use it as a control. On an easy task, the best or the mean of independent workers can look like a
+    speedup.
 
-    Source: the no-communication control of section 6.1 of those notes.
+    Source: A baseline, not a published algorithm.
     """
 
     name = "independent"
@@ -36,5 +36,5 @@ class Independent(SyncRule[Counters]):
         )
 
     def init(self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None) -> Counters:
-        """No state but the count of steps."""
+        """Start the step counters."""
         return Counters()

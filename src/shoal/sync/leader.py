@@ -1,4 +1,4 @@
-"""Leader (stochastic) gradient descent: workers are pulled toward the best of them."""
+"""Leader SGD: pull workers toward the best one."""
 
 from __future__ import annotations
 
@@ -12,43 +12,47 @@ from torch import Size, Tensor
 
 from shoal.errors import UsageError
 from shoal.scaling.checks import flag, number_in, whole_number
-from shoal.sync.checks import momentum_policy, multiple, one_of, statistics_policy
-from shoal.sync.choice import (
-    Reign,
-    ScoreName,
-    choose,
-    lead_margin,
-    no_reign,
-)
-from shoal.sync.contract import (
+from shoal.sync.base import (
     Event,
     Exchange,
     MomentumPolicy,
     Outcome,
     RuleCapabilities,
+    ScoreName,
     Signals,
     StatisticsPolicy,
     SyncRule,
 )
-from shoal.sync.pulling import follow_accepted, toward
-from shoal.sync.soundness import finite_rows
+from shoal.sync.checks import (
+    check_choice,
+    check_momentum_policy,
+    check_multiple,
+    check_statistics_policy,
+)
+from shoal.sync.pulling import follow_accepted, interpolate
+from shoal.sync.scoring import (
+    LeaderHistory,
+    choose_leader,
+    empty_lead_counts,
+    finite_rows,
+    lead_margin,
+    record_losses,
+    window_scores,
+)
 from shoal.sync.states import PER_ROW, PER_ROW_FROM_ZERO, Counters
-from shoal.sync.windows import noted, window_scores
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LeaderState(Counters):
-    """What the leader rule remembers.
+    """State of Leader SGD.
 
-    Args:
-        rounds: rounds held.
-        windows: ``[rows, window]`` float64, the last losses, used as a ring.
-        filled: ``[rows]`` int64, losses ever written there.
-        led, leader, switches: see :class:`~shoal.sync.choice.Reign`.
-        local_anchor: ``[rows, d]``, the local leader last received; None without an anchor.
-        global_anchor: ``[rows, d]``, likewise of the global leader.
-        leads_group: ``[rows]`` bool, who led its group in the last round.
-        leads_fleet: ``[rows]`` bool, who led the fleet in the last global round.
+    Attributes:
+        rounds: Number of rounds so far.
+        windows: ``[rows, window]`` float64 ring buffer of recent losses.
+        filled: ``[rows]`` count of losses written to it.
+        led, leader, switches: See :class:`~shoal.sync.scoring.LeaderHistory`.
+        local_anchor, global_anchor: ``[rows, d]`` leaders last received, if ``anchor`` is set.
+        leads_group, leads_fleet: ``[rows]`` masks of the latest local and global leaders.
     """
 
     rounds: int = 0
@@ -67,54 +71,49 @@ class LeaderState(Counters):
 class Leader(SyncRule[LeaderState]):
     """Pull every worker toward the one with the lowest loss, every ``sync_every`` optimizer steps.
 
-    Use it on slow links, with bad or unequal workers, or on rugged landscapes: nothing is averaged, so a
-    worker that is wrong pulls nobody. It moves half the bytes of averaging per round. It does not make
-    good, equal workers on an easy problem faster than averaging does.
+    Use it on slow links, with faulty or unequal workers, or on rugged loss surfaces. Nothing is averaged,
+    so a bad worker does not affect the others, and a round sends half the bytes of averaging. It is no
+    faster than averaging for equal workers on an easy problem.
 
-    With x the worker's weights after the complete optimizer step, z its group's leader and z_G the leader
-    of all, first the local pull and then, every ``global_sync_every`` steps, the global one::
+    After the optimizer step, with group leader z and global leader z_G::
 
-        x <- x + pull (z - x)             x <- x + global_pull (z_G - x)
+        x <- x + pull (z - x)                every sync_every steps
+        x <- x + global_pull (z_G - x)       then, every global_sync_every steps
 
-    A leader is a worker as it is, never an average, and is not moved by its own pull. Between rounds
-    nothing pulls. With one group the local leader leads all, and there is only the first pull.
+    A leader is not moved by its own pull. With one group, only the first pull applies.
 
     Args:
-        sync_every: optimizer steps between rounds (tau), >= 1.
-        global_sync_every: steps between global rounds (tau_G), a multiple of ``sync_every``; None: twice
-            as many. Of effect with two groups or more.
-        pull: fraction lambda of the way to the local leader, in [0, 1]. Independent of the learning
-            rate; the theorems' penalty weight is pull / lr, which
-            :func:`~shoal.sync.pulling.pull_scalings` prints. At 0 no weights travel.
-        global_pull: the same toward the leader of all.
-        groups: how many groups the workers form, >= 1; fewer where there are not as many workers.
-        score: the loss that chooses: ``"own"`` training losses of the last ``window`` steps; a common
-            ``"probe"`` set or a ``"held_out"`` one, which the driver evaluates; ``"auto"``: what the
-            driver has evaluated, else ``"own"`` (it evaluates a probe set where each worker keeps its
-            own part of the data; see :func:`~shoal.sync.choice.resolve_score`).
-        window: losses averaged, >= 1; where there are fewer, those that there are.
-        verify: followers score a leader themselves before it may pull them; needs ``Signals.judge``.
-            One that most of them refuse is passed over for the next best, at one broadcast more, so a
-            worker that lies about its loss is harmless. Where workers do not meet, as in the background,
-            there is no vote: whoever refuses the leader trains on by itself until its next round.
-        anchor: in the steps without a round, pull followers toward the leader they last received, by
-            anchor / sync_every a step (global leader: anchor / global_sync_every, and before the local
-            one). In [0, 1]; 0: nothing.
-        momentum_policy: of a follower's momentum: ``"keep"`` it, ``"reset"``, or ``"interpolate"`` as weights.
-        statistics_policy: of BatchNorm: each its ``"own"``, the ``"leader"``'s, the ``"mean"``, or
-            ``"recompute"``.
+        sync_every: Optimizer steps between rounds (tau), >= 1.
+        global_sync_every: Steps between global rounds (tau_G), a multiple of ``sync_every``. Defaults to
+            twice ``sync_every``.
+        pull: Fraction lambda of the distance to the group leader, in [0, 1], independent of the learning
+            rate. The paper's penalty weight is pull / lr; see :func:`~shoal.sync.pulling.pull_scalings`.
+            At 0, no weights are sent.
+        global_pull: The same fraction for the global leader.
+        groups: Number of groups, >= 1, capped at the number of workers.
+        score: The loss that ranks workers: their ``"own"`` recent training losses, or the loss on a
+            shared ``"probe"`` or ``"held_out"`` set. ``"auto"`` uses a probe set if there is one, and
+            requires one with fixed shards.
+        window: Maximum number of training losses averaged, >= 1.
+        verify: Followers evaluate a leader before accepting its pull, using ``Signals.judge``. If most
+            reject it, the next best is tried at the cost of another broadcast, so a misreported loss does
+            no harm. Asynchronous rounds have no vote: a follower that rejects the leader skips the pull.
+        anchor: In [0, 1]. Each step without a round pulls followers toward the last global leader by
+            anchor / global_sync_every, then toward the last group leader by anchor / sync_every.
+        momentum_policy: ``"keep"``, ``"reset"`` or ``"interpolate"`` a follower's momentum.
+        statistics_policy: ``"own"``, ``"leader"``, ``"mean"`` or ``"recompute"``, for BatchNorm
+            statistics. See :mod:`shoal.sync.policies`.
 
     Raises:
-        UsageError: an argument outside its range.
+        UsageError: An argument is out of range.
 
-    Source: Teng et al. 2019 (arXiv 1905.10395), Algorithm 1; pull 0.1 as in the authors' later code, tau
-        64 and tau_G 128 as in their earlier scripts, window 10 (notes, 1.5 and 2.2). The anchor: their
-        later code (notes, 1.3).
-    Deviates: a worker with a score or weights that are not finite never leads, and as a follower is
-        replaced whole, since a pull would keep what is not finite; a group without any finite score
-        follows the leader of all; of equal scores the lowest rank leads; a window that is not full is
-        not padded with zeros; a leader is exempt from the anchor, which theirs is not. Each is a
-        defect of the authors' code by the notes (2.3).
+    Source: Teng et al. 2019 (arXiv 1905.10395), Algorithm 1. The default periods follow the authors'
+        earlier scripts. The default pull and the anchor follow their later code.
+
+    Deviates: These points correct defects in the authors' code. A worker with a non-finite score or
+        weights never leads. Non-finite weights are replaced, since a pull would keep them. A group with
+        no finite score follows the global leader. Ties go to the lowest rank. A partial window is not
+        padded with zeros. Leaders are exempt from the anchor.
 
     Example:
         >>> from shoal.sync.stacked import Stacked
@@ -147,20 +146,22 @@ class Leader(SyncRule[LeaderState]):
         whole_number("Leader", "sync_every", self.sync_every, at_least=1)
         if self.global_sync_every is not None:
             whole_number("Leader", "global_sync_every", self.global_sync_every, at_least=1)
-            multiple("Leader", "global_sync_every", self.global_sync_every, of=self.sync_every)
+            check_multiple(
+                "Leader", "global_sync_every", self.global_sync_every, of=self.sync_every
+            )
         for name in ("pull", "global_pull", "anchor"):
             number_in("Leader", name, getattr(self, name), low=0, high=1)
         whole_number("Leader", "groups", self.groups, at_least=1)
         whole_number("Leader", "window", self.window, at_least=1)
-        one_of("Leader", "score", self.score, ("auto", "own", "probe", "held_out"))
+        check_choice("Leader", "score", self.score, ("auto", "own", "probe", "held_out"))
         flag("Leader", "verify", self.verify)
         if self.anchor > 0 and self.pull == 0:
             raise UsageError(
-                f"anchor = {self.anchor:g} with pull = 0; no leader is received, so there is none to hold on "
-                "to; write Leader(anchor=0.0), or a pull above 0"
+                f"anchor={self.anchor:g} needs pull > 0, because no leader is received otherwise. Set "
+                "anchor=0.0 or a positive pull."
             )
-        momentum_policy("Leader", self.momentum_policy)
-        statistics_policy("Leader", self.statistics_policy)
+        check_momentum_policy("Leader", self.momentum_policy)
+        check_statistics_policy("Leader", self.statistics_policy)
 
     @property
     def period(self) -> int:
@@ -182,47 +183,47 @@ class Leader(SyncRule[LeaderState]):
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> LeaderState:
-        """No losses yet, nobody has led.
+        """Start with empty loss windows.
 
         Raises:
-            UsageError: the workers form another number of groups than the rule asks for.
+            UsageError: The exchange has a different number of groups.
         """
         found = len(set(exchange.group_of))
         if found != min(self.groups, exchange.workers):
             raise UsageError(
-                f"groups = {self.groups}; the workers at the start form {found}; form as many groups as the "
-                f"rule asks for, or write Leader(groups={found})"
+                f"The rule expects {self.groups} groups, but the workers form {found}. Regroup them or "
+                f"use Leader(groups={found})."
             )
         rows = x.shape[0]
         return LeaderState(
             windows=torch.zeros((rows, self.window), dtype=torch.float64),
             filled=torch.zeros(rows, dtype=torch.int64),
-            led=no_reign(),
+            led=empty_lead_counts(),
         )
 
     def observe(self, state: LeaderState, signals: Signals) -> LeaderState:
-        """Count the step and note the losses of the rows that had samples."""
+        """Count the step and record the losses of the rows that had samples."""
         state = super().observe(state, signals)
         if signals.losses is None:
             return state
-        windows, filled = noted(state.windows, state.filled, signals.losses, signals.counts)
+        windows, filled = record_losses(state.windows, state.filled, signals.losses, signals.counts)
         return replace(state, windows=windows, filled=filled)
 
     def rest(self, state: LeaderState, x: Tensor, exchange: Exchange) -> Outcome[LeaderState]:
-        """Nothing; with an anchor the small pull toward the leaders last received."""
+        """Apply the anchor pull, if there is one."""
         if self.anchor == 0 or state.local_anchor is None:
             return Outcome(x=x, state=state)
         if state.global_anchor is not None:
             part = self.anchor / (self._rounds_per_global * self.sync_every)
-            x = toward(x, state.global_anchor, part, exempt=state.leads_fleet)
+            x = interpolate(x, state.global_anchor, part, exempt=state.leads_fleet)
         part = self.anchor / self.sync_every
-        x = toward(x, state.local_anchor, part, exempt=state.leads_group)
+        x = interpolate(x, state.local_anchor, part, exempt=state.leads_group)
         return Outcome(x=x, state=state)
 
     def exchange_round(
         self, state: LeaderState, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[LeaderState]:
-        """Scores, the local leaders' weights, and in a global round the global leader's."""
+        """Gather scores and pull toward the group leaders, then the global leader if due."""
         state = replace(state, since=0, rounds=state.rounds + 1)
         if exchange.workers == 1:
             return Outcome(x=x, state=state)
@@ -230,7 +231,8 @@ class Leader(SyncRule[LeaderState]):
         judge = signals.judge if self.verify else None
         accepted = partial(follow_accepted, exchange=exchange, step=state.steps, judge=judge)
         is_grouped = len(set(exchange.group_of)) > 1
-        gives_x = signals.gives_x and not is_grouped  # a global leader's weights may not come
+        # With groups, the global broadcast can still fail after the local pull.
+        gives_x = signals.gives_x and not is_grouped
         tried, left = accepted(
             x, scores, exchange.group_of, self.pull, sound=signals.sound, gives_x=gives_x
         )
@@ -242,8 +244,8 @@ class Leader(SyncRule[LeaderState]):
             moves, tried = [*moves, more[-1]], [*tried, *more]
         state, events = self._record(state, scores, left, moves[0].sources, exchange)
         for move in tried:
-            events += move.events(state.steps, exchange, is_held=move in moves)
-        state = self._emptied(state, sorted({row for move in moves for row in move.replaced}))
+            events += move.events(state.steps, exchange, is_applied=move in moves)
+        state = self._clear_losses(state, sorted({row for move in moves for row in move.replaced}))
         if self.anchor > 0:
             state = replace(
                 state,
@@ -267,7 +269,7 @@ class Leader(SyncRule[LeaderState]):
         )
 
     def settings(self) -> dict[str, object]:
-        """Its hyper-parameters; the global period as a number, whether it was given or not."""
+        """Return the hyperparameters, with the default global period resolved."""
         return super().settings() | {"global_sync_every": self._rounds_per_global * self.sync_every}
 
     @property
@@ -275,30 +277,27 @@ class Leader(SyncRule[LeaderState]):
         return 2 if self.global_sync_every is None else self.global_sync_every // self.sync_every
 
     def own_scores(self, state: LeaderState, x: Tensor, signals: Signals) -> list[float]:
-        """Each local row's score: not a number if it is not finite, infinite if its weights are not.
-
-        So everybody knows from the scores alone whether some worker must be replaced.
-        """
+        """Score each row. NaN marks a non-finite loss, and inf marks weights that need replacing."""
         if self.verify and signals.judge is None:
             raise UsageError(
-                "Leader(verify=True) without a judge; followers score the received leader themselves; pass "
-                "Signals(judge=...), or set verify=False"
+                "Leader(verify=True) cannot run without a judge. Pass Signals(judge=...) or set "
+                "verify=False."
             )
         is_given = self.score == "auto" and signals.scores is not None
         if is_given or self.score in ("probe", "held_out"):
             if signals.scores is None:
                 raise UsageError(
-                    f"Leader(score={self.score!r}) without scores at step {state.steps}; evaluate them "
-                    "before a round and pass Signals(scores=...)"
+                    f"Leader(score={self.score!r}) got no scores at step {state.steps}. Pass "
+                    "Signals(scores=...) in every round."
                 )
             scores: list[float] = signals.scores.tolist()
         else:
             scores = window_scores(state.windows, state.filled)
         sound = finite_rows(x) if signals.sound is None else signals.sound
-        is_sound: list[bool] = sound.tolist()
+        is_finite: list[bool] = sound.tolist()
         return [
             (score if isfinite(score) else nan) if sound else inf
-            for score, sound in zip(scores, is_sound, strict=True)
+            for score, sound in zip(scores, is_finite, strict=True)
         ]
 
     def _record(
@@ -309,37 +308,33 @@ class Leader(SyncRule[LeaderState]):
         local: tuple[int, ...],
         exchange: Exchange,
     ) -> tuple[LeaderState, list[Event]]:
-        """Who led, by how much, how often, and whether it is always the same.
-
-        Args:
-            state: before.
-            scores: as told.
-            left: those that chose the leader.
-            local: each rank's leader in its group.
-            exchange: the workers.
-        """
-        leader = choose(left, step=state.steps)
-        before = Reign(led=state.led, leader=state.leader, switches=state.switches)
-        reign = before.after(exchange.members[leader])
-        state = replace(state, led=reign.led, leader=reign.leader, switches=reign.switches)
+        """Update the history. ``left`` is ``scores`` without the rejected leaders."""
+        leader = choose_leader(left, step=state.steps)
+        before = LeaderHistory(led=state.led, leader=state.leader, switches=state.switches)
+        history = before.after(exchange.members[leader])
+        state = replace(state, led=history.led, leader=history.leader, switches=history.switches)
         values: dict[str, object] = {
             "round": state.rounds,
             "scores": scores,
-            "leader": reign.leader,
+            "leader": history.leader,
             "local_leaders": [exchange.members[rank] for rank in local],
             "margin": lead_margin(left, leader),
-            "switches": reign.switches,
-            "share": reign.share,
+            "switches": history.switches,
+            "share": history.share,
         }
         events = [Event(kind="round", step=state.steps, values=values)]
-        if reign.is_locked_in and not before.is_locked_in and reign.dominant in exchange.members:
-            alarm = {"worker": reign.dominant, "share": reign.share, "rounds": reign.rounds}
+        if (
+            history.is_locked_in
+            and not before.is_locked_in
+            and history.dominant in exchange.members
+        ):
+            alarm = {"worker": history.dominant, "share": history.share, "rounds": history.rounds}
             events.append(Event(kind="lock_in", step=state.steps, values=alarm))
         return state, events
 
     @staticmethod
-    def _emptied(state: LeaderState, rows: Sequence[int]) -> LeaderState:
-        """Forget the losses of rows whose weights were replaced: they are another model's."""
+    def _clear_losses(state: LeaderState, rows: Sequence[int]) -> LeaderState:
+        """Forget the losses of replaced rows, which describe their old weights."""
         if not rows:
             return state
         filled = state.filled.clone()

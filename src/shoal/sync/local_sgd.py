@@ -1,4 +1,4 @@
-"""Local SGD and post-local SGD: workers train by themselves and are averaged now and then."""
+"""Local SGD and post-local SGD: periodic weight averaging."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from dataclasses import dataclass, replace
 from torch import Size, Tensor
 
 from shoal.scaling.checks import whole_number
-from shoal.sync.checks import mean_statistics_policy, momentum_policy
-from shoal.sync.contract import (
+from shoal.sync.base import (
     Exchange,
     MomentumPolicy,
     Outcome,
@@ -18,6 +17,7 @@ from shoal.sync.contract import (
     StatisticsPolicy,
     SyncRule,
 )
+from shoal.sync.checks import check_mean_statistics_policy, check_momentum_policy
 from shoal.sync.states import Counters
 
 
@@ -25,26 +25,21 @@ from shoal.sync.states import Counters
 class LocalSGD(SyncRule[Counters]):
     """Replace all weights by their mean every ``sync_every`` optimizer steps.
 
-    Use it with good and equal workers on slow links. One bad worker spoils the mean for all.
-
-    With x the weights after the step::
-
-        x <- mean of x over workers                 every sync_every steps
-
-    and, in the first ``warmup_steps`` steps (post-local SGD), the gradients are averaged in every step
-    instead, so that replicas stay equal until then.
+    Use it for equal, reliable workers on slow links. One bad worker corrupts the mean.
 
     Args:
-        sync_every: optimizer steps between averagings, H, >= 1.
-        warmup_steps: steps of all-reduce first, >= 0; periods are counted from their end.
-        momentum_policy: of each worker's momentum: ``"keep"``, ``"reset"``, or ``"interpolate"``: the mean.
-        statistics_policy: of BatchNorm: each its ``"own"``, the ``"mean"``, or ``"recompute"``.
+        sync_every: Optimizer steps between averages (H), >= 1.
+        warmup_steps: Initial steps that all-reduce gradients instead (post-local SGD), >= 0. The first
+            period starts after them.
+        momentum_policy: ``"keep"``, ``"reset"`` or ``"interpolate"`` (average) the momentum.
+        statistics_policy: ``"own"``, ``"mean"`` or ``"recompute"``, for BatchNorm statistics.
 
     Raises:
-        UsageError: an argument outside its range.
+        UsageError: An argument is out of range.
 
-    Source: Local SGD and post-local SGD in section 5 of the notes on Teng et al. 2019.
-    Deviates: torch's averager averages at the first step after the warm-up too, where all are equal.
+    Source: Local SGD (Stich 2019) and post-local SGD (Lin et al. 2020).
+
+    Deviates: PyTorch's averager also averages in the first step after the warmup.
 
     Example:
         >>> import torch
@@ -66,8 +61,8 @@ class LocalSGD(SyncRule[Counters]):
     def __post_init__(self) -> None:
         whole_number("LocalSGD", "sync_every", self.sync_every, at_least=1)
         whole_number("LocalSGD", "warmup_steps", self.warmup_steps, at_least=0)
-        momentum_policy("LocalSGD", self.momentum_policy)
-        mean_statistics_policy("LocalSGD", self.statistics_policy)
+        check_momentum_policy("LocalSGD", self.momentum_policy)
+        check_mean_statistics_policy("LocalSGD", self.statistics_policy)
 
     @property
     def period(self) -> int:
@@ -75,27 +70,27 @@ class LocalSGD(SyncRule[Counters]):
         return self.sync_every
 
     def init(self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None) -> Counters:
-        """No state but the counts of steps."""
+        """Start the step counters."""
         return Counters()
 
     def reduce_gradients(
         self, state: Counters, gradients: Tensor, exchange: Exchange, signals: Signals
     ) -> tuple[Tensor, Counters]:
-        """In the warm-up the mean gradient, as all-reduce gives it; then each worker's own."""
+        """Average the gradients during the warmup only."""
         if state.steps >= self.warmup_steps or exchange.workers == 1:
             return gradients, state
         mean = exchange.mean(gradients, weights=signals.counts)
         return mean.expand_as(gradients), state
 
     def observe(self, state: Counters, signals: Signals) -> Counters:
-        """Count the step; those of the warm-up are of no period."""
+        """Count the step. Warmup steps do not count toward the period."""
         state = super().observe(state, signals)
         return replace(state, since=0) if state.steps <= self.warmup_steps else state
 
     def exchange_round(
         self, state: Counters, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[Counters]:
-        """The mean, for everybody."""
+        """Average the weights."""
         state = replace(state, since=0)
         if exchange.workers == 1:
             return Outcome(x=x, state=state)

@@ -8,44 +8,36 @@ from dataclasses import dataclass, field, replace
 from torch import Size, Tensor
 
 from shoal.scaling.checks import number_in, whole_number
-from shoal.sync.checks import momentum_policy
-from shoal.sync.contract import Exchange, MomentumPolicy, Outcome, Pull, Signals, SyncRule
-from shoal.sync.pulling import toward
+from shoal.sync.base import Exchange, MomentumPolicy, Outcome, Pull, Signals, SyncRule
+from shoal.sync.checks import check_momentum_policy
+from shoal.sync.pulling import interpolate
 from shoal.sync.states import PER_ROW, Counters
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LookaheadState(Counters):
-    """What Lookahead remembers.
-
-    Args:
-        slow: ``[rows, d]``, the slow weights.
-    """
+    """The ``[rows, d]`` slow weights."""
 
     slow: Tensor = field(metadata=PER_ROW)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Lookahead(SyncRule[LookaheadState]):
-    """Every ``sync_every`` steps, move slow weights part of the way to the fast ones and go on from there.
+    """Every ``sync_every`` steps, move slow weights toward the fast ones and restart from them.
 
-    Use it on one worker, as a control for DiLoCo: what an outer step alone brings. With several workers each
-    looks ahead by itself.
+    Workers do not communicate. Use it as a control for DiLoCo, to isolate the effect of an outer step::
 
-    With s the slow weights, k -> ``sync_every``, a -> ``step_size``::
-
-        s <- s + a (x - s);   x <- s                 every k steps
+        s <- s + a (x - s);   x <- s
 
     Args:
-        sync_every: optimizer steps between two looks (k), >= 1.
-        step_size: a, in [0, 1]. 1 is plain SGD, and 0 never moves.
-        momentum_policy: of each worker's momentum: ``"keep"``, ``"reset"``, or ``"interpolate"``: pull it back
-            as the weights are (see :mod:`shoal.sync.policies`).
+        sync_every: Optimizer steps between slow updates (k), >= 1.
+        step_size: a, in [0, 1]. A value of 1 is plain SGD, and 0 makes no progress.
+        momentum_policy: ``"keep"``, ``"reset"`` or ``"interpolate"``; see :mod:`shoal.sync.policies`.
 
     Raises:
-        UsageError: an argument outside its range.
+        UsageError: An argument is out of range.
 
-    Source: Zhang et al. 2019, k 5 and a 0.5, as in section 5 of the notes on Teng et al. 2019.
+    Source: Zhang et al. 2019.
 
     Example:
         >>> import torch
@@ -67,7 +59,7 @@ class Lookahead(SyncRule[LookaheadState]):
     def __post_init__(self) -> None:
         whole_number("Lookahead", "sync_every", self.sync_every, at_least=1)
         number_in("Lookahead", "step_size", self.step_size, low=0, high=1)
-        momentum_policy("Lookahead", self.momentum_policy)
+        check_momentum_policy("Lookahead", self.momentum_policy)
 
     @property
     def period(self) -> int:
@@ -77,14 +69,14 @@ class Lookahead(SyncRule[LookaheadState]):
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> LookaheadState:
-        """Slow weights where the fast ones are."""
+        """Copy the initial weights as the slow weights."""
         return LookaheadState(slow=x.clone())
 
     def exchange_round(
         self, state: LookaheadState, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[LookaheadState]:
-        """The look; nothing is sent."""
-        slow = toward(state.slow, x, self.step_size)
+        """Update the slow weights locally."""
+        slow = interpolate(state.slow, x, self.step_size)
         rows = tuple(range(x.shape[0]))
         return Outcome(
             x=slow.clone(),
@@ -94,5 +86,5 @@ class Lookahead(SyncRule[LookaheadState]):
         )
 
     def center(self, state: LookaheadState) -> Tensor:
-        """The slow weights, one row per worker."""
+        """Return the slow weights, one row per worker."""
         return state.slow

@@ -11,18 +11,18 @@ from torch import Size, Tensor
 
 from shoal.errors import UsageError
 from shoal.scaling.checks import flag, number_in, whole_number
-from shoal.sync.contract import Exchange, Signals, SyncRule
+from shoal.sync.base import Exchange, Signals, SyncRule
 from shoal.sync.states import BESIDE_WEIGHTS, PER_ROW_FROM_ZERO, Counters
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class PowerSGDState(Counters):
-    """What PowerSGD remembers.
+    """State of PowerSGD.
 
-    Args:
-        layout: ``[n, 3]`` int64: begin, rows a and columns b of every matrix that is compressed.
-        factors: ``[1, m]``, the factors Q of all of them, b x rank each.
-        errors: ``[rows, d]``, what compression has left out so far; None without error feedback.
+    Attributes:
+        layout: ``[n, 3]`` int64 offset, rows a and columns b of each compressed matrix.
+        factors: ``[1, m]`` concatenated Q factors, each b x rank.
+        errors: ``[rows, d]`` compression residuals, or None without error feedback.
     """
 
     layout: Tensor
@@ -32,31 +32,30 @@ class PowerSGDState(Counters):
 
 @dataclass(frozen=True, kw_only=True)
 class PowerSGD(SyncRule[PowerSGDState]):
-    """Average gradients as products of two thin factors, and add what was lost to the next gradient.
+    """All-reduce low-rank approximations of the gradients, with error feedback.
 
-    Use it when gradients must be averaged every step over a slow link. The mean is approximate; replicas stay
-    equal all the same.
+    Use it to average gradients in every step over a slow link. The mean is approximate, but replicas stay
+    equal. For each a x b matrix M = gradient + error, with Q from the previous step::
 
-    Per matrix, with M = gradient + error (a x b), r -> ``rank``, Q of the step before::
+        P = orthonormalize(mean(M Q));   Q = mean(M^T P);   M^ = P Q^T;   error = M - M^
 
-        P = mean(M Q);   P <- orthonormal columns of P;   Q = mean(M^T P);   M^ = P Q^T;   error = M - M^
-
-    Vectors, and matrices that this would not make smaller, are averaged as they are.
+    Vectors and small matrices are averaged uncompressed.
 
     Args:
-        rank: r, >= 1.
-        min_compression: a matrix is compressed if r (a + b) times this is below a b, >= 1.
-        error_feedback: keep what was lost and add it to the next gradient.
-        warm_start: begin the iteration at the last step's Q instead of a fresh one.
-        warmup_steps: steps of plain all-reduce first, >= 0; about a tenth of the run is advised.
-        seed: of the first Q, the same on all workers.
+        rank: Rank r of the approximation, >= 1.
+        min_compression: A matrix is compressed if a b / (r (a + b)) exceeds this, >= 1.
+        error_feedback: Add the residual to the next gradient.
+        warm_start: Reuse the previous step's Q instead of a random one.
+        warmup_steps: Initial steps of plain all-reduce, >= 0. About a tenth of the run is recommended.
+        seed: Seed for Q, equal on all workers.
 
     Raises:
-        UsageError: an argument outside its range.
+        UsageError: An argument is out of range.
 
-    Source: Vogels et al. 2019, as in section 5 of the notes on Teng et al. 2019, with the defaults of torch's
-        hook: rank 1, compression 2, error feedback and warm start on, 10 steps of all-reduce first.
-    Deviates: all factors P of a model travel in one message; all Q and what is not compressed in another.
+    Source: Vogels et al. 2019. Rank, compression, error feedback and warm start default as in PyTorch's
+        hook.
+
+    Deviates: All P factors share one message. All Q factors and uncompressed values share another.
     """
 
     rank: int = 1
@@ -81,10 +80,10 @@ class PowerSGD(SyncRule[PowerSGDState]):
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> PowerSGDState:
-        """Random factors, no errors.
+        """Draw random factors and zero the residuals.
 
         Raises:
-            UsageError: ``layout`` does not hold as many numbers as ``x`` has.
+            UsageError: ``layout`` does not match the size of ``x``.
         """
         matrices = self._matrices(layout or [Size([x.shape[1]])], x.shape[1])
         width = sum(b * self.rank for _, _, b in matrices)
@@ -97,7 +96,7 @@ class PowerSGD(SyncRule[PowerSGDState]):
     def reduce_gradients(
         self, state: PowerSGDState, gradients: Tensor, exchange: Exchange, signals: Signals
     ) -> tuple[Tensor, PowerSGDState]:
-        """The approximate mean, weighted by samples where their counts are given."""
+        """Return the approximate mean, weighted by sample counts if given."""
         if exchange.workers == 1:
             return gradients, state
         if state.steps < self.warmup_steps:
@@ -109,7 +108,7 @@ class PowerSGD(SyncRule[PowerSGDState]):
         if not self.warm_start:
             factors = self._fresh(factors.shape[1], state.steps, gradients)
         mean, factors = self._mean(full, matrices, factors, exchange, signals)
-        errors = None if state.errors is None else self._left_out(full, mean, matrices)
+        errors = None if state.errors is None else self._residuals(full, mean, matrices)
         return mean.expand_as(gradients), replace(state, factors=factors, errors=errors)
 
     def _mean(
@@ -120,7 +119,7 @@ class PowerSGD(SyncRule[PowerSGDState]):
         exchange: Exchange,
         signals: Signals,
     ) -> tuple[Tensor, Tensor]:
-        """(approximate mean ``[1, d]``, new factors)."""
+        """Return the approximate mean and the new Q factors."""
         rows, rank, weights = full.shape[0], self.rank, signals.counts
         views = [full[:, at : at + a * b].reshape(rows, a, b) for at, a, b in matrices]
         qs = _cut(factors, [(b, rank) for _, _, b in matrices])
@@ -146,8 +145,7 @@ class PowerSGD(SyncRule[PowerSGDState]):
         return mean, factors
 
     @staticmethod
-    def _left_out(full: Tensor, mean: Tensor, matrices: list[list[int]]) -> Tensor:
-        """Gradient less what was sent of it; nothing where it was sent whole."""
+    def _residuals(full: Tensor, mean: Tensor, matrices: list[list[int]]) -> Tensor:
         errors = torch.zeros_like(full)
         for at, a, b in matrices:
             piece = slice(at, at + a * b)
@@ -155,11 +153,10 @@ class PowerSGD(SyncRule[PowerSGDState]):
         return errors
 
     def _matrices(self, layout: Sequence[Size], numbers: int) -> list[list[int]]:
-        """Begin, rows and columns of each parameter that is compressed."""
         if sum(prod(shape) for shape in layout) != numbers:
             raise UsageError(
-                f"layout = {[tuple(shape) for shape in layout]}; the model has {numbers} parameters; give "
-                "the shape of each, in their order"
+                f"The layout {[tuple(shape) for shape in layout]} does not match the model's {numbers} "
+                "parameters. Pass every parameter's shape, in order."
             )
         found: list[list[int]] = []
         at = 0
@@ -178,11 +175,7 @@ class PowerSGD(SyncRule[PowerSGDState]):
 
 
 def orthonormal(columns: Tensor) -> Tensor:
-    """Columns made orthonormal one after the other; a column that adds nothing becomes 0.
-
-    Args:
-        columns: ``[1, a, r]``.
-    """
+    """Apply Gram-Schmidt to the columns of ``[1, a, r]``. Dependent columns become zero."""
     made: list[Tensor] = []
     for index in range(columns.shape[2]):
         column = columns[0, :, index]
@@ -190,20 +183,18 @@ def orthonormal(columns: Tensor) -> Tensor:
         for other in made:
             column = column - other * (other @ column)
         rest = torch.linalg.vector_norm(column)
-        # What is left of a dependent column is rounding; scaled up it would be a random direction.
+        # A dependent column leaves only rounding error, which must not be normalized.
         tiny = rest <= length * columns.shape[1] * torch.finfo(columns.dtype).eps
         made.append(torch.zeros_like(column) if bool(tiny) else column / rest)
     return torch.stack(made, dim=1).unsqueeze(0)
 
 
 def _cut(flat: Tensor, shapes: Sequence[tuple[int, int]]) -> list[Tensor]:
-    """Consecutive pieces of ``[1, m]``, each as ``[1, *shape]``."""
     pieces = flat.split([prod(shape) for shape in shapes], dim=1) if shapes else ()
     return [piece.reshape(1, *shape) for piece, shape in zip(pieces, shapes, strict=True)]
 
 
 def _uncompressed(matrices: list[list[int]], numbers: int) -> list[slice]:
-    """The stretches between the matrices."""
     stretches: list[slice] = []
     at = 0
     for begin, a, b in matrices:

@@ -1,4 +1,4 @@
-"""The pull toward another worker: the arithmetic, and one round of it."""
+"""Pull workers toward their leaders."""
 
 from __future__ import annotations
 
@@ -11,48 +11,35 @@ import torch
 from torch import Tensor
 
 from shoal.scaling.checks import number_in
-from shoal.sync.choice import accepts, choose_in_groups
-from shoal.sync.contract import Event, Exchange, Pull, SyncRule
-from shoal.sync.soundness import finite_rows
+from shoal.sync.base import Event, Exchange, Pull, SyncRule
+from shoal.sync.scoring import accepts_leader, choose_group_leaders, finite_rows
 
 _PIECE = 2**17
-"""Numbers of a piece that stays in a core's cache from one operation to the next."""
+"""Elements per chunk, small enough to stay in a core's cache between operations."""
 
 
-def toward(x: Tensor, target: Tensor, fraction: float, *, exempt: Tensor | None = None) -> Tensor:
-    """x + fraction (target - x): x itself at 0, the target itself at 1, bit for bit.
+def interpolate(
+    x: Tensor, target: Tensor, fraction: float, *, exempt: Tensor | None = None
+) -> Tensor:
+    """Return x + fraction (target - x), exact at fractions 0 and 1.
 
-    Each operation rounds by itself, never fused, so that a row's result does not depend on how many rows
-    are computed together.
-
-    Args:
-        x: ``[rows, d]``.
-        target: ``[rows, d]`` or ``[1, d]``.
-        fraction: in [0, 1].
-        exempt: ``[rows]`` bool, rows that stay.
-
-    Returns:
-        ``[rows, d]``; ``x`` itself at fraction 0, and where all rows stay.
+    Rows in the ``exempt`` mask do not move. If no row moves, the result is ``x`` itself. Operations are
+    never fused, so a row's result does not depend on how many rows are computed together.
     """
     if fraction == 0:
         return x
     if exempt is not None and bool(exempt.all()):
         return x
     moved = target.expand_as(x).clone() if fraction == 1 else (target - x).mul_(fraction).add_(x)
-    if exempt is not None:  # few rows: a copy of each costs less than memory for all anew
+    # Copying the few exempt rows is cheaper than allocating another tensor.
+    if exempt is not None:
         for row in exempt.nonzero().flatten().tolist():
             moved[row] = x[row]
     return moved
 
 
-def move_toward(x: Tensor, target: Tensor, fraction: float) -> None:
-    """Write :func:`toward` over ``x``, to the same bits: one pass over memory, and none that is fresh.
-
-    Args:
-        x: ``[rows, d]``.
-        target: ``[rows, d]``.
-        fraction: in (0, 1].
-    """
+def interpolate_(x: Tensor, target: Tensor, fraction: float) -> None:
+    """Compute :func:`interpolate` in place, with identical bits and one pass over memory."""
     if fraction == 1:
         x.copy_(target)
         return
@@ -64,17 +51,17 @@ def move_toward(x: Tensor, target: Tensor, fraction: float) -> None:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Move:
-    """One broadcast of leaders, and what it did to the local rows.
+class PullResult:
+    """The effect of one leader broadcast on the local rows.
 
-    Args:
-        x: ``[rows, d]`` after the pull.
-        received: ``[rows, d]``, each row's leader.
-        is_leader: ``[rows]`` bool.
-        sources: each rank's leader.
-        fraction: how far followers moved.
-        replaced: local rows whose weights were not finite and are now the leader's.
-        refused: local rows that did not accept their leader.
+    Attributes:
+        x: ``[rows, d]`` weights after the pull.
+        received: ``[rows, d]`` weights of each row's leader.
+        is_leader: ``[rows]`` mask.
+        sources: Each rank's leader.
+        fraction: Part of the distance that followers moved.
+        replaced: Rows that were not finite and copied their leader.
+        refused: Rows that rejected their leader.
     """
 
     x: Tensor
@@ -86,7 +73,7 @@ class Move:
     refused: tuple[int, ...] = ()
 
     def as_pull(self, *, is_repairing: bool) -> Pull:
-        """The rows that moved, and where to; ``is_repairing``: see :class:`~shoal.sync.contract.Pull`."""
+        """Describe the movement for the momentum and statistics policies."""
         stayed = {*self.refused, *self.is_leader.nonzero().flatten().tolist()}
         rows = tuple(row for row in range(len(self.is_leader)) if row not in stayed)
         return Pull(
@@ -98,10 +85,10 @@ class Move:
             is_repairing=is_repairing,
         )
 
-    def events(self, step: int, exchange: Exchange, *, is_held: bool = True) -> list[Event]:
-        """One event for each row that was replaced, if the move was held, or refused its leader."""
+    def events(self, step: int, exchange: Exchange, *, is_applied: bool = True) -> list[Event]:
+        """Report rejections, and also replacements if this pull was applied."""
         found: list[Event] = []
-        replaced = self.replaced if is_held else ()
+        replaced = self.replaced if is_applied else ()
         for kind, rows in (("replaced", replaced), ("refused", self.refused)):
             for row in rows:
                 rank = exchange.ranks[row]
@@ -122,39 +109,32 @@ def follow(
     judge: Callable[[Tensor], Sequence[float]] | None = None,
     sound: Tensor | None = None,
     gives_x: bool = False,
-) -> Move:
-    """Receive one's leader and move toward it.
+) -> PullResult:
+    """Receive each row's leader and move toward it. A non-finite follower copies it instead.
 
-    Args:
-        x: ``[rows, d]``.
-        sources: each rank's leader, for all ranks.
-        fraction: in [0, 1]; at 0 nothing is sent.
-        exchange: the workers.
-        judge: each local row's loss of given weights, on its own data; None: leaders are trusted.
-        sound, gives_x: see :class:`~shoal.sync.contract.Signals`.
-
-    Returns:
-        The move. A follower whose weights are not finite takes the leader's whole.
+    At fraction 0 nothing is sent. The keyword arguments are those of :class:`~shoal.sync.base.Signals`.
     """
     sources = tuple(sources)
     is_leader = torch.tensor([sources[rank] == rank for rank in exchange.ranks])
     if fraction == 0:
-        return Move(x=x, received=x, is_leader=is_leader, sources=sources, fraction=0.0)
+        return PullResult(x=x, received=x, is_leader=is_leader, sources=sources, fraction=0.0)
     received = exchange.from_workers(x, sources)
-    is_sound = (finite_rows(x) if sound is None else sound).cpu()
+    is_finite = (finite_rows(x) if sound is None else sound).cpu()
     accepted = ~is_leader
     if judge is not None:
-        verdicts = [accepts(z, own) for z, own in zip(judge(received), judge(x), strict=True)]
+        verdicts = [
+            accepts_leader(z, own) for z, own in zip(judge(received), judge(x), strict=True)
+        ]
         accepted = accepted & torch.tensor(verdicts)
-    is_replaced = accepted & ~is_sound
-    if gives_x and bool(accepted.all() and is_sound.all()):
-        move_toward(x, received, fraction)
+    is_replaced = accepted & ~is_finite
+    if gives_x and bool(accepted.all() and is_finite.all()):
+        interpolate_(x, received, fraction)
         moved = x
     else:
-        moved = toward(x, received, fraction, exempt=~accepted)
+        moved = interpolate(x, received, fraction, exempt=~accepted)
     if bool(is_replaced.any()):
         moved = torch.where(is_replaced.to(x.device).unsqueeze(1), received, moved)
-    return Move(
+    return PullResult(
         x=moved,
         received=received,
         is_leader=is_leader,
@@ -176,28 +156,21 @@ def follow_accepted(
     judge: Callable[[Tensor], Sequence[float]] | None,
     sound: Tensor | None = None,
     gives_x: bool = False,
-) -> tuple[list[Move], list[float]]:
-    """Follow the best of one's group; where followers judge, the best whom most of them let pull them.
+) -> tuple[list[PullResult], list[float]]:
+    """Follow each group's best worker, skipping leaders that most followers reject.
 
-    A leader that most of its followers refuse may have reported another loss than its own. Its score is
-    struck and the next best is received, all workers together, for one broadcast more.
-
-    Args:
-        x, fraction, exchange, judge, sound, gives_x: see :func:`follow`; where followers judge, x is kept.
-        scores: losses by rank.
-        group_of: the group of each rank.
-        step: optimizer steps made, for the error.
+    A rejected leader may have misreported its loss. Each retry costs another broadcast. If all candidates
+    are rejected, the one with the fewest rejections leads.
 
     Returns:
-        The moves that were tried, of which the last one counts, and the scores that chose it: those of
-        refused leaders are not numbers. If all were refused, the one that the fewest refuse counts.
+        The pulls tried, of which the last applies, and the scores with NaN for rejected leaders.
 
     Raises:
-        DivergedError: no score is finite.
+        DivergedError: No score is finite.
     """
-    left, tried = list(scores), list[tuple[int, Move, list[float]]]()
+    left, tried = list(scores), list[tuple[int, PullResult, list[float]]]()
     while not tried or any(map(isfinite, left)):
-        sources = choose_in_groups(left, group_of, step=step)
+        sources = choose_group_leaders(left, group_of, step=step)
         move = follow(
             x,
             sources,
@@ -221,8 +194,7 @@ def follow_accepted(
     return [move for _, move, _ in tried], tried[-1][2]
 
 
-def _votes(move: Move, exchange: Exchange) -> list[int]:
-    """For every rank 1 if it has refused its leader, else 0."""
+def _votes(move: PullResult, exchange: Exchange) -> list[int]:
     votes = torch.zeros((len(exchange.ranks), exchange.workers), dtype=torch.int64)
     for row in move.refused:
         votes[row, exchange.ranks[row]] = 1
@@ -230,7 +202,6 @@ def _votes(move: Move, exchange: Exchange) -> list[int]:
 
 
 def _is_refused(leader: int, sources: Sequence[int], refuses: Sequence[int]) -> bool:
-    """Whether more than half of a leader's followers refuse it."""
     followers = [r for r, source in enumerate(sources) if source == leader and r != leader]
     return 2 * sum(refuses[rank] for rank in followers) > len(followers)
 
@@ -241,12 +212,7 @@ def _rows(mask: Tensor) -> tuple[int, ...]:
 
 @dataclass(frozen=True, kw_only=True)
 class PullScalings:
-    """One pull in both scalings.
-
-    Args:
-        fraction: part of the way to the leader per round, what the leader rule is given.
-        penalty_weight: lambda of the objective (lambda / 2) |x - z|^2, as in the theorems: fraction / lr.
-    """
+    """A pull as a fraction per round, and as lambda in the penalty (lambda / 2) |x - z|^2."""
 
     fraction: float
     penalty_weight: float
@@ -256,18 +222,14 @@ class PullScalings:
 
 
 def pull_scalings(pull: float, lr: float) -> PullScalings:
-    """A pull as a fraction and as a penalty weight.
-
-    Args:
-        pull: fraction, in [0, 1].
-        lr: learning rate in force, > 0.
+    """Convert a pull fraction in [0, 1] to a penalty weight at a positive learning rate.
 
     Raises:
-        UsageError: a number outside its range.
+        UsageError: An argument is out of range.
 
-    Source: notes on Teng et al. 2019, 1.2: x - eta (g + lambda (x - z)) moves by the fraction eta lambda. A
-        pull after the step, as in their algorithm, comes to rest as one of pull / (lr (1 - pull)) would:
-        the same for a small pull.
+    Source: In Teng et al. 2019, x - eta (g + lambda (x - z)) moves by the fraction eta lambda. A pull
+        applied after the step has the fixed point of lambda = pull / (lr (1 - pull)), which agrees for
+        small pulls.
 
     Example:
         >>> print(pull_scalings(0.1, lr=0.05))
@@ -279,11 +241,6 @@ def pull_scalings(pull: float, lr: float) -> PullScalings:
 
 
 def scalings_of(rule: SyncRule[Any], lr: float) -> dict[str, PullScalings]:
-    """Every pull of a sync rule toward leaders, by its name; the global one where there are groups.
-
-    Args:
-        rule: any rule; one without pulls has none.
-        lr: learning rate in force; at 0 there is no penalty weight, and nothing is given.
-    """
+    """Convert each pull that the rule declares. The result is empty when ``lr`` is 0."""
     pulls = rule.capabilities.pulls
     return {name: pull_scalings(float(pull), lr) for name, pull in pulls.items() if lr > 0}

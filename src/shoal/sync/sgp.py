@@ -9,19 +9,13 @@ import torch
 from torch import Size, Tensor
 
 from shoal.scaling.checks import whole_number
-from shoal.sync.contract import Exchange, Outcome, Signals, SyncRule
+from shoal.sync.base import Exchange, Outcome, Signals, SyncRule
 from shoal.sync.states import BESIDE_WEIGHTS, PER_ROW, PER_ROW_FROM_ZERO, Counters
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SGPState(Counters):
-    """What push-sum remembers.
-
-    Args:
-        rounds: exchanges so far.
-        surplus: ``[rows, 1]``, the push-sum weight w, less 1.
-        mixed: ``[rows, d]``, the weights after the last exchange.
-    """
+    """Push-sum state: the ``[rows, 1]`` weight w minus 1, and the weights after the last round."""
 
     rounds: int = 0
     surplus: Tensor = field(metadata=PER_ROW_FROM_ZERO | BESIDE_WEIGHTS)
@@ -30,30 +24,27 @@ class SGPState(Counters):
 
 @dataclass(frozen=True, kw_only=True)
 class SGP(SyncRule[SGPState]):
-    """After the step, every worker keeps a share of its weights and pushes shares to ``peers`` others.
+    """After each step, keep a share of the weights and push equal shares to ``peers`` others.
 
-    Use it where no collective is wanted: each worker sends to few others, whatever their number. Workers agree
-    in the limit, not exactly. It is the synchronous algorithm of the paper: in real processes an exchange is
-    held in a meeting, so everybody waits for the slowest, and a message that is lost costs the exchange; in
-    the simulator it costs that message only.
+    Use it to avoid collectives: a worker's traffic does not grow with the fleet. Workers agree only in
+    the limit. This is the synchronous algorithm, so real workers wait for the slowest and a lost message
+    fails the whole exchange. The simulator drops only that message.
 
-    Trained is z = y / w, with y the pushed sum and w its weight. A step moves y by as much as z; then, with
-    c = 1 / (peers + 1)::
+    The model is z = y / w, for pushed sum y and weight w. A step moves y as far as z. Then::
 
-        y_i <- c (y_i + sum over senders of y);   w_i likewise;   z_i = y_i / w_i
+        y_i <- (y_i + sum of the senders' y) / (peers + 1);   w_i likewise;   z_i = y_i / w_i
 
-    In exchange k, rank i sends to i + 2^(k + j), j < peers, with exponents modulo ceil(log2 p) and ranks
+    In round k, rank i sends to i + 2^(k + j) for j < peers, with exponents modulo ceil(log2 p) and ranks
     modulo p.
 
     Args:
-        sync_every: optimizer steps between exchanges, >= 1.
-        peers: to how many each worker sends, >= 1; at most ceil(log2 p) of them differ and are used.
+        sync_every: Optimizer steps between rounds, >= 1.
+        peers: Recipients per worker, >= 1, capped at ceil(log2 p).
 
     Raises:
-        UsageError: an argument outside its range.
+        UsageError: An argument is out of range.
 
-    Source: Assran et al. 2019 (SGP), as in section 5 of the notes on Teng et al. 2019: every step, one
-        peer, exponential graph.
+    Source: Assran et al. 2019, with the exponential graph.
 
     Example:
         >>> from shoal.sync.stacked import Stacked
@@ -66,7 +57,7 @@ class SGP(SyncRule[SGPState]):
     peers: int = 1
 
     name = "sgp"
-    alone = "plain SGD: there is nobody to push to"
+    alone = "plain SGD: there are no peers"
     state_type = SGPState
 
     def __post_init__(self) -> None:
@@ -79,11 +70,11 @@ class SGP(SyncRule[SGPState]):
         return self.sync_every
 
     def init(self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None) -> SGPState:
-        """Weight 1 each."""
+        """Start every push-sum weight at 1."""
         return SGPState(surplus=torch.zeros_like(x[:, :1]), mixed=x.clone())
 
     def offsets(self, workers: int, exchange: int) -> list[int]:
-        """How far along the ranks each message of that exchange goes.
+        """Return the rank offsets of the recipients in round number ``exchange``.
 
         Example:
             >>> [SGP().offsets(8, k) for k in range(4)], SGP(peers=2).offsets(5, 2)
@@ -95,7 +86,7 @@ class SGP(SyncRule[SGPState]):
     def exchange_round(
         self, state: SGPState, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[SGPState]:
-        """Push shares of y and w, add what came in, and divide."""
+        """Push shares of y and w, add those received, and divide."""
         state = replace(state, since=0, rounds=state.rounds + 1)
         workers = exchange.workers
         if workers == 1:

@@ -9,8 +9,7 @@ import torch
 from torch import Size, Tensor
 
 from shoal.scaling.checks import number_in, whole_number
-from shoal.sync.checks import mean_statistics_policy, momentum_policy
-from shoal.sync.contract import (
+from shoal.sync.base import (
     CenterPlace,
     Exchange,
     MomentumPolicy,
@@ -20,17 +19,13 @@ from shoal.sync.contract import (
     StatisticsPolicy,
     SyncRule,
 )
+from shoal.sync.checks import check_mean_statistics_policy, check_momentum_policy
 from shoal.sync.states import Counters
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SlowMoState(Counters):
-    """What SlowMo remembers.
-
-    Args:
-        previous: ``[1, d]``, everybody's weights after the last round.
-        slow: ``[1, d]``, u, the slow momentum in units of a gradient.
-    """
+    """The ``[1, d]`` weights after the last round, and the slow momentum u in gradient units."""
 
     previous: Tensor
     slow: Tensor
@@ -38,28 +33,27 @@ class SlowMoState(Counters):
 
 @dataclass(frozen=True, kw_only=True)
 class SlowMo(SyncRule[SlowMoState]):
-    """Average every ``sync_every`` steps, and treat what the average moved as a gradient with momentum.
+    """Average every ``sync_every`` steps, and treat the mean update as a gradient with momentum.
 
-    Use it where local SGD loses accuracy at long periods. Like every average it is spoiled by one bad worker.
-
-    With x_0 the weights after the last round, gamma the learning rate now, beta -> ``slow_momentum`` and
-    alpha -> ``slow_lr``::
+    Use it when local SGD loses accuracy at long periods. One bad worker corrupts the average. With
+    weights x_0 after the last round and current learning rate gamma::
 
         u <- beta u + (x_0 - mean x) / gamma;     x <- x_0 - alpha gamma u
 
     Args:
-        sync_every: optimizer steps between rounds, >= 1.
-        slow_momentum: beta, in [0, 1). By published experience 0 below 4 nodes, 0.2 at 4, 0.5 at 8, 0.6
+        sync_every: Optimizer steps between rounds, >= 1.
+        slow_momentum: beta, in [0, 1). Published values are 0 below 4 nodes, 0.2 at 4, 0.5 at 8 and 0.6
             at 16.
         slow_lr: alpha, > 0.
-        momentum_policy: of each worker's own momentum: ``"keep"``, ``"reset"``, or ``"interpolate"``: the mean.
-        statistics_policy: of BatchNorm: each its ``"own"``, the ``"mean"``, or ``"recompute"``.
+        momentum_policy: ``"keep"``, ``"reset"`` or ``"interpolate"`` (average) the inner momentum.
+        statistics_policy: ``"own"``, ``"mean"`` or ``"recompute"``, for BatchNorm statistics.
 
     Raises:
-        UsageError: an argument outside its range.
+        UsageError: An argument is out of range.
 
-    Source: SlowMo in section 5 of the notes on Teng et al. 2019: beta 0.5, alpha 1, tau 48.
-    Deviates: where the learning rate is 0 the slow momentum stays as it is, instead of becoming infinite.
+    Source: SlowMo (Wang et al. 2020).
+
+    Deviates: At learning rate 0, the slow momentum stays unchanged instead of becoming infinite.
 
     Example:
         >>> from shoal.sync.stacked import Stacked
@@ -89,8 +83,8 @@ class SlowMo(SyncRule[SlowMoState]):
         whole_number("SlowMo", "sync_every", self.sync_every, at_least=1)
         number_in("SlowMo", "slow_momentum", self.slow_momentum, low=0, high=1 - 1e-9)
         number_in("SlowMo", "slow_lr", self.slow_lr, low=0, high=float("inf"), open_low=True)
-        momentum_policy("SlowMo", self.momentum_policy)
-        mean_statistics_policy("SlowMo", self.statistics_policy)
+        check_momentum_policy("SlowMo", self.momentum_policy)
+        check_mean_statistics_policy("SlowMo", self.statistics_policy)
 
     @property
     def period(self) -> int:
@@ -99,28 +93,28 @@ class SlowMo(SyncRule[SlowMoState]):
 
     @property
     def center_at(self) -> CenterPlace:
-        """Every worker has it."""
+        """Every worker holds the center."""
         return "state"
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> SlowMoState:
-        """No momentum, at the mean of the starting weights."""
+        """Start at the mean of the initial weights, with zero momentum."""
         start = exchange.mean(x).clone()
         return SlowMoState(previous=start, slow=torch.zeros_like(start))
 
     def center(self, state: SlowMoState) -> Tensor:
-        """Everybody's weights after the last round."""
+        """Return the weights after the last round."""
         return state.previous
 
     def exchange_round(
         self, state: SlowMoState, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[SlowMoState]:
-        """The mean, as a slow gradient."""
+        """Average the weights and take the slow momentum step."""
         moved = state.previous - exchange.mean(x)
         slow = state.slow
-        carried = slow * (self.slow_momentum * signals.lr)
-        new = state.previous - (carried + moved) * self.slow_lr
+        momentum = slow * (self.slow_momentum * signals.lr)
+        new = state.previous - (momentum + moved) * self.slow_lr
         if signals.lr > 0:
             slow = slow * self.slow_momentum + moved / signals.lr
         rows = tuple(range(x.shape[0]))

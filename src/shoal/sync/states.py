@@ -1,4 +1,4 @@
-"""States of sync rules: how they are counted, written, read back, and follow a change of workers."""
+"""Count, serialize and rearrange the states of sync rules."""
 
 from __future__ import annotations
 
@@ -23,12 +23,7 @@ FORMAT = 1
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Counters:
-    """The part that every state has.
-
-    Args:
-        steps: optimizer steps made.
-        since: of them, since the last round (or since rounds began).
-    """
+    """Base class of rule states: total optimizer ``steps``, and steps ``since`` the last round."""
 
     steps: int = 0
     since: int = 0
@@ -38,30 +33,25 @@ CountersT = TypeVar("CountersT", bound=Counters)
 
 
 def counted(state: CountersT) -> CountersT:
-    """The state after one more optimizer step."""
+    """Return the state after one more optimizer step."""
     return replace(state, steps=state.steps + 1, since=state.since + 1)
 
 
 PER_ROW = {"rows": "copy"}
-"""Metadata of a field with one entry per local row; a worker that joins begins with its donor's."""
+"""Field metadata: one entry per local row. A joiner copies its donor's."""
 
 PER_ROW_FROM_ZERO = {"rows": "zero"}
-"""The same; a worker that joins begins with zero."""
+"""Field metadata: one entry per local row. A joiner starts from zero."""
 
 BESIDE_WEIGHTS = {"lies": "beside weights"}
-"""Metadata of a field that is not of the weights' size, and is computed with them: on their device."""
+"""Field metadata: keep this tensor on the weights' device although its size differs."""
 
 
 def reseat(state: DataclassT, rows: Sequence[int], *, joined: Collection[int] = ()) -> DataclassT:
-    """The state after workers have come, gone or changed places.
+    """Rearrange the per-row fields of a state after a membership change.
 
-    Args:
-        state: of the old rows.
-        rows: for each new row the old row it continues, or, for a newcomer, whose state it takes over.
-        joined: which of the new rows are newcomers.
-
-    Returns:
-        A state with ``len(rows)`` rows; what all workers share is unchanged.
+    New row i takes old row ``rows[i]``, which is the donor for the new rows listed in ``joined``. Shared
+    fields are unchanged.
 
     Example:
         >>> from shoal.sync.lookahead import LookaheadState
@@ -84,12 +74,7 @@ def reseat(state: DataclassT, rows: Sequence[int], *, joined: Collection[int] = 
 
 
 def to_values(state: DataclassInstance, *, rule: str) -> dict[str, StateValue]:
-    """The fields of a state as tensors and plain numbers; tensors are copies.
-
-    Args:
-        state: a dataclass of tensors, numbers and None.
-        rule: name of the rule it belongs to.
-    """
+    """Copy a state's fields into a dictionary."""
     values: dict[str, StateValue] = {"format": FORMAT, "rule": rule}
     for entry in fields(state):
         value = getattr(state, entry.name)
@@ -100,32 +85,27 @@ def to_values(state: DataclassInstance, *, rule: str) -> dict[str, StateValue]:
 def from_values(
     kind: type[DataclassT], values: Mapping[str, StateValue], *, rule: str
 ) -> DataclassT:
-    """The inverse of :func:`to_values`, bit for bit; tensors are copied again.
-
-    Args:
-        kind: the state's dataclass.
-        values: what :func:`to_values` gave.
-        rule: name of the rule that reads it.
+    """Rebuild a state from the result of :func:`to_values`, copying its tensors.
 
     Raises:
-        UsageError: the format, the rule or the names of the values differ.
+        UsageError: The format, rule or field names differ.
     """
     if values.get("format") != FORMAT:
         raise UsageError(
-            f"sync state format = {values.get('format')!r}; this version reads {FORMAT}; resume with the "
-            "version of shoal that wrote it"
+            f"The sync state has format {values.get('format')!r}, but this version reads {FORMAT}. "
+            "Resume with the version of shoal that wrote it."
         )
     if values.get("rule") != rule:
         raise UsageError(
-            f"sync state of the rule {values.get('rule')!r}; this run uses {rule!r}; resume with the rule "
-            "the run was started with (argument sync)"
+            f"The sync state belongs to the rule {values.get('rule')!r}, but this run uses "
+            f"{rule!r}. Pass the original rule as sync=."
         )
     expected = {entry.name for entry in fields(kind)}
     found = set(values) - {"format", "rule"}
     if found != expected:
         raise UsageError(
-            f"sync state = {sorted(found)}; the rule {rule!r} keeps {sorted(expected)}; resume from a "
-            "checkpoint that this version wrote"
+            f"The sync state has the fields {sorted(found)}, but the rule {rule!r} expects "
+            f"{sorted(expected)}. Resume with the version of the rule that wrote it."
         )
     return kind(
         **{

@@ -1,16 +1,14 @@
-"""What travels: a record of every transfer that a rule asked for, and its exact payload by class of link.
+"""Record the transfers that a rule requests, and count their payload by link class.
 
-Payload with p workers and messages of N bytes:
+With p workers and messages of N bytes::
 
-    scores      p (p - 1) m      every worker's m bytes to every other one
-    broadcast   (p - 1) N        a chain through those who listen, node by node
-    mean        2 (p - 1) N      a ring: reduce-scatter and all-gather, node by node; largest likewise
-    fetch, push N                between a worker and the server
-    send        N                from each worker to one other
+    scores        p (p - 1) N    all-gather
+    broadcast     (p - 1) N      chain through the receivers, node by node
+    mean, largest 2 (p - 1) N    ring all-reduce, node by node
+    fetch, push   N              between a worker and the parameter server
+    send          N              point to point
 
-The seconds that these take are priced elsewhere, from the same records.
-
-Source: Teng et al. 2019 as costed in section 5 of the notes; the score message is the paper's.
+The simulator computes transfer times from the same records.
 """
 
 from __future__ import annotations
@@ -25,21 +23,21 @@ TransferKind = Literal["scores", "broadcast", "mean", "largest", "fetch", "push"
 LinkClass = Literal["intra", "inter"]
 
 SERVER = -1
-"""The server's place among the workers: on a node of its own."""
+"""Worker number of the parameter server, which counts as a separate node."""
 
 SCORE_BYTES = 12
-"""A score message: three numbers of 4 bytes in the paper; here a rank of 4 bytes and a score of 8."""
+"""Size of a score message, as in Teng et al. 2019: here a 4-byte rank and an 8-byte score."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Transfer:
-    """One collective, or one message.
+class TransferRecord:
+    """One collective or message.
 
-    Args:
-        kind: what it is.
-        workers: who takes part, by number in the run; of a message its sender and its receiver.
-        size: bytes of one message.
-        source: who has what is broadcast.
+    Attributes:
+        kind: The operation.
+        workers: The participants' worker numbers, or (sender, receiver) for a message.
+        size: Bytes per message.
+        source: The root of a broadcast.
     """
 
     kind: TransferKind
@@ -52,13 +50,8 @@ Hop = tuple[int, int, int]
 """(from, to, bytes)"""
 
 
-def hops(transfer: Transfer, nodes: dict[int, int]) -> list[Hop]:
-    """The messages of a transfer, one by one.
-
-    Args:
-        transfer: the transfer.
-        nodes: the node of each worker.
-    """
+def hops(transfer: TransferRecord, nodes: dict[int, int]) -> list[Hop]:
+    """Expand a transfer into point-to-point messages, given each worker's node."""
     size, everyone = transfer.size, transfer.workers
     if transfer.kind in ("fetch", "push", "send"):
         source, target = everyone
@@ -67,27 +60,21 @@ def hops(transfer: Transfer, nodes: dict[int, int]) -> list[Hop]:
         return [(a, b, size) for a in everyone for b in everyone if a != b]
     if transfer.kind == "broadcast":
         assert transfer.source is not None
-        line = node_by_node(everyone, nodes, first=transfer.source)
+        line = order_by_node(everyone, nodes, first=transfer.source)
         return [(a, b, size) for a, b in pairwise(line)]
-    return _ring(node_by_node(everyone, nodes), size)
+    return _ring(order_by_node(everyone, nodes), size)
 
 
-def node_by_node(
+def order_by_node(
     workers: Sequence[int], nodes: dict[int, int], first: int | None = None
 ) -> list[int]:
-    """The order in which a transfer visits workers, so that it enters each node once.
-
-    Args:
-        workers: who takes part.
-        nodes: the node of each worker.
-        first: who has what is sent; its node comes first.
-    """
+    """Order workers so that a chain starting at ``first`` enters each node once."""
     home = None if first is None else nodes[first]
     return sorted(workers, key=lambda w: (nodes[w] != home, nodes[w], w != first, w))
 
 
 def _ring(line: list[int], size: int) -> list[Hop]:
-    """Around the ring each piece is sent 2 (p - 1) times; a worker sends all but two of them twice."""
+    """In a ring all-reduce, a worker sends two chunks once and all others twice."""
     count = len(line)
     if count < 2:
         return []
@@ -103,16 +90,11 @@ def _ring(line: list[int], size: int) -> list[Hop]:
     ]
 
 
-def link_bytes(transfer: Transfer, nodes: dict[int, int]) -> dict[LinkClass, int]:
-    """The bytes of a transfer by class of link: the sum over :func:`hops`.
-
-    Args:
-        transfer: the transfer.
-        nodes: the node of each worker.
-    """
+def link_bytes(transfer: TransferRecord, nodes: dict[int, int]) -> dict[LinkClass, int]:
+    """Sum a transfer's hops by link class."""
     counted: dict[LinkClass, int] = {"intra": 0, "inter": 0}
     if transfer.kind == "scores":
-        # All pairs, of which hundreds of workers have too many to list in every round.
+        # Count the pairs instead of listing them, which is too slow for hundreds of workers.
         workers = len(transfer.workers)
         sizes = Counter(nodes[worker] for worker in transfer.workers)
         inside = sum(count * (count - 1) for count in sizes.values())
@@ -126,22 +108,17 @@ def link_bytes(transfer: Transfer, nodes: dict[int, int]) -> dict[LinkClass, int
 
 
 @dataclass(kw_only=True)
-class Traffic:
-    """Every transfer so far, and its bytes.
-
-    Args:
-        nodes: the node of each worker.
-        is_listed: whether transfers are kept until somebody takes them; else only their bytes are counted.
-    """
+class TrafficLog:
+    """Byte counts of all transfers. With ``is_listed``, records are kept until :meth:`take`."""
 
     nodes: dict[int, int]
     is_listed: bool = True
-    transfers: list[Transfer] = field(default_factory=list[Transfer])
+    transfers: list[TransferRecord] = field(default_factory=list[TransferRecord])
     payload_bytes: dict[LinkClass, int] = field(default_factory=lambda: {"intra": 0, "inter": 0})
     sent_bytes: dict[TransferKind, int] = field(default_factory=dict[TransferKind, int])
 
-    def add(self, transfer: Transfer) -> None:
-        """Note a transfer and count its messages."""
+    def add(self, transfer: TransferRecord) -> None:
+        """Record a transfer."""
         if self.is_listed:
             self.transfers.append(transfer)
         for link, size in link_bytes(transfer, self.nodes).items():
@@ -149,10 +126,10 @@ class Traffic:
             self.sent_bytes[transfer.kind] = self.sent_bytes.get(transfer.kind, 0) + size
 
     def total_bytes(self) -> int:
-        """Payload of all transfers, all links together."""
+        """Return the payload over all links."""
         return sum(self.payload_bytes.values())
 
-    def take(self) -> list[Transfer]:
-        """The transfers noted since the last call; their bytes stay counted."""
+    def take(self) -> list[TransferRecord]:
+        """Remove and return the kept records. The byte counts are unchanged."""
         taken, self.transfers = self.transfers, []
         return taken

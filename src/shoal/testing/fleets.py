@@ -26,7 +26,7 @@ from torch import Tensor, nn
 import shoal
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.sync.contract import SyncRule
+from shoal.sync.base import SyncRule
 from shoal.testing.links import Board, BoardLink
 from shoal.testing.processes import Herd
 from shoal.testing.sync_processes import coordinate

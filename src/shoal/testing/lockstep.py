@@ -53,7 +53,7 @@ class OneRow:
         self.group_of = meeting.stacked.group_of
 
     def mean(self, x: Tensor, *, weights: Tensor | None = None) -> Tensor:
-        """See :class:`~shoal.sync.contract.Exchange`."""
+        """See :class:`~shoal.sync.base.Exchange`."""
 
         def of_all(given: list[tuple[Tensor, Tensor | None]]) -> Tensor:
             shares = [share for _, share in given if share is not None]
@@ -65,38 +65,38 @@ class OneRow:
         return self._together((x, weights), of_all)
 
     def largest(self, x: Tensor) -> Tensor:
-        """See :class:`~shoal.sync.contract.Exchange`."""
+        """See :class:`~shoal.sync.base.Exchange`."""
         return self._together(x, lambda given: self._meeting.stacked.largest(torch.cat(given)))
 
     def scores(self, own: Sequence[float]) -> list[float]:
-        """See :class:`~shoal.sync.contract.Exchange`."""
+        """See :class:`~shoal.sync.base.Exchange`."""
         (score,) = own
         return self._together(score, self._meeting.stacked.scores)
 
     def from_workers(self, x: Tensor, sources: Sequence[int]) -> Tensor:
-        """See :class:`~shoal.sync.contract.Exchange`."""
+        """See :class:`~shoal.sync.base.Exchange`."""
         rows = self._together(
             x, lambda given: self._meeting.stacked.from_workers(torch.cat(given), sources)
         )
         return rows[self._rank : self._rank + 1]
 
     def send(self, x: Tensor, targets: Sequence[int]) -> Tensor:
-        """See :class:`~shoal.sync.contract.Exchange`."""
+        """See :class:`~shoal.sync.base.Exchange`."""
         rows = self._together(
             x, lambda given: self._meeting.stacked.send(torch.cat(given), targets)
         )
         return rows[self._rank : self._rank + 1]
 
     def place(self, value: Tensor) -> None:
-        """See :class:`~shoal.sync.contract.Exchange`."""
+        """See :class:`~shoal.sync.base.Exchange`."""
         self._together(value, lambda given: self._meeting.stacked.place(given[0]))
 
     def fetch(self, row: int) -> Tensor:
-        """See :class:`~shoal.sync.contract.Exchange`; waits for its turn among the ranks."""
+        """See :class:`~shoal.sync.base.Exchange`; waits for its turn among the ranks."""
         return self._in_turn("fetch", lambda: self._meeting.stacked.fetch(self._rank))
 
     def push(self, row: int, change: Tensor) -> None:
-        """See :class:`~shoal.sync.contract.Exchange`; waits for its turn among the ranks."""
+        """See :class:`~shoal.sync.base.Exchange`; waits for its turn among the ranks."""
         self._in_turn("push", lambda: self._meeting.stacked.push(self._rank, change))
 
     def _together(self, given: object, compute: Callable[[Any], T]) -> T:

@@ -7,7 +7,7 @@
         check_rule(MyRule(sync_every=4), workers=workers)
 
 It trains small quadratics under the rule, with plain SGD, and holds the rule to the contract in
-``shoal.sync.contract``. Each check is also callable on its own. A rule is checked at a period of a few steps:
+``shoal.sync.base``. Each check is also callable on its own. A rule is checked at a period of a few steps:
 give it a short one.
 """
 
@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from shoal.errors import UsageError
-from shoal.sync.contract import Exchange, SyncRule
+from shoal.sync.base import Exchange, SyncRule
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import reseat
 from shoal.testing.lockstep import in_lockstep

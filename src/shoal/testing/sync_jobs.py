@@ -8,7 +8,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from shoal.sync.contract import Signals, SyncRule
+from shoal.sync.base import Signals, SyncRule
 from shoal.testing.sync import span
 from shoal.testing.sync_task import LR, Task
 

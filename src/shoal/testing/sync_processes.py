@@ -34,9 +34,9 @@ from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.rounds.parameter_server import ServerSeat
 from shoal.fleet.rounds.transport import Carrier
-from shoal.sync.contract import Exchange, Outcome, SyncRule
+from shoal.sync.base import Exchange, Outcome, SyncRule
 from shoal.sync.stacked import Stacked
-from shoal.sync.traffic import Traffic
+from shoal.sync.traffic import TrafficLog
 from shoal.testing import processes
 from shoal.testing.links import Board, BoardLink
 from shoal.testing.processes import Child, ChildFailed, Herd
@@ -82,7 +82,7 @@ class _Worker:
         self._world, self._carrier = world, carrier
         self._holder = Holder()
         world.attach(self._holder)
-        self._seat, self._traffic = ServerSeat(), Traffic(nodes={})
+        self._seat, self._traffic = ServerSeat(), TrafficLog(nodes={})
 
     def begin(self) -> None:
         """Come together for the first time: nobody goes on before all have the common state."""
@@ -98,7 +98,7 @@ class _Worker:
 
     def run(self, job: Job) -> dict[str, Any]:
         """The weights after every step, and what has travelled."""
-        self._seat, self._traffic = ServerSeat(), Traffic(nodes={})
+        self._seat, self._traffic = ServerSeat(), TrafficLog(nodes={})
         exchange = self._meet(None)
         task = job.task(exchange.workers)
         x = task.start(exchange.workers)[list(exchange.ranks)]

@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar
 import torch
 from torch import Size, Tensor
 
-from shoal.sync.contract import Event, Exchange, Outcome, Signals, SyncRule
+from shoal.sync.base import Event, Exchange, Outcome, Signals, SyncRule
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import Counters
 

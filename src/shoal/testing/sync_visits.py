@@ -29,8 +29,8 @@ from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.rounds.parameter_server_client import Visitor
 from shoal.fleet.step.norm import RunningStatistics
-from shoal.sync.apart import Apart, visit
-from shoal.sync.contract import SyncRule
+from shoal.sync.asynchronous import AsyncExchange, sync_with_server
+from shoal.sync.base import SyncRule
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import reseat
 from shoal.testing.links import BoardLink
@@ -163,7 +163,7 @@ class _Past:
             self._grown.notify_all()
 
 
-class _Again(Apart):
+class _Again(AsyncExchange):
     """The exchange of one worker whose visits come when they came before."""
 
     def __init__(self, rank: int, workers: int, past: _Past, times: tuple[int, int]) -> None:
@@ -245,7 +245,7 @@ def _live_again(
         state = rule.observe(state, signals)
         if rule.is_due(state):
             exchange = _Again(rank, len(parts), past, next(visits))
-            outcome = visit(rule, state, x, exchange, signals)
+            outcome = sync_with_server(rule, state, x, exchange, signals)
         else:
             outcome = rule.rest(state, x, Stacked(1))
         x, state = outcome.x, outcome.state

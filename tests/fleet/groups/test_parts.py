@@ -33,7 +33,7 @@ from shoal.fleet.rounds.flat import (
     SnapshotWeights,
 )
 from shoal.fleet.step.norm import RunningStatistics
-from shoal.sync.traffic import Transfer
+from shoal.sync.traffic import TransferRecord
 
 # -- the data -------------------------------------------------------------------------------------------
 
@@ -190,7 +190,7 @@ def test_all_members_count_what_one_of_them_has_sent_in_a_round() -> None:
         own = one.aside(flat=one.flat, beside=one.beside, world=SingleWorld(), carrier=one.carrier)
         own.traffic.nodes.update({0: 0, 1: 0, 2: 1})
         before = one.traffic.total_bytes()
-        own.traffic.add(Transfer(kind="broadcast", workers=(0, 1, 2), size=100, source=0))
+        own.traffic.add(TransferRecord(kind="broadcast", workers=(0, 1, 2), size=100, source=0))
         assert one.traffic.total_bytes() == before  # it may be lost with the round
         for each in (one, other):
             each.load_state_dict(unpacked(packed(own.state_dict())))

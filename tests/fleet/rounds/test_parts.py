@@ -44,8 +44,8 @@ from shoal.sync import (
     Stacked,
     SyncRule,
 )
-from shoal.sync.policies import Carried, merge_momentum
-from shoal.sync.traffic import Traffic
+from shoal.sync.policies import AuxiliaryState, merge_momentum
+from shoal.sync.traffic import TrafficLog
 
 # -- numbers of workers -------------------------------------------------------------------------------
 
@@ -73,7 +73,7 @@ def test_a_leaders_weights_enter_each_host_once() -> None:
             return row
 
     for rank in range(5):
-        world, traffic = SingleWorld(), Traffic(nodes={})
+        world, traffic = SingleWorld(), TrafficLog(nodes={})
         exchange = FleetExchange(
             world,
             Meeting(Membership(names=names, ranks=(rank,), token="t"), notes),
@@ -252,7 +252,7 @@ def test_momentum_and_statistics_are_carried_as_rows() -> None:
     moved = optimizer.state[model[0].weight]["exp_avg"].clone()
     mean, count = model[1].running_mean.clone(), model[1].num_batches_tracked.clone()
     beside.take(
-        Carried(
+        AuxiliaryState(
             momentum={name: value * 2 for name, value in carried.momentum.items()},
             statistics={name: value + 1 for name, value in carried.statistics.items()},
             slow_momentum={"0.exp_avg": torch.ones(1)},

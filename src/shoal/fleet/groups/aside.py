@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from torch import Tensor
 
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.sync.policies import Carried
+from shoal.sync.policies import AuxiliaryState
 
 
 class HeldWeights(FlatWeights):
@@ -54,18 +54,18 @@ class HeldBeside(AuxiliaryStateView):
 
     def __init__(self, beside: AuxiliaryStateView) -> None:
         self._real = beside
-        self.after: Carried | None = None
+        self.after: AuxiliaryState | None = None
 
     @property
     def has_norm(self) -> bool:
         """As the worker's own."""
         return self._real.has_norm
 
-    def carried(self) -> Carried:
+    def carried(self) -> AuxiliaryState:
         """What there is, or what a round has made of it."""
         return self._real.carried() if self.after is None else self.after
 
-    def take(self, carried: Carried) -> None:
+    def take(self, carried: AuxiliaryState) -> None:
         """Put it aside."""
         self.after = carried
 

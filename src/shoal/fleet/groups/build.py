@@ -26,7 +26,7 @@ from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.strategies.hierarchical import GroupLoop
 from shoal.scaling import Rule
 from shoal.sync import AllReduce
-from shoal.sync.contract import SyncRule
+from shoal.sync.base import SyncRule
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -33,7 +33,7 @@ from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
 from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.rounds.output_model import common, serve
 from shoal.fleet.weights import unwrap_compiled
-from shoal.sync.contract import Event
+from shoal.sync.base import Event
 from shoal.transfer.serialization import encode
 
 Errand = Literal["entry", "round", "end"]

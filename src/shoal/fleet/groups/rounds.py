@@ -14,7 +14,7 @@ from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.parameter_server import ServerSeat
 from shoal.fleet.rounds.transport import Carrier
-from shoal.sync.contract import Event
+from shoal.sync.base import Event
 
 MEET_STEPS = 64
 """Steps from one meeting to the next under a rule without rounds."""

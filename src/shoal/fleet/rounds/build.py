@@ -26,7 +26,7 @@ from shoal.fleet.rounds.trigger import Fixed, TotalCount, Trigger, check_trigger
 from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
 from shoal.fleet.strategies.periodic import RoundLoop
 from shoal.scaling import Rule
-from shoal.sync.contract import SyncRule
+from shoal.sync.base import SyncRule
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -20,13 +20,13 @@ from shoal.fleet.rounds.names import worker_number
 from shoal.fleet.rounds.parameter_server import ServerSeat
 from shoal.fleet.rounds.score import WorkerScore
 from shoal.fleet.rounds.transport import Carrier, LeaderLost
-from shoal.sync.apart import visit
-from shoal.sync.contract import Event, Exchange, Outcome, Signals, SyncRule
-from shoal.sync.policies import Carried, carry
-from shoal.sync.soundness import finite_rows
+from shoal.sync.asynchronous import sync_with_server
+from shoal.sync.base import Event, Exchange, Outcome, Signals, SyncRule
+from shoal.sync.policies import AuxiliaryState, apply_policies
+from shoal.sync.scoring import finite_rows
 from shoal.sync.stacked import Stacked, Wire
 from shoal.sync.states import BESIDE_WEIGHTS, reseat
-from shoal.sync.traffic import Traffic
+from shoal.sync.traffic import TrafficLog
 
 _LEADERS_TRIED = 2
 
@@ -60,7 +60,7 @@ class Rounds:
         """``"fixed"`` where each worker has its own part of the data."""
         self._may_reduce = rule.reduces_gradients
         self._warmup_steps = rule.capabilities.warmup_steps
-        self.traffic = Traffic(nodes={}, is_listed=False)
+        self.traffic = TrafficLog(nodes={}, is_listed=False)
         self.led: Led | None = None
         """The model that led in the last round or delivery, for snapshots; None: they hold this worker's."""
         self._led_in: FleetExchange | None = None
@@ -271,7 +271,7 @@ class Rounds:
         if outcome.pulls:
             momentum, statistics = self.beside.part_names(momentum=self.sends_momentum)
             exchange.expect([*momentum, *statistics])
-            carried = carry(self.rule, outcome, self.beside.carried(), exchange)
+            carried = apply_policies(self.rule, outcome, self.beside.carried(), exchange)
         is_refused = any(event.kind == "refused" for event in outcome.events)
         self.led = None if is_refused else arrived(self, exchange)
         since = self._state.since
@@ -282,7 +282,9 @@ class Rounds:
     @torch.no_grad()
     def visit(self, exchange: Exchange) -> tuple[Event, ...]:
         """A round by oneself at the server; nothing is changed unless it succeeds."""
-        outcome = visit(self.rule, self._state, self.flat.x, exchange, self.score.signals)
+        outcome = sync_with_server(
+            self.rule, self._state, self.flat.x, exchange, self.score.signals
+        )
         self._take(outcome, self._carried(outcome, exchange))
         return outcome.events
 
@@ -381,7 +383,7 @@ class Rounds:
 
     def _attempt(
         self, exchange: FleetExchange, signals: Signals
-    ) -> tuple[Outcome[Any], Carried | None]:
+    ) -> tuple[Outcome[Any], AuxiliaryState | None]:
         """A round; when a leader is lost in it, one with the next best.
 
         When that one's weights do not come either, the others have most likely had those of the first and gone
@@ -400,12 +402,12 @@ class Rounds:
                     event = Event(kind="lost_round", step=self.steps)
                     return Outcome(x=self.flat.x, state=state, events=(event,)), None
 
-    def _carried(self, outcome: Outcome[Any], exchange: Exchange) -> Carried | None:
+    def _carried(self, outcome: Outcome[Any], exchange: Exchange) -> AuxiliaryState | None:
         if not outcome.pulls:
             return None
-        return carry(self.rule, outcome, self.beside.carried(), exchange)
+        return apply_policies(self.rule, outcome, self.beside.carried(), exchange)
 
-    def _take(self, outcome: Outcome[Any], carried: Carried | None) -> None:
+    def _take(self, outcome: Outcome[Any], carried: AuxiliaryState | None) -> None:
         self.flat.write(outcome.x)
         self.score.weights_changed()
         self._state = outcome.state

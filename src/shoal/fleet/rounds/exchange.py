@@ -15,19 +15,13 @@ from shoal.fleet.rounds.bf16_mean import bf16_mean
 from shoal.fleet.rounds.names import nodes_of, worker_number
 from shoal.fleet.rounds.parameter_server import ServerSeat, Visits
 from shoal.fleet.rounds.transport import Carrier
-from shoal.sync.groups import neighbours
+from shoal.sync.groups import group_by_node
 from shoal.sync.stacked import Wire
-from shoal.sync.traffic import (
-    SCORE_BYTES,
-    Traffic,
-    Transfer,
-    TransferKind,
-    node_by_node,
-)
+from shoal.sync.traffic import SCORE_BYTES, TrafficLog, TransferKind, TransferRecord, order_by_node
 
 
 class FleetExchange:
-    """An :class:`~shoal.sync.contract.Exchange` of processes, each with its own row; of one meeting.
+    """An :class:`~shoal.sync.base.Exchange` of processes, each with its own row; of one meeting.
 
     Scores travel with the meeting itself, weights by the carrier, means by all-reduce. The rank of a worker
     is that in the meeting. Means are summed in the weights' own type: to rounding those of
@@ -57,7 +51,7 @@ class FleetExchange:
         seat: ServerSeat,
         newcomers: frozenset[str],
         wire: Wire,
-        traffic: Traffic,
+        traffic: TrafficLog,
         key: str,
         groups: int = 1,
         number: Callable[[str], int] = worker_number,
@@ -80,7 +74,7 @@ class FleetExchange:
         self._rank = membership.ranks[0]
         nodes = nodes_of({name: meeting.notes[name].get("weights") for name in membership.names})
         traffic.nodes.update({number(name): node for name, node in nodes.items()})
-        self.group_of: tuple[int, ...] = neighbours(list(nodes.values()), groups)
+        self.group_of: tuple[int, ...] = group_by_node(list(nodes.values()), groups)
         self._seat = seat
         self._visits: Visits | None = None
 
@@ -137,8 +131,10 @@ class FleetExchange:
                 continue
             size, first = self._wired_size(x), self.members[source]
             workers = tuple(self.members[rank] for rank in sorted(ranks))
-            self._traffic.add(Transfer(kind="broadcast", workers=workers, size=size, source=first))
-            order = node_by_node(workers, self._traffic.nodes, first)
+            self._traffic.add(
+                TransferRecord(kind="broadcast", workers=workers, size=size, source=first)
+            )
+            order = order_by_node(workers, self._traffic.nodes, first)
             line = [self.members.index(worker) for worker in order]
             if self._rank not in line:
                 continue
@@ -157,7 +153,7 @@ class FleetExchange:
             )
         for rank, target in enumerate(targets):
             ends = (self.members[rank], self.members[target])
-            self._traffic.add(Transfer(kind="send", workers=ends, size=self._wired_size(x)))
+            self._traffic.add(TransferRecord(kind="send", workers=ends, size=self._wired_size(x)))
         target, source = targets[self._rank], list(targets).index(self._rank)
         if target == self._rank:
             return x
@@ -288,11 +284,11 @@ class FleetExchange:
 
     def _note(self, kind: TransferKind, size: int) -> None:
         if self.workers > 1:
-            self._traffic.add(Transfer(kind=kind, workers=self.members, size=size))
+            self._traffic.add(TransferRecord(kind=kind, workers=self.members, size=size))
 
     def _visit(self, kind: TransferKind, ends: tuple[int, int], x: Tensor) -> None:
         """All workers visit the server alike; what the first in rank tells itself sends nothing."""
-        self._traffic.add(Transfer(kind=kind, workers=ends, size=self._wired_size(x)))
+        self._traffic.add(TransferRecord(kind=kind, workers=ends, size=self._wired_size(x)))
 
 
 def check_shapes(meeting: Meeting, newcomers: frozenset[str], own: int) -> None:

@@ -12,7 +12,7 @@ from shoal.errors import UsageError
 from shoal.fleet.step.buffers import BYTES, ModelBuffers, as_bytes, put_bytes
 from shoal.fleet.step.norm import RunningStatistics, layers_with_statistics
 from shoal.fleet.weights import unwrap_compiled
-from shoal.sync.policies import Carried
+from shoal.sync.policies import AuxiliaryState
 
 _SCALES: Mapping[str, str | float] = {
     "step_size": "lr",
@@ -133,18 +133,18 @@ class AuxiliaryStateView:
         """Whether the model has running statistics."""
         return bool(self._norm.layers)
 
-    def carried(self) -> Carried:
+    def carried(self) -> AuxiliaryState:
         """What there is now, each tensor as one row ``[1, ...]``; views."""
         buffers = {} if self._buffers is None else self._buffers.as_bytes()
         statistics = dict(statistics_of(self._norm.layers)) | buffers
-        return Carried(
+        return AuxiliaryState(
             momentum={name: buffer.unsqueeze(0) for name, buffer in self._momentum()},
             statistics={name: value.unsqueeze(0) for name, value in statistics.items()},
             slow_momentum=self._slow,
         )
 
     @torch.no_grad()
-    def take(self, carried: Carried) -> None:
+    def take(self, carried: AuxiliaryState) -> None:
         """What a round has made of it."""
         for name, value in carried.momentum.items():
             number, _, key = name.partition(".")
@@ -431,18 +431,18 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
     def _momentum(self) -> list[tuple[str, Tensor]]:
         return [(name, held[key]) for name, held, key in self._places]
 
-    def carried(self) -> Carried:
+    def carried(self) -> AuxiliaryState:
         """What the snapshot holds."""
         statistics = {name: held[key] for name, held, key in self._statistic_places}
         for name, names in self._buffer_names.items():
             statistics[name] = as_bytes(self._model[names[0]]).to(self._device)
-        return Carried(
+        return AuxiliaryState(
             momentum={name: held[key].unsqueeze(0) for name, held, key in self._places},
             statistics={name: value.unsqueeze(0) for name, value in statistics.items()},
             slow_momentum=self._slow,
         )
 
-    def take(self, carried: Carried) -> None:
+    def take(self, carried: AuxiliaryState) -> None:
         """Put what a round has made of it into the snapshot."""
         for name, held, key in self._places:
             held[key] = carried.momentum[name][0].clone()

@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from torch import Tensor
 
 from shoal.fleet.rounds.names import worker_number
-from shoal.sync.apart import Apart
-from shoal.sync.choice import choose
+from shoal.sync.asynchronous import AsyncExchange
+from shoal.sync.scoring import choose_leader
 
 
-class LateExchange(Apart):
-    """An :class:`~shoal.sync.contract.Exchange` of one worker with a snapshot that it has received.
+class LateExchange(AsyncExchange):
+    """An :class:`~shoal.sync.base.Exchange` of one worker with a snapshot that it has received.
 
     Args:
         names: all workers known at the opportunity, in rank order.
@@ -35,7 +35,7 @@ class LateExchange(Apart):
     @property
     def leader(self) -> int:
         """Rank of the one whose snapshot it is, or of this worker."""
-        return choose(self._scores, step=0)
+        return choose_leader(self._scores, step=0)
 
     @property
     def row(self) -> Tensor | None:

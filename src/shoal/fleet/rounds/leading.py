@@ -16,9 +16,9 @@ from torch import Tensor
 
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.late import LateExchange
-from shoal.sync.choice import accepts, choose
-from shoal.sync.contract import Outcome, Pull
-from shoal.sync.policies import Carried, merge_statistics
+from shoal.sync.base import Outcome, Pull
+from shoal.sync.policies import AuxiliaryState, merge_statistics
+from shoal.sync.scoring import accepts_leader, choose_leader
 
 if TYPE_CHECKING:
     from shoal.fleet.rounds.driver import Rounds
@@ -40,7 +40,7 @@ class Led:
     row: Tensor
     statistics: Mapping[str, Tensor] | None = None
 
-    def carried(self, own: Carried) -> Carried:
+    def carried(self, own: AuxiliaryState) -> AuxiliaryState:
         """What goes with these weights; of ``own``, beside a worker's other ones, momentum is not used."""
         statistics = own.statistics if self.statistics is None else self.statistics
         momentum = own.momentum
@@ -120,7 +120,7 @@ def _received(rounds: Rounds, exchange: FleetExchange, *, step: int) -> Led:
     scores = exchange.scores([rounds.own_score()])
     refused: list[tuple[int, Led]] = []
     while not refused or any(map(isfinite, scores)):
-        rank = choose(scores, step=step)
+        rank = choose_leader(scores, step=step)
         row = exchange.from_workers(rounds.flat.x, (rank,) * exchange.workers)[0]
         is_own = rank == exchange.ranks[0]
         row = _passed_row(rounds) if is_own else row
@@ -139,7 +139,7 @@ def _refusals(rounds: Rounds, exchange: FleetExchange, row: Tensor, rank: int) -
     refuses = False
     if rank != exchange.ranks[0]:
         judged = rounds.score.probe.judge(torch.stack([row, rounds.flat.x[0]]))
-        refuses = not accepts(*judged)
+        refuses = not accepts_leader(*judged)
     share = exchange.mean(torch.tensor([[float(refuses)]]))
     return round(float(share) * exchange.workers)
 

@@ -20,10 +20,9 @@ from shoal.fleet.rounds.sync_point import Meetings, whole
 from shoal.fleet.step.buffers import BYTES
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.weights import unwrap_compiled
-from shoal.sync.contract import Pull, SyncRule
-from shoal.sync.delivered import deliver
-from shoal.sync.policies import merge_statistics
-from shoal.sync.twins import twin
+from shoal.sync.base import Pull, SyncRule
+from shoal.sync.output_models import compute_output_weights
+from shoal.sync.policies import clone_module, merge_statistics
 
 Which = Literal["leader", "mean", "near", "center", "own"]
 WHICH: tuple[Which, ...] = ("leader", "mean", "near", "center", "own")
@@ -92,7 +91,7 @@ def serve(
         if which == "center":
             row = rounds.center(exchange)
         else:
-            found = deliver(rounds.flat.x, [rounds.own_score()], exchange, step=step)
+            found = compute_output_weights(rounds.flat.x, [rounds.own_score()], exchange, step=step)
             row = found.mean if which == "mean" else found.near
         # Only statistics that are finite enter: not everybody knows whether somebody's are not.
         pull = Pull(toward="mean", fraction=1.0, rows=(0,), is_repairing=True)
@@ -106,7 +105,7 @@ def serve(
 
 def stored(which: Which, step: int, state: Mapping[str, Any], model: nn.Module) -> Served:
     """A delivered model whose state has travelled, as a module like ``model``."""
-    copied = twin(unwrap_compiled(model))
+    copied = clone_module(unwrap_compiled(model))
     copied.load_state_dict(state)
     for parameter in copied.parameters():
         parameter.grad = None
@@ -124,7 +123,7 @@ def _first_buffers(
 
 
 def _made(stepper: LocalStepExecutor, row: Tensor, statistics: Mapping[str, Tensor]) -> nn.Module:
-    copied = twin(unwrap_compiled(stepper.model))
+    copied = clone_module(unwrap_compiled(stepper.model))
     trained = [p for p in copied.parameters() if p.requires_grad]
     pieces = row.split([p.numel() for p in trained])
     for parameter, piece in zip(trained, pieces, strict=True):

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from shoal.distributed.base import Meeting, MeetingWorld
-from shoal.sync.soundness import finite_rows
+from shoal.sync.scoring import finite_rows
 from shoal.transfer.variable import VariableMoved, VariableState
 
 _FETCH, _PUSH = 0, 1

@@ -22,9 +22,9 @@ from shoal.fleet.rounds.names import worker_number
 from shoal.fleet.rounds.parameter_server import ServerSeat
 from shoal.fleet.rounds.parameter_server_failover import Custody
 from shoal.fleet.rounds.snapshots import RowBoard
-from shoal.sync.apart import Apart
-from shoal.sync.contract import Event
-from shoal.sync.traffic import Transfer
+from shoal.sync.asynchronous import AsyncExchange
+from shoal.sync.base import Event
+from shoal.sync.traffic import TransferRecord
 from shoal.transfer.serialization import TransferError
 from shoal.transfer.variable import VariableClient, VariableMoved, VariableState
 
@@ -56,8 +56,8 @@ class _Here:
         return self._seat.add(visitor, number, change.detach().cpu())
 
 
-class VisitExchange(Apart):
-    """An :class:`~shoal.sync.contract.Exchange` of one worker with the server.
+class VisitExchange(AsyncExchange):
+    """An :class:`~shoal.sync.base.Exchange` of one worker with the server.
 
     A visit that breaks off is made again from its beginning; what had been answered is answered as before.
 
@@ -289,6 +289,6 @@ class Visitor:
             door.close()
             ends = worker_number(self._name), worker_number(worker)
             traffic = self._rounds.traffic
-            traffic.add(Transfer(kind="push", workers=ends, size=door.pushed_bytes))
-            traffic.add(Transfer(kind="fetch", workers=ends[::-1], size=door.fetched_bytes))
+            traffic.add(TransferRecord(kind="push", workers=ends, size=door.pushed_bytes))
+            traffic.add(TransferRecord(kind="fetch", workers=ends[::-1], size=door.fetched_bytes))
             self._carrier.visited(door)

@@ -19,7 +19,7 @@ from shoal.fleet.rounds.names import worker_number
 from shoal.fleet.rounds.parameter_server import ServerSeat
 from shoal.fleet.rounds.snapshots import RowBoard
 from shoal.fleet.rounds.sync_point import whole
-from shoal.sync.contract import Event
+from shoal.sync.base import Event
 from shoal.transfer.serialization import TransferError
 from shoal.transfer.variable import VariableClient, VariableState
 

@@ -21,11 +21,9 @@ from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.step.device import to_device
 from shoal.fleet.step.norm import layers_with_statistics
 from shoal.fleet.weights import unwrap_compiled
-from shoal.sync.choice import ScoreName, resolve_score, window_score
-from shoal.sync.contract import Signals, SyncRule
-from shoal.sync.policies import recomputed
-from shoal.sync.soundness import finite_rows
-from shoal.sync.twins import twin
+from shoal.sync.base import ScoreName, Signals, SyncRule
+from shoal.sync.policies import clone_module, recompute_statistics
+from shoal.sync.scoring import finite_rows, resolve_score, window_score
 
 WINDOW = 10
 # The score of sound weights before any loss is known, those of a checkpoint say: behind all that have one.
@@ -195,7 +193,7 @@ class ProbeScorer:
     @torch.no_grad()
     def measure_norm(self, model: nn.Module) -> None:
         """Give a model the BatchNorm statistics of these samples."""
-        found = recomputed(model, self._batches(), self._loss_fn)
+        found = recompute_statistics(model, self._batches(), self._loss_fn)
         for name, value in found.items():
             model.get_buffer(name).copy_(value)
 
@@ -208,7 +206,7 @@ class ProbeScorer:
                 flat.copy_(row)
             if not layers_with_statistics(self._model):
                 return self.score()
-            copied = twin(unwrap_compiled(self._model)).eval()
+            copied = clone_module(unwrap_compiled(self._model)).eval()
             self.measure_norm(copied)
             return self._mean(copied)
         finally:

@@ -16,9 +16,9 @@ from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.late import LateExchange
 from shoal.fleet.rounds.names import nodes_of, worker_number
-from shoal.sync.choice import choose
-from shoal.sync.contract import Event
-from shoal.sync.traffic import SCORE_BYTES, Transfer
+from shoal.sync.base import Event
+from shoal.sync.scoring import choose_leader
+from shoal.sync.traffic import SCORE_BYTES, TransferRecord
 from shoal.transfer.client import BackgroundFetcher, FetchedSnapshot
 from shoal.transfer.server import WeightServer
 
@@ -152,10 +152,10 @@ class Follower:
         me = worker_number(self._name)
         for other in (worker_number(name) for name in known if name != self._name):
             # To everybody else: over a round of all, the bytes of an all-gather.
-            rounds.traffic.add(Transfer(kind="send", workers=(me, other), size=SCORE_BYTES))
+            rounds.traffic.add(TransferRecord(kind="send", workers=(me, other), size=SCORE_BYTES))
         rounds.reset_period()
         try:
-            leader = known[choose(scores, step=rounds.steps)]
+            leader = known[choose_leader(scores, step=rounds.steps)]
         except DivergedError:
             if any(map(isfinite, told)) or len(known) < len(names):
                 return ()  # others are sound, or may be, and publish at their next opportunity
@@ -188,7 +188,9 @@ class Follower:
         (leader, call), self._waiting = self._waiting, None
         ends = tuple(worker_number(name) for name in (leader, self._name))
         self._rounds.traffic.add(
-            Transfer(kind="broadcast", workers=ends, size=fetched.payload_bytes, source=ends[0])
+            TransferRecord(
+                kind="broadcast", workers=ends, size=fetched.payload_bytes, source=ends[0]
+            )
         )
         return self._hold(call, fetched)
 

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.socket_meter import SocketMeter
-from shoal.sync.contract import Event
+from shoal.sync.base import Event
 from shoal.sync.pulling import scalings_of
 from shoal.sync.traffic import LinkClass
 

@@ -9,8 +9,8 @@ from shoal.distributed.base import Meeting
 from shoal.errors import UsageError
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.sync_point import whole
-from shoal.sync.apart import check_apart
-from shoal.sync.contract import SyncRule
+from shoal.sync.asynchronous import check_supports_async
+from shoal.sync.base import SyncRule
 
 # Under total-count a fast worker makes more steps than the mean: it is dealt this many times the mean.
 _AHEAD = 2
@@ -159,7 +159,7 @@ def check_trigger(name: str, rule: SyncRule[Any]) -> None:
             f"trigger = {name!r}; known are 'fixed', 'total-count' and 'background'; choose one"
         )
     if name == "background":
-        check_apart(rule)
+        check_supports_async(rule)
     if name == "total-count" and rule.needs_lockstep:
         raise UsageError(
             f"{type(rule).__name__} needs all workers to make the same number of steps, which "

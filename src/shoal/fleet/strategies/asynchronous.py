@@ -20,7 +20,7 @@ from shoal.fleet.rounds.sync_point import whole
 from shoal.fleet.rounds.telling import named
 from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.fleet.strategies.local_steps import MeetingLoop
-from shoal.sync.contract import Event
+from shoal.sync.base import Event
 
 if TYPE_CHECKING:
     from shoal.distributed.elastic.world import ElasticWorld

@@ -33,7 +33,7 @@ from shoal.fleet.rounds.telling import tell_degenerate, tell_pull, tell_totals
 from shoal.fleet.socket_meter import SocketMeter
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import Batching, StepPlan
-from shoal.sync.policies import Carried
+from shoal.sync.policies import AuxiliaryState
 
 TOUCH_SECONDS = 0.5
 """While one member is with the other groups, its own hears of it so often."""
@@ -338,7 +338,7 @@ class GroupLoop(Loop):
                 for k, v in beside["slow_momentum"].items()
             }
             rounds.beside.take(
-                Carried(
+                AuxiliaryState(
                     momentum=beside["momentum"],
                     statistics=beside["statistics"],
                     slow_momentum=slow,

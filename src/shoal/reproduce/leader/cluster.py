@@ -25,8 +25,8 @@ from shoal.simulation.setup import Setup
 from shoal.simulation.stack import Optimizer
 from shoal.simulation.triggers import TRIGGERS
 from shoal.sync import AllReduce, Independent, Leader
-from shoal.sync.contract import SyncRule
-from shoal.sync.traffic import Transfer, link_bytes
+from shoal.sync.base import SyncRule
+from shoal.sync.traffic import TransferRecord, link_bytes
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
 
@@ -288,7 +288,7 @@ def inter_formula(setup: Setup, method: GroupMethod, rounds: int) -> int:
         return 0
     everyone = tuple(range(setup.workers))
     nodes = {worker: setup.resolved_network.node(worker) for worker in everyone}
-    scores = link_bytes(Transfer(kind="scores", workers=everyone, size=12), nodes)["inter"]
+    scores = link_bytes(TransferRecord(kind="scores", workers=everyone, size=12), nodes)["inter"]
     broadcasts = rounds if method.global_every is None else rounds // method.global_every
     return rounds * scores + broadcasts * (GROUPS - 1) * model_bytes(setup)
 

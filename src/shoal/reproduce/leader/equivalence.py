@@ -21,7 +21,7 @@ from shoal.simulation.rounds import Rounds
 from shoal.simulation.setup import Setup
 from shoal.simulation.stack import Optimizer
 from shoal.sync import Leader
-from shoal.sync.contract import Signals, SyncRule
+from shoal.sync.base import Signals, SyncRule
 from shoal.sync.stacked import Stacked
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload

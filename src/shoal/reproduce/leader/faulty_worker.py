@@ -18,7 +18,7 @@ from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.simulation.faults import Fault
 from shoal.simulation.setup import Setup
 from shoal.sync import EASGD, Independent, Leader, LocalSGD
-from shoal.sync.contract import SyncRule
+from shoal.sync.base import SyncRule
 from shoal.workloads.study_workload import Workload
 
 SEEDS = (97_000, 97_001, 97_002)

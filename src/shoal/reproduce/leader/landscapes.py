@@ -17,7 +17,7 @@ from shoal.reproduce.problems.matrix_factorization import MatrixFactorization, e
 from shoal.reproduce.problems.sinc_landscape import SincLandscape
 from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.sync import EASGD, Independent, Leader
-from shoal.sync.descent import Descent, Objective, descend
+from shoal.sync.descent import DescentResult, Objective, descend
 
 LR, PENALTY = 0.1, 0.2
 WELL_STEPS = 3000
@@ -32,7 +32,7 @@ MATRIX_WORKERS = 8
 
 
 def _row(
-    name: str, task: Objective, found: Descent, center: Tensor | None
+    name: str, task: Objective, found: DescentResult, center: Tensor | None
 ) -> tuple[TableCell, ...]:
     """Tabulate the final loss of each model."""
     losses = task.losses(found.x)
@@ -277,7 +277,7 @@ def run_matrices(*, instances: int) -> ExperimentResult:
     )
 
 
-def _factorise(rank: int, seed: int) -> dict[str, tuple[Descent, tuple[TableCell, ...]]]:
+def _factorise(rank: int, seed: int) -> dict[str, tuple[DescentResult, tuple[TableCell, ...]]]:
     task = MatrixFactorization.random(rank=rank, seed=seed)
     starts = task.starts(MATRIX_WORKERS, seed=seed)
     elastic = EASGD(
@@ -288,7 +288,7 @@ def _factorise(rank: int, seed: int) -> dict[str, tuple[Descent, tuple[TableCell
         "EAGD": elastic,
         CONTROL: Independent(),
     }
-    results: dict[str, tuple[Descent, tuple[TableCell, ...]]] = {}
+    results: dict[str, tuple[DescentResult, tuple[TableCell, ...]]] = {}
     for name, rule in rules.items():
         found = descend(rule, task, starts, lr=MATRIX_LR, steps=MATRIX_STEPS)
         results[name] = (found, _row(name, task, found, found.center(rule)))

@@ -15,7 +15,7 @@ from shoal.simulation.leases import ShardName
 from shoal.simulation.setup import Setup
 from shoal.simulation.stack import Optimizer
 from shoal.sync import EASGD, Independent, Leader, LocalSGD
-from shoal.sync.choice import ScoreName
+from shoal.sync.base import ScoreName
 
 SEEDS = (96_000, 96_001, 96_002)
 PERIOD, STEPS, LOCAL_BATCH, WORKERS = 4, 1500, 32, 4

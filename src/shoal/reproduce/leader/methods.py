@@ -12,7 +12,7 @@ from torch import Tensor
 
 from shoal.simulation.triggers import TriggerName
 from shoal.sync import EASGD, AllReduce, Downpour, Independent, Leader, LocalSGD
-from shoal.sync.contract import Exchange, Outcome, Signals, SyncRule
+from shoal.sync.base import Exchange, Outcome, Signals, SyncRule
 from shoal.sync.states import Counters
 
 Array = NDArray[np.float64]

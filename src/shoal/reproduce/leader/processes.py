@@ -28,7 +28,7 @@ from shoal.reproduce.leader.equivalence import PlainFleet, relative_difference
 from shoal.reproduce.leader.methods import CONTROL, MODELS
 from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.sync import Independent
-from shoal.sync.contract import SyncRule
+from shoal.sync.base import SyncRule
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload, classification_error
 

@@ -18,7 +18,7 @@ from shoal.simulation.rounds import Rounds
 from shoal.simulation.server import ServerRun
 from shoal.simulation.setup import Setup
 from shoal.simulation.simulate import run_crew
-from shoal.sync.delivered import deliver
+from shoal.sync.output_models import compute_output_weights
 from shoal.sync.traffic import SCORE_BYTES
 
 ERROR = "classification_error"
@@ -88,7 +88,7 @@ def _leader_and_mean(crew: Crew, x: Tensor, record: SimulatedRun) -> tuple[int, 
     """Return the last leader's row (or the best on the probe) and the mean of the finite workers."""
     losses = crew.judge.losses(x, [crew.probe] * len(x))
     try:
-        delivered = deliver(x, losses, crew.exchange(), step=record.steps)
+        delivered = compute_output_weights(x, losses, crew.exchange(), step=record.steps)
     except DivergedError:
         return 0, x.double().mean(dim=0).to(x.dtype)
     chosen = [event["leader"] for event in record.events if event["kind"] == "round"]

@@ -1,0 +1,80 @@
+"""Compute a run's output weights when its replicas differ."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import inf, isfinite, nan
+
+import torch
+from torch import Tensor
+
+from shoal.scaling.checks import number_in
+from shoal.sync.base import Exchange
+from shoal.sync.scoring import choose_leader, finite_rows
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class OutputWeights:
+    """Three candidate models, each ``[1, d]``.
+
+    Attributes:
+        leader: The weights of the worker with the lowest score.
+        mean: The mean of all workers with finite weights.
+        near: The mean of the workers whose score is within the margin of the leader's.
+        leader_rank: The leader's rank.
+        near_ranks: The ranks within the margin, including the leader.
+    """
+
+    leader: Tensor
+    mean: Tensor
+    near: Tensor
+    leader_rank: int
+    near_ranks: tuple[int, ...]
+
+
+def compute_output_weights(
+    x: Tensor, own_scores: Sequence[float], exchange: Exchange, *, margin: float = 0.1, step: int
+) -> OutputWeights:
+    """Compute the leader, mean and near-best mean, identically on every worker.
+
+    The leader is the safest choice: one bad worker corrupts the mean, and the mean of different basins
+    can have a high loss. ``margin`` is in units of the loss. Training state is not modified.
+
+    Raises:
+        DivergedError: No worker has both a finite score and finite weights.
+        UsageError: ``margin`` is negative.
+
+    Deviates: Teng et al. 2019 report only the mean.
+
+    Example:
+        >>> from shoal.sync.stacked import Stacked
+        >>> x = torch.tensor([[1.0], [2.0], [90.0]])
+        >>> found = compute_output_weights(x, [0.30, 0.35, 9.0], Stacked(3), step=64)
+        >>> found.leader.item(), found.mean.item(), found.near.item()
+        (1.0, 31.0, 1.5)
+    """
+    number_in("compute_output_weights", "margin", margin, low=0, high=inf)
+    is_finite: list[bool] = finite_rows(x).tolist()
+    # Peers tell non-finite weights (inf) from a non-finite loss (NaN) by the score.
+    told = [
+        (score if isfinite(score) else nan) if sound else inf
+        for score, sound in zip(own_scores, is_finite, strict=True)
+    ]
+    scores = exchange.scores(told)
+    leader = choose_leader(scores, step=step)
+    near = tuple(
+        rank
+        for rank, score in enumerate(scores)
+        if isfinite(score) and score <= scores[leader] + margin
+    )
+    row_scores = [scores[rank] for rank in exchange.ranks]
+    finite = torch.tensor([score != inf for score in row_scores], dtype=torch.float64)
+    close = torch.tensor([rank in near for rank in exchange.ranks], dtype=torch.float64)
+    return OutputWeights(
+        leader=exchange.from_workers(x, (leader,) * exchange.workers)[:1].clone(),
+        mean=exchange.mean(x, weights=finite.to(x.device)),
+        near=exchange.mean(x, weights=close.to(x.device)),
+        leader_rank=leader,
+        near_ranks=near,
+    )

@@ -1,0 +1,208 @@
+"""Score workers, choose the leader, and track who has led."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from math import fsum, inf, isfinite, nan
+
+import torch
+from torch import Tensor
+
+from shoal.errors import DivergedError, UsageError
+from shoal.sync.base import ScoreName
+
+LOCK_IN_SHARE = 0.8
+"""Lock-in is reported when one worker leads more than this share of the rounds."""
+
+LOCK_IN_ROUNDS = 10
+"""Minimum number of rounds before lock-in is reported."""
+
+
+def window_score(losses: Sequence[float]) -> float:
+    """Return the mean loss, or NaN if there are no losses or one is not finite.
+
+    The sum is exact, so equal losses tie in any order.
+
+    Deviates: The code of Teng et al. divides a zero-padded window by its full length, which favors the
+        worker with the fewest batches.
+
+    Example:
+        >>> window_score([0.5, 0.7]), window_score([])
+        (0.6, nan)
+    """
+    values = [float(loss) for loss in losses]
+    if not values or not all(isfinite(value) for value in values):
+        return nan
+    return fsum(values) / len(values)
+
+
+def choose_leader(scores: Sequence[float], *, step: int) -> int:
+    """Return the rank with the lowest finite score. Ties go to the lowest rank.
+
+    Raises:
+        DivergedError: No score is finite.
+
+    Example:
+        >>> choose_leader([0.4, 0.4, 0.5], step=64)
+        0
+    """
+    finite = [(score, rank) for rank, score in enumerate(scores) if isfinite(score)]
+    if not finite:
+        raise DivergedError(
+            f"No worker has a finite score at step {step}: {list(scores)}. Resume from the last "
+            "checkpoint with a smaller lr and keep_lr=False."
+        )
+    return min(finite)[1]
+
+
+def choose_group_leaders(
+    scores: Sequence[float], group_of: Sequence[int], *, step: int
+) -> tuple[int, ...]:
+    """Return each rank's group leader. A group with no finite score follows the global leader.
+
+    Raises:
+        DivergedError: No score is finite.
+
+    Example:
+        >>> choose_group_leaders([0.3, 0.2, 0.5, 0.4], [0, 0, 1, 1], step=64)
+        (1, 1, 3, 3)
+    """
+    overall = choose_leader(scores, step=step)
+    best: dict[int, int] = {}
+    for rank, (score, group) in enumerate(zip(scores, group_of, strict=True)):
+        if isfinite(score) and (group not in best or score < scores[best[group]]):
+            best[group] = rank
+    return tuple(best.get(group, overall) for group in group_of)
+
+
+def lead_margin(scores: Sequence[float], leader: int) -> float:
+    """Return the leader's advantage over the runner-up, or infinity if there is none."""
+    others = [score for rank, score in enumerate(scores) if rank != leader and isfinite(score)]
+    return min(others) - scores[leader] if others else inf
+
+
+def accepts_leader(leader_score: float, own_score: float) -> bool:
+    """Return whether a verifying follower accepts a leader, given both losses on its own data."""
+    if not isfinite(leader_score):
+        return False
+    return not (isfinite(own_score) and leader_score > own_score)
+
+
+def resolve_score(score: ScoreName, *, shards: str) -> ScoreName:
+    """Resolve ``"auto"`` to ``"probe"`` for fixed shards and to ``"own"`` otherwise.
+
+    With fixed shards, training losses would always favor the worker with the easiest shard.
+    """
+    if score != "auto":
+        return score
+    return "probe" if shards == "fixed" else "own"
+
+
+def check_probe(probe: Collection[int], test: Collection[int]) -> None:
+    """Raise UsageError if the probe indices are empty or overlap the test indices."""
+    if not probe:
+        raise UsageError("The probe set is empty. Provide at least one sample.")
+    shared = sorted(set(probe) & set(test))
+    if shared:
+        raise UsageError(
+            f"{len(shared)} of the {len(probe)} probe samples are in the test set, starting with "
+            f"sample {shared[0]}. This would bias the test result. Take the probe from the "
+            "training set."
+        )
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class LeaderHistory:
+    """How often each worker has led.
+
+    Attributes:
+        led: ``[n, 2]`` int64 rows of (worker, rounds led), in order of first lead.
+        leader: The latest leader, or -1 before the first round.
+        switches: Number of leader changes.
+    """
+
+    led: Tensor
+    leader: int
+    switches: int
+
+    def after(self, leader: int) -> LeaderHistory:
+        """Return the history after ``leader`` has led one more round."""
+        led = self.led.clone()
+        found = (led[:, 0] == leader).nonzero()
+        if len(found):
+            led[found[0, 0], 1] += 1
+        else:
+            led = torch.cat([led, torch.tensor([[leader, 1]], dtype=torch.int64)])
+        switched = self.leader not in (-1, leader)
+        return LeaderHistory(led=led, leader=leader, switches=self.switches + switched)
+
+    @property
+    def rounds(self) -> int:
+        """Total number of rounds."""
+        return int(self.led[:, 1].sum())
+
+    @property
+    def share(self) -> float:
+        """The largest share of rounds that one worker has led; 0 before the first."""
+        return int(self.led[:, 1].max()) / self.rounds if len(self.led) else 0.0
+
+    @property
+    def dominant(self) -> int:
+        """The worker that has led the most rounds."""
+        return int(self.led[self.led[:, 1].argmax(), 0])
+
+    @property
+    def is_locked_in(self) -> bool:
+        """Whether one worker has led more than 80 % of at least ten rounds."""
+        return self.rounds >= LOCK_IN_ROUNDS and self.share > LOCK_IN_SHARE
+
+
+def empty_lead_counts() -> Tensor:
+    """Return the initial ``LeaderHistory.led``."""
+    return torch.zeros((0, 2), dtype=torch.int64)
+
+
+def record_losses(
+    windows: Tensor, filled: Tensor, losses: Tensor, counts: Tensor | None
+) -> tuple[Tensor, Tensor]:
+    """Append a loss to each row that had samples, and return new ``(windows, filled)``.
+
+    ``windows`` is a ``[rows, length]`` ring buffer. ``filled`` counts the losses ever written to each
+    row.
+    """
+    place = (filled % windows.shape[1]).unsqueeze(1)
+    value = losses.detach().to(device=windows.device, dtype=windows.dtype).unsqueeze(1)
+    if counts is None:
+        return windows.scatter(1, place, value), filled + 1
+    has_some = (counts > 0).to(windows.device)
+    value = torch.where(has_some.unsqueeze(1), value, windows.gather(1, place))
+    return windows.scatter(1, place, value), filled + has_some.to(filled.dtype)
+
+
+def window_scores(windows: Tensor, filled: Tensor) -> list[float]:
+    """Return the mean of each row's recorded losses, or NaN if it has none."""
+    length = windows.shape[1]
+    rows: list[list[float]] = windows.tolist()
+    counts: list[int] = filled.tolist()
+    return [
+        window_score(row[: min(count, length)]) for row, count in zip(rows, counts, strict=True)
+    ]
+
+
+def finite_rows(x: Tensor) -> Tensor:
+    """Return a ``[rows]`` mask of the rows that are entirely finite.
+
+    A finite sum proves that cheaply. Only the other rows are scanned, since their sum may have
+    overflowed.
+
+    Example:
+        >>> finite_rows(torch.tensor([[1.0, 2.0], [float("nan"), 0.0], [3e38, 3e38]])).tolist()
+        [True, False, True]
+    """
+    found = torch.isfinite(x.sum(dim=1))
+    if bool(found.all()):
+        return found
+    doubtful = ~found
+    found[doubtful] = torch.isfinite(x[doubtful]).all(dim=1)
+    return found
