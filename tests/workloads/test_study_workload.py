@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import UsageError
-from shoal.workloads.fingerprint import source_of
+from shoal.workloads.fingerprint import describe_code
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Split, Workload, classification_error, cross_entropy
 
@@ -395,7 +395,7 @@ def test_a_long_chain_of_functions_is_followed_to_its_end(tmp_path: Path) -> Non
         names: dict[str, Any] = {"__name__": "chain"}
         source = (tmp_path / f"chain{last}.py").read_text()
         exec(compile(source, str(tmp_path / f"chain{last}.py"), "exec"), names)
-        return source_of(names["f0"])
+        return describe_code(names["f0"])
 
     assert printed("1").replace("return 1", "return 2") == printed("2") != printed("1")
 

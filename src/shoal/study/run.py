@@ -25,7 +25,7 @@ from shoal.study.execution.device import DeviceName, noted, places, settled
 from shoal.study.execution.extension import FIRST_TRIALS, first_trials
 from shoal.study.execution.runner_pool import STOPPED, Runners, RunnersStopped
 from shoal.study.spec import StudySpec
-from shoal.study.spec_file import load_spec, spec_from_canonical
+from shoal.study.spec_file import load_spec, open_study
 
 Look = Callable[["Running"], None]
 
@@ -90,7 +90,7 @@ def run_study(
         raise UsageError(
             f"processes = {processes} on {places(on)} GPUs; each runner takes a whole one; use at most as many"
         )
-    begin(directory, spec, confirm_seeds=confirm_seeds, device=on)
+    spec = begin(directory, spec, confirm_seeds=confirm_seeds, device=on)
     if isinstance(spec.workload, str):
         _in_processes(directory, spec, processes, look)
     else:
@@ -100,7 +100,7 @@ def run_study(
 
 def begin(
     directory: StudyDirectory, spec: StudySpec, *, confirm_seeds: int, device: str = "cpu"
-) -> None:
+) -> StudySpec:
     """Make sure that ``directory`` is of this study, and begin it there if it is empty.
 
     A study may grow: more curves, batch sizes, repeats, trials or steps are taken over, and so is
@@ -111,26 +111,19 @@ def begin(
     """
     if confirm_seeds < 0:
         raise UsageError(f"confirm_seeds = {confirm_seeds}; a number of seeds, 0 for none")
-    # Reads the data and refuses what cannot be trained, before anything is written.
-    canonical = spec.canonical()
-    content: dict[str, object] = {
-        "hash": spec.hash,
-        "confirm_seeds": confirm_seeds,
-        "device": device,
-        "train_samples": spec.resolved.samples("train"),
-        "spec": canonical,
-    }
-    if spec.base is not None:
-        # Relative to the directory, so that both can be moved together.
-        content["base"] = os.path.relpath(spec.base, directory.path)
-    if directory.begin(content):
-        return
-    there: Any = directory.spec()
-    other = spec_from_canonical(there["spec"])
-    if there["spec"] == canonical or other.grows_into(spec):
-        if there["spec"] != canonical or there["confirm_seeds"] != confirm_seeds:
-            directory.replace_spec({**content, FIRST_TRIALS: first_trials(there)})
-        return
+    # This loads and validates the workload before anything is written.
+    if directory.begin(_describe_study(directory, spec, confirm_seeds, device)):
+        return spec
+    stored: Any = directory.spec()
+    _, other = open_study(directory.path)
+    if other.fingerprint != spec.fingerprint and other.matches_workload(spec.resolved):
+        spec = spec.with_fingerprint(other.fingerprint)
+    content = _describe_study(directory, spec, confirm_seeds, device)
+    if stored["spec"] == content["spec"] or other.grows_into(spec):
+        updatable = ("spec", "confirm_seeds", "migrated_fingerprint")
+        if any(stored.get(key) != content.get(key) for key in updatable):
+            directory.replace_spec({**content, FIRST_TRIALS: first_trials(stored)})
+        return spec
     lines = "; ".join(spec.difference(other))
     raise UsageError(
         f"out = {directory.path}, which holds another study ({lines}); take another directory for this one, "
@@ -138,16 +131,24 @@ def begin(
     )
 
 
-def open_study(path: Path | str) -> tuple[StudyDirectory, StudySpec]:
-    """A study's directory and spec; neither data nor the user's code is needed.
-
-    Raises:
-        UsageError: there is no study.
-    """
-    directory = StudyDirectory(Path(path))
-    content: Any = directory.spec()
-    base = directory.path / content["base"] if "base" in content else None
-    return directory, spec_from_canonical(content["spec"], base=base)
+def _describe_study(
+    directory: StudyDirectory, spec: StudySpec, confirm_seeds: int, device: str
+) -> dict[str, object]:
+    """Build the content of ``study.json``."""
+    content: dict[str, object] = {
+        "hash": spec.hash,
+        "confirm_seeds": confirm_seeds,
+        "device": device,
+        "train_samples": spec.resolved.samples("train"),
+        "spec": spec.canonical(),
+    }
+    if spec.base is not None:
+        # A relative path lets the user move the study and its workload together.
+        content["base"] = os.path.relpath(spec.base, directory.path)
+    if spec.fingerprint != spec.resolved.fingerprint:
+        # A legacy fingerprint cannot be recomputed after a package upgrade; this one can.
+        content["migrated_fingerprint"] = spec.resolved.fingerprint
+    return content
 
 
 def _in_processes(

@@ -6,7 +6,7 @@ import hashlib
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Literal
@@ -65,6 +65,7 @@ class StudySpec:
     allow_batch_norm: bool = False
     base: Path | None = field(default=None, compare=False, repr=False)
     recorded_fingerprint: str | None = field(default=None, compare=False, repr=False)
+    migrated_fingerprint: str | None = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         for name in ("global_batches", "goals"):
@@ -85,7 +86,7 @@ class StudySpec:
         workload = self.workload
         if isinstance(workload, str):
             workload = load_workload(workload, self.workload_parameters, base=self.base)
-        if self.recorded_fingerprint not in (None, workload.fingerprint):
+        if not self.matches_workload(workload):
             raise UsageError(
                 f"workload = {workload.name}, which is not what this study began with: its data or source "
                 "changed, or its function makes other data each time; restore it (and seed what it draws), "
@@ -99,6 +100,23 @@ class StudySpec:
                 f"{', '.join(sorted(workload.metrics))}; use val/ and one of these"
             )
         return workload
+
+    def matches_workload(self, workload: Workload) -> bool:
+        """Return whether the study began with ``workload``; true if none is recorded."""
+        return (
+            self.recorded_fingerprint in (None, workload.fingerprint)
+            or self.migrated_fingerprint == workload.fingerprint
+            or self.recorded_fingerprint == workload.legacy_fingerprint
+        )
+
+    def with_fingerprint(self, recorded: str) -> StudySpec:
+        """Return a copy that derives trial addresses from an older fingerprint of its workload."""
+        workload = self.resolved
+        spec = replace(
+            self, recorded_fingerprint=recorded, migrated_fingerprint=workload.fingerprint
+        )
+        vars(spec)["resolved"] = workload  # Avoid loading the data again.
+        return spec
 
     @property
     def fingerprint(self) -> str:

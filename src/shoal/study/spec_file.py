@@ -5,11 +5,13 @@ from __future__ import annotations
 import difflib
 import inspect
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 from shoal._support.config import read_toml
 from shoal.errors import UsageError
+from shoal.study.directory import StudyDirectory
 from shoal.study.grid import Grid
 from shoal.study.spec import FORMAT, StudySpec
 from shoal.trials.curve_spec import OPTIMIZERS, CurveSpec
@@ -286,3 +288,16 @@ def _located(error: UsageError, where: str) -> UsageError:
     text = str(error)
     # What is inside may have said it already.
     return UsageError(text if text.startswith(where) else f"{where}: {text}")
+
+
+def open_study(path: Path | str) -> tuple[StudyDirectory, StudySpec]:
+    """Open a stored study without loading its data or the user's code.
+
+    Raises:
+        UsageError: ``path`` does not hold a study.
+    """
+    directory = StudyDirectory(Path(path))
+    content: Any = directory.spec()
+    base = directory.path / content["base"] if "base" in content else None
+    spec = spec_from_canonical(content["spec"], base=base)
+    return directory, replace(spec, migrated_fingerprint=content.get("migrated_fingerprint"))

@@ -18,8 +18,8 @@ from shoal.study.analysis.tables import read_study
 from shoal.study.archive.imported import analyse_archive, archived_studies
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.extension import Finished
-from shoal.study.run import open_study
 from shoal.study.spec import StudySpec
+from shoal.study.spec_file import open_study
 from shoal.trials.records import Goal, SearchKey
 
 

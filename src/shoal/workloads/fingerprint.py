@@ -1,4 +1,11 @@
-"""The source of a user's functions and classes, as far as it decides what they do."""
+"""Describe a workload's code as text, for hashing into its fingerprint.
+
+The user's code is described by its source, shoal's by an explicit version, and installed packages
+by name. Upgrading a library therefore does not invalidate a study.
+
+``fingerprint_v1.json`` holds the text that stands for version 1 of each of shoal's components. It
+is the text that shoal 0.1.0 hashed, so trial addresses stay the same. Never edit it.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +14,16 @@ import dis
 import hashlib
 import inspect
 import io
+import json
 import sys
 import tokenize
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cache, partial
 from pathlib import Path
-from types import CodeType
-from typing import Any, cast
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -25,84 +34,198 @@ _DOCSTRINGS = {
 }
 
 
-def source_of(thing: object) -> str:
-    """Source text of what can be called, and the values, functions and classes that it takes from around it.
+_Code = TypeVar("_Code")
 
-    They come from the function around it, from its own module and the user's others, or were given to it
-    beforehand (arguments of a ``functools.partial``, attributes of an object). What is installed counts by its
-    name alone. Without comments, docstrings and empty lines: those decide nothing. Its name where there is no
-    source.
+
+@dataclass(frozen=True)
+class _Component:
+    """A versioned function or class of shoal."""
+
+    name: str
+    version: int
+    settings: Mapping[str, object] = field(default_factory=dict[str, object])
+
+
+def versioned(name: str, *, version: int, **settings: object) -> Callable[[_Code], _Code]:
+    """Identify a function or class of shoal in fingerprints by name, version and settings.
+
+    When a change alters its results, raise its version and that of every component that calls it.
+    Studies begun with the earlier version then refuse to resume.
     """
-    told = _Told()
-    told.about(thing)
-    lines: list[str] = []
-    while told.waiting:
-        lines += _lines(told.waiting.popleft(), told)
+
+    def decorate(code: _Code) -> _Code:
+        cast(Any, code)._shoal_component = _Component(name, version, settings)
+        return code
+
+    return decorate
+
+
+def describe_code(code: object, *, legacy: bool = False) -> str:
+    """Describe a callable and the values, functions and classes that it uses.
+
+    The description follows closures, globals in the user's modules, ``functools.partial``
+    arguments and instance attributes. It omits comments, docstrings and blank lines. Code without
+    readable source is described by its name.
+
+    With ``legacy``, installed code is described by its source, as shoal 0.1.0 did.
+    """
+    walker = _CodeWalker(legacy)
+    lines = list(walker.describe(code))
+    # A queue instead of recursion: call chains in a project can be arbitrarily deep.
+    while walker.pending:
+        lines += walker.describe(walker.pending.popleft())
     return "\n".join(lines)
 
 
-class _Told:
-    """What was told or will be: code in turn, as a project's functions may use each other deeply."""
+class _CodeWalker:
+    def __init__(self, legacy: bool) -> None:
+        self.pending: deque[object] = deque()
+        self._legacy = legacy
+        self._seen: set[int | str] = set()
 
-    def __init__(self) -> None:
-        self.ids: set[int] = set()
-        self.waiting: deque[object] = deque()
+    def describe(self, code: object) -> Iterator[str]:
+        """Describe one callable and its values, and queue the code that it uses."""
+        self._seen.add(_identity(code))
+        if component := _component_of(code):
+            yield from self._describe_component(component)
+        elif isinstance(code, partial):
+            bound = cast("partial[Any]", code)
+            yield from self.describe(bound.func)
+            yield from self._describe_values({**_numbered(bound.args), **bound.keywords})
+        elif (source := _read_source(code)) is None:
+            yield from self._describe_without_source(code)
+        elif not self._legacy and _is_library_code(code):
+            # The package, not the module: libraries move code between private modules.
+            yield f"{_package_of(code)}.{getattr(code, '__qualname__', '')}"
+            if inspect.isfunction(code) and _package_of(code) != "torch":
+                yield from self._describe_values(_closure_of(code))
+        else:
+            yield from _strip_comments(source)
+            if _package_of(code) != "torch":
+                yield from self._describe_values(_used_by(code))
 
-    def about(self, code: object) -> None:
-        """Tell about this too, later."""
-        self.ids.add(id(code))
-        self.waiting.append(code)
+    def _describe_component(self, component: _Component) -> Iterator[str]:
+        values = dict(component.settings)
+        if component.version == 1 and (frozen := _load_v1().get(component.name)):
+            yield frozen["text"]
+            values |= frozen["constants"] | {name: _Component(name, 1) for name in frozen["uses"]}
+        else:
+            yield f"shoal.{component.name} version {component.version}"
+        yield from self._describe_values(values)
+
+    def _describe_without_source(self, code: object) -> Iterator[str]:
+        """Describe a function or class by name, and an instance by class and attributes."""
+        named = code if inspect.isroutine(code) or inspect.isclass(code) else type(code)
+        if named is code or _package_of(named) == "torch":
+            yield f"{named.__module__}.{getattr(named, '__qualname__', '')}"
+        else:
+            yield from self.describe(named)
+        if named is not code:
+            attributes: dict[str, object] = dict(getattr(code, "__dict__", {}))
+            buffers = cast("Mapping[str, object]", attributes.get("_buffers", {}))
+            yield from self._describe_values({**attributes, **buffers})
+
+    def _describe_values(self, values: Mapping[str, object]) -> Iterator[str]:
+        """Skip arbitrary objects: their repr may contain an address that differs per process."""
+        for name in sorted(values):
+            value = values[name]
+            if isinstance(value, int | float | str | None):
+                yield f"{name} = {value!r}"
+            elif isinstance(value, Tensor):
+                raw = value.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data
+                digest = hashlib.sha256(raw).hexdigest()
+                yield f"{name} = {value.dtype} {tuple(value.shape)} {digest}"
+            elif _identity(value) in self._seen:
+                continue
+            elif _is_code(value):
+                yield f"{name} ="
+                self._seen.add(_identity(value))
+                self.pending.append(value)
+            elif (entries := _entries(value)) is not None:
+                self._seen.add(id(value))
+                yield f"{name} holds"
+                yield from self._describe_values(entries)
 
 
-def _lines(thing: object, told: _Told) -> Iterator[str]:
-    """About a thing, and about the values that it uses; code that it uses waits for its turn."""
-    told.ids.add(id(thing))
-    if isinstance(thing, partial):
-        bound = cast("partial[Any]", thing)
-        yield from _lines(bound.func, told)
-        yield from _values({**_numbered(bound.args), **bound.keywords}, told)
-        return
+@cache
+def _load_v1() -> dict[str, Any]:
+    return json.loads(Path(__file__).with_name("fingerprint_v1.json").read_text())
+
+
+def _component_of(code: object) -> _Component | None:
+    if isinstance(code, _Component):
+        return code
+    # A user's subclass or functools.wraps wrapper must not inherit the version.
+    if (inspect.isfunction(code) or inspect.isclass(code)) and "__wrapped__" not in vars(code):
+        return vars(code).get("_shoal_component")
+    return None
+
+
+def _identity(value: object) -> int | str:
+    component = _component_of(value)
+    return id(value) if component is None else repr(component)
+
+
+def _read_source(code: Any) -> str | None:
     try:
-        text = inspect.getsource(thing)  # pyright: ignore[reportArgumentType]
+        # getsource looks through functools.wraps, and would find shoal's current source.
+        if (component := _component_of(inspect.unwrap(code))) and component.name in _load_v1():
+            return _load_v1()[component.name]["text"]
+        return inspect.cleandoc(inspect.getsource(code))
     except (OSError, TypeError):
-        yield from _without_source(thing, told)
-        return
-    yield from _telling(inspect.cleandoc(text))
-    if not _is_torchs(thing):
-        yield from _values(_used_by(thing), told)
+        return None
 
 
-def _without_source(thing: object, told: _Told) -> Iterator[str]:
-    """The name of a function or class; an object is its class and attributes."""
-    named = thing if inspect.isroutine(thing) or inspect.isclass(thing) else type(thing)
-    if named is thing or _is_torchs(named):
-        yield f"{named.__module__}.{getattr(named, '__qualname__', '')}"
-    else:
-        yield from _lines(named, told)
-    if named is not thing:
-        held: dict[str, object] = dict(getattr(thing, "__dict__", {}))
-        buffers = cast("Mapping[str, object]", held.get("_buffers", {}))
-        yield from _values({**held, **buffers}, told)
+def _package_of(code: object) -> str:
+    return str(getattr(code, "__module__", "")).partition(".")[0]
 
 
-def _is_torchs(thing: object) -> bool:
-    return str(getattr(thing, "__module__", "")).partition(".")[0] == "torch"
+def _is_library_module(name: str) -> bool:
+    top, file = name.partition(".")[0], getattr(sys.modules.get(name), "__file__", None)
+    return top == "shoal" or bool({"site-packages", "dist-packages"} & set(Path(file or "").parts))
 
 
-def _telling(text: str) -> list[str]:
-    """The lines of Python source that do something, without what is only said in them."""
+def _is_library_code(code: object) -> bool:
+    module = str(getattr(code, "__module__", ""))
+    # functools.wraps copies __module__, so also look at where the wrapper was defined.
+    modules = {module, getattr(code, "__globals__", {}).get("__name__", module)}
+    return all(map(_is_library_module, modules)) and not _defines_workloads(_package_of(code))
+
+
+def _defines_workloads(package: str) -> bool:
+    """Detect the user's own project, installed with pip, by its use of shoal's workload API."""
+    api = ("shoal", "shoal.study", "shoal.workloads.study_workload")
+    return package not in ("shoal", "torch") and any(
+        vars(value).get("__name__" if type(value) is ModuleType else "__module__") in api
+        for name, module in list(sys.modules.items())
+        if name.partition(".")[0] == package
+        for value in list(getattr(module, "__dict__", {}).values())
+        if type(value) is ModuleType or type(value) is type
+    )
+
+
+def _closure_of(function: FunctionType) -> dict[str, object]:
+    values: dict[str, object] = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        # The cell of a variable that was never assigned is empty.
+        with contextlib.suppress(ValueError):
+            values[name] = cell.cell_contents
+    return values
+
+
+def _strip_comments(text: str) -> list[str]:
+    """Return the lines of source without comments, docstrings and blank lines."""
     lines = text.splitlines()
     try:
         tokens = list(tokenize.generate_tokens(io.StringIO(text).readline))
-    except (tokenize.TokenError, SyntaxError):  # a part of a statement, as a lambda's line may be
+    except (tokenize.TokenError, SyntaxError):  # A lambda's line may be an incomplete statement.
         return [line.rstrip() for line in lines]
-    said = [token for token in tokens if token.type == tokenize.COMMENT]
-    told = [token for token in tokens if token.type not in (tokenize.COMMENT, tokenize.NL)]
-    for before, token, after in zip(told, told[1:], told[2:], strict=False):
-        # A string that is a statement of its own.
+    prose = [token for token in tokens if token.type == tokenize.COMMENT]
+    code = [token for token in tokens if token.type not in (tokenize.COMMENT, tokenize.NL)]
+    for before, token, after in zip(code, code[1:], code[2:], strict=False):
         if (before.type, token.type, after.type) in _DOCSTRINGS:
-            said.append(token)
-    for token in said:
+            prose.append(token)
+    for token in prose:
         (first, start), (last, end) = token.start, token.end
         rest = lines[last - 1][end:]
         lines[first - 1 : last] = [
@@ -113,33 +236,28 @@ def _telling(text: str) -> list[str]:
 
 
 def _used_by(thing: object) -> dict[str, object]:
-    """What a function, or a class in its methods and bases, takes from around it and the user's files."""
+    """Collect the closure values, globals and base classes that a function or class uses."""
     module = getattr(thing, "__module__", None) or ""
     found: dict[str, object] = {}
     parts: list[object] = [thing]
     if inspect.isclass(thing):
         parts = list(vars(thing).values())
-        found = {base.__name__: base for base in thing.__mro__[1:] if _is_near(base, module)}
+        found = {base.__name__: base for base in thing.__mro__[1:] if _is_user_code(base, module)}
     for part in parts:
         function = getattr(part, "__func__", getattr(part, "fget", part))
         if not inspect.isfunction(function):
             continue
         names = _names(function.__code__)
         around = _imported_by(function.__code__, module) | function.__globals__
-        found |= _looked_up(names, around, module)
-        for name, cell in zip(
-            function.__code__.co_freevars, function.__closure__ or (), strict=True
-        ):
-            # Empty where the variable was never set.
-            with contextlib.suppress(ValueError):
-                found[name] = cell.cell_contents
+        found |= _resolve_names(names, around, module)
+        found |= _closure_of(function)
     return found
 
 
-def _looked_up(
+def _resolve_names(
     names: set[str], namespace: Mapping[str, object], module: str, within: tuple[str, ...] = ()
 ) -> dict[str, object]:
-    """What names stand for in a module; of the user's modules among that, what the names stand for there."""
+    """Resolve names in a namespace and, recursively, in the user's modules that it holds."""
     found: dict[str, object] = {}
     for name in names & namespace.keys():
         value = namespace[name]
@@ -147,16 +265,18 @@ def _looked_up(
             continue
         if inspect.ismodule(value):
             other = value.__name__
-            if other not in within and _is_near(value, module):
-                inner = _looked_up(names, vars(value), other, (*within, other))
+            if other not in within and _is_user_code(value, module):
+                inner = _resolve_names(names, vars(value), other, (*within, other))
                 found |= {f"{name}.{key}": entry for key, entry in inner.items()}
-        elif not (inspect.isfunction(value) or inspect.isclass(value)) or _is_near(value, module):
+        elif not (inspect.isfunction(value) or inspect.isclass(value)) or _is_user_code(
+            value, module
+        ):
             found[name] = value
     return found
 
 
 def _imported_by(code: CodeType, module: str) -> dict[str, object]:
-    """Modules that a function imports itself, by the names that it has for them."""
+    """Find the modules that a function imports in its body."""
     found: dict[str, object] = {}
     for inner in filter(inspect.iscode, code.co_consts):
         found |= _imported_by(inner, module)
@@ -170,53 +290,31 @@ def _imported_by(code: CodeType, module: str) -> dict[str, object]:
     return found
 
 
-def _is_near(thing: object, module: str) -> bool:
-    """Whether a function, class or module is of ``module``, or of another file of the user's.
-
-    Those are neither Python's nor shoal's nor installed.
-    """
+def _is_user_code(thing: object, module: str) -> bool:
+    """Return whether ``thing`` is defined in ``module`` or in another of the user's files."""
     held = thing.__name__ if inspect.ismodule(thing) else getattr(thing, "__module__", None)
     name = str(held or "")
     if name == module:
         return True
     top, file = name.partition(".")[0], getattr(sys.modules.get(name), "__file__", None)
-    if file is None or top == "shoal" or top in sys.stdlib_module_names:
-        return False
-    return not {"site-packages", "dist-packages"} & set(Path(file).parts)
+    return not (file is None or top in sys.stdlib_module_names or _is_library_module(name))
 
 
 def _names(code: CodeType) -> set[str]:
-    """Names that code looks up, that of functions within it included."""
+    """Collect the names that code and its nested functions look up."""
     inner = [constant for constant in code.co_consts if inspect.iscode(constant)]
     return set(code.co_names).union(*map(_names, inner))
 
 
-def _values(named: Mapping[str, object], told: _Told) -> Iterator[str]:
-    """What says the same in every process: nothing with an address in it."""
-    for name in sorted(named):
-        value = named[name]
-        if isinstance(value, int | float | str | None):
-            yield f"{name} = {value!r}"
-        elif isinstance(value, Tensor):
-            raw = value.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data
-            yield f"{name} = {value.dtype} {tuple(value.shape)} {hashlib.sha256(raw).hexdigest()}"
-        elif id(value) in told.ids:
-            continue
-        elif _is_code(value):
-            yield f"{name} ="
-            told.about(value)
-        elif (entries := _entries(value)) is not None:
-            told.ids.add(id(value))
-            yield f"{name} holds"
-            yield from _values(entries, told)
-
-
 def _is_code(value: object) -> bool:
-    return inspect.isfunction(value) or inspect.isclass(value) or isinstance(value, partial)
+    return (
+        inspect.isfunction(value)
+        or inspect.isclass(value)
+        or isinstance(value, partial | _Component)
+    )
 
 
 def _entries(value: object) -> Mapping[str, object] | None:
-    """What a list, tuple or dictionary holds; None for anything else."""
     if isinstance(value, dict):
         named = cast("Mapping[object, object]", value)
         return {str(key): entry for key, entry in named.items()}

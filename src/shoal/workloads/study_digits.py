@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from shoal.data.digits import load_digits
 from shoal.data.order import Order
 from shoal.errors import UsageError
+from shoal.workloads.fingerprint import versioned
 from shoal.workloads.study_workload import Split, Workload, cross_entropy
 
 PIXELS = 64
@@ -24,6 +25,7 @@ _LARGEST_VALUE = 16.0
 _SPLIT_SEED = 20181108
 
 
+@versioned("relu_net", version=1)
 def relu_net(inputs: int, widths: Sequence[int]) -> nn.Sequential:
     """A fully connected ReLU net: weights N(0, 2 / fan_in), biases 0.
 
@@ -68,9 +70,14 @@ def digits_mlp(*, widths: Sequence[int] = (32, 32)) -> Workload:
     """
     sizes = check_widths(widths)
     train, val, test = digits_splits()
+
+    @versioned("digits_mlp", version=1, sizes=sizes)
+    def model() -> nn.Module:
+        return relu_net(PIXELS, [*sizes, CLASSES])
+
     return Workload(
         name="digits_mlp",
-        model=lambda: relu_net(PIXELS, [*sizes, CLASSES]),
+        model=model,
         loss=cross_entropy,
         train=train,
         val=val,
@@ -81,9 +88,14 @@ def digits_mlp(*, widths: Sequence[int] = (32, 32)) -> Workload:
 def digits_tiny() -> Workload:
     """A quarter of the digits and an MLP 64-16-10, split 256 / 128 / 128: for tests and first looks."""
     train, val, test = digits_splits()
+
+    @versioned("digits_tiny", version=1)
+    def model() -> nn.Module:
+        return relu_net(PIXELS, [16, CLASSES])
+
     return Workload(
         name="digits_tiny",
-        model=lambda: relu_net(PIXELS, [16, CLASSES]),
+        model=model,
         loss=cross_entropy,
         train=_first(train, 256),
         val=_first(val, 128),

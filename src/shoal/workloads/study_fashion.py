@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from shoal.data.image_tasks import image_task
 from shoal.errors import UsageError
+from shoal.workloads.fingerprint import versioned
 from shoal.workloads.study_digits import check_widths, relu_net
 from shoal.workloads.study_workload import Split, Workload, cross_entropy
 
@@ -37,6 +38,7 @@ def fashion_cnn(
     first, second = _two(channels)
     check_widths([first, second, hidden])
 
+    @versioned("fashion_cnn", version=1, first=first, second=second, hidden=hidden)
     def model() -> nn.Module:
         net = nn.Sequential(
             nn.Conv2d(1, first, 3, padding=1),
@@ -82,9 +84,14 @@ def fashion_fc(
     """
     sizes = check_widths(widths)
     train, val, test = ((_flat(x), y) for x, y in _splits(train_samples, val_samples))
+
+    @versioned("fashion_fc", version=1, sizes=sizes)
+    def model() -> nn.Module:
+        return relu_net(SIDE * SIDE, [*sizes, CLASSES])
+
     return Workload(
         name="fashion_fc_" + "_".join(map(str, sizes)),
-        model=lambda: relu_net(SIDE * SIDE, [*sizes, CLASSES]),
+        model=model,
         loss=cross_entropy,
         train=train,
         val=val,

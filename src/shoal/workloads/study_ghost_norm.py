@@ -7,8 +7,10 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from shoal.errors import UsageError
+from shoal.workloads.fingerprint import versioned
 
 
+@versioned("GhostBatchNorm", version=1)
 class GhostBatchNorm(nn.Module):
     """Batch normalisation in groups of ``ghost_batch`` samples, whatever the batch.
 
@@ -98,6 +100,7 @@ class GhostBatchNorm(nn.Module):
         return ((groups - mean) * (variance + self.eps).rsqrt()).reshape(x.shape)
 
 
+@versioned("ghost_batch_norm", version=1)
 def ghost_batch_norm(model: nn.Module, *, ghost_batch: int = 32) -> nn.Module:
     """Replace every BatchNorm layer of ``model`` by a :class:`GhostBatchNorm` with its weights.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Protocol, TypeAlias
 
 import torch
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from shoal.errors import UsageError
-from shoal.workloads.fingerprint import source_of
+from shoal.workloads.fingerprint import describe_code, versioned
 from shoal.workloads.study_ghost_norm import GhostBatchNorm
 from shoal.workloads.user_errors import users_code
 
@@ -40,6 +40,7 @@ class MapDataset(Protocol):
     def __getitem__(self, index: int, /) -> tuple[object, object]: ...
 
 
+@versioned("cross_entropy", version=1)
 def cross_entropy(output: Tensor, target: Tensor) -> Tensor:
     """Cross entropy of each sample.
 
@@ -53,6 +54,7 @@ def cross_entropy(output: Tensor, target: Tensor) -> Tensor:
     return nn.functional.cross_entropy(output, target, reduction="none")
 
 
+@versioned("classification_error", version=1)
 def classification_error(output: Tensor, target: Tensor) -> Tensor:
     """1 where the largest logit is not the target's, else 0; shapes as :func:`cross_entropy`."""
     return (output.argmax(1) != target).to(output.dtype)
@@ -143,11 +145,20 @@ class Workload:
         of this workload measures; comments, docstrings and empty lines do not, nor do installed packages.
         Source that cannot be read (typed at a prompt) counts by its name.
         """
+        return self._hash(legacy=False)
+
+    @cached_property
+    def legacy_fingerprint(self) -> str:
+        """The fingerprint of shoal 0.1.0, which also hashed the source of installed packages."""
+        return self._hash(legacy=True)
+
+    def _hash(self, *, legacy: bool) -> str:
+        describe = partial(describe_code, legacy=legacy)
         digest = hashlib.sha256()
-        for part in [self.name, *_model_facts(self.build(0), self.model)]:
+        for part in [self.name, *_describe_model(self.build(0), self.model, describe)]:
             digest.update(part.encode() + b"\0")
         for name, function in {"loss": self.loss, **self.metrics}.items():
-            digest.update(f"{name}\0{source_of(function)}\0".encode())
+            digest.update(f"{name}\0{describe(function)}\0".encode())
         for name in SPLITS:
             if getattr(self, name) is not None:
                 for tensor in self.split(name):
@@ -296,13 +307,15 @@ def materialised(data: Split | MapDataset, name: str = "data") -> Split:
     return x, y.long() if y.dtype in (torch.int8, torch.int16, torch.int32) else y
 
 
-def _model_facts(model: nn.Module, factory: object) -> list[str]:
+def _describe_model(
+    model: nn.Module, factory: object, describe: Callable[[object], str]
+) -> list[str]:
     """What decides the model: its printed structure, its state's shapes, the source of its own classes."""
-    facts = [repr(model), source_of(factory)]
+    facts = [repr(model), describe(factory)]
     for name, tensor in model.state_dict().items():
         facts.append(f"{name} {tensor.dtype} {tuple(tensor.shape)}")
     own = {type(m) for m in model.modules() if not type(m).__module__.startswith("torch.")}
-    facts += [source_of(kind) for kind in sorted(own, key=lambda k: k.__qualname__)]
+    facts += [describe(kind) for kind in sorted(own, key=lambda k: k.__qualname__)]
     return facts
 
 

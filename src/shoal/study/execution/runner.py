@@ -36,9 +36,8 @@ from shoal.study.execution.extension import Finished
 from shoal.study.execution.runner_pool import FULL_DISK, STOPPED, StudyGrown, is_full_disk
 from shoal.study.execution.search import Search
 from shoal.study.execution.search_run import Making, SearchRun, Tools, Wanting
-from shoal.study.run import open_study
 from shoal.study.spec import StudySpec
-from shoal.study.spec_file import spec_from_canonical
+from shoal.study.spec_file import open_study, spec_from_canonical
 from shoal.trials.records import CONFIRM, SearchKey, Trial, easiest_first
 
 _LOOK_SECONDS = 0.5

@@ -11,7 +11,7 @@ from shoal.study.analysis.results import settings_of
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import read_study
 from shoal.study.analysis.validation_noise import validation_noise
-from shoal.study.run import open_study
+from shoal.study.spec_file import open_study
 from shoal.study.status import status_of
 from shoal.trials.records import CONFIRM
 
