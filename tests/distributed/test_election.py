@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from shoal.distributed.base import Position
 from shoal.distributed.elastic.membership import changes_between, select_members
-from shoal.distributed.elastic.quorum import Ballot, peers_of
+from shoal.distributed.elastic.quorum import QuorumRequest, peers_of
 from shoal.distributed.election import elect, rank_order
 from shoal.errors import UsageError
 
@@ -25,22 +25,22 @@ FLEETS = st.dictionaries(NAMES, POSITIONS, min_size=1, max_size=8)
 @settings(deadline=None)
 @given(FLEETS)
 def test_everybody_ends_with_one_state(fleet: dict[str, Position]) -> None:
-    verdict = elect(fleet)
-    held = {(fleet[name].commits, fleet[name].lineage) for name in verdict.primaries}
+    election = elect(fleet)
+    held = {(fleet[name].commits, fleet[name].lineage) for name in election.primaries}
     assert len(held) == 1
-    assert set(verdict.primaries) | set(verdict.sources) == set(fleet)
-    assert not set(verdict.primaries) & set(verdict.sources)
-    assert set(verdict.sources.values()) <= set(verdict.primaries)
-    assert verdict.owner == min(verdict.primaries, key=rank_order)
+    assert set(election.primaries) | set(election.sources) == set(fleet)
+    assert not set(election.primaries) & set(election.sources)
+    assert set(election.sources.values()) <= set(election.primaries)
+    assert election.owner == min(election.primaries, key=rank_order)
 
 
 @settings(deadline=None)
 @given(FLEETS)
 def test_no_commit_is_ever_lost(fleet: dict[str, Position]) -> None:
-    verdict = elect(fleet)
+    election = elect(fleet)
     furthest = max(position.commits for position in fleet.values())
-    assert fleet[verdict.owner].commits == furthest
-    assert (verdict.starter is None) == (furthest >= 0)
+    assert fleet[election.owner].commits == furthest
+    assert (election.starter is None) == (furthest >= 0)
 
 
 @settings(deadline=None)
@@ -54,8 +54,8 @@ def test_the_order_of_the_ballots_does_not_matter(fleet: dict[str, Position], ra
 @settings(deadline=None)
 @given(FLEETS)
 def test_the_senders_share_the_work(fleet: dict[str, Position]) -> None:
-    verdict = elect(fleet)
-    loads = [list(verdict.sources.values()).count(name) for name in verdict.primaries]
+    election = elect(fleet)
+    loads = [list(election.sources.values()).count(name) for name in election.primaries]
     assert max(loads) - min(loads) <= 1
 
 
@@ -77,9 +77,9 @@ def test_the_majority_of_those_that_trained_apart_counts() -> None:
         "c": Position(commits=7, lineage="y"),
         "d": Position(commits=6, lineage="x"),
     }
-    verdict = elect(fleet)
-    assert verdict.primaries == ("b", "c")
-    assert verdict.sources == {"a": "b", "d": "c"}
+    election = elect(fleet)
+    assert election.primaries == ("b", "c")
+    assert election.sources == {"a": "b", "d": "c"}
 
 
 def test_a_tie_goes_to_the_smallest_name() -> None:
@@ -117,16 +117,16 @@ def test_ranks_follow_numbers_and_workers_of_other_machines_come_last() -> None:
     assert sorted(names, key=rank_order) == ["w0", "w2", "w10", "worker", "x1", "x3", "x12"]
 
 
-def ballot(
+def request(
     name: str, *, last: str = "", torchft: str = "0.2.0", shrink_only: bool = False
-) -> Ballot:
-    return Ballot(
+) -> QuorumRequest:
+    return QuorumRequest(
         name=name,
         position=Position(commits=5 if last else -1, lineage="x"),
         nonce=f"n-{name}",
         store="h:1",
         state="h:2",
-        standing=last,
+        active=last,
         last=last,
         shrink_only=shrink_only,
         trained=True,
@@ -134,7 +134,7 @@ def ballot(
     )
 
 
-def everybody_admits(*ballots: Ballot) -> list[str]:
+def everybody_admits(*ballots: QuorumRequest) -> list[str]:
     """Whom all those that are admitted agree on; the others are left out or give up."""
     peers = {one.name: one for one in sorted(ballots, key=lambda one: rank_order(one.name))}
     verdicts: dict[str, list[str]] = {}
@@ -151,31 +151,31 @@ def everybody_admits(*ballots: Ballot) -> list[str]:
 
 
 def test_a_newcomer_of_other_versions_is_left_out_by_all_and_gives_up_itself() -> None:
-    old = [ballot("w1", last="t"), ballot("w2", last="t")]
+    old = [request("w1", last="t"), request("w2", last="t")]
     # Its name comes first, and several of them are more than the fleet: neither counts.
-    strangers = [ballot(name, torchft="0.1.9") for name in ("w0", "w3", "w4")]
-    assert everybody_admits(*old, *strangers, ballot("x5")) == ["w1", "w2", "x5"]
+    strangers = [request(name, torchft="0.1.9") for name in ("w0", "w3", "w4")]
+    assert everybody_admits(*old, *strangers, request("x5")) == ["w1", "w2", "x5"]
     peers = {one.name: one for one in (*old, *strangers)}
     with pytest.raises(UsageError, match=r"'w0' runs .*0\.1\.9, worker 'w1' runs .*0\.2\.0"):
         select_members(strangers[0], peers)
 
 
 def test_at_a_start_the_versions_of_most_are_the_fleets() -> None:
-    assert everybody_admits(ballot("w0", torchft="0.1.9"), ballot("w1"), ballot("w2")) == [
+    assert everybody_admits(request("w0", torchft="0.1.9"), request("w1"), request("w2")) == [
         "w1",
         "w2",
     ]
-    assert everybody_admits(ballot("w0"), ballot("w1", torchft="0.1.9")) == ["w0"]
+    assert everybody_admits(request("w0"), request("w1", torchft="0.1.9")) == ["w0"]
 
 
 def test_during_an_evaluation_only_its_members_count_whatever_strangers_say() -> None:
-    at_it = [ballot("w0", last="t", shrink_only=True), ballot("w1", last="t", shrink_only=True)]
-    stranger = ballot("w2", torchft="0.1.9", shrink_only=True)
-    assert everybody_admits(*at_it, stranger, ballot("w3")) == ["w0", "w1"]
+    at_it = [request("w0", last="t", shrink_only=True), request("w1", last="t", shrink_only=True)]
+    stranger = request("w2", torchft="0.1.9", shrink_only=True)
+    assert everybody_admits(*at_it, stranger, request("w3")) == ["w0", "w1"]
 
 
 def test_a_member_that_cannot_be_read_is_passed_over() -> None:
-    good = ballot("w10", last="t")
+    good = request("w10", last="t")
     participants = [
         SimpleNamespace(
             replica_id=name, data=data, store_address="h:1", address="h:2", shrink_only=False

@@ -34,7 +34,7 @@ BUCKET = 4_000
 FAST = ElasticTimeouts(
     probe_seconds=0.1,
     form_seconds=3.0,
-    knock_seconds=0.4,
+    announce_seconds=0.4,
     regather_seconds=0.4,
     exchange_floor_seconds=20.0,
     first_exchange_seconds=20.0,
@@ -212,7 +212,7 @@ def train(
     late_at: tuple[int, float] = (-2, 0.0),
     leave_at: int = -2,
     waits_at: int = -2,
-    knocked_by: int = -2,
+    join_request_at: int = -2,
     has_gpus: bool = False,
 ) -> dict[str, object]:
     """The body of a worker process: train until the cursor has reached ``until``.
@@ -232,10 +232,10 @@ def train(
     link = BoardLink(directory / "board", slot=slot)
     toy = Toy(seed=slot + 1, offer=offer, ballast=ballast)
     world = ElasticWorld(link, timing=timing, min_workers=min_workers)
-    world._enrolment._versions.update(pretend or {})
+    world._rendezvous._versions.update(pretend or {})
     trainer = Trainer(world, toy, directory / f"w{slot}.steps", pause_seconds)
     connected: list[bool] = []
-    knocks: list[int] = []
+    joins_seen: list[int] = []
     signal.signal(signal.SIGTERM, lambda *_: world.request_leave())
 
     if stands_at is not None:
@@ -256,9 +256,9 @@ def train(
         if place == "drawn" and commits == waits_at:
             _await((directory / "go").exists)
         if place == "drawn" and commits == 20:
-            knocks.append(link.joins())
-        if place == "drawn" and commits == knocked_by:
-            _await(lambda: link.joins() != knocks[0])
+            joins_seen.append(link.joins())
+        if place == "drawn" and commits == join_request_at:
+            _await(lambda: link.joins() != joins_seen[0])
         if place == "drawn" and slow[0] <= commits < slow[1]:
             time.sleep(slow[2])
         if (place, commits) == ("started", leave_at):
@@ -266,7 +266,7 @@ def train(
         if (place, commits) == ("waiting", late_at[0]):
             # Slow to notice that the exchange is over: meanwhile nobody may hang up.
             time.sleep(late_at[1])
-            group = world._enrolment.group
+            group = world._rendezvous.group
             connected.append(group is not None and not group.broken())
         if die_at and (place, commits) == tuple(die_at):
             os.kill(os.getpid(), signal.SIGKILL)
@@ -292,7 +292,7 @@ def train(
     if die_serving:
         toy.on_snapshot = lambda count: die() if count == 2 else None
     if die_connecting:
-        process_group.Door.connect = lambda *_: die()
+        process_group.GlooEndpoint.connect = lambda *_: die()
     trainer.at = at
     if die_while_healing:
         toy.on_restore = die
@@ -306,7 +306,7 @@ def train(
                 trainer.failures += 1
                 trainer.write(failed="alone")
                 world.settle(None)
-            if die_after_leave and world._agreement.leavers:
+            if die_after_leave and world._protocol.leavers:
                 die()
         toy.check()
         return {

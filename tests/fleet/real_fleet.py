@@ -207,11 +207,11 @@ def dawdle(board: str, world: ElasticWorld, seconds: float, hold_seconds: float 
 
 def stirred(world: ElasticWorld) -> bool:
     """Whether somebody knocks, or a member was asked to leave: the next steps take care of it."""
-    enrolment, link = world._enrolment, world._link
-    assert isinstance(link, BoardLink) and enrolment.membership is not None
+    rendezvous, link = world._rendezvous, world._link
+    assert isinstance(link, BoardLink) and rendezvous.membership is not None
     members = {f"w{slot}": slot for slot in range(link._board.workers)}
-    leavers = (link._board.leave_asked(members[name]) for name in enrolment.membership.names)
-    return link.joins() != enrolment.knocks or any(leavers)
+    leavers = (link._board.leave_asked(members[name]) for name in rendezvous.membership.names)
+    return link.joins() != rendezvous.joins_seen or any(leavers)
 
 
 def first_of_step(fleet: shoal.Fleet, batch: torch.Tensor, samples: int) -> float:

@@ -15,7 +15,13 @@ from torch import Tensor
 
 from shoal.errors import UsageError
 from shoal.transfer.chain import relay, upstream
-from shoal.transfer.client import Connection, FetchedSnapshot, Limits, Superseded, fetch
+from shoal.transfer.client import (
+    FetchedSnapshot,
+    SnapshotSuperseded,
+    StreamingConnection,
+    TransferLimits,
+    fetch,
+)
 from shoal.transfer.serialization import BLOCK_BYTES, TransferError
 from shoal.transfer.server import WeightServer
 from tests.transfer.faulty import Fault, FaultyServer
@@ -112,7 +118,9 @@ def test_what_has_arrived_is_passed_on_at_once(crew) -> None:
         relays.start(1, middle, [slow.address])
         relays.start(2, last, [middle.address, leader.address])
         assert slow.reached.wait(10)
-        with Connection(last.address, TOKEN, Limits(idle_seconds=5.0)) as connection:
+        with StreamingConnection(
+            last.address, TOKEN, TransferLimits(idle_seconds=5.0)
+        ) as connection:
             wanted = {"Range": f"bytes=0-{3 * BLOCK_BYTES - 1}"}
             head = connection.get("/weights/k", wanted)
             three = connection.body(head, 3 * BLOCK_BYTES)
@@ -183,7 +191,7 @@ def test_a_relay_that_never_begins_is_told_on(crew) -> None:
     relays.start(2, servers[2], [servers[1].address])
     relays.start(1, servers[1], [servers[0].address])
     relays.join()
-    assert isinstance(relays.outcomes[1], Superseded)
+    assert isinstance(relays.outcomes[1], SnapshotSuperseded)
     assert "502" in str(relays.outcomes[2]), "at once, not when the time is up"
 
 

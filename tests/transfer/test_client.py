@@ -12,7 +12,7 @@ from torch import Tensor
 
 from shoal.errors import UsageError
 from shoal.transfer import serialization
-from shoal.transfer.client import FetchedSnapshot, Superseded, fetch, latest
+from shoal.transfer.client import FetchedSnapshot, SnapshotSuperseded, fetch, latest
 from shoal.transfer.serialization import BLOCK_BYTES, DTYPES, TransferError
 from shoal.transfer.server import WeightServer
 from tests.transfer.faulty import Fault, FaultyServer
@@ -210,12 +210,12 @@ def test_keys_are_superseded_withdrawn_and_waited_for(server: WeightServer) -> N
     snapshots = [server.publish(f"r{i}", vector(1000, i), keep=2) for i in range(3)]
     assert [snapshot.in_use for snapshot in snapshots] == [False, True, True]
     assert latest(server.address, TOKEN, idle_seconds=2.0) == server.latest == "r2"
-    with pytest.raises(Superseded, match="410"):
+    with pytest.raises(SnapshotSuperseded, match="410"):
         get(server, "r0")
     assert same(get(server, "r1").tensors, vector(1000, 1))
     server.withdraw("r2")
     server.withdraw("never there")
-    with pytest.raises(Superseded, match="410"):
+    with pytest.raises(SnapshotSuperseded, match="410"):
         get(server, "r2")
     with pytest.raises(TransferError, match="404"):
         fetch([server.address], "r9", TOKEN, idle_seconds=0.3)
@@ -299,14 +299,14 @@ def test_no_source_no_server_no_patience(server: WeightServer) -> None:
 
 
 def test_a_description_that_contradicts_itself_is_refused() -> None:
-    about = serialization.build_manifest(
+    manifest = serialization.build_manifest(
         "k",
         "fp32",
-        serialization.parts_of(vector(10), "fp32"),
-        serialization.Flat(vector(10).values()),
+        serialization.describe_tensors(vector(10), "fp32"),
+        serialization.TensorBytes(vector(10).values()),
     )
-    text = about.to_json()
-    assert serialization.About.from_json(text) == about
+    text = manifest.to_json()
+    assert serialization.SnapshotManifest.from_json(text) == manifest
     changes = [
         (b'"w"', b'"v"'),
         (b'"total_bytes":', b'"total_bytes":1'),
@@ -321,7 +321,7 @@ def test_a_description_that_contradicts_itself_is_refused() -> None:
     for old, new in changes:
         assert old in text
         with pytest.raises(TransferError):
-            serialization.About.from_json(text.replace(old, new, 1))
+            serialization.SnapshotManifest.from_json(text.replace(old, new, 1))
     for length in range(len(text)):
         with pytest.raises(TransferError):
-            serialization.About.from_json(text[:length])
+            serialization.SnapshotManifest.from_json(text[:length])

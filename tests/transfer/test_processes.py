@@ -20,7 +20,7 @@ import torch
 
 from shoal.control.http import split_address
 from shoal.transfer import leftovers
-from shoal.transfer.client import Connection, Limits, fetch
+from shoal.transfer.client import StreamingConnection, TransferLimits, fetch
 from shoal.transfer.serialization import BLOCK_BYTES
 from shoal.transfer.server import WeightServer
 from tests.transfer.faulty import Fault, FaultyServer
@@ -150,7 +150,7 @@ def test_followers_and_then_the_leader_are_killed_in_the_transfer(crew) -> None:
 def _wait_for_block(address: str, block: int) -> None:
     """Wait until a worker passes on what it has of a block."""
     byte = {"Range": f"bytes={block * BLOCK_BYTES}-{block * BLOCK_BYTES}"}
-    with Connection(address, TOKEN, Limits(idle_seconds=10.0)) as connection:
+    with StreamingConnection(address, TOKEN, TransferLimits(idle_seconds=10.0)) as connection:
         head = connection.get("/weights/k", byte)
         assert (head.status, len(connection.body(head, 1))) == (206, 1)
 

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from shoal.transfer import leftovers, shm
 from shoal.transfer.client import FetchedSnapshot, fetch
-from shoal.transfer.serialization import BLOCK_BYTES, Place
+from shoal.transfer.serialization import BLOCK_BYTES, SharedLocation
 from shoal.transfer.server import WeightServer
 from shoal.transfer.snapshot_store import Snapshot
 
@@ -40,9 +40,9 @@ def get(server: WeightServer) -> FetchedSnapshot:
 
 
 def file_of(snapshot: Snapshot) -> Path:
-    place = snapshot.prepare().place
-    assert place is not None
-    return Path("/dev/shm") / place.name
+    location = snapshot.prepare().location
+    assert location is not None
+    return Path("/dev/shm") / location.name
 
 
 @pytest.mark.parametrize("wire", ["fp32", "bf16"])
@@ -58,7 +58,7 @@ def test_no_payload_crosses_the_network(server: WeightServer, wire: str) -> None
 
 def test_it_is_offered_only_where_asked_for(server: WeightServer) -> None:
     snapshot = server.publish("k", vector())
-    assert snapshot.prepare().place is None and not get(server).shared
+    assert snapshot.prepare().location is None and not get(server).shared
 
 
 def test_a_damaged_file_is_repaired_from_the_network(server: WeightServer) -> None:
@@ -94,14 +94,14 @@ def test_a_file_that_is_not_what_was_announced_is_left_alone(
 )
 def test_no_other_file_is_read(name: str) -> None:
     with pytest.raises(OSError):
-        shm.SharedReader(Place(boot=shm.boot_identity(), name=name), 1)
+        shm.SharedReader(SharedLocation(boot=shm.boot_identity(), name=name), 1)
 
 
 def test_another_host_goes_by_the_network(server: WeightServer, monkeypatch) -> None:
     snapshot = server.publish("k", vector(), shared=True)
-    about = snapshot.prepare()
-    assert about.place is not None
-    elsewhere = replace(about, place=replace(about.place, boot="another kernel"))
+    manifest = snapshot.prepare()
+    assert manifest.location is not None
+    elsewhere = replace(manifest, location=replace(manifest.location, boot="another kernel"))
     monkeypatch.setattr(snapshot, "prepare", lambda: elsewhere)
     assert not get(server).shared
 
@@ -122,9 +122,9 @@ def test_a_full_one_leaves_nothing_behind(server: WeightServer, monkeypatch) -> 
 
     monkeypatch.setattr(shm.os, "write", full)
     snapshot = server.publish("k", vector(), shared=True)
-    before = set(Path("/dev/shm").glob(f"*{leftovers.run_mark(TOKEN)}*"))
-    assert snapshot.prepare().place is None
-    assert set(Path("/dev/shm").glob(f"*{leftovers.run_mark(TOKEN)}*")) == before
+    before = set(Path("/dev/shm").glob(f"*{leftovers.run_id(TOKEN)}*"))
+    assert snapshot.prepare().location is None
+    assert set(Path("/dev/shm").glob(f"*{leftovers.run_id(TOKEN)}*")) == before
 
 
 def test_files_go_with_their_snapshots(server: WeightServer) -> None:

@@ -19,12 +19,16 @@ import torch
 from torch import Tensor
 
 from shoal.transfer import leftovers, shm
-from shoal.transfer import shm as lending
 from shoal.transfer.chain import map_from_publisher
 from shoal.transfer.client import ConnectionStalled, fetch
-from shoal.transfer.serialization import Flat
+from shoal.transfer.serialization import TensorBytes
 from shoal.transfer.server import WeightServer
-from shoal.transfer.shm import MIN_SHARED_BYTES, Lent, SharedTensorPool, borrow
+from shoal.transfer.shm import (
+    MIN_SHARED_BYTES,
+    SharedTensorHandle,
+    SharedTensorPool,
+    map_shared_tensor,
+)
 from tests.transfer.test_processes import Worker, own_shared_memory
 
 TOKEN = "the run's secret"
@@ -62,7 +66,7 @@ def files() -> list[Path]:
     return [path for path in Path("/dev/shm").glob("shoal-weights-*") if mark in path.name]
 
 
-def lend(lender: SharedTensorPool, tensor: Tensor) -> tuple[Lent, Tensor]:
+def lend(lender: SharedTensorPool, tensor: Tensor) -> tuple[SharedTensorHandle, Tensor]:
     found = lender.lend(tensor)
     assert found is not None
     return found
@@ -93,21 +97,21 @@ def test_followers_read_the_leaders_copy_and_receive_nothing(crew) -> None:
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64, torch.int64])
 def test_every_type_of_number_is_lent(lender: SharedTensorPool, dtype: torch.dtype) -> None:
     weights = (vector() * 100).to(dtype).view(-1, 1)
-    place, held = lend(lender, weights)
+    location, held = lend(lender, weights)
     assert torch.equal(held, weights)
-    assert torch.equal(borrow(Lent.from_json(place.to_json())), weights)
+    assert torch.equal(map_shared_tensor(SharedTensorHandle.from_json(location.to_json())), weights)
 
 
 def test_a_copy_that_is_read_is_never_written_over(lender: SharedTensorPool) -> None:
-    place, held = lend(lender, vector(0))
-    reader = borrow(place)[1:]  # a view is enough
+    location, held = lend(lender, vector(0))
+    reader = map_shared_tensor(location)[1:]  # a view is enough
     del held
     for seed in range(1, 7):
         lend(lender, vector(seed))
     assert torch.equal(reader, vector(0)[1:])
     assert len(files()) == 2, "one that is read, and one that is used again and again"
     del reader
-    assert lend(lender, vector(7))[0].name == place.name
+    assert lend(lender, vector(7))[0].name == location.name
 
 
 def test_a_later_copy_is_not_taken_for_the_one_that_was_announced(lender: SharedTensorPool) -> None:
@@ -116,14 +120,14 @@ def test_a_later_copy_is_not_taken_for_the_one_that_was_announced(lender: Shared
     fresh, _ = lend(lender, vector(1))
     assert fresh.name == stale.name
     with pytest.raises(OSError, match="holds other weights by now"):
-        borrow(stale)
-    assert torch.equal(borrow(fresh), vector(1))
+        map_shared_tensor(stale)
+    assert torch.equal(map_shared_tensor(fresh), vector(1))
 
 
 def test_what_a_reader_writes_by_mistake_is_its_own(lender: SharedTensorPool) -> None:
-    place, held = lend(lender, vector())
-    borrow(place).zero_()
-    assert torch.equal(held, vector()) and torch.equal(borrow(place), vector())
+    location, held = lend(lender, vector())
+    map_shared_tensor(location).zero_()
+    assert torch.equal(held, vector()) and torch.equal(map_shared_tensor(location), vector())
 
 
 @pytest.mark.parametrize(
@@ -133,18 +137,18 @@ def test_what_a_reader_writes_by_mistake_is_its_own(lender: SharedTensorPool) ->
         {"name": "../etc/hostname"},
         {"name": "shoal-weights-none"},
         {"shape": (NUMBERS + 1,)},
-        {"edition": "00" * 16},
+        {"generation": "00" * 16},
     ],
 )
 def test_nothing_else_is_read(lender: SharedTensorPool, harm: dict[str, Any]) -> None:
-    place, _ = lend(lender, vector())
+    location, _ = lend(lender, vector())
     with pytest.raises(OSError):
-        borrow(replace(place, **harm))
+        map_shared_tensor(replace(location, **harm))
 
 
 def test_without_shared_memory_the_network_does(crew, monkeypatch, tmp_path: Path) -> None:
     leader, follower = crew(2)
-    for module in (lending, shm, leftovers):
+    for module in (shm, leftovers):
         monkeypatch.setattr(module, "FOLDER", tmp_path / "none")
     held = leader.publish_copy("k", "x", vector())
     assert torch.equal(held, vector()) and beside(follower, leader) is None
@@ -155,7 +159,7 @@ def test_a_full_one_leaves_nothing_behind(lender: SharedTensorPool, monkeypatch)
     def full(descriptor: int, start: int, length: int) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(lending.os, "posix_fallocate", full)
+    monkeypatch.setattr(shm.os, "posix_fallocate", full)
     assert lender.lend(vector()) is None and not files()
 
 
@@ -168,14 +172,14 @@ def test_a_small_one_is_left_to_a_data_loaders_workers(
     there = SimpleNamespace(f_frsize=4096, f_blocks=blocks, f_bavail=int(free * blocks))
     monkeypatch.setattr(os, "statvfs", lambda _: there)
     assert (lender.lend(vector()) is not None) == fits
-    flat = Flat([vector()])
+    flat = TensorBytes([vector()])
     with nullcontext() if fits else pytest.raises(OSError, match="too little to others"):
         shm.SharedFile(flat, TOKEN).remove()
 
 
 def test_files_of_no_use_are_given_back(lender: SharedTensorPool) -> None:
     lend(lender, vector())
-    for _ in range(lending._IDLE_TURNS):
+    for _ in range(shm._MAX_IDLE_ROUNDS):
         lender.turn()
     assert len(files()) == 1
     lender.turn()
@@ -184,7 +188,7 @@ def test_files_of_no_use_are_given_back(lender: SharedTensorPool) -> None:
 
 def test_many_sizes_do_not_pile_up(lender: SharedTensorPool) -> None:
     held = [lend(lender, vector()[: NUMBERS - size])[1] for size in range(8)]
-    assert len(files()) == lending._FILES
+    assert len(files()) == shm._MAX_FILES
     assert all(torch.equal(one, vector()[: len(one)]) for one in held)
 
 
@@ -195,22 +199,22 @@ def test_locks_and_files_of_killed_processes_are_gone() -> None:
         reader, writer = Worker(), Worker()
         lender = SharedTensorPool(TOKEN)
         try:
-            place, held = lend(lender, vector())
-            reader.ask("borrow", lent=place.to_json())
+            location, held = lend(lender, vector())
+            reader.ask("borrow", handle=location.to_json())
             del held
             other, _ = lend(lender, vector(1))
-            assert other.name != place.name, "it is read"
+            assert other.name != location.name, "it is read"
             _ = None
             reader.kill()
             names = {lend(lender, vector(seed))[0].name for seed in range(2)}
-            assert names == {place.name}
+            assert names == {location.name}
 
-            first = Lent.from_json(writer.ask("lend", numbers=NUMBERS)["lent"])
-            assert len(borrow(first)) == NUMBERS
+            first = SharedTensorHandle.from_json(writer.ask("lend", numbers=NUMBERS)["lent"])
+            assert len(map_shared_tensor(first)) == NUMBERS
             writer.tell("lend", numbers=NUMBERS, dies=True)
             assert writer.process.wait(20) == -signal.SIGKILL
             with pytest.raises(OSError, match="holds other weights by now"):
-                borrow(first)
+                map_shared_tensor(first)
             assert first.name in leftovers.sweep(TOKEN)
         finally:
             lender.close()
@@ -219,14 +223,14 @@ def test_locks_and_files_of_killed_processes_are_gone() -> None:
 
 
 def test_a_forked_child_keeps_no_lock(lender: SharedTensorPool) -> None:
-    place, held = lend(lender, vector())
+    location, held = lend(lender, vector())
     child = os.fork()
     if child == 0:
         signal.pause()
         os._exit(0)
     try:
         del held
-        assert lend(lender, vector(1))[0].name == place.name
+        assert lend(lender, vector(1))[0].name == location.name
     finally:
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)

@@ -10,7 +10,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from shoal.transfer import server as listener
 from shoal.transfer import server as weights_server
 from shoal.transfer.client import fetch
 from shoal.transfer.serialization import TransferError
@@ -34,9 +33,9 @@ class Kept:
     def gave(self, visits: int) -> None:
         """Nobody asks."""
 
-    def add(self, visitor: str, number: int, change: Tensor) -> int:
+    def add(self, sender: str, number: int, change: Tensor) -> int:
         self.held = VariableState(
-            value=self.held.value + change, visits=1, counted={visitor: number}
+            value=self.held.value + change, visits=1, counted={sender: number}
         )
         return 1
 
@@ -69,17 +68,17 @@ def visit(server: WeightServer | FaultyServer) -> VariableClient:
 def test_checksums_of_a_large_variable_may_take_longer_than_silence(
     server: WeightServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listener, "checksum", late(listener.checksum))
-    with visit(server) as door:
-        assert door.push("a", 3, torch.ones(1, 4)) == 1
-        view = door.fetch(torch.empty(1, 4))
+    monkeypatch.setattr(weights_server, "checksum", late(weights_server.checksum))
+    with visit(server) as client:
+        assert client.push("a", 3, torch.ones(1, 4)) == 1
+        view = client.fetch(torch.empty(1, 4))
     assert (view.value.tolist(), view.visits, view.counted) == ([[1.0] * 4], 1, {"a": 3})
 
 
 def test_those_of_a_large_snapshot_too(
     server: WeightServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(weights_server, "described", late(weights_server.described))
+    monkeypatch.setattr(weights_server, "build_manifest", late(weights_server.described))
     server.publish("k", {"x": torch.arange(5.0)})
     fetched = fetch([server.address], "k", TOKEN, idle_seconds=IDLE_SECONDS)
     assert torch.equal(fetched.tensors["x"], torch.arange(5.0))
@@ -87,9 +86,9 @@ def test_those_of_a_large_snapshot_too(
 
 def test_a_variable_is_handed_over_whole(server: WeightServer) -> None:
     given = VariableState(value=torch.rand(1, 4), visits=3, counted={"b": 2})
-    with visit(server) as door:
-        door.hand_over(given, met=1)
-        view = door.fetch(torch.empty(1, 4))
+    with visit(server) as client:
+        client.hand_over(given, met=1)
+        view = client.fetch(torch.empty(1, 4))
     assert torch.equal(view.value, given.value)
     assert (view.visits, view.counted) == (3, {"b": 2})
 
@@ -97,7 +96,7 @@ def test_a_variable_is_handed_over_whole(server: WeightServer) -> None:
 def test_a_server_that_hangs_is_given_up(server: WeightServer) -> None:
     with (
         FaultyServer(server.address, [Fault(stall=0)]) as silent,
-        visit(silent) as door,
+        visit(silent) as client,
         pytest.raises(TransferError, match="silent for 1 s"),
     ):
-        door.fetch(torch.empty(1, 4))
+        client.fetch(torch.empty(1, 4))

@@ -20,10 +20,10 @@ from shoal.transfer.chain import relay
 from shoal.transfer.client import FetchedSnapshot, fetch
 from shoal.transfer.leftovers import sweep
 from shoal.transfer.server import WeightServer
-from shoal.transfer.shm import Lent, SharedTensorPool, borrow
+from shoal.transfer.shm import SharedTensorHandle, SharedTensorPool, map_shared_tensor
 
 TOKEN = "the run's secret"
-IN_SHARED_MEMORY = (leftovers, shm, shm)
+IN_SHARED_MEMORY = (leftovers, shm)
 _lender = SharedTensorPool(TOKEN)
 _held: list[torch.Tensor] = []
 
@@ -34,7 +34,7 @@ def vector(numbers: int, seed: int = 0) -> dict[str, torch.Tensor]:
     return {"w": torch.randn(numbers, generator=generator), "steps": torch.tensor(seed)}
 
 
-def _told(fetched: FetchedSnapshot) -> dict[str, object]:
+def _describe(fetched: FetchedSnapshot) -> dict[str, object]:
     return {
         "digest": fetched.digest,
         "payload_by_source": fetched.payload_by_source,
@@ -51,13 +51,13 @@ def _obey(server: WeightServer, command: dict[str, object]) -> dict[str, object]
             server.publish("k", vector(numbers), shared=bool(more.get("shared"))).prepare()
             return {}
         case {"do": "relay", "sources": list(sources)}:
-            return _told(relay(server, "k", sources, TOKEN, idle_seconds=10.0))
+            return _describe(relay(server, "k", sources, TOKEN, idle_seconds=10.0))
         case {"do": "fetch", "sources": list(sources)}:
-            return _told(fetch(sources, "k", TOKEN, idle_seconds=10.0))
+            return _describe(fetch(sources, "k", TOKEN, idle_seconds=10.0))
         case {"do": "served"}:
             return {"payload_bytes": server.served().payload_bytes}
-        case {"do": "borrow", "lent": lent}:
-            _held.append(borrow(Lent.from_json(shm)))
+        case {"do": "borrow", "lent": handle}:
+            _held.append(map_shared_tensor(SharedTensorHandle.from_json(handle)))
             return {}
         case {"do": "lend", "numbers": int(numbers), **more}:
             if more.get("dies"):

@@ -65,9 +65,6 @@ def elect(positions: Mapping[str, Position]) -> ElectionResult:
     return ElectionResult(primaries=primaries, starter=starter, sources=sources)
 
 
-"""The order of a fleet's workers: what decides who has which rank."""
-
-
 def rank_order(name: str) -> tuple[str, int, str]:
     """The key by which workers are sorted: the text before a name's number, then the number.
 

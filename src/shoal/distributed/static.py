@@ -24,14 +24,13 @@ from shoal.distributed.base import (
     Note,
     Position,
     StateHolder,
-    Tree,
     Work,
     receive_on_host,
     send_from_host,
 )
 from shoal.distributed.election import elect
 from shoal.errors import ShoalError, UsageError
-from shoal.transfer.serialization import Payload, decode, encode
+from shoal.transfer.serialization import EncodedState, decode, encode, read_exactly
 
 _CHUNK_BYTES = 16 * 2**20
 _HOST_LIMIT = timedelta(seconds=300)
@@ -66,7 +65,7 @@ class StaticWorld:
         self._leave = False
         self._left = False
         self._closed = False
-        self._wants_out = 0.0
+        self._stop_flag = 0.0
 
     @classmethod
     def from_environment(
@@ -125,7 +124,7 @@ class StaticWorld:
         if self._left or self._closed:
             raise ShoalError("this worker has left the fleet; no step can start")
         if self._membership is None:
-            token = self._agree()
+            token = self._synchronize_state()
             names = tuple(f"rank{rank}" for rank in range(self._size))
             self._membership = Membership(names=names, ranks=(self._rank,), token=token)
         return self._membership
@@ -133,7 +132,7 @@ class StaticWorld:
     def all_reduce(self, tensor: Tensor) -> Work:
         """Sum ``tensor`` over the workers, in place, in the background."""
         group = self._group if tensor.device.type == self._device.type else self._host
-        return _begun(lambda: dist.all_reduce(tensor, group=group, async_op=True))
+        return _start_work(lambda: dist.all_reduce(tensor, group=group, async_op=True))
 
     def meet(self, note: Note, *, shrink_only: bool = False) -> Meeting:
         """Everybody's note, by one all-gather.
@@ -142,20 +141,20 @@ class StaticWorld:
             ShoalError: a worker was lost.
         """
         membership = self.start_step(shrink_only=shrink_only)
-        said = json.dumps({"note": dict(note), "leaving": self._leave}).encode()
+        message = json.dumps({"note": dict(note), "leaving": self._leave}).encode()
         try:
-            told = [json.loads(data) for data in self._gather(said)]
+            gathered = [json.loads(data) for data in self._gather(message)]
         except RuntimeError as error:
-            raise _lost(error) from error
-        self._wants_out = float(any(one["leaving"] for one in told))
-        notes = {name: one["note"] for name, one in zip(membership.names, told, strict=True)}
+            raise _worker_lost_error(error) from error
+        self._stop_flag = float(any(one["leaving"] for one in gathered))
+        notes = {name: one["note"] for name, one in zip(membership.names, gathered, strict=True)}
         # If one stops, all of them do.
-        leaving = frozenset(membership.names if self._wants_out else ())
+        leaving = frozenset(membership.names if self._stop_flag else ())
         return Meeting(membership, notes, leaving)
 
     def adjourn(self) -> None:
         """End the meeting."""
-        self.settle(torch.tensor([self._wants_out]))
+        self.settle(torch.tensor([self._stop_flag]))
 
     def is_awaited(self) -> bool:
         """Nobody is told; the others could not go on without this worker."""
@@ -164,13 +163,15 @@ class StaticWorld:
     def send(self, tensor: Tensor, rank: int) -> Work:
         """Send ``tensor`` to another rank."""
         return send_from_host(
-            lambda held: _begun(lambda: dist.isend(held, group=self._host, group_dst=rank)), tensor
+            lambda held: _start_work(lambda: dist.isend(held, group=self._host, group_dst=rank)),
+            tensor,
         )
 
     def receive(self, tensor: Tensor, rank: int) -> Work:
         """Fill ``tensor`` with what another rank sends."""
         return receive_on_host(
-            lambda held: _begun(lambda: dist.irecv(held, group=self._host, group_src=rank)), tensor
+            lambda held: _start_work(lambda: dist.irecv(held, group=self._host, group_src=rank)),
+            tensor,
         )
 
     def write_flags(self, slots: Tensor) -> None:
@@ -184,7 +185,7 @@ class StaticWorld:
             ShoalError: ``flags`` is None: the exchange failed, and this world cannot go on.
         """
         if flags is None:
-            raise _lost(None)
+            raise _worker_lost_error(None)
         if float(flags[0]) > 0:
             self._left = True
 
@@ -219,32 +220,26 @@ class StaticWorld:
             if self._owns_group and dist.is_initialized():
                 dist.destroy_process_group()
 
-    def _agree(self) -> str:
+    def _synchronize_state(self) -> str:
         """Give every worker the state that counts, and a word that all share."""
         holder = self._holder
         assert holder is not None, "attach() comes before start_step()"
         try:
             at = holder.position()
-            mine: Tree = [at.commits, at.lineage, at.offer, secrets.token_hex(8)]
-            told = [decode_bytes(data) for data in self._gather(b"".join(encode(mine).chunks()))]
-            positions: dict[str, Position] = {}
-            for rank, said in enumerate(told):
-                assert isinstance(said, list)
-                commits, lineage, offer, _ = said
-                positions[f"{rank:09d}"] = Position(
-                    commits=int(str(commits)), lineage=str(lineage), offer=int(str(offer))
-                )
-            verdict = elect(positions)
-            source = int(verdict.owner)
-            if verdict.starter is not None and source == self._rank:
+            mine = json.dumps([at.commits, at.lineage, at.offer, secrets.token_hex(8)])
+            gathered = [json.loads(data) for data in self._gather(mine.encode())]
+            positions = {f"{rank:09d}": Position(*row[:3]) for rank, row in enumerate(gathered)}
+            election = elect(positions)
+            source = int(election.owner)
+            if election.starter is not None and source == self._rank:
                 holder.bootstrap()
-            if verdict.sources:
-                self._spread(holder, source, lagging=f"{self._rank:09d}" in verdict.sources)
+            if election.sources:
+                self._broadcast_state(
+                    holder, source, lagging=f"{self._rank:09d}" in election.sources
+                )
         except RuntimeError as error:
-            raise _lost(error) from error
-        first = told[0]
-        assert isinstance(first, list)
-        return str(first[3])
+            raise _worker_lost_error(error) from error
+        return gathered[0][3]
 
     def _gather(self, mine: bytes) -> list[bytes]:
         """The bytes of all ranks, in rank order."""
@@ -261,35 +256,32 @@ class StaticWorld:
             bytes(piece.cpu()[:size].tolist()) for piece, size in zip(pieces, sizes, strict=True)
         ]
 
-    def _spread(self, holder: StateHolder, source: int, *, lagging: bool) -> None:
+    def _broadcast_state(self, holder: StateHolder, source: int, *, lagging: bool) -> None:
         """Broadcast the state of ``source``, piece by piece; those that have it look away."""
         root = dist.get_global_rank(self._group, source) if self._group is not None else source
         length = torch.zeros(1, dtype=torch.int64, device=self._device)
-        payload: Payload | None = None
+        payload: EncodedState | None = None
         if source == self._rank:
             payload = encode(holder.snapshot())
             length[0] = payload.length_bytes
         dist.broadcast(length, root, group=self._group)
         total = int(length.item())
-        stream = _Stream(self._pieces(payload, total, root))
+        stream = _ChunkReader(self._pieces(payload, total, root))
         if lagging:
-            tree = decode(stream.read_into, total)
-            if not isinstance(tree, dict):
-                raise ShoalError(f"the state of rank {source} is no dict")
-            holder.restore(tree)  # pyright: ignore[reportArgumentType] - keys were checked
+            holder.restore(decode(stream.read_into, total))
         else:
             stream.drain()
 
-    def _pieces(self, payload: Payload | None, total: int, root: int) -> Iterator[memoryview]:
+    def _pieces(self, payload: EncodedState | None, total: int, root: int) -> Iterator[memoryview]:
         """Broadcasts of at most ``_CHUNK_BYTES`` each; every rank consumes all of them."""
-        outgoing = _Stream(iter(())) if payload is None else _Stream(payload.chunks())
+        outgoing = _ChunkReader(iter(())) if payload is None else _ChunkReader(payload.chunks())
         buffer = torch.empty(min(total, _CHUNK_BYTES), dtype=torch.uint8)
         view = memoryview(buffer.numpy())  # pyright: ignore - an array is a buffer
         sent = 0
         while sent < total:
             size = min(total - sent, _CHUNK_BYTES)
             if payload is not None:
-                outgoing.fill(view[:size])
+                read_exactly(outgoing.read_into, view[:size])
             piece = buffer[:size].to(self._device)
             dist.broadcast(piece, root, group=self._group)
             if payload is None:
@@ -298,17 +290,17 @@ class StaticWorld:
             sent += size
 
 
-def _begun(start: Callable[[], dist.Work | None]) -> Work:
+def _start_work(start: Callable[[], dist.Work | None]) -> Work:
     """What torch has begun, to be waited for."""
     try:
         work = start()
     except RuntimeError as error:
-        raise _lost(error) from error
+        raise _worker_lost_error(error) from error
     assert work is not None
-    return _FixedWork(work)
+    return _StaticWork(work)
 
 
-class _FixedWork:
+class _StaticWork:
     __slots__ = ("_work",)
 
     def __init__(self, work: dist.Work):
@@ -319,10 +311,10 @@ class _FixedWork:
         try:
             self._work.wait()
         except RuntimeError as error:
-            raise _lost(error) from error
+            raise _worker_lost_error(error) from error
 
 
-class _Stream:
+class _ChunkReader:
     """Bytes that come in pieces of one size and are wanted in pieces of another."""
 
     def __init__(self, pieces: Iterator[bytes | memoryview]):
@@ -341,27 +333,13 @@ class _Stream:
         self._rest = self._rest[size:]
         return size
 
-    def fill(self, view: memoryview) -> None:
-        """Fill ``view`` to its end."""
-        done = 0
-        while done < len(view):
-            got = self.read_into(view[done:])
-            assert got, "a payload is as long as it says"
-            done += got
-
     def drain(self) -> None:
         """Take part in the remaining pieces."""
         for _ in self._pieces:
             pass
 
 
-def decode_bytes(data: bytes) -> Tree:
-    """The tree of a whole payload."""
-    stream = _Stream(iter((data,)))
-    return decode(stream.read_into, len(data))
-
-
-def _lost(error: BaseException | None) -> ShoalError:
+def _worker_lost_error(error: BaseException | None) -> ShoalError:
     return ShoalError(
         f"a worker was lost{f' ({error})' if error else ''}; a fleet of fixed size cannot go on without "
         "it; start all workers again with --resume (or resume=True) to continue from the last checkpoint"

@@ -59,7 +59,7 @@ class VirtualEvent:
         return samples >= (self.at_samples or 0)
 
 
-class Holder(StateHolder, Protocol):
+class VirtualStateHolder(StateHolder, Protocol):
     """What the virtual world asks of the fleet beyond any world."""
 
     def mark(self) -> tuple[int, int]:
@@ -67,7 +67,7 @@ class Holder(StateHolder, Protocol):
         ...
 
 
-class _Broken:
+class _KilledWork:
     def wait(self) -> None:
         raise ExchangeFailed("a virtual worker was killed in this exchange")
 
@@ -87,9 +87,9 @@ class VirtualWorld:
         if workers < 1:
             raise UsageError(f"workers = {workers}; a virtual world starts with at least one")
         self._names = [f"v{i}" for i in range(workers)]
-        self._born = workers
+        self._next_id = workers
         self._events = list(events)
-        self._holder: Holder | None = None
+        self._holder: VirtualStateHolder | None = None
         self._dying: tuple[str, ...] = ()
         self._changes: list[Change] = []
         self._formed = 0
@@ -158,7 +158,7 @@ class VirtualWorld:
             if event is None:
                 break
             self._events.remove(event)
-            self._happen(event)
+            self._apply(event)
         if not self._names:
             raise ResumableStop("the script has removed the last virtual worker")
         return Membership(
@@ -167,9 +167,9 @@ class VirtualWorld:
             token=f"virtual-{self._formed}",
         )
 
-    def all_reduce(self, tensor: Tensor) -> CompletedWork | _Broken:
+    def all_reduce(self, tensor: Tensor) -> CompletedWork | _KilledWork:
         """All shares are in the tensor already."""
-        return _Broken() if self._dying else DONE
+        return _KilledWork() if self._dying else DONE
 
     def write_flags(self, slots: Tensor) -> None:
         """Nothing to write."""
@@ -203,10 +203,10 @@ class VirtualWorld:
         due = [event for event in self._events if event.due(step, samples)]
         return min(due, key=lambda e: (e.at_step or 0, e.at_samples or 0)) if due else None
 
-    def _happen(self, event: VirtualEvent) -> None:
+    def _apply(self, event: VirtualEvent) -> None:
         if event.kind == "join":
-            new = tuple(f"v{self._born + i}" for i in range(event.workers))
-            self._born += event.workers
+            new = tuple(f"v{self._next_id + i}" for i in range(event.workers))
+            self._next_id += event.workers
             self._change("join", new, [*self._names, *new])
             return
         going = tuple(self._names[-event.workers :])

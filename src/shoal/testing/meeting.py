@@ -251,5 +251,6 @@ def _copied(value: Any) -> Any:
     if isinstance(value, Mapping):
         return {key: _copied(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_copied(item) for item in value]
+        items = [_copied(item) for item in value]
+        return tuple(items) if isinstance(value, tuple) else items
     return value

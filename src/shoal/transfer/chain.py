@@ -19,16 +19,16 @@ from torch import Tensor
 from shoal.errors import UsageError
 from shoal.transfer.client import (
     WAIT_SHARE,
-    Broken,
-    Connection,
+    ConnectionBroken,
     ConnectionStalled,
-    Download,
     FetchedSnapshot,
-    Limits,
+    SnapshotDownload,
+    StreamingConnection,
+    TransferLimits,
 )
-from shoal.transfer.serialization import About, Flat, checked_key
+from shoal.transfer.serialization import SnapshotManifest, TensorBytes, checked_key
 from shoal.transfer.server import WeightServer
-from shoal.transfer.shm import Lent, borrow
+from shoal.transfer.shm import SharedTensorHandle, map_shared_tensor
 from shoal.transfer.snapshot_store import MissingSnapshot, Snapshot
 from shoal.transfer.sockets import SocketBytes
 
@@ -100,16 +100,16 @@ def relay(
     passing: list[Snapshot] = []
     server.shelf.expect(checked_key(key))
 
-    def begins(about: About, flat: Flat) -> None:
-        passing.append(server.pass_on(about, flat, keep=keep))
+    def on_manifest(manifest: SnapshotManifest, flat: TensorBytes) -> None:
+        passing.append(server.publish_arriving(manifest, flat, keep=keep))
 
-    download = Download(
+    download = SnapshotDownload(
         key,
         token,
         out,
-        Limits(idle_seconds=idle_seconds, deadline=deadline, stop=stop),
+        TransferLimits(idle_seconds=idle_seconds, deadline=deadline, stop=stop),
         tries,
-        begins=begins,
+        on_manifest=on_manifest,
         arrived=lambda block: passing[0].arrived(block),
     )
     try:
@@ -149,22 +149,24 @@ def map_from_publisher(
     """
     socket = SocketBytes()
     try:
-        with Connection(source, token, Limits(idle_seconds=idle_seconds)) as connection:
-            patience = {"Shoal-Wait": f"{idle_seconds * WAIT_SHARE:.3f}"}
-            head = connection.get(f"/weights/{key}/lent", patience)
+        with StreamingConnection(
+            source, token, TransferLimits(idle_seconds=idle_seconds)
+        ) as connection:
+            headers = {"Shoal-Wait": f"{idle_seconds * WAIT_SHARE:.3f}"}
+            head = connection.get(f"/weights/{key}/lent", headers)
             text = connection.body(head, 4096)
             socket = connection.counted()
         if head.status == 404:  # it has been waited for
             raise ConnectionStalled(f"{source} has not published {key}")
-        told = json.loads(text) if head.status == 200 else None
-        if told is None:
+        reply = json.loads(text) if head.status == 200 else None
+        if reply is None:
             return None, socket
-        lent = Lent.from_json(told)
-        tensor = borrow(lent)
+        handle = SharedTensorHandle.from_json(reply)
+        tensor = map_shared_tensor(handle)
     except ConnectionStalled:
         raise
-    except (Broken, OSError, ValueError, KeyError, TypeError) as error:
+    except (ConnectionBroken, OSError, ValueError, KeyError, TypeError) as error:
         _log.debug("%s is not read where it lies: %s", key, error)
         return None, socket
-    server.hand_on(key, name, lent, tensor, keep=keep)
+    server.publish_shared(key, name, handle, tensor, keep=keep)
     return tensor, socket

@@ -26,10 +26,10 @@ from torch import Tensor
 from shoal.control.http import split_address
 from shoal.errors import ShoalError, UsageError
 from shoal.transfer.serialization import (
-    ABOUT_LIMIT_BYTES,
     BLOCK_BYTES,
-    About,
-    Flat,
+    MAX_MANIFEST_BYTES,
+    SnapshotManifest,
+    TensorBytes,
     TransferError,
     check_tensor,
     checked_key,
@@ -39,20 +39,25 @@ from shoal.transfer.sockets import SocketBytes, socket_bytes_or_zero
 
 _HEAD_LIMIT_BYTES = 64 * 1024
 _SEND_BYTES = 256 * 1024
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 _STATUS = re.compile(r"HTTP/1\.[01] (\d{3})(?: .*)?")
+_log = logging.getLogger(__name__)
+_PAUSE_SECONDS = 0.02
+# Of the longest silence, the share for which a server is asked to wait: its answer still comes in time.
+WAIT_SHARE = 0.8
+_GONE = 410
 
 
-class Broken(Exception):
+class ConnectionBroken(Exception):
     """The connection failed; another one may go better."""
 
 
-class ConnectionStalled(Broken):
+class ConnectionStalled(ConnectionBroken):
     """The peer was silent for too long; it is likely to be so again."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Limits:
+class TransferLimits:
     """How long to bear with a peer.
 
     Args:
@@ -86,11 +91,11 @@ class Limits:
             raise ConnectionStalled(f"it was silent for {self.idle_seconds:g} s")
         if self.deadline is not None:
             left = min(left, self.deadline - now)
-        return max(min(left, _LOOK_SECONDS), 0.001)
+        return max(min(left, _POLL_SECONDS), 0.001)
 
 
 @dataclass(frozen=True)
-class Head:
+class ResponseHead:
     """The beginning of a reply.
 
     Args:
@@ -104,7 +109,7 @@ class Head:
     headers: Mapping[str, str]
 
 
-class Connection:
+class StreamingConnection:
     """A connection to ``HOST:PORT``; a context manager.
 
     Args:
@@ -116,40 +121,45 @@ class Connection:
         Broken: it does not answer.
     """
 
-    def __init__(self, address: str, token: str, limits: Limits):
+    def __init__(self, address: str, token: str, limits: TransferLimits):
         self._address, self._token, self._limits = address, token, limits
         self._rest = bytearray()
-        self._last = (0, 0)
         limits.check()
-        patience = limits.idle_seconds
+        timeout = limits.idle_seconds
         if limits.deadline is not None:
-            patience = min(patience, max(limits.deadline - monotonic(), 0.001))
+            timeout = min(timeout, max(limits.deadline - monotonic(), 0.001))
         try:
-            self._socket = socket.create_connection(split_address(address), patience)
+            self._socket = socket.create_connection(split_address(address), timeout)
         except TimeoutError as error:
-            raise ConnectionStalled(f"no connection within {patience:.3g} s") from error
+            raise ConnectionStalled(f"no connection within {timeout:.3g} s") from error
         except (OSError, ValueError, OverflowError) as error:
-            raise Broken(f"no connection: {error}") from error
+            raise ConnectionBroken(f"no connection: {error}") from error
         # A head and its body are two writes: the second would wait for the first one's receipt.
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
-    def get(self, path: str, headers: Mapping[str, str] | None = None) -> Head:
+    def get(self, path: str, headers: Mapping[str, str] | None = None) -> ResponseHead:
         """Send a request and read the reply's head.
 
         Raises:
             Broken: the connection failed, or the reply is malformed.
         """
-        return self._ask("GET", path, headers or {}, Flat([]))
+        return self._request("GET", path, headers or {}, TensorBytes([]))
 
-    def send(self, method: str, path: str, headers: Mapping[str, str], body: Flat) -> Head:
+    def send(
+        self, method: str, path: str, headers: Mapping[str, str], body: TensorBytes
+    ) -> ResponseHead:
         """The same for a request with a body, ``POST`` or ``PUT``.
 
         Raises:
             Broken: as :meth:`get`; the peer may have received it all the same.
         """
-        return self._ask(method, path, {**headers, "Content-Length": str(body.length_bytes)}, body)
+        return self._request(
+            method, path, {**headers, "Content-Length": str(body.length_bytes)}, body
+        )
 
-    def _ask(self, method: str, path: str, headers: Mapping[str, str], body: Flat) -> Head:
+    def _request(
+        self, method: str, path: str, headers: Mapping[str, str], body: TensorBytes
+    ) -> ResponseHead:
         lines = [
             f"{method} {path} HTTP/1.1",
             f"Host: {self._address}",
@@ -169,24 +179,24 @@ class Connection:
                 f"it took nothing for {self._limits.idle_seconds:g} s"
             ) from error
         except OSError as error:
-            raise Broken(f"the request could not be sent: {error}") from error
+            raise ConnectionBroken(f"the request could not be sent: {error}") from error
         while True:
             head = self._next_head()
             if head.status >= 200:
                 return head
             # It is still at work on the reply, and says so: that is no silence.
 
-    def _next_head(self) -> Head:
+    def _next_head(self) -> ResponseHead:
         since = monotonic()
         buffer = bytearray(4096)
         while b"\r\n\r\n" not in self._rest:
             if len(self._rest) > _HEAD_LIMIT_BYTES:
-                raise Broken("its reply has an endless head")
+                raise ConnectionBroken("its reply has an endless head")
             got = self._receive(memoryview(buffer), since)
             self._rest += buffer[:got]
         raw, _, rest = self._rest.partition(b"\r\n\r\n")
         self._rest = bytearray(rest)
-        return _head(raw.decode("latin-1"))
+        return _parse_head(raw.decode("latin-1"))
 
     def fill(self, view: memoryview) -> None:
         """Fill ``view`` with the next bytes of a body.
@@ -210,14 +220,14 @@ class Connection:
             view = view[got:]
             yield got
 
-    def body(self, head: Head, limit_bytes: int) -> bytes:
+    def body(self, head: ResponseHead, limit_bytes: int) -> bytes:
         """The whole body of a reply.
 
         Raises:
             Broken: it does not come, or is longer than ``limit_bytes``.
         """
         if head.length > limit_bytes:
-            raise Broken(
+            raise ConnectionBroken(
                 f"it announces {head.length} bytes where at most {limit_bytes} are expected"
             )
         buffer = bytearray(head.length)
@@ -233,7 +243,7 @@ class Connection:
         with contextlib.suppress(OSError):
             self._socket.close()
 
-    def __enter__(self) -> Connection:
+    def __enter__(self) -> StreamingConnection:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -248,42 +258,32 @@ class Connection:
             except TimeoutError:
                 continue
             except OSError as error:
-                raise Broken(f"the connection broke: {error}") from error
+                raise ConnectionBroken(f"the connection broke: {error}") from error
             if got == 0:
-                raise Broken("it hung up early")
+                raise ConnectionBroken("it hung up early")
             return got
 
 
-def _head(text: str) -> Head:
+def _parse_head(text: str) -> ResponseHead:
     first, *lines = text.split("\r\n")
     match = _STATUS.fullmatch(first)
     if match is None:
-        raise Broken(f"its reply begins with {first[:60]!r}")
+        raise ConnectionBroken(f"its reply begins with {first[:60]!r}")
     headers: dict[str, str] = {}
     for line in lines:
         name, _, value = line.partition(":")
         headers[name.strip().lower()] = value.strip()
     length = "0" if match[1].startswith("1") else headers.get("content-length", "")
     if not (length.isascii() and length.isdigit() and len(length) < 19):
-        raise Broken("it does not say how long its reply is")
-    return Head(int(match[1]), int(length), headers)
+        raise ConnectionBroken("it does not say how long its reply is")
+    return ResponseHead(int(match[1]), int(length), headers)
 
 
-"""Getting a snapshot: block by block, verified, resumed where it broke off, from whoever has it."""
-
-
-_log = logging.getLogger(__name__)
-_PAUSE_SECONDS = 0.02
-# Of the longest silence, the share for which a server is asked to wait: its answer still comes in time.
-WAIT_SHARE = 0.8
-_GONE = 410
-
-
-class Superseded(TransferError):
+class SnapshotSuperseded(TransferError):
     """A source has replaced this snapshot by a newer one, and no other source had it."""
 
 
-class _Refused(Exception):
+class _SourceFailed(Exception):
     """This source will not give it; asking again is of no use."""
 
     def __init__(self, text: str, status: int = 0):
@@ -366,8 +366,8 @@ def fetch(
         UsageError: no source, a malformed key, ``idle_seconds`` or ``tries`` not positive.
         TypeError: a tensor of ``out`` cannot be received into.
     """
-    limits = Limits(idle_seconds=idle_seconds, deadline=deadline, stop=stop)
-    return Download(key, token, out, limits, tries).run(sources)
+    limits = TransferLimits(idle_seconds=idle_seconds, deadline=deadline, stop=stop)
+    return SnapshotDownload(key, token, out, limits, tries).run(sources)
 
 
 def latest(source: str, token: str, *, idle_seconds: float) -> str | None:
@@ -385,10 +385,12 @@ def latest(source: str, token: str, *, idle_seconds: float) -> str | None:
         TransferError: it cannot be reached, or refuses.
     """
     try:
-        with Connection(source, token, Limits(idle_seconds=idle_seconds)) as connection:
+        with StreamingConnection(
+            source, token, TransferLimits(idle_seconds=idle_seconds)
+        ) as connection:
             head = connection.get("/latest")
             text = connection.body(head, 4096)
-    except Broken as error:
+    except ConnectionBroken as error:
         raise TransferError(f"{source} does not tell its latest weights: {error}") from error
     if head.status not in (200, 404):
         raise TransferError(f"{source} answers {head.status} when asked for its latest weights")
@@ -398,7 +400,7 @@ def latest(source: str, token: str, *, idle_seconds: float) -> str | None:
     return None
 
 
-class Download:
+class SnapshotDownload:
     """One snapshot on its way here.
 
     Args:
@@ -416,10 +418,10 @@ class Download:
         key: str,
         token: str,
         out: Mapping[str, Tensor] | None,
-        limits: Limits,
+        limits: TransferLimits,
         tries: int = 3,
         *,
-        begins: Callable[[About, Flat], None] | None = None,
+        on_manifest: Callable[[SnapshotManifest, TensorBytes], None] | None = None,
         arrived: Callable[[int], None] | None = None,
     ):
         if not limits.idle_seconds > 0 or tries < 1:
@@ -430,11 +432,11 @@ class Download:
             check_tensor(f"out[{name!r}]", tensor)
         self._key, self._token, self._out = checked_key(key), token, out
         self._limits, self._tries = limits, tries
-        self._begins, self._arrived = begins, arrived
-        self._about: About | None = None
+        self._on_manifest, self._arrived = on_manifest, arrived
+        self._manifest: SnapshotManifest | None = None
         self._targets: dict[str, Tensor] = {}
-        self._landing: list[Tensor] = []
-        self._flat = Flat([])
+        self._wire_buffers: list[Tensor] = []
+        self._flat = TensorBytes([])
         self._missing: set[int] = set()
         self._socket = SocketBytes()
         self._payload: Counter[str] = Counter()
@@ -456,136 +458,136 @@ class Download:
         gone = False
         for source in sources:
             try:
-                self._from(source)
-            except _Refused as error:
+                self._fetch_from(source)
+            except _SourceFailed as error:
                 reasons.append(f"{source}: {error}")
                 gone = gone or error.status == _GONE
                 _log.debug("%s from %s", self._key, reasons[-1])
                 continue
             return self._finished(monotonic() - began)
-        error = Superseded if gone else TransferError
+        error = SnapshotSuperseded if gone else TransferError
         raise error(f"the weights {self._key} could not be fetched. {'; '.join(reasons)}")
 
-    def _from(self, source: str) -> None:
+    def _fetch_from(self, source: str) -> None:
         """Get what is missing from one source, or raise _Refused."""
         self._damaged.clear()
         failures = 0
         while True:
-            before = (self._about is not None, len(self._missing))
+            before = (self._manifest is not None, len(self._missing))
             try:
                 self._attempt(source)
                 return
             except ConnectionStalled as error:
-                raise _Refused(str(error)) from error
-            except Broken as error:
-                progress = (self._about is not None, len(self._missing)) != before
+                raise _SourceFailed(str(error)) from error
+            except ConnectionBroken as error:
+                progress = (self._manifest is not None, len(self._missing)) != before
                 failures = 1 if progress else failures + 1
                 if failures >= self._tries:
-                    raise _Refused(f"{error} ({failures} times)") from error
+                    raise _SourceFailed(f"{error} ({failures} times)") from error
             sleep(_PAUSE_SECONDS * failures)
 
     def _attempt(self, source: str) -> None:
         """One connection."""
-        with Connection(source, self._token, self._limits) as connection:
+        with StreamingConnection(source, self._token, self._limits) as connection:
             try:
-                if self._about is None:
+                if self._manifest is None:
                     self._source = source
                     self._begin(connection)
                 else:
                     self._resumes += 1
                 while self._missing:
                     self._source, self._shared = source, False
-                    self._take_run(connection, source)
+                    self._fetch_range(connection, source)
             finally:
                 self._socket += connection.counted()
 
-    def _begin(self, connection: Connection) -> None:
+    def _begin(self, connection: StreamingConnection) -> None:
         """Learn what is to come, prepare memory for it, and look into shared memory."""
-        head = connection.get(f"/weights/{self._key}/about", self._patience())
+        head = connection.get(f"/weights/{self._key}/about", self._wait_header())
         _require(connection, head, 200)
-        text = connection.body(head, ABOUT_LIMIT_BYTES)
+        text = connection.body(head, MAX_MANIFEST_BYTES)
         try:
-            about = About.from_json(text)
+            manifest = SnapshotManifest.from_json(text)
         except TransferError as error:
-            raise _Refused(str(error)) from error
-        if about.key != self._key:
-            raise _Refused(f"it describes {about.key!r}")
-        self._prepare_memory(about)
-        self._about, self._missing = about, set(range(about.blocks))
-        if self._begins is not None:
-            self._begins(about, self._flat)
-        if about.place is not None:
-            self._read_shared(about)
+            raise _SourceFailed(str(error)) from error
+        if manifest.key != self._key:
+            raise _SourceFailed(f"it describes {manifest.key!r}")
+        self._prepare_memory(manifest)
+        self._manifest, self._missing = manifest, set(range(manifest.blocks))
+        if self._on_manifest is not None:
+            self._on_manifest(manifest, self._flat)
+        if manifest.location is not None:
+            self._read_shared(manifest)
             self._damaged.clear()
 
-    def _patience(self) -> dict[str, str]:
+    def _wait_header(self) -> dict[str, str]:
         return {"Shoal-Wait": f"{self._limits.idle_seconds * WAIT_SHARE:.3f}"}
 
-    def _prepare_memory(self, about: About) -> None:
+    def _prepare_memory(self, manifest: SnapshotManifest) -> None:
         out = self._out
         if out is not None:
             ours = {name: (tensor.dtype, tuple(tensor.shape)) for name, tensor in out.items()}
-            theirs = {part.name: (part.dtype, part.shape) for part in about.parts}
+            theirs = {part.name: (part.dtype, part.shape) for part in manifest.parts}
             for name in {**ours, **theirs}:
                 if ours.get(name) != theirs.get(name):
                     raise TransferError(
-                        f"weights {self._key}: {name} is {_told(theirs.get(name))} at the sender and "
-                        f"{_told(ours.get(name))} here; replicas must have the same shapes"
+                        f"weights {self._key}: {name} is {_describe(theirs.get(name))} at the sender and "
+                        f"{_describe(ours.get(name))} here; replicas must have the same shapes"
                     )
-        for part in about.parts:
+        for part in manifest.parts:
             target = torch.empty(part.shape, dtype=part.dtype) if out is None else out[part.name]
             self._targets[part.name] = target.detach()
             same = part.wire_dtype == part.dtype
-            self._landing.append(
+            self._wire_buffers.append(
                 target.detach() if same else torch.empty(part.shape, dtype=part.wire_dtype)
             )
-        self._flat = Flat(self._landing)
+        self._flat = TensorBytes(self._wire_buffers)
 
-    def _read_shared(self, about: About) -> None:
+    def _read_shared(self, manifest: SnapshotManifest) -> None:
         """Take all blocks from shared memory, if this is the publisher's host."""
-        assert about.place is not None
+        assert manifest.location is not None
         try:
-            with SharedReader(about.place, about.total_bytes) as reader:
-                for block in range(about.blocks):
+            with SharedReader(manifest.location, manifest.total_bytes) as reader:
+                for block in range(manifest.blocks):
                     self._limits.check()
-                    reader.read_into(self._flat, *about.span(block))
-                    self._verify(about, block)
+                    reader.read_into(self._flat, *manifest.span(block))
+                    self._verify(manifest, block)
         except OSError as error:
             _log.debug("%s does not come through shared memory: %s", self._key, error)
         self._shared = not self._missing
 
-    def _take_run(self, connection: Connection, source: str) -> None:
+    def _fetch_range(self, connection: StreamingConnection, source: str) -> None:
         """Get the first row of missing blocks that follow each other."""
-        about = self._about
-        assert about is not None
+        manifest = self._manifest
+        assert manifest is not None
         order = sorted(self._missing)
         _, group = next(groupby(enumerate(order), lambda pair: pair[1] - pair[0]))
         blocks = [block for _, block in group]
-        start, stop = blocks[0] * BLOCK_BYTES, about.span(blocks[-1])[1]
-        wanted = {"Range": f"bytes={start}-{stop - 1}", **self._patience()}
+        start, stop = blocks[0] * BLOCK_BYTES, manifest.span(blocks[-1])[1]
+        wanted = {"Range": f"bytes={start}-{stop - 1}", **self._wait_header()}
         head = connection.get(f"/weights/{self._key}", wanted)
         _require(connection, head, 206)
-        if head.headers.get("shoal-digest") != about.digest:
-            raise _Refused("it has other weights under this key")
-        spoken = f"bytes {start}-{stop - 1}/{about.total_bytes}"
-        if head.length != stop - start or head.headers.get("content-range") != spoken:
-            raise _Refused(
-                f"it gives {head.headers.get('content-range')!r} where {spoken!r} is due"
+        if head.headers.get("shoal-digest") != manifest.digest:
+            raise _SourceFailed("it has other weights under this key")
+        expected_range = f"bytes {start}-{stop - 1}/{manifest.total_bytes}"
+        if head.length != stop - start or head.headers.get("content-range") != expected_range:
+            raise _SourceFailed(
+                f"it gives {head.headers.get('content-range')!r} where {expected_range!r} is due"
             )
         for block in blocks:
-            for piece in self._flat.pieces(*about.span(block)):
+            for piece in self._flat.pieces(*manifest.span(block)):
                 for got in connection.filling(piece):
                     self._payload[source] += got
-            self._verify(about, block)
+            self._verify(manifest, block)
             if self._damaged[block] >= self._tries:
-                first, last = about.span(block)
-                raise _Refused(
+                first, last = manifest.span(block)
+                raise _SourceFailed(
                     f"block {block} (bytes {first} to {last - 1}) arrived damaged "
                     f"{self._damaged[block]} times"
                 )
 
-    def _verify(self, about: About, block: int) -> None:
-        if self._flat.checksum(*about.span(block)) != about.checksums[block]:
+    def _verify(self, manifest: SnapshotManifest, block: int) -> None:
+        if self._flat.checksum(*manifest.span(block)) != manifest.checksums[block]:
             self._damaged[block] += 1
             self._repairs += 1
             _log.warning("block %d of the weights %s arrived damaged", block, self._key)
@@ -595,17 +597,17 @@ class Download:
             self._arrived(block)
 
     def _finished(self, seconds: float) -> FetchedSnapshot:
-        about = self._about
-        assert about is not None and not self._missing
+        manifest = self._manifest
+        assert manifest is not None and not self._missing
         with torch.no_grad():
-            for part, landed in zip(about.parts, self._landing, strict=True):
+            for part, received in zip(manifest.parts, self._wire_buffers, strict=True):
                 if part.wire_dtype != part.dtype:
-                    self._targets[part.name].copy_(landed)
+                    self._targets[part.name].copy_(received)
         return FetchedSnapshot(
             key=self._key,
             tensors=self._targets,
-            digest=about.digest,
-            payload_bytes=about.total_bytes,
+            digest=manifest.digest,
+            payload_bytes=manifest.total_bytes,
             payload_by_source=dict(self._payload),
             socket=self._socket,
             seconds=seconds,
@@ -616,22 +618,19 @@ class Download:
         )
 
 
-def _require(connection: Connection, head: Head, status: int) -> None:
+def _require(connection: StreamingConnection, head: ResponseHead, status: int) -> None:
     """Raise _Refused unless the reply has this status."""
     if head.status != status:
         text = connection.body(head, 4096).decode(errors="replace").strip()
-        raise _Refused(f"it answers {head.status}: {text[:200]}", head.status)
+        raise _SourceFailed(f"it answers {head.status}: {text[:200]}", head.status)
 
 
-def _told(what: tuple[torch.dtype, tuple[int, ...]] | None) -> str:
+def _describe(what: tuple[torch.dtype, tuple[int, ...]] | None) -> str:
     return "absent" if what is None else f"{what[0]} {list(what[1])}"
 
 
-"""Fetching in the background, for rounds in which nobody waits."""
-
-
 @dataclass(frozen=True, kw_only=True)
-class Pulls:
+class FetchStats:
     """What a puller did so far.
 
     Args:
@@ -678,7 +677,7 @@ class BackgroundFetcher:
         self._spare: list[Mapping[str, Tensor]] = []
         self._busy = False
         self._closed = False
-        self._pulls = Pulls()
+        self._pulls = FetchStats()
         self._thread = threading.Thread(target=self._work, name="shoal-pull", daemon=True)
         self._thread.start()
 
@@ -715,7 +714,7 @@ class BackgroundFetcher:
         with self._changed:
             return self._busy or self._wanted is not None
 
-    def pulls(self) -> Pulls:
+    def pulls(self) -> FetchStats:
         """What it did so far."""
         with self._changed:
             return self._pulls
@@ -765,7 +764,7 @@ class BackgroundFetcher:
             ours = isinstance(error, ShoalError)
             _log.log(logging.INFO if ours else logging.ERROR, "%s", error, exc_info=not ours)
             with self._changed:
-                self._count(failures=1, superseded=int(isinstance(error, Superseded)))
+                self._count(failures=1, superseded=int(isinstance(error, SnapshotSuperseded)))
                 self._pulls = replace(self._pulls, last_error=str(error) or repr(error))
             return
         with self._changed:

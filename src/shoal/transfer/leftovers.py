@@ -31,7 +31,7 @@ def new_name(token: str) -> str:
         token: the run's.
     """
     pid = os.getpid()
-    owner = "-".join((run_mark(token), _pid_namespace(), str(pid), born(pid)))
+    owner = "-".join((run_id(token), _pid_namespace(), str(pid), start_ticks(pid)))
     return f"{PREFIX}{owner}-{secrets.token_hex(16)}"
 
 
@@ -56,9 +56,9 @@ def sweep(token: str | None = None) -> list[str]:
         fields = name.removeprefix(PREFIX).split("-")
         if len(fields) != 5 or fields[1] != _pid_namespace() or not fields[2].isdigit():
             continue
-        if token is not None and fields[0] != run_mark(token):
+        if token is not None and fields[0] != run_id(token):
             continue
-        if born(int(fields[2])) == fields[3]:
+        if start_ticks(int(fields[2])) == fields[3]:
             continue
         with contextlib.suppress(OSError):
             if os.lstat(FOLDER / name).st_uid == os.geteuid():
@@ -69,7 +69,7 @@ def sweep(token: str | None = None) -> list[str]:
     return removed
 
 
-def run_mark(token: str) -> str:
+def run_id(token: str) -> str:
     """12 hexadecimal digits that stand for a run without telling its token."""
     return hashlib.blake2b(token.encode(), digest_size=6, person=b"shoal-shm").hexdigest()
 
@@ -80,7 +80,7 @@ def _pid_namespace() -> str:
     return "0"
 
 
-def born(pid: int) -> str:
+def start_ticks(pid: int) -> str:
     """When a process started, in the kernel's ticks; ``""`` if there is none or it has only not been reaped."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()

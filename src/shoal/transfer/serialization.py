@@ -21,7 +21,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from io import BytesIO
 from itertools import accumulate
 from math import prod
 from typing import Any
@@ -45,11 +44,16 @@ Tree = (
 )
 
 
-_MAGIC = b"SHOALST1"
-_PREFIX_BYTES = 16
-_HEAD = "head"
-# A skeleton has some tens of bytes per tensor: this admits millions of them and no absurd claim.
-_SKELETON_LIMIT_BYTES = 256 * 2**20
+BLOCK_BYTES = 2**20
+# A description has some tens of bytes per tensor and per MiB: no more than this is read of it.
+MAX_MANIFEST_BYTES = 64 * 2**20
+WIRES = ("fp32", "bf16")
+_FORMAT = 1
+_KEY = re.compile(r"[A-Za-z0-9._:-]{1,200}")
+
+
+_LENGTH_BYTES = 8
+_SKELETON = "skeleton"
 
 DTYPES: dict[str, torch.dtype] = {
     str(dtype).removeprefix("torch."): dtype
@@ -81,231 +85,6 @@ ReadInto = Callable[[memoryview], int]
 
 class TransferError(ShoalError):
     """A state that was cut off, malformed, refused or unreachable; nothing of it is used."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Payload:
-    """A tree made ready to be sent; it refers to the tree's tensors and copies none of them.
-
-    Args:
-        head: prefix and skeleton.
-        tensors: what follows, in order.
-        length_bytes: length of the whole.
-    """
-
-    head: bytes
-    tensors: tuple[Tensor, ...]
-    length_bytes: int
-
-    def chunks(self) -> Iterator[bytes | memoryview]:
-        """The bytes to send, piece by piece.
-
-        A tensor on another device, or not contiguous, is copied when its turn comes and freed
-        before the next one.
-        """
-        yield self.head
-        for tensor in self.tensors:
-            if tensor.numel():
-                yield _view(tensor.detach().to("cpu").contiguous())
-
-    def parts(self) -> dict[str, Tensor]:
-        """The same bytes as named tensors, contiguous and on the CPU; :func:`joined` is the inverse."""
-        head = torch.frombuffer(bytearray(self.head), dtype=torch.uint8)
-        tensors = (tensor.detach().to("cpu").contiguous() for tensor in self.tensors)
-        return {_HEAD: head, **{str(i): tensor for i, tensor in enumerate(tensors)}}
-
-
-def encode(tree: Tree) -> Payload:
-    """Make ``tree`` ready to be sent.
-
-    Args:
-        tree: tensors, numbers, strings, None, and lists, tuples and dicts of them; keys are strings
-            or integers.
-
-    Returns:
-        The payload; changing a tensor of the tree before it is sent changes what is sent.
-
-    Raises:
-        TypeError: something else is in the tree; the text says where.
-    """
-    tensors: list[Tensor] = []
-    packed = _pack(tree, tensors, "state")
-    described = [[str(t.dtype).removeprefix("torch."), list(t.shape)] for t in tensors]
-    skeleton = json.dumps({"tensors": described, "tree": packed}, separators=(",", ":")).encode()
-    head = _MAGIC + len(skeleton).to_bytes(8, "little") + skeleton
-    raw = sum(t.numel() * t.element_size() for t in tensors)
-    return Payload(head=head, tensors=tuple(tensors), length_bytes=len(head) + raw)
-
-
-def decode(read_into: ReadInto, length_bytes: int) -> Tree:
-    """Read one payload.
-
-    Args:
-        read_into: where its bytes come from.
-        length_bytes: the length the sender announced.
-
-    Returns:
-        The tree; its tensors are on the CPU, writable and own their memory.
-
-    Raises:
-        TransferError: the bytes ended early, or contradict the skeleton or the length announced.
-    """
-    described, packed, size = _read_head(read_into, length_bytes)
-    raw = sum(prod(shape) * dtype.itemsize for dtype, shape in described)
-    if size + raw != length_bytes:
-        raise TransferError(f"the skeleton announces {size + raw} bytes, the sender {length_bytes}")
-    tensors: list[Tensor] = []
-    for dtype, shape in described:
-        tensor = torch.empty(shape, dtype=dtype)
-        if tensor.numel():
-            _fill(read_into, _view(tensor))
-        tensors.append(tensor)
-    return _tree(packed, tensors)
-
-
-def joined(parts: Mapping[str, Tensor]) -> Tree:
-    """The tree of which these are the parts; its tensors are those given.
-
-    Args:
-        parts: as :meth:`Payload.parts` gives them.
-
-    Raises:
-        TransferError: they do not belong together.
-    """
-    head = parts.get(_HEAD)
-    if head is None or head.dtype != torch.uint8 or not head.numel():
-        raise TransferError("a state came without its skeleton")
-    described, packed, size = _read_head(BytesIO(_view(head)).readinto, head.numel())
-    tensors = [parts[name] for name in map(str, range(len(parts) - 1)) if name in parts]
-    if size != head.numel() or described != [(t.dtype, list(t.shape)) for t in tensors]:
-        raise TransferError("a state's tensors are not those that its skeleton announces")
-    return _tree(packed, tensors)
-
-
-def _read_head(
-    read_into: ReadInto, length_bytes: int
-) -> tuple[list[tuple[torch.dtype, list[int]]], object, int]:
-    """Dtype and shape of each tensor, the packed tree, and how long prefix and skeleton are."""
-    if length_bytes < _PREFIX_BYTES:
-        raise TransferError(f"a state of {length_bytes} bytes is announced; it has at least 16")
-    prefix = _take(read_into, _PREFIX_BYTES)
-    if prefix[:8] != _MAGIC:
-        raise TransferError(f"a state begins with {bytes(prefix[:8])!r}; {_MAGIC!r} is expected")
-    size = int.from_bytes(prefix[8:], "little")
-    if size > min(length_bytes - _PREFIX_BYTES, _SKELETON_LIMIT_BYTES):
-        raise TransferError(f"a skeleton of {size} bytes does not fit into {length_bytes} bytes")
-    return *_skeleton(bytes(_take(read_into, size))), _PREFIX_BYTES + size
-
-
-def _tree(packed: object, received: Sequence[Tensor]) -> Tree:
-    """The tree with its tensors, each of which it mentions once."""
-    tensors: list[Tensor | None] = list(received)
-    tree = _unpack(packed, tensors)
-    if any(tensor is not None for tensor in tensors):
-        raise TransferError("the state holds tensors that its tree does not mention")
-    return tree
-
-
-def state_hash(tree: Tree) -> str:
-    """A digest of a tree: equal exactly when structure, dtypes, shapes and all bytes are equal.
-
-    Args:
-        tree: as for :func:`encode`. The order of a dict's keys counts.
-
-    Returns:
-        32 hexadecimal digits (BLAKE2b, 128 bits).
-    """
-    digest = hashlib.blake2b(digest_size=16)
-    for chunk in encode(tree).chunks():
-        digest.update(chunk)
-    return digest.hexdigest()
-
-
-def _pack(tree: Tree, tensors: list[Tensor], where: str) -> object:
-    """The JSON form of a tree; its tensors are appended to ``tensors``."""
-    if tree is None or type(tree) in (bool, int, float, str):
-        return tree
-    if isinstance(tree, Tensor):
-        if tree.layout != torch.strided or str(tree.dtype).removeprefix("torch.") not in DTYPES:
-            raise TypeError(
-                f"{where} is a {tree.layout} tensor of {tree.dtype}; a state holds dense tensors "
-                f"of {', '.join(DTYPES)}; convert it before registering it"
-            )
-        tensors.append(tree.resolve_conj().resolve_neg())
-        return ["x", len(tensors) - 1]
-    if isinstance(tree, Mapping):
-        pairs: list[object] = ["d"]
-        for key, value in tree.items():
-            if type(key) not in (str, int):
-                raise TypeError(
-                    f"{where} has the key {key!r}; keys of a state are strings or integers"
-                )
-            pairs.append([key, _pack(value, tensors, f"{where}[{key!r}]")])
-        return pairs
-    if isinstance(tree, Sequence) and not isinstance(tree, (str, bytes, bytearray, memoryview)):
-        mark = "t" if isinstance(tree, tuple) else "l"
-        return [mark, *(_pack(item, tensors, f"{where}[{i}]") for i, item in enumerate(tree))]
-    raise TypeError(
-        f"{where} is a {type(tree).__name__}; a state holds tensors, numbers, strings, None, and "
-        "lists and dicts of them; convert it (NumPy arrays: torch.from_numpy, scalars: .item())"
-    )
-
-
-def _unpack(packed: object, tensors: list[Tensor | None]) -> Tree:
-    """The tree of a JSON form; each tensor is handed out once."""
-    if packed is None or isinstance(packed, (bool, int, float, str)):
-        return packed
-    match packed:
-        case ["x", int(index)] if 0 <= index < len(tensors):
-            tensor, tensors[index] = tensors[index], None
-            if tensor is not None:
-                return tensor
-        case ["l", *items]:
-            return [_unpack(item, tensors) for item in items]
-        case ["t", *items]:
-            return tuple(_unpack(item, tensors) for item in items)
-        case ["d", *pairs]:
-            unpacked: dict[str | int, Tree] = {}
-            for pair in pairs:
-                match pair:
-                    case [str() | int() as key, value]:
-                        unpacked[key] = _unpack(value, tensors)
-                    case _:
-                        raise TransferError("the skeleton of a state has a malformed dict")
-            return unpacked  # pyright: ignore[reportReturnType] - keys of one kind in practice
-        case _:
-            pass
-    raise TransferError("the skeleton of a state is malformed")
-
-
-def _skeleton(text: bytes) -> tuple[list[tuple[torch.dtype, list[int]]], object]:
-    """Dtype and shape of each tensor, and the packed tree."""
-    try:
-        document = json.loads(text)
-        described: list[tuple[torch.dtype, list[int]]] = []
-        for name, shape in document["tensors"]:
-            if not all(type(size) is int and size >= 0 for size in shape):
-                raise ValueError(f"shape {shape}")
-            described.append((DTYPES[name], shape))
-        return described, document["tree"]
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise TransferError(f"the skeleton of a state is malformed: {error}") from error
-
-
-def _take(read_into: ReadInto, size: int) -> bytearray:
-    buffer = bytearray(size)
-    _fill(read_into, memoryview(buffer))
-    return buffer
-
-
-def _fill(read_into: ReadInto, view: memoryview) -> None:
-    """Fill ``view`` to its end, or raise TransferError."""
-    done = 0
-    while done < len(view):
-        got = read_into(view[done:])
-        if got <= 0:
-            raise TransferError(f"a state was cut off {len(view) - done} bytes too early")
-        done += got
 
 
 def flatten_state(state: object) -> tuple[dict[str, Any], dict[str, Tensor]]:
@@ -372,7 +151,7 @@ def _flatten(value: Any, path: str, tensors: dict[str, Tensor]) -> dict[str, Any
         while path in tensors:
             path += "'"
         tensors[path] = value.detach().resolve_conj().resolve_neg()
-        dtype = str(value.dtype).removeprefix("torch.")
+        dtype = _dtype_name(value.dtype)
         return {"tensor": path, "dtype": dtype, "shape": list(value.shape)}
     if isinstance(value, Mapping):
         items = []
@@ -427,32 +206,6 @@ def _is_pair(pair: object) -> bool:
     return isinstance(pair, list) and len(pair) == 2 and not isinstance(pair[0], list | dict)
 
 
-"""What travels: the bytes of some named tensors as one long array, in blocks with a checksum each.
-
-A snapshot is described by a JSON document (:class:`About`):
-
-    {"format": 1, "key": KEY, "wire": "fp32", "parts": [[name, dtype, dtype on the wire, [sizes]], ...],
-     "total_bytes": N, "block_bytes": 1048576, "checksums": [CRC-32 of each block, ...],
-     "digest": BLAKE2b of all of the above, "shared": {"boot": ..., "name": ...} or null}
-
-The N bytes are those of the parts in that order, contiguous, without padding, in the machine's order
-(the same on all workers of a run). ``wire`` is ``"fp32"``: every tensor as it is; or ``"bf16"``:
-float32 and float64 tensors are rounded to bfloat16 (to nearest, ties to even: a relative error of at
-most 2^-8) and widened again by the receiver; all other dtypes travel as they are.
-
-CRC-32 finds what a network or a memory does by accident. It does not defend against a peer that has
-the run's token and lies.
-"""
-
-
-BLOCK_BYTES = 2**20
-# A description has some tens of bytes per tensor and per MiB: no more than this is read of it.
-ABOUT_LIMIT_BYTES = 64 * 2**20
-WIRES = ("fp32", "bf16")
-_FORMAT = 1
-_KEY = re.compile(r"[A-Za-z0-9._:-]{1,200}")
-
-
 def checked_key(key: str) -> str:
     """``key``, if it can name a snapshot.
 
@@ -468,7 +221,7 @@ def checked_key(key: str) -> str:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class SharedLocation:
     """Where a snapshot's bytes also lie: a file in shared memory.
 
     Args:
@@ -481,7 +234,7 @@ class Place:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
+class TensorSpec:
     """One tensor of a snapshot.
 
     Args:
@@ -503,7 +256,7 @@ class Part:
 
 
 @dataclass(frozen=True, kw_only=True)
-class About:
+class SnapshotManifest:
     """The description of a snapshot.
 
     Args:
@@ -516,9 +269,9 @@ class About:
 
     key: str
     wire: str
-    parts: tuple[Part, ...]
+    parts: tuple[TensorSpec, ...]
     checksums: tuple[int, ...]
-    place: Place | None = None
+    location: SharedLocation | None = None
 
     @cached_property
     def total_bytes(self) -> int:
@@ -534,7 +287,7 @@ class About:
     def digest(self) -> str:
         """32 hexadecimal digits that stand for key, format, tensors and all bytes."""
         return hashlib.blake2b(
-            json.dumps(self._essence(), separators=(",", ":")).encode(), digest_size=16
+            json.dumps(self._content(), separators=(",", ":")).encode(), digest_size=16
         ).hexdigest()
 
     def span(self, block: int) -> tuple[int, int]:
@@ -542,18 +295,22 @@ class About:
         start = block * BLOCK_BYTES
         return start, min(start + BLOCK_BYTES, self.total_bytes)
 
-    def placed(self, place: Place) -> About:
+    def with_location(self, location: SharedLocation) -> SnapshotManifest:
         """The same, with the place where the bytes also lie."""
-        return replace(self, place=place)
+        return replace(self, location=location)
 
     def to_json(self) -> bytes:
         """The document that travels."""
-        shared = None if self.place is None else {"boot": self.place.boot, "name": self.place.name}
-        document = {**self._essence(), "digest": self.digest, "shared": shared}
+        shared = (
+            None
+            if self.location is None
+            else {"boot": self.location.boot, "name": self.location.name}
+        )
+        document = {**self._content(), "digest": self.digest, "shared": shared}
         return json.dumps(document, separators=(",", ":")).encode()
 
     @staticmethod
-    def from_json(text: bytes) -> About:
+    def from_json(text: bytes) -> SnapshotManifest:
         """Read a document.
 
         Raises:
@@ -561,32 +318,32 @@ class About:
         """
         try:
             document = json.loads(text)
-            about = _about(document)
+            manifest = _parse_manifest(document)
             claimed = (document["format"], document["block_bytes"], document["total_bytes"])
             digest = document["digest"]
         except (ValueError, KeyError, TypeError, RecursionError) as error:
             raise TransferError(f"the description of a snapshot is malformed: {error!r}") from error
-        if claimed != (_FORMAT, BLOCK_BYTES, about.total_bytes):
+        if claimed != (_FORMAT, BLOCK_BYTES, manifest.total_bytes):
             raise TransferError(
                 f"a snapshot of format, block and total bytes {claimed} is announced; "
-                f"{(_FORMAT, BLOCK_BYTES, about.total_bytes)} is expected"
+                f"{(_FORMAT, BLOCK_BYTES, manifest.total_bytes)} is expected"
             )
-        if about.blocks != block_count(about.total_bytes):
+        if manifest.blocks != block_count(manifest.total_bytes):
             raise TransferError(
-                f"{about.blocks} checksums are announced for {about.total_bytes} bytes; "
-                f"{block_count(about.total_bytes)} are expected"
+                f"{manifest.blocks} checksums are announced for {manifest.total_bytes} bytes; "
+                f"{block_count(manifest.total_bytes)} are expected"
             )
-        if about.digest != digest:
+        if manifest.digest != digest:
             raise TransferError("the description of a snapshot does not have the digest it claims")
-        return about
+        return manifest
 
-    def _essence(self) -> dict[str, object]:
+    def _content(self) -> dict[str, object]:
         return {
             "format": _FORMAT,
             "key": self.key,
             "wire": self.wire,
             "parts": [
-                [part.name, _short(part.dtype), _short(part.wire_dtype), list(part.shape)]
+                [part.name, _dtype_name(part.dtype), _dtype_name(part.wire_dtype), list(part.shape)]
                 for part in self.parts
             ],
             "total_bytes": self.total_bytes,
@@ -595,7 +352,7 @@ class About:
         }
 
 
-class Flat:
+class TensorBytes:
     """The bytes of some tensors as one long array, without a copy.
 
     Args:
@@ -632,7 +389,7 @@ def block_count(total_bytes: int) -> int:
     return -(-total_bytes // BLOCK_BYTES)
 
 
-def parts_of(tensors: Mapping[str, Tensor], wire: str) -> tuple[Part, ...]:
+def describe_tensors(tensors: Mapping[str, Tensor], wire: str) -> tuple[TensorSpec, ...]:
     """Describe tensors that are to be served.
 
     Args:
@@ -645,13 +402,15 @@ def parts_of(tensors: Mapping[str, Tensor], wire: str) -> tuple[Part, ...]:
     """
     if wire not in WIRES:
         raise UsageError(f"wire = {wire!r}; it is one of {', '.join(WIRES)}")
-    parts: list[Part] = []
+    parts: list[TensorSpec] = []
     for name, tensor in tensors.items():
         check_tensor(name, tensor)
         rounded = wire == "bf16" and tensor.dtype in (torch.float32, torch.float64)
         wire_dtype = torch.bfloat16 if rounded else tensor.dtype
         parts.append(
-            Part(name=name, dtype=tensor.dtype, wire_dtype=wire_dtype, shape=tuple(tensor.shape))
+            TensorSpec(
+                name=name, dtype=tensor.dtype, wire_dtype=wire_dtype, shape=tuple(tensor.shape)
+            )
         )
     return tuple(parts)
 
@@ -661,7 +420,7 @@ def check_tensor(name: str, tensor: Tensor) -> None:
     if (
         tensor.layout != torch.strided
         or tensor.device.type != "cpu"
-        or _short(tensor.dtype) not in DTYPES
+        or _dtype_name(tensor.dtype) not in DTYPES
         or not tensor.is_contiguous()
         or tensor.is_conj()
         or tensor.is_neg()
@@ -673,22 +432,26 @@ def check_tensor(name: str, tensor: Tensor) -> None:
         )
 
 
-def build_manifest(key: str, wire: str, parts: Sequence[Part], flat: Flat) -> About:
+def build_manifest(
+    key: str, wire: str, parts: Sequence[TensorSpec], flat: TensorBytes
+) -> SnapshotManifest:
     """Compute the checksums of a snapshot's bytes."""
     total = flat.length_bytes
     spans = ((start, min(start + BLOCK_BYTES, total)) for start in range(0, total, BLOCK_BYTES))
     checksums = tuple(flat.checksum(start, stop) for start, stop in spans)
-    return About(key=key, wire=wire, parts=tuple(parts), checksums=checksums)
+    return SnapshotManifest(key=key, wire=wire, parts=tuple(parts), checksums=checksums)
 
 
-def _about(document: Any) -> About:
+def _parse_manifest(document: Any) -> SnapshotManifest:
     """The description a document holds; ValueError, KeyError or TypeError where it is malformed."""
-    parts: list[Part] = []
+    parts: list[TensorSpec] = []
     for name, dtype, wire_dtype, shape in document["parts"]:
         if type(name) is not str or not all(type(size) is int and size >= 0 for size in shape):
             raise ValueError(f"part {name!r} with sizes {shape!r}")
         parts.append(
-            Part(name=name, dtype=DTYPES[dtype], wire_dtype=DTYPES[wire_dtype], shape=tuple(shape))
+            TensorSpec(
+                name=name, dtype=DTYPES[dtype], wire_dtype=DTYPES[wire_dtype], shape=tuple(shape)
+            )
         )
     key, wire, checksums = document["key"], document["wire"], document["checksums"]
     if type(key) is not str or wire not in WIRES or any(type(crc) is not int for crc in checksums):
@@ -696,17 +459,110 @@ def _about(document: Any) -> About:
     if len({part.name for part in parts}) < len(parts):
         raise ValueError("two parts have the same name")
     shared = document["shared"]
-    place = None
+    location = None
     if shared is not None:
-        place = Place(boot=shared["boot"], name=shared["name"])
-        if type(place.boot) is not str or type(place.name) is not str:
+        location = SharedLocation(boot=shared["boot"], name=shared["name"])
+        if type(location.boot) is not str or type(location.name) is not str:
             raise ValueError("shared")
-    return About(key=key, wire=wire, parts=tuple(parts), checksums=tuple(checksums), place=place)
+    return SnapshotManifest(
+        key=key, wire=wire, parts=tuple(parts), checksums=tuple(checksums), location=location
+    )
 
 
-def _short(dtype: torch.dtype) -> str:
+def _dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 
 
 def _view(tensor: Tensor) -> memoryview:
     return memoryview(tensor.detach().reshape(-1).view(torch.uint8).numpy())  # pyright: ignore
+
+
+def state_to_tensors(state: Tree) -> dict[str, Tensor]:
+    """Express a state, including its skeleton, as the named tensors of a snapshot."""
+    skeleton, tensors = flatten_state(state)
+    text = bytearray(json.dumps(skeleton, separators=(",", ":")).encode())
+    prefixed = {f"/{name}": tensor for name, tensor in tensors.items()}
+    return {_SKELETON: torch.frombuffer(text, dtype=torch.uint8), **prefixed}
+
+
+def state_from_tensors(tensors: Mapping[str, Tensor]) -> Any:
+    """Invert :func:`state_to_tensors`, or raise :class:`TransferError`."""
+    named = {name[1:]: tensor for name, tensor in tensors.items() if name != _SKELETON}
+    try:
+        return unflatten_state(json.loads(bytes(_view(tensors[_SKELETON]))), named)
+    except (KeyError, ValueError, RecursionError) as error:
+        raise TransferError(f"Received a malformed state: {error!r}") from error
+
+
+@dataclass(frozen=True)
+class EncodedState:
+    """A state as a byte stream: the manifest's length (8 bytes, little-endian), the manifest, the data."""
+
+    head: bytes
+    data: TensorBytes
+
+    @property
+    def length_bytes(self) -> int:
+        return len(self.head) + self.data.length_bytes
+
+    def chunks(self) -> Iterator[bytes | memoryview]:
+        yield self.head
+        yield from self.data.pieces(0, self.data.length_bytes)
+
+
+def encode(state: Tree) -> EncodedState:
+    """Encode a state as a stream. Its tensors must not change until the stream is consumed."""
+    tensors = state_to_tensors(state)
+    parts, data = describe_tensors(tensors, "fp32"), TensorBytes(tensors.values())
+    text = build_manifest("state", "fp32", parts, data).to_json()
+    return EncodedState(len(text).to_bytes(_LENGTH_BYTES, "little") + text, data)
+
+
+def decode(read_into: ReadInto, length_bytes: int) -> Any:
+    """Read a stream made by :func:`encode`. Lengths are checked before memory is allocated.
+
+    Raises:
+        TransferError: The stream is truncated or corrupt.
+    """
+
+    def read(size: int) -> bytes:
+        buffer = memoryview(bytearray(size))
+        read_exactly(read_into, buffer)
+        return bytes(buffer)
+
+    size = int.from_bytes(read(_LENGTH_BYTES), "little")
+    if size > min(length_bytes, MAX_MANIFEST_BYTES):
+        raise TransferError(f"A state of {length_bytes} bytes declares a manifest of {size} bytes.")
+    manifest = SnapshotManifest.from_json(read(size))
+    expected = _LENGTH_BYTES + size + manifest.total_bytes
+    if expected != length_bytes:
+        raise TransferError(f"Expected a state of {expected} bytes, got {length_bytes}.")
+    tensors = {
+        p.name: torch.empty(p.shape, dtype=p.wire_dtype, device="cpu") for p in manifest.parts
+    }
+    data = TensorBytes(tensors.values())
+    for piece in data.pieces(0, data.length_bytes):
+        read_exactly(read_into, piece)
+    if (
+        build_manifest(manifest.key, manifest.wire, manifest.parts, data).checksums
+        != manifest.checksums
+    ):
+        raise TransferError("The received state does not match its checksums.")
+    return state_from_tensors(tensors)
+
+
+def read_exactly(read_into: ReadInto, buffer: memoryview) -> None:
+    """Fill ``buffer``, or raise :class:`TransferError` if the stream ends first."""
+    while buffer:
+        count = read_into(buffer)
+        if count <= 0:
+            raise TransferError(f"The state is truncated by at least {len(buffer)} bytes.")
+        buffer = buffer[count:]
+
+
+def state_hash(state: Tree) -> str:
+    """Hash a state's structure, key order, dtypes, shapes and bytes (128-bit BLAKE2b)."""
+    digest = hashlib.blake2b(digest_size=16)
+    for chunk in encode(state).chunks():
+        digest.update(chunk)
+    return digest.hexdigest()

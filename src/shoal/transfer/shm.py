@@ -28,10 +28,18 @@ import torch
 from torch import Tensor
 
 from shoal.transfer.leftovers import FOLDER, PREFIX, new_name
-from shoal.transfer.serialization import DTYPES, Flat, Place
+from shoal.transfer.serialization import DTYPES, SharedLocation, TensorBytes
 
 MODE = 0o600
 _SPARE_BYTES = 2**31
+_log = logging.getLogger(__name__)
+# Smaller tensors transfer as fast over loopback.
+MIN_SHARED_BYTES = 2**20
+_HEAD_BYTES = mmap.PAGESIZE
+_GENERATION_BYTES = 16
+# One is read until the next one is there, and a leader's momentum may go with its weights.
+_MAX_FILES = 4
+_MAX_IDLE_ROUNDS = 16
 
 
 class SharedFile:
@@ -45,10 +53,10 @@ class SharedFile:
         OSError: there is no shared memory here, or not enough.
     """
 
-    def __init__(self, flat: Flat, token: str):
-        self.place = Place(boot=boot_identity(), name=new_name(token))
-        check_room(flat.length_bytes)
-        path = FOLDER / self.place.name
+    def __init__(self, flat: TensorBytes, token: str):
+        self.location = SharedLocation(boot=boot_identity(), name=new_name(token))
+        check_free_space(flat.length_bytes)
+        path = FOLDER / self.location.name
         descriptor = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, MODE)
         # Called once: at remove(), when this object is gone, or when the interpreter ends.
         self._finalizer = weakref.finalize(self, remove, path, os.getpid())
@@ -79,10 +87,10 @@ class SharedReader:
         OSError: it is on another host, gone, not this user's, or of another length.
     """
 
-    def __init__(self, place: Place, length_bytes: int):
-        self._descriptor = open_shared_file(place.boot, place.name, length_bytes)
+    def __init__(self, location: SharedLocation, length_bytes: int):
+        self._descriptor = open_shared_file(location.boot, location.name, length_bytes)
 
-    def read_into(self, flat: Flat, start: int, stop: int) -> None:
+    def read_into(self, flat: TensorBytes, start: int, stop: int) -> None:
         """Copy the bytes from ``start`` up to ``stop`` into the same place of ``flat``.
 
         Raises:
@@ -122,15 +130,15 @@ def open_shared_file(boot: str, name: str, length_bytes: int) -> int:
         raise OSError(f"{name!r} is no name of shared memory")
     flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
     descriptor = os.open(FOLDER / name, flags)
-    about = os.fstat(descriptor)
-    is_owned = stat.S_ISREG(about.st_mode) and about.st_uid == os.geteuid()
-    if not is_owned or about.st_size != length_bytes:
+    info = os.fstat(descriptor)
+    is_owned = stat.S_ISREG(info.st_mode) and info.st_uid == os.geteuid()
+    if not is_owned or info.st_size != length_bytes:
         os.close(descriptor)
         raise OSError(f"{name} is not what its publisher announced")
     return descriptor
 
 
-def check_room(length_bytes: int) -> None:
+def check_free_space(length_bytes: int) -> None:
     """Make sure that a new file leaves room for others: 2 GiB, or half of a smaller memory.
 
     A DataLoader's workers hand their batches over there, and die where it is full. A container has 64 MB of it.
@@ -138,10 +146,10 @@ def check_room(length_bytes: int) -> None:
     Raises:
         OSError: it does not, or there is no shared memory.
     """
-    there = os.statvfs(FOLDER)
-    spare = min(_SPARE_BYTES, there.f_blocks * there.f_frsize // 2)
-    is_limited = there.f_blocks > 0
-    if is_limited and there.f_bavail * there.f_frsize - length_bytes < spare:
+    usage = os.statvfs(FOLDER)
+    spare = min(_SPARE_BYTES, usage.f_blocks * usage.f_frsize // 2)
+    is_limited = usage.f_blocks > 0
+    if is_limited and usage.f_bavail * usage.f_frsize - length_bytes < spare:
         raise OSError(errno.ENOSPC, f"{length_bytes} bytes more would leave too little to others")
 
 
@@ -160,34 +168,8 @@ def remove(path: Path, owner: int) -> None:
             os.unlink(path)
 
 
-"""Weights that the workers of a host read where their publisher wrote them: one copy for all of them.
-
-The publisher keeps a few files in ``/dev/shm``, named and removed as those of :mod:`.shared`, and writes one
-copy after the other into them: fresh memory costs several times what the copying does. Whoever reads a file
-holds a shared lock on it (``flock``). The publisher writes under an exclusive one, which it gets only while
-nobody reads. The kernel drops the locks of a process that dies.
-
-A file begins with the edition that it holds: random, and zero while one is being written. A reader knows from
-the publisher which edition it wants and takes no other, neither a torn one nor a later one.
-
-There are no checksums: it is the memory of one machine, like that in which the weights are trained.
-"""
-
-
-_log = logging.getLogger(__name__)
-
-MIN_SHARED_BYTES = 2**20
-"""Smaller tensors come as quickly over the loopback."""
-
-_HEAD_BYTES = mmap.PAGESIZE
-_EDITION_BYTES = 16
-# One is read until the next one is there, and a leader's momentum may go with its weights.
-_FILES = 4
-_IDLE_TURNS = 16
-
-
 @dataclass(frozen=True, kw_only=True)
-class Lent:
+class SharedTensorHandle:
     """Where a tensor lies.
 
     Args:
@@ -200,7 +182,7 @@ class Lent:
 
     boot: str
     name: str
-    edition: str
+    generation: str
     dtype: str
     shape: Sequence[int]
 
@@ -214,14 +196,14 @@ class Lent:
         return asdict(self)
 
     @staticmethod
-    def from_json(document: Any) -> Lent:
+    def from_json(document: Any) -> SharedTensorHandle:
         """The inverse.
 
         Raises:
             ValueError, KeyError, TypeError: it is malformed.
         """
-        found = Lent(**document)
-        texts = (found.boot, found.name, found.edition)
+        found = SharedTensorHandle(**document)
+        texts = (found.boot, found.name, found.generation)
         if not all(type(text) is str for text in texts) or found.dtype not in DTYPES:
             raise ValueError("lent memory")
         if not all(type(size) is int and size >= 0 for size in found.shape):
@@ -238,11 +220,11 @@ class SharedTensorPool:
 
     def __init__(self, token: str) -> None:
         self._token = token
-        self._files: list[_File] = []
+        self._files: list[_PoolFile] = []
         self._lock = threading.Lock()
-        self._is_told = False
+        self._warned = False
 
-    def lend(self, tensor: Tensor) -> tuple[Lent, Tensor] | None:
+    def lend(self, tensor: Tensor) -> tuple[SharedTensorHandle, Tensor] | None:
         """Write a copy for others to read; it stays until nobody holds a tensor over it.
 
         Returns:
@@ -251,51 +233,51 @@ class SharedTensorPool:
         with self._lock:
             try:
                 file = self._free(_HEAD_BYTES + tensor.numel() * tensor.element_size())
-                lent = file.write(tensor)
-                return lent, borrow(lent)
+                handle = file.write(tensor)
+                return handle, map_shared_tensor(handle)
             except OSError as error:
-                level = logging.DEBUG if self._is_told else logging.WARNING
+                level = logging.DEBUG if self._warned else logging.WARNING
                 _log.log(level, "shared memory is not used for weights (%s)", error)
-                self._is_told = True
+                self._warned = True
                 return None
 
     def turn(self) -> None:
         """A round is over: give back what has been of no use for many of them."""
         with self._lock:
             for file in self._files:
-                file.idle_turns += 1
-            self._keep([file for file in self._files if file.idle_turns <= _IDLE_TURNS])
+                file.idle_rounds += 1
+            self._keep([file for file in self._files if file.idle_rounds <= _MAX_IDLE_ROUNDS])
 
     def close(self) -> None:
         """Remove the files; who reads one goes on."""
         with self._lock:
             self._keep([])
 
-    def _free(self, length_bytes: int) -> _File:
+    def _free(self, length_bytes: int) -> _PoolFile:
         """A file of this length that nobody reads, locked."""
         for file in self._files:
             if file.length_bytes == length_bytes and file.lock():
                 return file
-        self._keep(self._files[-(_FILES - 1) :])
-        file = _File(new_name(self._token), length_bytes)
+        self._keep(self._files[-(_MAX_FILES - 1) :])
+        file = _PoolFile(new_name(self._token), length_bytes)
         self._files.append(file)
         file.lock()
         return file
 
-    def _keep(self, files: list[_File]) -> None:
+    def _keep(self, files: list[_PoolFile]) -> None:
         for file in self._files:
             if file not in files:
                 file.close()
         self._files = files
 
 
-class _File:
+class _PoolFile:
     """One file, mapped by its owner."""
 
     def __init__(self, name: str, length_bytes: int) -> None:
         self.name, self.length_bytes = name, length_bytes
-        self.idle_turns = 0
-        check_room(length_bytes)
+        self.idle_rounds = 0
+        check_free_space(length_bytes)
         path = FOLDER / name
         flags = os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_CLOEXEC
         self._descriptor = os.open(path, flags, MODE)
@@ -317,22 +299,22 @@ class _File:
             return False
         return True
 
-    def write(self, tensor: Tensor) -> Lent:
+    def write(self, tensor: Tensor) -> SharedTensorHandle:
         """Copy a tensor into the locked file, and unlock it."""
-        self.idle_turns = 0
+        self.idle_rounds = 0
         try:
-            self._memory[:_EDITION_BYTES] = bytes(_EDITION_BYTES)
+            self._memory[:_GENERATION_BYTES] = bytes(_GENERATION_BYTES)
             into = torch.from_numpy(np.frombuffer(self._memory, np.uint8, offset=_HEAD_BYTES))
             with torch.no_grad():
                 into.view(tensor.dtype).view(tensor.shape).copy_(tensor)
-            edition = secrets.token_bytes(_EDITION_BYTES)
-            self._memory[:_EDITION_BYTES] = edition
+            generation = secrets.token_bytes(_GENERATION_BYTES)
+            self._memory[:_GENERATION_BYTES] = generation
         finally:
             fcntl.flock(self._descriptor, fcntl.LOCK_UN)
-        return Lent(
+        return SharedTensorHandle(
             boot=boot_identity(),
             name=self.name,
-            edition=edition.hex(),
+            generation=generation.hex(),
             dtype=str(tensor.dtype).removeprefix("torch."),
             shape=tuple(tensor.shape),
         )
@@ -343,7 +325,7 @@ class _File:
         os.close(self._descriptor)
 
 
-def borrow(lent: Lent) -> Tensor:
+def map_shared_tensor(handle: SharedTensorHandle) -> Tensor:
     """A tensor over the memory of whoever lends it, of this process or another.
 
     It stays as it is for as long as this tensor, or a view of it, lives. Write nothing into it: the lender and
@@ -352,12 +334,12 @@ def borrow(lent: Lent) -> Tensor:
     Raises:
         OSError: it is on another host, gone, not this user's, or holds something else by now.
     """
-    length = _HEAD_BYTES + lent.length_bytes
-    descriptor = open_shared_file(lent.boot, lent.name, length)
+    length = _HEAD_BYTES + handle.length_bytes
+    descriptor = open_shared_file(handle.boot, handle.name, length)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        if os.pread(descriptor, _EDITION_BYTES, 0).hex() != lent.edition:
-            raise OSError(f"{lent.name} holds other weights by now")
+        if os.pread(descriptor, _GENERATION_BYTES, 0).hex() != handle.generation:
+            raise OSError(f"{handle.name} holds other weights by now")
         # Private, so that torch may take it for writable; no page of it is copied unless somebody writes.
         memory = mmap.mmap(
             descriptor, length, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ | mmap.PROT_WRITE
@@ -366,11 +348,11 @@ def borrow(lent: Lent) -> Tensor:
         os.close(descriptor)
         raise
     array = np.frombuffer(memory, np.uint8, offset=_HEAD_BYTES)
-    weakref.finalize(array, _let_go, descriptor, os.getpid()).atexit = False
-    return torch.from_numpy(array).view(DTYPES[lent.dtype]).view(tuple(lent.shape))
+    weakref.finalize(array, _unlock, descriptor, os.getpid()).atexit = False
+    return torch.from_numpy(array).view(DTYPES[handle.dtype]).view(tuple(handle.shape))
 
 
-def _let_go(descriptor: int, owner: int) -> None:
+def _unlock(descriptor: int, owner: int) -> None:
     # Forked children have the same lock: it would outlive this reader until they end, were it only closed.
     # They themselves are not to drop it.
     if os.getpid() == owner:

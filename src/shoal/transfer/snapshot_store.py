@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from enum import Enum
 
 from shoal.errors import UsageError
-from shoal.transfer.serialization import About, Flat
-from shoal.transfer.shm import Lent, SharedFile
+from shoal.transfer.serialization import SnapshotManifest, TensorBytes
+from shoal.transfer.shm import SharedFile, SharedTensorHandle
 
 _log = logging.getLogger(__name__)
 # Names of snapshots served no more are remembered, so that who asks hears why; not without end.
-_REMEMBERED = 1024
+_MAX_TOMBSTONES = 1024
 
 
 class MissingSnapshot(Enum):
@@ -38,13 +38,13 @@ class Snapshot:
     def __init__(
         self,
         key: str,
-        make: Callable[[], tuple[About, Flat, SharedFile | None]],
-        lent: Lent | None = None,
+        make: Callable[[], tuple[SnapshotManifest, TensorBytes, SharedFile | None]],
+        handle: SharedTensorHandle | None = None,
     ):
-        self.key, self.lent = key, lent
+        self.key, self.handle = key, handle
         self._make = make
         self._making = threading.Lock()
-        self._made: tuple[About, Flat] | None = None
+        self._made: tuple[SnapshotManifest, TensorBytes] | None = None
         self._file: SharedFile | None = None
         self._changed = threading.Condition()
         self._missing: set[int] = set()
@@ -53,18 +53,18 @@ class Snapshot:
         self._senders = 0
 
     @staticmethod
-    def arriving(about: About, flat: Flat) -> Snapshot:
+    def arriving(manifest: SnapshotManifest, flat: TensorBytes) -> Snapshot:
         """A snapshot of which no block is here yet; ``flat`` is where they will be."""
-        snapshot = Snapshot(about.key, lambda: (about, flat, None))
-        snapshot._missing.update(range(about.blocks))
+        snapshot = Snapshot(manifest.key, lambda: (manifest, flat, None))
+        snapshot._missing.update(range(manifest.blocks))
         return snapshot
 
-    def prepare(self) -> About:
+    def prepare(self) -> SnapshotManifest:
         """Convert, compute checksums and share, unless that is done; the description."""
         return self._ready()[0]
 
     @property
-    def flat(self) -> Flat:
+    def flat(self) -> TensorBytes:
         """The bytes."""
         return self._ready()[1]
 
@@ -112,11 +112,11 @@ class Snapshot:
         if file is not None:
             file.remove()
 
-    def _ready(self) -> tuple[About, Flat]:
+    def _ready(self) -> tuple[SnapshotManifest, TensorBytes]:
         with self._making:
             if self._made is None:
-                about, flat, file = self._make()
-                self._made = about, flat
+                manifest, flat, file = self._make()
+                self._made = manifest, flat
                 with self._changed:
                     if self._served:
                         self._file, file = file, None
@@ -125,14 +125,14 @@ class Snapshot:
             return self._made
 
 
-class Shelf:
+class SnapshotStore:
     """Snapshots by key. Own ones and those passed on for others are counted apart."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._snapshots: dict[str, Snapshot] = {}
         self._own: deque[str] = deque()
-        self._passed_on: deque[str] = deque()
+        self._relayed: deque[str] = deque()
         self._gone: dict[str, MissingSnapshot] = {}
         self._making: set[str] = set()
         self._closed = False
@@ -159,7 +159,7 @@ class Shelf:
                 )
             if self._closed:
                 raise UsageError(f"key = {snapshot.key!r}: this server is closed")
-            line = self._own if own else self._passed_on
+            line = self._own if own else self._relayed
             line.append(snapshot.key)
             self._snapshots[snapshot.key] = snapshot
             self._gone.pop(snapshot.key, None)
@@ -226,7 +226,7 @@ class Shelf:
             snapshot.drop()
 
     def _forget(self, key: str, why: MissingSnapshot) -> Snapshot:
-        for line in (self._own, self._passed_on):
+        for line in (self._own, self._relayed):
             if key in line:
                 line.remove(key)
         self._remember(key, why)
@@ -234,5 +234,5 @@ class Shelf:
 
     def _remember(self, key: str, why: MissingSnapshot) -> None:
         self._gone[key] = why
-        while len(self._gone) > _REMEMBERED:
+        while len(self._gone) > _MAX_TOMBSTONES:
             del self._gone[next(iter(self._gone))]

@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from shoal._support.processes import INTERNET, release_descriptors
 
 _DESCRIPTORS = "/proc/self/fd"
+_RECEIVED_AT, _SENT_AT = 128, 200
+_LENGTH = 216
 
 
 def own_sockets() -> dict[int, str]:
@@ -102,33 +104,23 @@ def shut_down(descriptor: int, identity: str) -> None:
             handle.shutdown(socket.SHUT_RDWR)
 
 
-def let_go(ports: set[int], identities: set[str]) -> None:
+def close_sockets(ports: set[int], identities: set[str]) -> None:
     """Close the sockets of some local ports, and some connections besides.
 
     See :func:`shoal._support.processes.release_descriptors` for what becomes of the descriptors.
     """
-    doomed: list[int] = []
+    selected: list[int] = []
     for descriptor, identity in own_sockets().items():
         if identity in identities:
-            doomed.append(descriptor)
+            selected.append(descriptor)
             continue
         handle = _duplicate(descriptor)
         if handle is None:
             continue
         with handle, contextlib.suppress(OSError):
             if handle.family in INTERNET and int(handle.getsockname()[1]) in ports:
-                doomed.append(descriptor)
-    release_descriptors(doomed)
-
-
-"""How many bytes really went through a socket: the kernel's own counts.
-
-Source: ``struct tcp_info`` of ``linux/tcp.h``; the fields used stand at fixed offsets since Linux 4.19.
-"""
-
-
-_RECEIVED_AT, _SENT_AT = 128, 200
-_LENGTH = 216
+                selected.append(descriptor)
+    release_descriptors(selected)
 
 
 @dataclass(frozen=True)

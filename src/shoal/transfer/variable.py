@@ -22,14 +22,20 @@ from typing import Protocol, TypeVar
 import torch
 from torch import Tensor
 
-from shoal.transfer.client import Broken, Connection, ConnectionStalled, Head, Limits
-from shoal.transfer.serialization import Flat, TransferError
+from shoal.transfer.client import (
+    ConnectionBroken,
+    ConnectionStalled,
+    ResponseHead,
+    StreamingConnection,
+    TransferLimits,
+)
+from shoal.transfer.serialization import TensorBytes, TransferError
 from shoal.transfer.sockets import SocketBytes
 
 T = TypeVar("T")
 
 PATH = "/variable"
-DAMAGED, ELSEWHERE, MISFIT = 422, 410, 400
+STATUS_CORRUPT, STATUS_MOVED = 422, 410
 _TRIES = 3
 _PAUSE_SECONDS = 0.02
 
@@ -64,7 +70,7 @@ class ServedVariable(Protocol):
         """Somebody has got it as it was after so many."""
         ...
 
-    def add(self, visitor: str, number: int, change: Tensor) -> int:
+    def add(self, sender: str, number: int, change: Tensor, /) -> int:
         """Add a visitor's change, unless that number has been: how often it has been added to.
 
         Raises:
@@ -85,7 +91,7 @@ class ServedVariable(Protocol):
         ...
 
 
-def on_wire(value: Tensor, wire: str) -> Tensor:
+def to_wire(value: Tensor, wire: str) -> Tensor:
     """The tensor whose bytes travel: on the CPU, contiguous, rounded if the wire is narrow."""
     is_narrow = wire == "bf16" and value.is_floating_point()
     kind = torch.bfloat16 if is_narrow else value.dtype
@@ -94,10 +100,10 @@ def on_wire(value: Tensor, wire: str) -> Tensor:
 
 def allocate_wire_buffer(like: Tensor, wire: str) -> Tensor:
     """Memory for what travels of such a tensor."""
-    return torch.empty(like.shape, dtype=on_wire(like[:0], wire).dtype)
+    return torch.empty(like.shape, dtype=to_wire(like[:0], wire).dtype)
 
 
-def checksum(flat: Flat) -> str:
+def checksum(flat: TensorBytes) -> str:
     """Of all its bytes, as it is told."""
     return str(flat.checksum(0, flat.length_bytes))
 
@@ -132,8 +138,8 @@ class VariableClient:
 
     def __init__(self, address: str, token: str, *, wire: str, idle_seconds: float) -> None:
         self._address, self._token, self._wire = address, token, wire
-        self._limits = Limits(idle_seconds=idle_seconds)
-        self._connection: Connection | None = None
+        self._limits = TransferLimits(idle_seconds=idle_seconds)
+        self._connection: StreamingConnection | None = None
         self.pushed_bytes = self.fetched_bytes = 0
         self.socket = SocketBytes()
 
@@ -147,11 +153,11 @@ class VariableClient:
             TransferError: it cannot be had there.
         """
 
-        def ask(connection: Connection) -> VariableState:
+        def receive(connection: StreamingConnection) -> VariableState:
             head = connection.get(PATH, {"Shoal-Wire": self._wire})
             self._require(connection, head)
-            landed = allocate_wire_buffer(like, self._wire)
-            flat = Flat([landed])
+            received = allocate_wire_buffer(like, self._wire)
+            flat = TensorBytes([received])
             if head.length != flat.length_bytes:
                 raise TransferError(
                     f"{self._address} has a variable of {head.length} bytes; {flat.length_bytes} are expected"
@@ -160,12 +166,12 @@ class VariableClient:
                 connection.fill(piece)
             self.fetched_bytes += flat.length_bytes
             if checksum(flat) != head.headers.get("shoal-checksum"):
-                raise Broken("the variable arrived damaged")
-            return state_from_headers(landed.to(like), head.headers)
+                raise ConnectionBroken("the variable arrived damaged")
+            return state_from_headers(received.to(like), head.headers)
 
-        return self._tried(ask)
+        return self._retry(receive)
 
-    def push(self, visitor: str, number: int, change: Tensor) -> int:
+    def push(self, sender: str, number: int, change: Tensor) -> int:
         """Add to it, once, however often this is repeated.
 
         Args:
@@ -179,7 +185,7 @@ class VariableClient:
         Raises:
             TransferError: it is not known whether it was.
         """
-        named = {"Shoal-Visitor": visitor, "Shoal-Number": str(number)}
+        named = {"Shoal-Visitor": sender, "Shoal-Number": str(number)}
         return self._send("POST", named, change)
 
     def hand_over(self, view: VariableState, met: int) -> None:
@@ -192,16 +198,16 @@ class VariableClient:
 
     def _send(self, method: str, named: Mapping[str, str], value: Tensor) -> int:
         """Send a tensor; how often the variable has been added to."""
-        flat = Flat([on_wire(value, self._wire)])
+        flat = TensorBytes([to_wire(value, self._wire)])
         headers = {"Shoal-Wire": self._wire, "Shoal-Checksum": checksum(flat), **named}
 
-        def tell(connection: Connection) -> int:
+        def send(connection: StreamingConnection) -> int:
             head = connection.send(method, PATH, headers, flat)
             self.pushed_bytes += flat.length_bytes
             self._require(connection, head)
             return int(json.loads(connection.body(head, 4096))["visits"])
 
-        return self._tried(tell)
+        return self._retry(send)
 
     def close(self) -> None:
         """Hang up."""
@@ -216,14 +222,14 @@ class VariableClient:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _tried(self, request: Callable[[Connection], T]) -> T:
+    def _retry(self, request: Callable[[StreamingConnection], T]) -> T:
         """Make a request, again after a broken connection; not at a worker that has fallen silent."""
         for failures in range(1, _TRIES + 1):
             try:
                 if self._connection is None:
-                    self._connection = Connection(self._address, self._token, self._limits)
+                    self._connection = StreamingConnection(self._address, self._token, self._limits)
                 return request(self._connection)
-            except Broken as error:
+            except ConnectionBroken as error:
                 self.close()
                 if failures == _TRIES or isinstance(error, ConnectionStalled):
                     raise TransferError(
@@ -232,12 +238,12 @@ class VariableClient:
             sleep(_PAUSE_SECONDS * failures)
         raise AssertionError("the last try returns or raises")
 
-    def _require(self, connection: Connection, head: Head) -> None:
+    def _require(self, connection: StreamingConnection, head: ResponseHead) -> None:
         if head.status == 200:
             return
         text = ""
-        with suppress(Broken):
+        with suppress(ConnectionBroken):
             text = connection.body(head, 4096).decode(errors="replace").strip()
         self.close()
-        kind = Broken if head.status == DAMAGED else TransferError
+        kind = ConnectionBroken if head.status == STATUS_CORRUPT else TransferError
         raise kind(f"{self._address} answers {head.status}: {text[:200]}")

@@ -7,9 +7,9 @@ import pytest
 
 from shoal.control.http import join_address, listen
 from shoal.distributed.base import Position
-from shoal.distributed.elastic.peers import FormFailed
-from shoal.distributed.elastic.quorum import Ballot
-from shoal.distributed.elastic.rendezvous import Ways
+from shoal.distributed.elastic.peers import RendezvousError
+from shoal.distributed.elastic.quorum import QuorumRequest
+from shoal.distributed.elastic.rendezvous import ConnectivityCheck
 from shoal.distributed.elastic.state_server import StateServer
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import ResumableStop, UsageError
@@ -19,7 +19,7 @@ TIMING = ElasticTimeouts(
 )
 
 
-def nobody(host):
+def unused_address(host):
     """An address where nobody listens."""
     with listen(host) as taken:
         return join_address(host, taken.getsockname()[1])
@@ -41,13 +41,13 @@ def hosts():
 def quorum(last="", **states):
     """Ballots of workers at these addresses; the first, in rank order, was a member before."""
     return {
-        name: Ballot(
+        name: QuorumRequest(
             name=name,
             position=Position(commits=-1, lineage="", offer=0),
             nonce=name,
             store=state,
             state=state,
-            standing="",
+            active="",
             last="before" if name == "w0" else last,
             shrink_only=False,
             trained=True,
@@ -57,14 +57,14 @@ def quorum(last="", **states):
     }
 
 
-def ways(name, peers):
-    return Ways(name, peers[name].state, "secret", TIMING)
+def connectivity(name, peers):
+    return ConnectivityCheck(name, peers[name].state, "secret", TIMING)
 
 
 def test_who_is_reached_takes_part(hosts):
     peers = quorum(w0=hosts("127.0.0.1"), x1=hosts("127.0.0.2"), x2=hosts("127.0.0.3"))
     for name in peers:
-        ways(name, peers).check(peers)
+        connectivity(name, peers).check(peers)
 
 
 @pytest.mark.parametrize(
@@ -73,10 +73,12 @@ def test_who_is_reached_takes_part(hosts):
 )
 def test_a_newcomer_that_is_cut_off_ends_and_holds_nobody_up(hosts, blocked, text):
     at = {"w0": "127.0.0.1", "x1": "127.0.0.2"}
-    peers = quorum(**{n: nobody(host) if n == blocked else hosts(host) for n, host in at.items()})
-    ways("w0", peers).check(peers)
-    newcomer = ways("x1", peers)
-    with pytest.raises(FormFailed, match=text):  # it may have died just now
+    peers = quorum(
+        **{n: unused_address(host) if n == blocked else hosts(host) for n, host in at.items()}
+    )
+    connectivity("w0", peers).check(peers)
+    newcomer = connectivity("x1", peers)
+    with pytest.raises(RendezvousError, match=text):  # it may have died just now
         newcomer.check(peers)
     with pytest.raises(UsageError, match=f"{re.escape(text)}; .*--advertise"):
         newcomer.check(peers)
@@ -89,18 +91,18 @@ def test_a_worker_that_is_too_busy_to_answer_is_reached(hosts, busy):
     with listen(at[busy]) as silent:
         silent_address = join_address(at[busy], silent.getsockname()[1])
         peers = quorum(**{n: silent_address if n == busy else hosts(at[n]) for n in at})
-        ways("x1", peers).check(peers)
+        connectivity("x1", peers).check(peers)
 
 
 def test_a_member_is_asked_only_after_a_failure_and_goes_when_that_lasts(hosts):
     fine = quorum("before", w0=hosts("127.0.0.1"), x1=hosts("127.0.0.2"))
-    lost = {**fine, "w0": quorum(w0=nobody("127.0.0.1"))["w0"]}
-    member = ways("x1", fine)
+    lost = {**fine, "w0": quorum(w0=unused_address("127.0.0.1"))["w0"]}
+    member = connectivity("x1", fine)
     member.check(fine)
     member.entered()
     member.check(lost)
     member.failed()
-    with pytest.raises(FormFailed):
+    with pytest.raises(RendezvousError):
         member.check(lost)
     with pytest.raises(ResumableStop, match="the others go on without this worker"):
         member.check(lost)
@@ -110,5 +112,5 @@ def test_a_member_is_asked_only_after_a_failure_and_goes_when_that_lasts(hosts):
 
 
 def test_workers_of_one_address_are_not_asked(hosts):
-    peers = quorum(w0=nobody("127.0.0.1"), w1=hosts("127.0.0.1"))
-    ways("w1", peers).check(peers)
+    peers = quorum(w0=unused_address("127.0.0.1"), w1=hosts("127.0.0.1"))
+    connectivity("w1", peers).check(peers)

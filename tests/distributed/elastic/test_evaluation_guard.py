@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from shoal.distributed.elastic.peers import Member
+from shoal.distributed.elastic.peers import PeerInfo
 from shoal.distributed.elastic.state_server import StateServer
-from shoal.distributed.elastic.world import Opening
+from shoal.distributed.elastic.world import EvaluationGuard
 from shoal.errors import UsageError
 
 SCORES, GRADIENTS = torch.zeros(9, dtype=torch.float64), torch.zeros(300)
@@ -29,8 +29,8 @@ class Worker:
     def __init__(self, name: str) -> None:
         self.server = StateServer("127.0.0.1", "secret", 5.0)
         self.server.enter("m1")
-        self.opening = Opening(name, self.server)
-        self.member = Member(name=name, nonce="", store="", state=f"127.0.0.1:{self.server.port}")
+        self.opening = EvaluationGuard(name, self.server)
+        self.member = PeerInfo(name=name, nonce="", store="", state=f"127.0.0.1:{self.server.port}")
 
     def begin(self, peer: Worker, tensor: torch.Tensor, *, evaluates: bool) -> None:
         self.opening.evaluates = evaluates
@@ -38,7 +38,7 @@ class Worker:
 
     def settle(self) -> None:
         self.server.settle()
-        self.opening.over()
+        self.opening.end_exchange()
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ def test_it_is_waited_for_whoever_has_not_come_yet(pair: tuple[Worker, Worker]) 
 
 def test_together_they_ask_once_an_evaluation(pair: tuple[Worker, Worker]) -> None:
     one, other = pair
-    one.server.opens((SCORES.dtype, SCORES.numel()))
+    one.server.set_first_reduction((SCORES.dtype, SCORES.numel()))
     other.begin(one, SCORES, evaluates=True)
     one.begin(other, SCORES, evaluates=True)
     for worker in pair:

@@ -15,8 +15,8 @@ from torch import Tensor
 from torch._C import _distributed_c10d as dist
 
 from shoal.distributed.elastic import nccl
-from shoal.distributed.elastic.nccl import NcclEngine, NcclPending, connect, is_wanted
-from shoal.distributed.elastic.process_group import Group
+from shoal.distributed.elastic.nccl import NcclCommunicator, NcclReduction, connect, is_wanted
+from shoal.distributed.elastic.process_group import ElasticProcessGroup
 from shoal.errors import UsageError
 
 GPU = torch.device("cuda", 0)
@@ -56,20 +56,20 @@ class Work:
 
 
 def test_a_reduction_ends_when_the_gpu_has_passed_it(clock: Clock) -> None:
-    pending = NcclPending(Work(5), lambda: False, clock.now + 10)
+    pending = NcclReduction(Work(5), lambda: False, clock.now + 10)
     pending.wait(timedelta(seconds=1))
     assert pending.is_completed()
 
 
 def test_what_went_wrong_in_it_is_told(clock: Clock) -> None:
     with pytest.raises(RuntimeError, match="remote process exited"):
-        NcclPending(Work(3, "remote process exited"), lambda: False, clock.now + 10).wait(
+        NcclReduction(Work(3, "remote process exited"), lambda: False, clock.now + 10).wait(
             timedelta(seconds=1)
         )
 
 
 def test_a_reduction_can_be_waited_for_again(clock: Clock) -> None:
-    pending = NcclPending(Work(float("inf")), lambda: False, clock.now + 10)
+    pending = NcclReduction(Work(float("inf")), lambda: False, clock.now + 10)
     for _ in range(3):
         with pytest.raises(RuntimeError, match="did not end in time"):
             pending.wait(timedelta(seconds=1))
@@ -83,7 +83,7 @@ def test_a_reduction_can_be_waited_for_again(clock: Clock) -> None:
 
 def test_what_an_aborted_communicator_leaves_is_no_sum(clock: Clock) -> None:
     aborted = [False]
-    pending = NcclPending(Work(), lambda: aborted[0], clock.now + 10)
+    pending = NcclReduction(Work(), lambda: aborted[0], clock.now + 10)
     aborted[0] = True
     assert pending.is_completed()
     with pytest.raises(RuntimeError, match="aborted"):
@@ -94,7 +94,7 @@ def test_the_cpu_needs_no_nccl() -> None:
     assert not is_wanted(torch.device("cpu"))
 
 
-class Torchs:
+class FakeNcclGroup:
     """Torch's process group: it sums ``size`` equal tensors."""
 
     size = 2
@@ -105,7 +105,7 @@ class Torchs:
             self.config = SimpleNamespace(blocking=None)
 
     def __init__(self, *_: Any) -> None:
-        self.said: list[str] = []
+        self.message: list[str] = []
         self.work = Work(-1)
 
     def eager_connect_single_device(self, device: torch.device) -> None:
@@ -117,7 +117,7 @@ class Torchs:
         return self.work
 
     def abort(self) -> None:
-        self.said.append("aborted")
+        self.message.append("aborted")
 
 
 @pytest.fixture
@@ -126,7 +126,7 @@ def uuids(monkeypatch: pytest.MonkeyPatch) -> dict[torch.device, str]:
     found: dict[torch.device, str] = {}
     ones = torch.ones
     monkeypatch.setenv("TORCH_NCCL_BLOCKING_WAIT", "0")
-    monkeypatch.setattr(nccl.dist, "ProcessGroupNCCL", Torchs, raising=False)
+    monkeypatch.setattr(nccl.dist, "ProcessGroupNCCL", FakeNcclGroup, raising=False)
     monkeypatch.setattr(nccl.torch, "ones", lambda *size, device: ones(*size))
     monkeypatch.setattr(
         torch.cuda, "get_device_properties", lambda device: SimpleNamespace(uuid=found[device])
@@ -139,7 +139,7 @@ def test_members_with_a_gpu_each_are_connected(uuids: dict[torch.device, str]) -
     store = dist.HashStore()
     store.set("gpu/1", "b")
     engine = connect(store, ["w0", "w1"], 0, GPU, lambda: False)
-    assert isinstance(engine, NcclEngine) and not engine.aborted
+    assert isinstance(engine, NcclCommunicator) and not engine.aborted
 
 
 def test_two_on_one_gpu_are_told_what_to_do(uuids: dict[torch.device, str]) -> None:
@@ -161,7 +161,7 @@ def test_nobody_waits_for_a_member_that_dies_while_nccl_connects(
     uuids[GPU] = "a"
     store, never = dist.HashStore(), threading.Event()
     store.set("gpu/1", "b")
-    monkeypatch.setattr(Torchs, "on_connect", staticmethod(lambda: never.wait(60)))
+    monkeypatch.setattr(FakeNcclGroup, "on_connect", staticmethod(lambda: never.wait(60)))
     with pytest.raises(RuntimeError, match="lost"):
         connect(store, ["w0", "w1"], 0, GPU, lambda: True)
     never.set()
@@ -171,7 +171,7 @@ def test_a_sum_that_is_none_is_noticed_before_training(
     uuids: dict[torch.device, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     uuids[GPU] = "a"
-    monkeypatch.setattr(Torchs, "size", 1)
+    monkeypatch.setattr(FakeNcclGroup, "size", 1)
     store = dist.HashStore()
     store.set("gpu/1", "b")
     with pytest.raises(RuntimeError, match="the sum of 2 ones is 1"):
@@ -183,20 +183,20 @@ def test_buckets_are_nobodys_when_a_group_is_closed(
     monkeypatch: pytest.MonkeyPatch, is_busy: bool
 ) -> None:
     """A kernel that waits for a dead peer may write its bucket until the communicator is gone."""
-    torchs = Torchs()
-    torchs.work = Work(float("inf") if is_busy else 0)
-    monkeypatch.setattr(torch.cuda, "synchronize", lambda device: torchs.said.append("passed"))
-    engine = NcclEngine(torchs, GPU)
+    backend = FakeNcclGroup()
+    backend.work = Work(float("inf") if is_busy else 0)
+    monkeypatch.setattr(torch.cuda, "synchronize", lambda device: backend.message.append("passed"))
+    engine = NcclCommunicator(backend, GPU)
     engine.all_reduce(torch.ones(3), 10.0)
     beside: list[Callable[[], None]] = []
     monkeypatch.setattr(
         "shoal.distributed.elastic.process_group.threads.start",
         lambda work, name: beside.append(work),
     )
-    group = Group(SimpleNamespace(), {}, 0, lambda is_lost: engine)  # type: ignore[arg-type]
+    group = ElasticProcessGroup(SimpleNamespace(), {}, 0, lambda is_lost: engine)  # type: ignore[arg-type]
     group.connect_gpus()
     group.close()
-    assert torchs.said == (["aborted", "passed"] if is_busy else [])
+    assert backend.message == (["aborted", "passed"] if is_busy else [])
     beside[0]()
-    assert torchs.said == (["aborted", "passed"] if is_busy else ["aborted"])
+    assert backend.message == (["aborted", "passed"] if is_busy else ["aborted"])
     assert engine.aborted

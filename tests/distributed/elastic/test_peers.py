@@ -8,21 +8,28 @@ from collections.abc import Iterator
 import pytest
 
 from shoal.distributed.elastic import peers
-from shoal.distributed.elastic.peers import FormFailed, Lookout, Member, first_alive
+from shoal.distributed.elastic.peers import (
+    PeerInfo,
+    RendezvousError,
+    RendezvousMonitor,
+    first_alive,
+)
 
 MANY = 40
 
 
-def member(number: int) -> Member:
-    return Member(name=f"w{number}", nonce=str(number), store="", state=str(number))
+def member(number: int) -> PeerInfo:
+    return PeerInfo(name=f"w{number}", nonce=str(number), store="", state=str(number))
 
 
 @pytest.fixture
 def told(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, dict[str, str] | None]]:
     """What each member answers, by its address."""
-    answers: dict[str, dict[str, str] | None] = {str(n): {"nonce": str(n)} for n in range(MANY)}
-    monkeypatch.setattr(peers, "fetch_where", lambda at, secret, seconds, if_busy=None: answers[at])
-    yield answers
+    reachable: dict[str, dict[str, str] | None] = {str(n): {"nonce": str(n)} for n in range(MANY)}
+    monkeypatch.setattr(
+        peers, "fetch_status", lambda at, secret, seconds, if_busy=None: reachable[at]
+    )
+    yield reachable
 
 
 def test_those_of_a_machine_that_has_vanished_are_waited_for_together(
@@ -34,7 +41,7 @@ def test_those_of_a_machine_that_has_vanished_are_waited_for_together(
         all_are_asked.wait(30)
         return {"nonce": "new"} if address in ("7", "9") else None
 
-    monkeypatch.setattr(peers, "fetch_where", silent)
+    monkeypatch.setattr(peers, "fetch_status", silent)
     assert first_alive([member(n) for n in range(MANY)], "secret", 0.3) == "w7"
 
 
@@ -47,12 +54,12 @@ def test_whoever_has_left_is_not_alive(told: dict[str, dict[str, str] | None]) -
 def test_a_lookout_comes_to_every_member(
     told: dict[str, dict[str, str] | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peers, "_LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(peers, "_POLL_SECONDS", 0.0)
     everybody = [member(n) for n in range(MANY)]
     for gone, why in ((31, "is gone"), (3, "is asking for another quorum")):
-        look = Lookout("secret", lambda: False)
+        look = RendezvousMonitor("secret", lambda: False)
         told[str(gone)] = None if why == "is gone" else {"nonce": "new"}
-        with pytest.raises(FormFailed, match=f"w{gone} {why}"):
+        with pytest.raises(RendezvousError, match=f"w{gone} {why}"):
             for _ in range(MANY):
-                look.for_all(everybody)
+                look.check(everybody)
         told[str(gone)] = {"nonce": str(gone)}

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import threading
+from datetime import timedelta
 
 import pytest
 from torch._C import _distributed_c10d as dist
 
-from shoal.distributed.elastic.peers import FormFailed
-from shoal.distributed.elastic.process_group import Door
+from shoal.distributed.elastic.peers import RendezvousError
+from shoal.distributed.elastic.process_group import GlooEndpoint, wait_for_reduction
 from shoal.transfer.sockets import is_closed
 
 
@@ -16,9 +17,9 @@ class Attempt:
     """Two members that connect to a group of ``size``."""
 
     def __init__(self, store: dist.Store, size: int, limit_seconds: float) -> None:
-        self.doors = [Door("127.0.0.1", limit_seconds) for _ in range(2)]
+        self.endpoints = [GlooEndpoint("127.0.0.1", limit_seconds) for _ in range(2)]
         self.engines: list[object] = []
-        self.failures: list[FormFailed] = []
+        self.failures: list[RendezvousError] = []
         self.threads = [
             threading.Thread(target=self._connect, args=(store, rank, size)) for rank in range(2)
         ]
@@ -27,12 +28,12 @@ class Attempt:
 
     def _connect(self, store: dist.Store, rank: int, size: int) -> None:
         try:
-            self.engines.append(self.doors[rank].connect(store, rank, size, lambda: None))
-        except FormFailed as error:
+            self.engines.append(self.endpoints[rank].connect(store, rank, size, lambda: None))
+        except RendezvousError as error:
             self.failures.append(error)
 
     def connections(self) -> dict[int, str]:
-        first, second = self.doors
+        first, second = self.endpoints
         return first.connections({second.port}) | second.connections({first.port})
 
     def join(self) -> None:
@@ -54,7 +55,56 @@ def test_what_is_left_of_an_attempt_is_no_part_of_the_next_group() -> None:
 
 
 def test_members_that_cannot_connect_say_so() -> None:
-    door = Door("127.0.0.1", 0.2)
-    with pytest.raises(FormFailed, match="the members could not connect"):
-        door.connect(dist.HashStore(), 0, 2, lambda: None)
-    assert door.connections({door.port}) == {}
+    endpoint = GlooEndpoint("127.0.0.1", 0.2)
+    with pytest.raises(RendezvousError, match="the members could not connect"):
+        endpoint.connect(dist.HashStore(), 0, 2, lambda: None)
+    assert endpoint.connections({endpoint.port}) == {}
+
+
+class Stuck:
+    """A reduction that never ends, as Gloo's does that was about to send when its peer went."""
+
+    def __init__(self) -> None:
+        self.waits = 0
+
+    def wait(self, timeout: timedelta) -> None:
+        self.waits += 1
+        raise RuntimeError("Operation timed out!")
+
+    def is_completed(self) -> bool:
+        return False
+
+
+class Connections:
+    """Connections that break at some time."""
+
+    def __init__(self, lasts: int):
+        self.lasts = lasts
+
+    def broken(self) -> bool:
+        self.lasts -= 1
+        return self.lasts < 0
+
+
+def test_a_stuck_reduction_is_left_when_its_connections_are_gone() -> None:
+    pending = Stuck()
+    with pytest.raises(RuntimeError):
+        wait_for_reduction(pending, Connections(7).broken)
+    assert pending.waits == 9, "seven looks at good connections, and a last chance"
+
+
+class EndsMeanwhile(Stuck):
+    """A reduction that ends between the end of a look and the next question."""
+
+    def wait(self, timeout: timedelta) -> None:
+        if not self.waits:
+            super().wait(timeout)
+
+    def is_completed(self) -> bool:
+        return self.waits > 0
+
+
+def test_a_reduction_that_ends_as_a_look_runs_out_has_not_failed() -> None:
+    pending = EndsMeanwhile()
+    wait_for_reduction(pending, Connections(7).broken)
+    assert pending.waits == 1

@@ -11,7 +11,7 @@ from time import sleep
 
 import pytest
 
-from shoal.distributed.elastic.quorum import Ballot
+from shoal.distributed.elastic.quorum import QuorumRequest
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.testing.links import Board, BoardLink
@@ -52,7 +52,7 @@ def enter(tmp_path: Path) -> Iterator[Callable[..., ElasticWorld]]:
     server.shutdown()
 
 
-def come(world: ElasticWorld, *, shrink_only: bool = False) -> Future[tuple[str, ...]]:
+def start_sync(world: ElasticWorld, *, shrink_only: bool = False) -> Future[tuple[str, ...]]:
     """Go to a meeting in a thread of its own; the names of all that are there."""
     found: Future[tuple[str, ...]] = Future()
 
@@ -68,11 +68,11 @@ def come(world: ElasticWorld, *, shrink_only: bool = False) -> Future[tuple[str,
     return found
 
 
-def both(first: ElasticWorld, second: ElasticWorld) -> None:
+def join_both(first: ElasticWorld, second: ElasticWorld) -> None:
     """The first lets the second in."""
-    assert come(first).result(60) == ("w0",)
-    entering = come(second)
-    while come(first).result(60) == ("w0",):
+    assert start_sync(first).result(60) == ("w0",)
+    entering = start_sync(second)
+    while start_sync(first).result(60) == ("w0",):
         pass
     assert entering.result(60) == ("w0", "w1")
 
@@ -81,19 +81,19 @@ def test_a_member_that_was_taken_for_dead_once_comes_to_an_evaluation(
     enter: Callable[..., ElasticWorld],
 ) -> None:
     first, second = enter(), enter(RARELY_SEEN)
-    both(first, second)
-    was_missed, look = threading.Event(), first._enrolment._doubt
+    join_both(first, second)
+    was_missed, look = threading.Event(), first._rendezvous._find_missing_peer
 
-    def doubt(peers: Mapping[str, Ballot], answer_seconds: float) -> str:
+    def find_missing_peer(peers: Mapping[str, QuorumRequest], answer_seconds: float) -> str:
         found = look(peers, answer_seconds)
         if found:
             was_missed.set()
         return found
 
-    first._enrolment._doubt = doubt
-    waiting = come(first, shrink_only=True)
+    first._rendezvous._find_missing_peer = find_missing_peer
+    waiting = start_sync(first, shrink_only=True)
     assert was_missed.wait(60)
-    for there in [come(second, shrink_only=True), waiting]:
+    for there in [start_sync(second, shrink_only=True), waiting]:
         assert there.result(30) == ("w0", "w1")
 
 
@@ -101,15 +101,15 @@ def test_who_knocks_during_an_evaluation_comes_to_the_meeting_after_it(
     enter: Callable[..., ElasticWorld],
 ) -> None:
     members = enter(), enter()
-    both(*members)
-    entering = come(enter())
+    join_both(*members)
+    entering = start_sync(enter())
     while not members[0].is_meeting_wanted:
         sleep(0.01)
     for _ in range(3):
-        for there in [come(one, shrink_only=True) for one in members]:
+        for there in [start_sync(one, shrink_only=True) for one in members]:
             assert there.result(60) == ("w0", "w1")
     assert not entering.done()
-    for there in [come(one) for one in members]:
+    for there in [start_sync(one) for one in members]:
         assert there.result(60) == ("w0", "w1", "w2")
     assert entering.result(60) == ("w0", "w1", "w2")
 
@@ -119,11 +119,11 @@ def test_an_evaluation_does_not_wait_for_a_worker_that_it_leaves_out(
 ) -> None:
     """One that failed to connect where the others did: it has missed a membership that counts it in."""
     first, second = enter(), enter()
-    both(first, second)
-    enrolment = second._enrolment
-    assert enrolment.membership is not None
-    enrolment.membership = replace(enrolment.membership, token="the one before")
-    entering = come(second)
-    assert come(first, shrink_only=True).result(30) == ("w0",)
-    assert come(first).result(30) == ("w0", "w1")
+    join_both(first, second)
+    rendezvous = second._rendezvous
+    assert rendezvous.membership is not None
+    rendezvous.membership = replace(rendezvous.membership, token="the one before")
+    entering = start_sync(second)
+    assert start_sync(first, shrink_only=True).result(30) == ("w0",)
+    assert start_sync(first).result(30) == ("w0", "w1")
     assert entering.result(30) == ("w0", "w1")

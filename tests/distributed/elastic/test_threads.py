@@ -32,8 +32,8 @@ from torchft.coordination import LighthouseClient, LighthouseServer
 from shoal.errors import ResumableStop
 from shoal.testing.links import Board, BoardLink
 from shoal.distributed.base import Position
-from shoal.distributed.elastic.quorum import Ballot, Coordinator
-from shoal.distributed.elastic.timeouts import Patience, ElasticTimeouts
+from shoal.distributed.elastic.quorum import QuorumRequest, QuorumClient
+from shoal.distributed.elastic.timeouts import WaitDeadline, ElasticTimeouts
 
 class Lasting:
     def __del__(self):
@@ -46,11 +46,11 @@ server = LighthouseServer(
 port = server.address().rpartition(":")[2]
 Board.create(sys.argv[1], workers=1, coordinator=f"http://127.0.0.1:{port}")
 link = BoardLink(sys.argv[1], slot=0)
-timing = ElasticTimeouts(ask_seconds=3.0, knock_seconds=0.1)
-coordinator = Coordinator(link, timing)
+timing = ElasticTimeouts(quorum_request_seconds=3.0, announce_seconds=0.1)
+coordinator = QuorumClient(link, timing)
 coordinator.start()
-ballot = Ballot(
-    name="w0", position=Position(-1, ""), nonce="n", store="", state="", standing="", last="",
+request = QuorumRequest(
+    name="w0", position=Position(-1, ""), nonce="n", store="", state="", active="", last="",
     shrink_only=False, trained=False, versions={},
 )
 
@@ -59,7 +59,7 @@ def asked_to_leave(waited):
         raise ResumableStop("asked to leave while waiting for other workers")
 
 try:
-    coordinator.ask(ballot, Patience(60.0, lambda: False), asked_to_leave, knock=False)
+    coordinator.request_quorum(request, WaitDeadline(60.0, lambda: False), asked_to_leave, announce=False)
 except ResumableStop:
     coordinator.close()
     print("left", flush=True)

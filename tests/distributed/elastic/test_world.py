@@ -352,7 +352,7 @@ def test_a_joiner_that_dies_while_it_is_healed(fleet: Fleet) -> None:
 def test_a_joiner_that_waits_for_the_state_can_be_asked_to_leave(fleet: Fleet) -> None:
     """The members prepare its membership beside a step that takes very long."""
     fleet.shut()
-    workers = [fleet.start(until=10**6, knocked_by=30, waits_at=31) for _ in range(2)]
+    workers = [fleet.start(until=10**6, join_request_at=30, waits_at=31) for _ in range(2)]
     fleet.open()
     fleet.until_width(workers[0], 2, beyond=29)
     joiner = fleet.start(until=10**6)
@@ -398,7 +398,7 @@ def test_a_joiner_that_dies_while_it_connects(fleet: Fleet) -> None:
     """The others go on without having noticed; the limit of connecting is longer than this test."""
     from shoal.distributed.elastic.timeouts import ElasticTimeouts
 
-    timing = ElasticTimeouts(form_seconds=300.0, knock_seconds=0.4, probe_seconds=0.1)
+    timing = ElasticTimeouts(form_seconds=300.0, announce_seconds=0.4, probe_seconds=0.1)
     fleet.shut()
     workers = [fleet.start(until=10**6, timing=timing) for _ in range(2)]
     fleet.open()
@@ -416,7 +416,7 @@ def test_a_joiner_that_dies_while_it_connects(fleet: Fleet) -> None:
 def test_a_member_slower_than_the_time_limit_is_waited_for_in_the_end(fleet: Fleet) -> None:
     from shoal.distributed.elastic.timeouts import ElasticTimeouts
 
-    timing = ElasticTimeouts(exchange_floor_seconds=0.4, exchange_factor=1.0, knock_seconds=0.4)
+    timing = ElasticTimeouts(exchange_floor_seconds=0.4, exchange_factor=1.0, announce_seconds=0.4)
     fleet.shut()
     workers = [
         fleet.start(until=300, timing=timing, slow=(30, 32, 1.0) if slot == 1 else (0, 0, 0.0))
@@ -445,8 +445,8 @@ def test_a_hung_worker_stops_the_others_until_it_is_killed(fleet: Fleet) -> None
 
 def test_of_those_that_trained_apart_the_majority_counts(fleet: Fleet) -> None:
     fleet.shut()
-    stands = [(5, "apart"), (5, "together"), (5, "together"), (4, "together")]
-    workers = [fleet.start(until=300, stands_at=at) for at in stands]
+    unchanged = [(5, "apart"), (5, "together"), (5, "together"), (4, "together")]
+    workers = [fleet.start(until=300, stands_at=at) for at in unchanged]
     fleet.open()
     results = fleet.results(*workers)
     assert [result["restores"] for result in results] == [1, 0, 0, 1]
@@ -506,7 +506,7 @@ def test_a_suspended_worker_is_put_out_and_comes_back(fleet: Fleet) -> None:
 
 def test_nobody_is_let_in_during_an_evaluation(fleet: Fleet) -> None:
     fleet.shut()
-    options = {"until": 10**6, "evaluate_from": 20, "evaluate_until": 200, "knocked_by": 100}
+    options = {"until": 10**6, "evaluate_from": 20, "evaluate_until": 200, "join_request_at": 100}
     workers = [
         fleet.start(**options, die_at=("drawn", 120) if slot == 2 else ()) for slot in range(3)
     ]
@@ -532,7 +532,7 @@ def test_nobody_is_let_in_during_an_evaluation(fleet: Fleet) -> None:
 def test_below_the_minimum_the_fleet_waits_then_stops(fleet: Fleet) -> None:
     from shoal.distributed.elastic.timeouts import ElasticTimeouts
 
-    patient = ElasticTimeouts(patience_seconds=5.0, knock_seconds=0.3, probe_seconds=0.1)
+    patient = ElasticTimeouts(patience_seconds=5.0, announce_seconds=0.3, probe_seconds=0.1)
     fleet.shut()
     workers = [fleet.start(until=10**6, min_workers=2, timing=patient) for _ in range(2)]
     fleet.open()

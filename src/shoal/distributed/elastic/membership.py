@@ -8,14 +8,14 @@ from collections.abc import Collection, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from shoal.distributed.base import Change, Membership
-from shoal.distributed.elastic.peers import FormFailed, Member
-from shoal.distributed.elastic.quorum import Ballot
+from shoal.distributed.elastic.peers import PeerInfo, RendezvousError
+from shoal.distributed.elastic.quorum import QuorumRequest
 from shoal.distributed.election import ElectionResult, elect, rank_order
 from shoal.errors import UsageError
 
 
 @dataclass(frozen=True, kw_only=True)
-class Prospect:
+class PendingMembership:
     """Who will be there, and whose state counts.
 
     Args:
@@ -26,16 +26,16 @@ class Prospect:
         stands: it is the standing membership, confirmed; nothing changes.
     """
 
-    members: Mapping[str, Member]
-    verdict: ElectionResult
+    members: Mapping[str, PeerInfo]
+    election: ElectionResult
     token: str
-    knocks: int
-    stands: bool = False
+    joins_seen: int
+    unchanged: bool = False
 
 
 def plan_membership(
-    peers: Mapping[str, Ballot], standing: Membership | None, knocks: int
-) -> Prospect:
+    peers: Mapping[str, QuorumRequest], active: Membership | None, joins_seen: int
+) -> PendingMembership:
     """The membership that a quorum leads to.
 
     Args:
@@ -43,15 +43,15 @@ def plan_membership(
         standing: this worker's present membership, if it has one.
         knocks: the link's count of joins before the quorum was asked for.
     """
-    verdict = elect({name: peer.position for name, peer in peers.items()})
-    stands = (
-        standing is not None
-        and not verdict.sources
-        and tuple(peers) == standing.names
-        and all(peer.standing == standing.token for peer in peers.values())
+    election = elect({name: peer.position for name, peer in peers.items()})
+    unchanged = (
+        active is not None
+        and not election.sources
+        and tuple(peers) == active.names
+        and all(peer.active == active.token for peer in peers.values())
     )
     members = {
-        name: Member(
+        name: PeerInfo(
             name=name,
             nonce=peer.nonce,
             store=peer.store,
@@ -59,12 +59,17 @@ def plan_membership(
         )
         for name, peer in peers.items()
     }
-    token = peers[verdict.owner].nonce
-    return Prospect(members=members, verdict=verdict, token=token, knocks=knocks, stands=stands)
+    token = peers[election.owner].nonce
+    return PendingMembership(
+        members=members, election=election, token=token, joins_seen=joins_seen, unchanged=unchanged
+    )
 
 
-def check_beside(
-    prospect: Prospect, peers: Mapping[str, Ballot], members: Collection[str], standing: str
+def check_background_change(
+    pending: PendingMembership,
+    peers: Mapping[str, QuorumRequest],
+    members: Collection[str],
+    active: str,
 ) -> None:
     """Whether all can come to a membership without standing still: the present members train until then.
 
@@ -78,18 +83,18 @@ def check_beside(
         FormFailed: they cannot.
     """
     for member in members:
-        stands = member in peers and peers[member].standing == standing
-        if not stands or member in prospect.verdict.sources:
-            raise FormFailed(f"{member} is not where it was")
+        unchanged = member in peers and peers[member].active == active
+        if not unchanged or member in pending.election.sources:
+            raise RendezvousError(f"{member} is not where it was")
     for name in peers:
-        if name not in members and name not in prospect.verdict.sources:
+        if name not in members and name not in pending.election.sources:
             # It has this state now, and would not be given the one that members train until then.
-            raise FormFailed(f"{name} comes with a state of its own")
+            raise RendezvousError(f"{name} comes with a state of its own")
 
 
 def plan_shrink(
-    standing: Membership, members: Mapping[str, Member], leavers: Set[str], knocks: int
-) -> Prospect:
+    active: Membership, members: Mapping[str, PeerInfo], leavers: Set[str], joins_seen: int
+) -> PendingMembership:
     """The membership of those that stay when some leave in order; no quorum is needed.
 
     Args:
@@ -99,23 +104,18 @@ def plan_shrink(
         knocks: the link's count of joins that the standing one has taken care of.
     """
     rest = {name: member for name, member in members.items() if name not in leavers}
-    word = "|".join((standing.token, *sorted(leavers)))
-    return Prospect(
+    word = "|".join((active.token, *sorted(leavers)))
+    return PendingMembership(
         members=rest,
-        verdict=ElectionResult(primaries=tuple(sorted(rest, key=rank_order))),
+        election=ElectionResult(primaries=tuple(sorted(rest, key=rank_order))),
         token=hashlib.blake2b(word.encode(), digest_size=8).hexdigest(),
-        knocks=knocks,
+        joins_seen=joins_seen,
     )
 
 
-"""Who of a quorum takes part: a pure function that all members evaluate on the same ballots.
-
-One bad peer must not end the others, so nobody that is in the fleet raises here: those that do not fit
-are left out, by everybody alike. Only a newcomer that does not fit says so, and ends.
-"""
-
-
-def select_members(me: Ballot, peers: Mapping[str, Ballot]) -> dict[str, Ballot]:
+def select_members(
+    me: QuorumRequest, peers: Mapping[str, QuorumRequest]
+) -> dict[str, QuorumRequest]:
     """The members that count.
 
     Left out are those of other versions than the fleet's and, during an evaluation, those that do not
@@ -134,17 +134,17 @@ def select_members(me: Ballot, peers: Mapping[str, Ballot]) -> dict[str, Ballot]
         UsageError: this worker has had no membership yet, and runs other versions than the fleet; the
             text names a worker of the fleet and both versions.
     """
-    standard = _standard(peers)
-    if standard is not None and me.last == "" and dict(me.versions) != dict(standard.versions):
+    reference = _reference_worker(peers)
+    if reference is not None and me.last == "" and dict(me.versions) != dict(reference.versions):
         raise UsageError(
-            f"worker {me.name!r} runs {_listed(me.versions)}, worker {standard.name!r} runs "
-            f"{_listed(standard.versions)}; all workers of a fleet run the same versions; install "
+            f"worker {me.name!r} runs {_format_versions(me.versions)}, worker {reference.name!r} runs "
+            f"{_format_versions(reference.versions)}; all workers of a fleet run the same versions; install "
             "the same constraints on both machines"
         )
     fitting = {
         name: peer
         for name, peer in peers.items()
-        if standard is not None and dict(peer.versions) == dict(standard.versions)
+        if reference is not None and dict(peer.versions) == dict(reference.versions)
     }
     evaluating = {peer.last for peer in fitting.values() if peer.shrink_only}
     if not evaluating:
@@ -152,7 +152,7 @@ def select_members(me: Ballot, peers: Mapping[str, Ballot]) -> dict[str, Ballot]
     return {name: peer for name, peer in fitting.items() if peer.last in evaluating}
 
 
-def rejection_reason(name: str, peers: Mapping[str, Ballot], min_workers: int) -> str:
+def rejection_reason(name: str, peers: Mapping[str, QuorumRequest], min_workers: int) -> str:
     """Why a quorum is not good enough, "" if it is; all its members come to the same result.
 
     Args:
@@ -170,22 +170,19 @@ def rejection_reason(name: str, peers: Mapping[str, Ballot], min_workers: int) -
     return ""
 
 
-def _standard(peers: Mapping[str, Ballot]) -> Ballot | None:
+def _reference_worker(peers: Mapping[str, QuorumRequest]) -> QuorumRequest | None:
     """A member that runs the fleet's versions, the first in rank; None for an empty quorum."""
     voters = [peer for peer in peers.values() if peer.last] or list(peers.values())
-    frequency = Counter(_listed(peer.versions) for peer in voters)
+    frequency = Counter(_format_versions(peer.versions) for peer in voters)
     return min(
         voters,
-        key=lambda peer: (-frequency[_listed(peer.versions)], rank_order(peer.name)),
+        key=lambda peer: (-frequency[_format_versions(peer.versions)], rank_order(peer.name)),
         default=None,
     )
 
 
-def _listed(versions: Mapping[str, str]) -> str:
+def _format_versions(versions: Mapping[str, str]) -> str:
     return ", ".join(f"{name} {version}" for name, version in sorted(versions.items()))
-
-
-"""What a change of membership is called."""
 
 
 def changes_between(

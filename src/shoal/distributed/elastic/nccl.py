@@ -31,7 +31,7 @@ _log = logging.getLogger(__name__)
 _PAUSE_SECONDS = 20e-6
 _LONGEST_PAUSE_SECONDS = 1e-3
 _CONNECT_SECONDS = 120.0
-_LOOK_SECONDS = 0.05
+_POLL_SECONDS = 0.05
 
 
 class NcclWork(Protocol):
@@ -57,7 +57,7 @@ def connect(
     rank: int,
     device: torch.device,
     is_lost: Callable[[], bool],
-) -> NcclEngine:
+) -> NcclCommunicator:
     """Connect the members' GPUs; all members are here and call this.
 
     Args:
@@ -81,21 +81,21 @@ def connect(
     store.set_timeout(options._timeout)
     # As torch has it by default: communicators that do not block have failed or hung in several versions.
     options.config.blocking = 1
-    engine = NcclEngine(dist.ProcessGroupNCCL(store, rank, len(names), options), device)
+    engine = NcclCommunicator(dist.ProcessGroupNCCL(store, rank, len(names), options), device)
     failure: list[Exception] = []
     done = threading.Event()
 
-    def greet() -> None:
+    def initialize() -> None:
         try:
-            engine.greet(len(names))
+            engine.initialize(len(names))
         except Exception as error:
             failure.append(error)
         done.set()
 
     # NCCL waits for a member that dies meanwhile; this worker need not.
-    threads.start(greet, "shoal-nccl")
+    threads.start(initialize, "shoal-nccl")
     deadline = monotonic() + _CONNECT_SECONDS
-    while not done.wait(_LOOK_SECONDS):
+    while not done.wait(_POLL_SECONDS):
         if is_lost() or monotonic() >= deadline:
             threads.start(engine.abort, "shoal-bury")
             raise RuntimeError("a member was lost meanwhile, or the time limit has passed")
@@ -119,7 +119,7 @@ def _check_gpus(store: dist.Store, names: Sequence[str], rank: int, device: torc
         raise RuntimeError("two other members have one GPU")
 
 
-class NcclEngine:
+class NcclCommunicator:
     """A communicator of all members.
 
     Args:
@@ -133,12 +133,12 @@ class NcclEngine:
     def __init__(self, engine: Any, device: torch.device):
         self._engine, self._device = engine, device
         # Each holds its tensor: memory that a kernel writes to is not free.
-        self._under_way: list[NcclWork] = []
-        self._ending = threading.Lock()
-        self._is_over = False
+        self._in_flight: list[NcclWork] = []
+        self._abort_lock = threading.Lock()
+        self._destroyed = False
         self.aborted = False
 
-    def greet(self, size: int) -> None:
+    def initialize(self, size: int) -> None:
         """Connect, and add up to ``size`` with the others: whatever is wrong shows here, not in a step.
 
         Raises:
@@ -150,12 +150,12 @@ class NcclEngine:
         if float(count) != size:
             raise RuntimeError(f"the sum of {size} ones is {float(count)}")
 
-    def all_reduce(self, tensor: Tensor, limit_seconds: float) -> NcclPending:
+    def all_reduce(self, tensor: Tensor, limit_seconds: float) -> NcclReduction:
         """Start to sum ``tensor``, in place, after what the current stream has been given so far."""
-        self._under_way = [work for work in self._under_way if not work.is_completed()]
+        self._in_flight = [work for work in self._in_flight if not work.is_completed()]
         work = self._reduce(tensor)
-        self._under_way.append(work)
-        return NcclPending(work, lambda: self.aborted, monotonic() + limit_seconds)
+        self._in_flight.append(work)
+        return NcclReduction(work, lambda: self.aborted, monotonic() + limit_seconds)
 
     def _reduce(self, tensor: Tensor) -> NcclWork:
         options = dist.AllreduceOptions()
@@ -165,7 +165,7 @@ class NcclEngine:
     @property
     def is_busy(self) -> bool:
         """Whether its kernels may still write somewhere."""
-        return self._ending.locked() or any(not work.is_completed() for work in self._under_way)
+        return self._abort_lock.locked() or any(not work.is_completed() for work in self._in_flight)
 
     def abort(self) -> None:
         """End all reductions, which count as failed, and wait until none writes anywhere any more.
@@ -173,21 +173,21 @@ class NcclEngine:
         May be called from any thread, and again.
         """
         self.aborted = True
-        with self._ending:
-            if self._is_over:
+        with self._abort_lock:
+            if self._destroyed:
                 return
-            self._is_over = True
-            was_busy = any(not work.is_completed() for work in self._under_way)
+            self._destroyed = True
+            was_busy = any(not work.is_completed() for work in self._in_flight)
             try:
                 self._engine.abort()
                 if was_busy:
                     torch.cuda.synchronize(self._device)
             except RuntimeError as error:
                 _log.warning("NCCL's communicator could not be ended: %s", error)
-            self._under_way = []
+            self._in_flight = []
 
 
-class NcclPending:
+class NcclReduction:
     """One reduction on the GPU.
 
     Args:

@@ -8,21 +8,21 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from time import monotonic
 
-from shoal.distributed.elastic.state_server import fetch_where
+from shoal.distributed.elastic.state_server import fetch_status
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import ShoalError
 
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 # With all of them at a time, a hundred workers that connect would do little else than answer each other.
-_ASKED = 8
+_PEERS_PER_POLL = 8
 
 
-class FormFailed(ShoalError):
+class RendezvousError(ShoalError):
     """The members of a quorum did not all meet; another quorum has to be asked for."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Member:
+class PeerInfo:
     """What is needed to meet a member.
 
     Args:
@@ -38,7 +38,7 @@ class Member:
     state: str
 
 
-class Lookout:
+class RendezvousMonitor:
     """Looks, now and then, whether it is worth while to wait for members.
 
     Args:
@@ -46,9 +46,9 @@ class Lookout:
         given_up: whether this worker has given the membership up itself.
     """
 
-    def __init__(self, secret: str, given_up: Callable[[], bool]):
-        self._secret, self._given_up = secret, given_up
-        self._next = monotonic() + _LOOK_SECONDS
+    def __init__(self, secret: str, cancelled: Callable[[], bool]):
+        self._secret, self._cancelled = secret, cancelled
+        self._next = monotonic() + _POLL_SECONDS
         self._turn = 0
 
     @property
@@ -56,43 +56,43 @@ class Lookout:
         """Whether :meth:`for_all` would ask now."""
         return monotonic() >= self._next
 
-    def for_all(self, members: Sequence[Member]) -> None:
+    def check(self, members: Sequence[PeerInfo]) -> None:
         """Raise FormFailed if a member is gone, or somebody has given this membership up.
 
         They are asked in turn, a few each time.
         """
-        if self._given_up():
-            raise FormFailed("the membership is not wanted any more")
+        if self._cancelled():
+            raise RendezvousError("the membership is not wanted any more")
         if not self.is_due:
             return
-        count = min(_ASKED, len(members))
+        count = min(_PEERS_PER_POLL, len(members))
         asked = [members[(self._turn + i) % len(members)] for i in range(count)]
         self._turn += count
         for member in asked:
             # Many that connect keep a machine busy: how long that may last is limited elsewhere.
             as_before = {"nonce": member.nonce}
-            where = fetch_where(member.state, self._secret, 1.0, if_busy=as_before)
-            if where is None:
-                raise FormFailed(f"{member.name} is gone")
-            if where.get("nonce") != member.nonce:
-                raise FormFailed(f"{member.name} is asking for another quorum")
-        self._next = monotonic() + _LOOK_SECONDS
+            status = fetch_status(member.state, self._secret, 1.0, if_busy=as_before)
+            if status is None:
+                raise RendezvousError(f"{member.name} is gone")
+            if status.get("nonce") != member.nonce:
+                raise RendezvousError(f"{member.name} is asking for another quorum")
+        self._next = monotonic() + _POLL_SECONDS
 
 
-def asks_anew(member: Member, secret: str, answer_seconds: float) -> bool:
+def has_new_request(member: PeerInfo, secret: str, answer_seconds: float) -> bool:
     """Whether a member answers, and asks for another quorum than its last one."""
-    where = fetch_where(member.state, secret, answer_seconds)
-    return where is not None and where.get("nonce", member.nonce) != member.nonce
+    status = fetch_status(member.state, secret, answer_seconds)
+    return status is not None and status.get("nonce", member.nonce) != member.nonce
 
 
-def first_alive(members: Sequence[Member], secret: str, answer_seconds: float) -> str:
+def first_alive(members: Sequence[PeerInfo], secret: str, answer_seconds: float) -> str:
     """The first of these whose process answers, and has not left; "" if there is none."""
     if not members:
         return ""
 
-    def is_there(member: Member) -> bool:
-        where = fetch_where(member.state, secret, answer_seconds)
-        return where is not None and "left" not in where
+    def is_there(member: PeerInfo) -> bool:
+        status = fetch_status(member.state, secret, answer_seconds)
+        return status is not None and "left" not in status
 
     # At once: those of a machine that has vanished would each let this wait to the end.
     with ThreadPoolExecutor(len(members)) as threads:
@@ -100,17 +100,7 @@ def first_alive(members: Sequence[Member], secret: str, answer_seconds: float) -
         return next((member.name for member, there in found if there), "")
 
 
-"""Notices peers that neither answer nor close their connections: a lost host, a suspended process.
-
-A process that dies closes its connections, and whoever waits for it fails at once. A host that loses
-power or network closes nothing, and a reduction would wait for its whole time limit, which has to be
-long because a peer may be slow for good reasons. So while an exchange lasts, a thread asks the others'
-state servers; who stays silent is given up. A peer whose training hangs still answers: to kill it is the
-supervisor's business.
-"""
-
-
-class PeerWatch:
+class PeerMonitor:
     """Asks the peers of an exchange that lasts.
 
     Args:
@@ -119,18 +109,18 @@ class PeerWatch:
         give_up: called, in the watching thread, with the name of a silent peer.
     """
 
-    def __init__(self, secret: str, timing: ElasticTimeouts, give_up: Callable[[str], None]):
+    def __init__(self, secret: str, timing: ElasticTimeouts, on_silent: Callable[[str], None]):
         self._secret = secret
-        self._patience = timing.silent_peer_seconds
+        self._timeout_seconds = timing.silent_peer_seconds
         self._period = min(1.0, timing.silent_peer_seconds / 3)
-        self._give_up = give_up
-        self._peers: Sequence[Member] = ()
+        self._on_silent_peer = on_silent
+        self._peers: Sequence[PeerInfo] = ()
         self._since: float | None = None
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="shoal-peers", daemon=True)
         self._thread.start()
 
-    def exchange_begins(self, peers: Sequence[Member]) -> None:
+    def exchange_begins(self, peers: Sequence[PeerInfo]) -> None:
         """An exchange with ``peers`` begins now; costs two assignments."""
         self._peers = peers
         self._since = monotonic()
@@ -154,13 +144,13 @@ class PeerWatch:
             if since != exchange:
                 exchange, heard = since, {}
             for peer in self._peers:
-                answer = fetch_where(peer.state, self._secret, self._period)
+                answer = fetch_status(peer.state, self._secret, self._period)
                 if self._stop.is_set() or self._since != since:
                     break
                 now = monotonic()
                 if answer is not None:
                     heard[peer.name] = now
-                elif now - heard.setdefault(peer.name, since) > self._patience:
+                elif now - heard.setdefault(peer.name, since) > self._timeout_seconds:
                     self._since = None
-                    self._give_up(peer.name)
+                    self._on_silent_peer(peer.name)
                     break

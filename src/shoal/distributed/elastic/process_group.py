@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from time import monotonic, sleep
-from typing import Literal, Protocol
+from typing import Any, Literal, Protocol
 
 import torch
 from torch import Tensor
@@ -35,13 +35,12 @@ from torch._C import _distributed_c10d as dist
 
 from shoal.control.http import join_address, listen, split_address
 from shoal.distributed.elastic import nccl, threads
-from shoal.distributed.elastic.peers import FormFailed, Lookout, Member
+from shoal.distributed.elastic.peers import PeerInfo, RendezvousError, RendezvousMonitor
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
-from shoal.errors import ExchangeFailed
 from shoal.transfer.sockets import (
+    close_sockets,
     connections_of,
     is_closed,
-    let_go,
     listening_ports,
     own_sockets,
     shut_down,
@@ -52,10 +51,11 @@ _PAUSE_SECONDS = 0.01
 _CONNECT_SECONDS = 1.0
 
 # Those alive in this process, for its forked children to let go of.
-_grounds: weakref.WeakSet[Ground] = weakref.WeakSet()
+_live_resources: weakref.WeakSet[GroupResources] = weakref.WeakSet()
+_POLL_INTERVAL = timedelta(seconds=0.25)
 
 
-class Pending(Protocol):
+class PollableWork(Protocol):
     """A reduction under way in a group, as torch has it."""
 
     def wait(self, timeout: timedelta) -> object:
@@ -67,7 +67,7 @@ class Pending(Protocol):
         ...
 
 
-class Ground:
+class GroupResources:
     """What this worker's groups stand on: its store, made once, and its address.
 
     Args:
@@ -100,13 +100,13 @@ class Ground:
             master_listen_fd=listening.detach(),
         )
         self.host = host
-        self.tensors = torch.device(device)
+        self.device = torch.device(device)
         self.ports = {port}
-        self.doors: weakref.WeakSet[Door] = weakref.WeakSet()
-        self.groups: weakref.WeakSet[Group] = weakref.WeakSet()
-        _grounds.add(self)
+        self.endpoints: weakref.WeakSet[GlooEndpoint] = weakref.WeakSet()
+        self.groups: weakref.WeakSet[ElasticProcessGroup] = weakref.WeakSet()
+        _live_resources.add(self)
 
-    def meet(self, owner: Member) -> dist.Store:
+    def connect_store(self, owner: PeerInfo) -> dist.Store:
         """A new connection to the store of ``owner``, this worker's own included.
 
         A connection serves one request at a time, so that an attempt that was given up while it
@@ -126,10 +126,10 @@ class Ground:
             store.set_timeout(timedelta(seconds=limit))
             return store
         except (OSError, RuntimeError) as error:
-            raise FormFailed(f"the store of {owner.name} is gone: {error}") from error
+            raise RendezvousError(f"the store of {owner.name} is gone: {error}") from error
 
 
-class Group:
+class ElasticProcessGroup:
     """The connections of one membership.
 
     Args:
@@ -144,10 +144,10 @@ class Group:
         engine: dist.ProcessGroupGloo,
         sockets: Mapping[int, str],
         port: int,
-        connect_nccl: Callable[[Callable[[], bool]], nccl.NcclEngine] | None = None,
+        connect_nccl: Callable[[Callable[[], bool]], nccl.NcclCommunicator] | None = None,
     ):
         self._engine: dist.ProcessGroupGloo | None = engine
-        self._nccl: nccl.NcclEngine | None = None
+        self._nccl: nccl.NcclCommunicator | None = None
         self._connect_nccl = connect_nccl
         self._sockets = dict(sockets)
         self.port = port
@@ -173,43 +173,47 @@ class Group:
         try:
             self._nccl = self._connect_nccl(self.broken)
         except RuntimeError as error:
-            raise FormFailed(f"NCCL could not connect the members: {error}") from error
+            raise RendezvousError(f"NCCL could not connect the members: {error}") from error
 
-    def all_reduce(self, tensor: Tensor, limit_seconds: float) -> Pending:
-        """Start to sum ``tensor`` over the members, in place.
-
-        Raises:
-            RuntimeError: a connection is known to be lost already.
-        """
-        engine = self._engine
-        if engine is None:
-            raise RuntimeError("this group was torn down")
+    def all_reduce(self, tensor: Tensor, limit_seconds: float) -> Callable[[], object]:
+        """Start an in-place sum and return a function that waits for it. Both raise RuntimeError."""
         if self._nccl is not None and tensor.is_cuda:
-            return self._nccl.all_reduce(tensor, limit_seconds)
+            return partial(
+                wait_for_reduction, self._nccl.all_reduce(tensor, limit_seconds), self.broken
+            )
+        return self._gloo_all_reduce(tensor, limit_seconds)
+
+    def _gloo_all_reduce(self, tensor: Tensor, limit_seconds: float) -> Callable[[], object]:
         if limit_seconds != self._limit:
             self._limit = limit_seconds
             self._options = dist.AllreduceOptions()
             self._options.reduceOp = dist.ReduceOp.SUM  # pyright: ignore - stubs lack it
             self._options.timeout = timedelta(seconds=limit_seconds)
-        return engine.allreduce([tensor], self._options)  # pyright: ignore - stubs lack it
+        return partial(
+            wait_for_reduction, self._gloo.allreduce([tensor], self._options), self.broken
+        )
 
-    def message(self, what: Literal["send", "receive"], tensor: Tensor, rank: int) -> Pending:
-        """Start to send a tensor on the CPU to one member, or to receive one from it.
+    @property
+    def _gloo(self) -> Any:
+        if self._engine is None:
+            raise RuntimeError("The process group is closed.")
+        return self._engine
 
-        Args:
-            what: which of the two.
-            tensor: what is sent, or filled.
-            rank: of the other one in this group.
+    def barrier(self, limit_seconds: float) -> None:
+        """Wait for all members, or raise :class:`RendezvousError`."""
+        try:
+            self.all_reduce(torch.zeros(1, device="cpu"), limit_seconds)()
+        except RuntimeError as error:
+            raise RendezvousError(f"Not all members reached the barrier: {error}") from error
 
-        Raises:
-            RuntimeError: a connection is known to be lost already.
-        """
-        engine = self._engine
-        if engine is None:
-            raise RuntimeError("this group was torn down")
-        assert not tensor.is_cuda, "Gloo sends from the host's memory"
-        name = "send" if what == "send" else "recv"
-        return getattr(engine, name)([tensor], rank, 0)  # torch's stubs lack both
+    def message(
+        self, what: Literal["send", "receive"], tensor: Tensor, rank: int, limit_seconds: float
+    ) -> Callable[[], object]:
+        """Start to send or receive a CPU tensor, in the manner of :meth:`all_reduce`."""
+        assert not tensor.is_cuda, "Gloo only sends from host memory"
+        start = self._gloo.send if what == "send" else self._gloo.recv
+        # No polling here: Gloo closes all connections when a point-to-point wait times out.
+        return partial(start([tensor], rank, 0).wait, timedelta(seconds=limit_seconds))
 
     def broken(self) -> bool:
         """Whether a connection has been closed, by a peer or here."""
@@ -217,12 +221,12 @@ class Group:
             return True
         return any(is_closed(*connection) for connection in self._sockets.items())
 
-    def sever(self) -> None:
+    def abort(self) -> None:
         """Cut all connections: peers and our own threads that wait in this group fail at once.
 
         May be called from any thread.
         """
-        _sever(self._sockets)
+        _shut_down_all(self._sockets)
         engine = self._nccl
         if engine is not None:
             # The thread that trains may be inside NCCL.
@@ -232,7 +236,7 @@ class Group:
         """Cut all connections and forget the group. Harmless when called twice."""
         engine, self._engine = self._engine, None
         if engine is not None:
-            _sever(self._sockets)
+            _shut_down_all(self._sockets)
             gpus, self._nccl = self._nccl, None
             if gpus is not None and (gpus.aborted or gpus.is_busy):
                 # Until that is over, kernels write into what the next step is to fill.
@@ -241,14 +245,14 @@ class Group:
             last = [engine]
             del engine
 
-            def bury() -> None:
+            def destroy() -> None:
                 if gpus is not None:
                     gpus.abort()
                 last.clear()
 
             # From Python 3.12 on no thread starts once the interpreter ends; the process's end frees it all.
             with contextlib.suppress(RuntimeError):
-                threads.start(bury, "shoal-bury")
+                threads.start(destroy, "shoal-bury")
 
     @property
     def identities(self) -> Collection[str]:
@@ -258,14 +262,14 @@ class Group:
 
 def form_group(
     *,
-    ground: Ground,
-    members: Sequence[Member],
+    resources: GroupResources,
+    members: Sequence[PeerInfo],
     me: str,
-    owner: Member,
+    owner: PeerInfo,
     token: str,
     secret: str,
-    given_up: Callable[[], bool] = lambda: False,
-) -> Group | None:
+    cancelled: Callable[[], bool] = lambda: False,
+) -> ElasticProcessGroup | None:
     """Meet the other members and connect to each of them.
 
     Args:
@@ -287,31 +291,31 @@ def form_group(
     if len(members) == 1:
         return None
     started = monotonic()
-    limit = ground.timing.form_seconds
+    limit = resources.timing.form_seconds
     rank = next(i for i, member in enumerate(members) if member.name == me)
     others = [member for i, member in enumerate(members) if i != rank]
-    store = dist.PrefixStore(token, ground.meet(owner))
-    door = Door(ground.host, limit)
-    ground.doors.add(door)
-    look = Lookout(secret, given_up)
+    store = dist.PrefixStore(token, resources.connect_store(owner))
+    endpoint = GlooEndpoint(resources.host, limit)
+    resources.endpoints.add(endpoint)
+    monitor = RendezvousMonitor(secret, cancelled)
     try:
-        ports = _roll_call(store, members, rank, door.port, look, started + limit)
+        ports = _wait_for_members(store, members, rank, endpoint.port, monitor, started + limit)
     except RuntimeError as error:
-        raise FormFailed(f"the store of {owner.name} is gone: {error}") from error
+        raise RendezvousError(f"the store of {owner.name} is gone: {error}") from error
     try:
-        engine = door.connect(store, rank, len(members), lambda: look.for_all(others))
-    except FormFailed:
+        engine = endpoint.connect(store, rank, len(members), lambda: monitor.check(others))
+    except RendezvousError:
         # Whoever is connected to us already must not wait for us.
-        _sever(door.connections(ports))
+        _shut_down_all(endpoint.connections(ports))
         raise
-    connections = door.connections(ports)
+    connections = endpoint.connections(ports)
     connect_nccl = None
-    if nccl.is_wanted(ground.tensors):
-        meeting = dist.PrefixStore("nccl", store)
+    if nccl.is_wanted(resources.device):
+        nccl_store = dist.PrefixStore("nccl", store)
         names = [member.name for member in members]
-        connect_nccl = partial(nccl.connect, meeting, names, rank, ground.tensors)
-    group = Group(engine, connections, door.port, connect_nccl)
-    ground.groups.add(group)
+        connect_nccl = partial(nccl.connect, nccl_store, names, rank, resources.device)
+    group = ElasticProcessGroup(engine, connections, endpoint.port, connect_nccl)
+    resources.groups.add(group)
     _log.debug(
         "membership %s of %d formed in %.1f ms, %d connections",
         token,
@@ -322,12 +326,12 @@ def form_group(
     return group
 
 
-def _roll_call(
+def _wait_for_members(
     store: dist.Store,
-    members: Sequence[Member],
+    members: Sequence[PeerInfo],
     rank: int,
     port: int,
-    look: Lookout,
+    monitor: RendezvousMonitor,
     deadline: float,
 ) -> set[int]:
     """Wait until all members are at the store; give up when one will not come.
@@ -342,46 +346,40 @@ def _roll_call(
     others = {f"here/{i}": member for i, member in enumerate(members) if i != rank}
     pause = 0.0005
     while not store.check(list(others)):
-        missing: list[Member] = []
+        missing: list[PeerInfo] = []
         is_late = monotonic() >= deadline
-        if is_late or look.is_due:
+        if is_late or monitor.is_due:
             missing = [member for place, member in others.items() if not store.check([place])]
         if is_late and missing:
             names = ", ".join(member.name for member in missing)
-            raise FormFailed(f"{names} did not come to the meeting")
-        look.for_all(missing)
+            raise RendezvousError(f"{names} did not come to the meeting")
+        monitor.check(missing)
         sleep(pause)
         pause = min(2 * pause, _PAUSE_SECONDS)
     return {int(port) for port in store.multi_get(list(others))}
 
 
-def _sever(sockets: Mapping[int, str]) -> None:
+def _shut_down_all(sockets: Mapping[int, str]) -> None:
     for descriptor, identity in sockets.items():
         shut_down(descriptor, identity)
 
 
-def _let_go() -> None:
+def _close_inherited_sockets() -> None:
     """In a forked child: close the parent's sockets, so that they end when the parent does."""
-    grounds = list(_grounds)
-    if grounds:
-        groups = [group for ground in grounds for group in ground.groups]
-        ports = {port for ground in grounds for port in ground.ports}
-        ports |= {door.port for ground in grounds for door in ground.doors}
+    live = list(_live_resources)
+    if live:
+        groups = [group for resources in live for group in resources.groups]
+        ports = {port for resources in live for port in resources.ports}
+        ports |= {endpoint.port for resources in live for endpoint in resources.endpoints}
         ports |= {group.port for group in groups}
-        let_go(ports - {0}, {name for group in groups for name in group.identities})
+        close_sockets(ports - {0}, {name for group in groups for name in group.identities})
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_let_go)
-
-"""Where the members of one group connect to each other.
-
-Every group has listening sockets of its own, so that an attempt which was given up while it connected, and may
-go on for some seconds, has nothing in common with the next one.
-"""
+    os.register_at_fork(after_in_child=_close_inherited_sockets)
 
 
-class Door:
+class GlooEndpoint:
     """This worker's Gloo device for one group.
 
     Args:
@@ -406,7 +404,7 @@ class Door:
         self.port = ports.pop()
 
     def connect(
-        self, store: dist.Store, rank: int, size: int, look: Callable[[], None]
+        self, store: dist.Store, rank: int, size: int, monitor: Callable[[], None]
     ) -> dist.ProcessGroupGloo:
         """Connect to all members, in a thread.
 
@@ -433,10 +431,10 @@ class Door:
 
         threads.start(connect, "shoal-connect")
         while not done.wait(_PAUSE_SECONDS):
-            look()
+            monitor()
         engine = outcome.pop()
         if isinstance(engine, BaseException):
-            raise FormFailed(f"the members could not connect: {engine}") from engine
+            raise RendezvousError(f"the members could not connect: {engine}") from engine
         return engine
 
     def connections(self, peers: set[int]) -> dict[int, str]:
@@ -446,124 +444,22 @@ class Door:
         return {place: identity for place, identity in found if identity not in self._before}
 
 
-"""Handles of reductions under way, as the fleet waits for them."""
+def wait_for_reduction(pending: PollableWork, is_broken: Callable[[], bool]) -> None:
+    """Wait for a reduction, raising RuntimeError if it fails or its connections break.
 
-
-_LOOK = timedelta(seconds=0.25)
-
-
-class Reduction:
-    """A reduction in a group.
-
-    Gloo has a gap: a reduction that was about to send when its peer's connection closed can wait for
-    its whole time limit, although nobody is there. So a wait that lasts looks at the connections
-    from time to time, and leaves a reduction that cannot end any more to itself. It holds its own
-    reference to the tensor, and writes nothing without a connection.
-
-    Args:
-        pending: torch's handle.
-        group: the group in which it runs.
-        fail: told of the first error; gives what is to be raised.
+    A Gloo reduction that is about to send when its peer disconnects waits for its whole timeout, so
+    this polls the connections. Abandoning such a reduction is safe: it keeps its own reference to the
+    tensor and writes nothing without a connection.
     """
-
-    __slots__ = ("_fail", "_group", "_pending")
-
-    def __init__(
-        self, pending: Pending, group: Group, fail: Callable[[BaseException], ExchangeFailed]
-    ):
-        self._pending = pending
-        self._group = group
-        self._fail = fail
-
-    def wait(self) -> None:
-        """Block until the tensor holds the sum.
-
-        Raises:
-            ExchangeFailed: a peer was lost, or the time limit passed.
-        """
-        pending = self._pending
-        broken = False
-        while True:
-            # Asked before the wait: it may end well just after that has run out of patience.
-            is_over = pending.is_completed()
-            try:
-                pending.wait(_LOOK)
-                return
-            except RuntimeError as error:
-                # Broken twice in a row: what had arrived before the end has been worked off by now.
-                if is_over or broken:
-                    raise self._fail(error) from error
-                broken = self._group.broken()
-
-
-class Message:
-    """A message between two members.
-
-    Its wait is one wait: Gloo takes one that runs out for the end of all connections. A peer that dies
-    closes its own, which ends the wait at once.
-
-    Args:
-        pending: torch's handle.
-        limit_seconds: the longest wait.
-        fail: as :class:`Reduction`'s.
-    """
-
-    __slots__ = ("_fail", "_limit", "_pending")
-
-    def __init__(
-        self,
-        pending: Pending,
-        limit_seconds: float,
-        fail: Callable[[BaseException], ExchangeFailed],
-    ):
-        self._pending = pending
-        self._limit = timedelta(seconds=limit_seconds)
-        self._fail = fail
-
-    def wait(self) -> None:
-        """Block until the message is there, or has gone.
-
-        Raises:
-            ExchangeFailed: the peer was lost, or the time limit passed.
-        """
+    broken = False
+    while True:
+        # Check first, because the reduction may succeed just after the wait times out.
+        completed = pending.is_completed()
         try:
-            self._pending.wait(self._limit)
-        except RuntimeError as error:
-            raise self._fail(error) from error
-
-
-def barrier(group: Group, limit_seconds: float) -> None:
-    """Wait until all members have come to a group.
-
-    Raises:
-        FormFailed: one will not come, or the time limit has passed.
-    """
-    try:
-        pending = group.all_reduce(torch.zeros(1), limit_seconds)
-        Reduction(pending, group, lambda error: ExchangeFailed(str(error))).wait()
-    except (RuntimeError, ExchangeFailed) as error:
-        raise FormFailed(f"the members did not all come: {error}") from error
-
-
-class LostReduction:
-    """A reduction that was never started, because its exchange had failed before."""
-
-    __slots__ = ("_cause",)
-
-    def __init__(self, cause: BaseException):
-        self._cause = cause
-
-    def wait(self) -> None:
-        """Raise ExchangeFailed."""
-        raise ExchangeFailed(f"a peer was lost during an exchange: {self._cause}")
-
-
-class _Done:
-    __slots__ = ()
-
-    def wait(self) -> None:
-        """Nothing to wait for."""
-
-
-DONE = _Done()
-"""The reduction of a world of one: the tensor is its own sum."""
+            pending.wait(_POLL_INTERVAL)
+            return
+        except RuntimeError:
+            # One more wait after a break lets Gloo process the bytes that had already arrived.
+            if completed or broken:
+                raise
+            broken = is_broken()

@@ -24,7 +24,7 @@ from urllib.parse import urlsplit
 from shoal.control.base import SupervisorClient
 from shoal.distributed.base import Position
 from shoal.distributed.elastic import threads
-from shoal.distributed.elastic.timeouts import ElasticTimeouts, Patience
+from shoal.distributed.elastic.timeouts import ElasticTimeouts, WaitDeadline
 from shoal.distributed.election import rank_order
 from shoal.errors import ResumableStop
 from shoal.transfer.sockets import connections_of, shut_down
@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ballot:
+class QuorumRequest:
     """What a worker says of itself in a quorum; all members see it.
 
     Args:
@@ -59,7 +59,7 @@ class Ballot:
     nonce: str
     store: str
     state: str
-    standing: str
+    active: str
     last: str
     shrink_only: bool
     trained: bool
@@ -73,7 +73,7 @@ class Ballot:
             "lineage": self.position.lineage,
             "offer": self.position.offer,
             "nonce": self.nonce,
-            "standing": self.standing,
+            "standing": self.active,
             "last": self.last,
             "shrink_only": self.shrink_only,
             "trained": self.trained,
@@ -82,17 +82,17 @@ class Ballot:
         }
 
 
-def peers_of(quorum: Quorum) -> dict[str, Ballot]:
+def peers_of(quorum: Quorum) -> dict[str, QuorumRequest]:
     """The members' ballots by name, in rank order.
 
     A member that is no shoal worker of this version is passed over: everybody else goes on without it,
     whoever it is and whatever it does there.
     """
-    peers: dict[str, Ballot] = {}
+    peers: dict[str, QuorumRequest] = {}
     for member in sorted(quorum.participants, key=lambda member: rank_order(member.replica_id)):
         data = member.data or {}
         try:
-            peers[member.replica_id] = Ballot(
+            peers[member.replica_id] = QuorumRequest(
                 name=member.replica_id,
                 position=Position(
                     commits=int(str(data["commits"])),
@@ -102,11 +102,11 @@ def peers_of(quorum: Quorum) -> dict[str, Ballot]:
                 nonce=str(data["nonce"]),
                 store=member.store_address,
                 state=member.address,
-                standing=str(data["standing"]),
+                active=str(data["standing"]),
                 last=str(data["last"]),
                 shrink_only=bool(data["shrink_only"]),
                 trained=bool(data["trained"]),
-                versions=_words(data["versions"]),
+                versions=_parse_versions(data["versions"]),
                 note=str(data["note"]),
             )
         except (KeyError, ValueError, TypeError) as error:
@@ -119,13 +119,13 @@ def peers_of(quorum: Quorum) -> dict[str, Ballot]:
     return peers
 
 
-def _words(value: object) -> dict[str, str]:
+def _parse_versions(value: object) -> dict[str, str]:
     if not isinstance(value, Mapping):
         raise TypeError("versions are not a mapping")
     return {str(key): str(item) for key, item in value.items()}
 
 
-class Coordinator:
+class QuorumClient:
     """This worker's connection to the lighthouse.
 
     Args:
@@ -136,21 +136,20 @@ class Coordinator:
     def __init__(self, link: SupervisorClient, timing: ElasticTimeouts):
         self._link = link
         self._timing = timing
-        self._heart: ManagerServer | None = None
+        self._heartbeat: ManagerServer | None = None
         self._client: LighthouseClient | None = None
-        self._address = ""
         self._state = threading.Condition()
-        self._answers = False
+        self._reachable = False
         self._returned_at = float("-inf")
         self._stopped = False
-        self._look = threading.Event()
+        self._wake = threading.Event()
         self._prober: threading.Thread | None = None
         self._request: threading.Thread | None = None
 
     @property
-    def answers(self) -> bool:
+    def reachable(self) -> bool:
         """Whether the coordinator answered when it was last looked at."""
-        return self._answers
+        return self._reachable
 
     def start(self) -> None:
         """Begin to send heartbeats and to watch the coordinator.
@@ -160,16 +159,16 @@ class Coordinator:
         """
         self._prober = threads.start(self._probe, "shoal-coordinator")
         deadline = monotonic() + self._timing.patience_seconds
-        self._await_answer(lambda: monotonic() >= deadline, lambda: None)
+        self._wait_until_reachable(lambda: monotonic() >= deadline, lambda: None)
 
-    def ask(
+    def request_quorum(
         self,
-        ballot: Ballot,
-        patience: Patience,
+        request: QuorumRequest,
+        deadline: WaitDeadline,
         interrupt: Callable[[float], None],
         *,
-        knock: bool,
-    ) -> dict[str, Ballot] | None:
+        announce: bool,
+    ) -> dict[str, QuorumRequest] | None:
         """Ask for a quorum once, in a thread, so that signals are handled while it lasts.
 
         Args:
@@ -185,38 +184,38 @@ class Coordinator:
         Raises:
             ResumableStop: the coordinator did not come back in time.
         """
-        self._await_answer(patience.is_over, lambda: interrupt(0.0))
+        self._wait_until_reachable(deadline.expired, lambda: interrupt(0.0))
         client = self._client
         assert client is not None
         reply: list[Quorum | BaseException] = []
         done = threading.Event()
 
-        def request() -> None:
+        def send() -> None:
             try:
                 reply.append(
                     client.quorum(
-                        ballot.name,
-                        timeout=timedelta(seconds=self._timing.ask_seconds),
-                        address=ballot.state,
-                        store_address=ballot.store,
-                        step=max(0, ballot.position.commits),
+                        request.name,
+                        timeout=timedelta(seconds=self._timing.quorum_request_seconds),
+                        address=request.state,
+                        store_address=request.store,
+                        step=max(0, request.position.commits),
                         world_size=1,
                         # The members leave out whoever is new. The coordinator would leave out everybody
                         # that its last quorum was without: a member whose heartbeats were late once, for good.
                         shrink_only=False,
-                        data=ballot.data(),
+                        data=request.data(),
                     )
                 )
             except BaseException as error:
                 reply.append(error)
             done.set()
 
-        self._request = threads.start(request, "shoal-quorum")
+        self._request = threads.start(send, "shoal-quorum")
         asked = monotonic()
-        if knock:
+        if announce:
             # After the request: whoever hears the knock then finds the request there.
             self._link.announce()
-        while not done.wait(self._timing.knock_seconds):
+        while not done.wait(self._timing.announce_seconds):
             interrupt(monotonic() - asked)
         outcome = reply[0]
         if isinstance(outcome, Quorum):
@@ -231,11 +230,11 @@ class Coordinator:
         """Fall silent at once: the coordinator takes this worker for gone after its timeout."""
         with self._state:
             self._stopped = True
-            heart, self._heart = self._heart, None
+            heartbeat, self._heartbeat = self._heartbeat, None
             self._state.notify_all()
-        self._look.set()
-        if heart is not None:
-            heart.shutdown()
+        self._wake.set()
+        if heartbeat is not None:
+            heartbeat.shutdown()
 
     def close(self) -> None:
         """Stop heartbeats and the watching thread. Harmless when called twice."""
@@ -249,7 +248,9 @@ class Coordinator:
             for connection in connections_of(0, {port or 80}).items():
                 shut_down(*connection)
 
-    def _await_answer(self, is_over: Callable[[], bool], interrupt: Callable[[], None]) -> None:
+    def _wait_until_reachable(
+        self, expired: Callable[[], bool], interrupt: Callable[[], None]
+    ) -> None:
         """Wait until the coordinator answers and had time to gather the others' heartbeats."""
         while True:
             with self._state:
@@ -257,22 +258,22 @@ class Coordinator:
                 ready_at = self._returned_at + self._timing.regather_seconds
                 if self._stopped:
                     raise ResumableStop("this worker has closed its connection to the coordinator")
-                if self._answers and now >= ready_at:
+                if self._reachable and now >= ready_at:
                     return
-                if is_over():
+                if expired():
                     raise ResumableStop(
                         f"the coordinator at {self._link.coordinator} did not answer for "
                         f"{self._timing.patience_seconds:g} s; the run can be resumed"
                     )
-                wait = self._timing.knock_seconds
-                self._state.wait(min(wait, ready_at - now) if self._answers else wait)
+                wait = self._timing.announce_seconds
+                self._state.wait(min(wait, ready_at - now) if self._reachable else wait)
             interrupt()
 
     def _lost(self, client: LighthouseClient) -> None:
         with self._state:
             if self._client is client:
-                self._answers = False
-        self._look.set()
+                self._reachable = False
+        self._wake.set()
 
     def _probe(self) -> None:
         """The watching thread: look, rebuild what is lost, sleep."""
@@ -280,7 +281,7 @@ class Coordinator:
         built_before = False
         while not self._stopped:
             try:
-                if self._answers and self._client is not None:
+                if self._reachable and self._client is not None:
                     self._client.heartbeat(
                         self._link.name, timedelta(seconds=self._timing.connect_seconds)
                     )
@@ -289,15 +290,15 @@ class Coordinator:
                     built_before = True
                 pause = self._timing.probe_seconds
             except (RuntimeError, TimeoutError, OSError) as error:
-                if self._answers:
+                if self._reachable:
                     _log.warning("the coordinator does not answer: %s", error)
                     pause = 0.02
                 with self._state:
-                    self._answers = False
+                    self._reachable = False
                 # Back-off is bounded low: the fleet stands still until the first quorum.
                 pause = min(2 * pause, self._timing.probe_seconds)
-            self._look.wait(pause)
-            self._look.clear()
+            self._wake.wait(pause)
+            self._wake.clear()
 
     def _build(self, *, returned: bool) -> None:
         """Connect, beat, and only then let requests through."""
@@ -307,7 +308,7 @@ class Coordinator:
         # torchft tries a refused address until its limit; a refusal is known at once from here.
         socket.create_connection((parts.hostname or "", parts.port or 80), limit).close()
         client = LighthouseClient(address, timedelta(seconds=limit))
-        heart = ManagerServer(
+        heartbeat = ManagerServer(
             self._link.name,
             address,
             "127.0.0.1",
@@ -320,11 +321,11 @@ class Coordinator:
         )
         client.heartbeat(self._link.name, timedelta(seconds=limit))
         with self._state:
-            old, self._heart = self._heart, heart
+            old, self._heartbeat = self._heartbeat, heartbeat
             if self._stopped:
-                old, self._heart = heart, None
+                old, self._heartbeat = heartbeat, None
             self._client = client
-            self._answers = True
+            self._reachable = True
             if returned:
                 self._returned_at = monotonic()
                 _log.warning("the coordinator at %s is back", address)

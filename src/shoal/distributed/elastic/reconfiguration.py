@@ -18,13 +18,21 @@ from torch import Tensor
 
 from shoal.distributed.base import Membership
 from shoal.distributed.elastic import threads
-from shoal.distributed.elastic.membership import Prospect
-from shoal.distributed.elastic.process_group import Group
-from shoal.distributed.elastic.rendezvous import Enrolment
+from shoal.distributed.elastic.membership import PendingMembership
+from shoal.distributed.elastic.process_group import ElasticProcessGroup
+from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import ShoalError
 
 _log = logging.getLogger(__name__)
+# Slots: want a quorum, put it off, ready to change over, unable to, and one per rank for leaving. There a
+# member announces that it wants to leave, or says that it leaves with this exchange.
+_WANT, _DEFER, _READY, _FAILED, _LEAVE = 0, 1, 2, 3, 4
+_LEAVES_SOON, _LEAVES_NOW = 0.5, 1.0
+# An announced leave that the others have not prepared by then happens without preparation.
+_ANNOUNCED_SECONDS = 1.0
+# So often a quorum beside the exchanges may fail before all stand still for one.
+_ATTEMPTS = 2
 
 
 class BackgroundReconfiguration:
@@ -43,8 +51,8 @@ class BackgroundReconfiguration:
 
     def __init__(
         self,
-        foresee: Callable[[], Prospect],
-        connect: Callable[[Prospect, Callable[[], bool]], Group | None],
+        plan: Callable[[], PendingMembership],
+        connect: Callable[[PendingMembership, Callable[[], bool]], ElasticProcessGroup | None],
         *,
         needed: int,
         leavers: frozenset[str] = frozenset(),
@@ -53,10 +61,10 @@ class BackgroundReconfiguration:
         self.needed = needed
         self.leavers = leavers
         self.is_due = False
-        self._foresee, self._connect = foresee, connect
-        self._is_given_up = False
-        self._handing_over = threading.Lock()
-        self._ready: tuple[Prospect, Group | None] | None = None
+        self._plan, self._connect = plan, connect
+        self._cancelled = False
+        self._lock = threading.Lock()
+        self._ready: tuple[PendingMembership, ElasticProcessGroup | None] | None = None
         self._failed = False
         if takes_part:
             threads.start(self._prepare, "shoal-ahead")
@@ -72,29 +80,29 @@ class BackgroundReconfiguration:
         group = self._ready[1] if self._ready is not None else None
         return self._failed or (group is not None and group.broken())
 
-    def take(self) -> tuple[Prospect, Group | None]:
+    def take(self) -> tuple[PendingMembership, ElasticProcessGroup | None]:
         """The membership and its connections; the caller owns them."""
         assert self._ready is not None, "all members are ready"
         return self._ready
 
     def drop(self) -> None:
         """Give it up, and cut what was connected; what still connects is cut by its own thread."""
-        with self._handing_over:
-            self._is_given_up = True
+        with self._lock:
+            self._cancelled = True
         if self._ready is not None:
-            _cut(*self._ready)
+            _close_unused(*self._ready)
 
     def _prepare(self) -> None:
         try:
-            prospect = self._foresee()
-            if self._is_given_up:
+            pending = self._plan()
+            if self._cancelled:
                 return
-            group = self._connect(prospect, lambda: self._is_given_up)
-            with self._handing_over:
-                if not self._is_given_up:
-                    self._ready = prospect, group
+            group = self._connect(pending, lambda: self._cancelled)
+            with self._lock:
+                if not self._cancelled:
+                    self._ready = pending, group
                     return
-            _cut(prospect, group)
+            _close_unused(pending, group)
         except Exception as error:
             # Whatever it is: the others wait for this worker's word, and can do without the change.
             expected = isinstance(error, ShoalError)
@@ -107,29 +115,12 @@ class BackgroundReconfiguration:
             self._failed = True
 
 
-def _cut(prospect: Prospect, group: Group | None) -> None:
-    if group is not None and not prospect.stands:
+def _close_unused(pending: PendingMembership, group: ElasticProcessGroup | None) -> None:
+    if group is not None and not pending.unchanged:
         group.close()
 
 
-"""What the members agree on for the time after an exchange, by flags that travel in its sum.
-
-All see the same sum, so all act alike without a word more: a quorum is wanted, a membership that was
-prepared beside the exchanges begins, somebody has left.
-"""
-
-
-# Slots: want a quorum, put it off, ready to change over, unable to, and one per rank for leaving. There a
-# member announces that it wants to leave, or says that it leaves with this exchange.
-_WANT, _DEFER, _READY, _FAILED, _LEAVE = 0, 1, 2, 3, 4
-_ANNOUNCES, _GOES = 0.5, 1.0
-# An announced leave that the others have not prepared by then happens without preparation.
-_ANNOUNCED_SECONDS = 1.0
-# So often a quorum beside the exchanges may fail before all stand still for one.
-_ATTEMPTS = 2
-
-
-class Agreement:
+class ReconfigurationProtocol:
     """One worker's side of it.
 
     Args:
@@ -142,13 +133,13 @@ class Agreement:
         left: whether this worker is one of them.
     """
 
-    def __init__(self, name: str, enrolment: Enrolment, timing: ElasticTimeouts):
-        self._name, self._enrolment, self._timing = name, enrolment, timing
+    def __init__(self, name: str, rendezvous: Rendezvous, timing: ElasticTimeouts):
+        self._name, self._rendezvous, self._timing = name, rendezvous, timing
         self.leavers: frozenset[str] = frozenset()
         self.left = False
         self._wanted = False
         self._attempts = 0
-        self._ahead: BackgroundReconfiguration | None = None
+        self._background: BackgroundReconfiguration | None = None
         # This worker's own view; it acts on it by flags only.
         self._since_quorum = 0
         self._defer_until = float("-inf")
@@ -161,7 +152,7 @@ class Agreement:
 
     # --- what is said
 
-    def write(self, slots: Tensor, rank: int, *, wants_out: bool, step_seconds: float) -> None:
+    def write(self, slots: Tensor, rank: int, *, leaving: bool, step_seconds: float) -> None:
         """Write what this worker wants the others to know.
 
         Args:
@@ -170,81 +161,83 @@ class Agreement:
             wants_out: whether it is to leave.
             step_seconds: what a step takes; 0 if it cannot wait for another one.
         """
-        enrolment, ahead = self._enrolment, self._ahead
-        if ahead is not None:
-            has_failed = ahead.has_failed
-            slots[_READY] = float(ahead.is_ready and not has_failed)
+        rendezvous, background = self._rendezvous, self._background
+        if background is not None:
+            has_failed = background.has_failed
+            slots[_READY] = float(background.is_ready and not has_failed)
             slots[_FAILED] = float(has_failed)
         # Nobody wants a quorum while the coordinator is away.
-        elif enrolment.coordinator_answers and (
-            self._since_quorum >= self._timing.quorum_every or enrolment.is_knocked_at
+        elif rendezvous.coordinator_reachable and (
+            self._since_quorum >= self._timing.quorum_every or rendezvous.has_join_request
         ):
             slots[_WANT] = 1.0
         if monotonic() < self._defer_until:
             slots[_DEFER] = 1.0
-        if wants_out:
-            slots[_LEAVE + rank] = self._farewell(step_seconds)
+        if leaving:
+            slots[_LEAVE + rank] = self._leave_flag(step_seconds)
 
-    def _farewell(self, step_seconds: float) -> float:
+    def _leave_flag(self, step_seconds: float) -> float:
         """Whether this worker goes with this exchange, or lets the others prepare for it first.
 
         That is worth while where steps are short: otherwise to connect is a small part of one.
         """
-        now, ahead = monotonic(), self._ahead
+        now, background = monotonic(), self._background
         if self._asked_to_leave_at is None:
             self._asked_to_leave_at = now
         is_late = now - self._asked_to_leave_at > _ANNOUNCED_SECONDS
-        others_leave = ahead is not None and ahead.leavers and self._name not in ahead.leavers
+        others_leave = (
+            background is not None and background.leavers and self._name not in background.leavers
+        )
         is_short = 0 < step_seconds < self._timing.short_step_seconds
-        return _GOES if is_late or others_leave or not is_short else _ANNOUNCES
+        return _LEAVES_NOW if is_late or others_leave or not is_short else _LEAVES_SOON
 
     @staticmethod
-    def farewells(membership: Membership, leaving: frozenset[str]) -> list[float]:
+    def leave_flags(membership: Membership, leaving: frozenset[str]) -> list[float]:
         """The sum of flags that says nothing but that these leave."""
-        return [0.0] * _LEAVE + [_GOES * (name in leaving) for name in membership.names]
+        return [0.0] * _LEAVE + [_LEAVES_NOW * (name in leaving) for name in membership.names]
 
     # --- what follows from the sum
 
     def settle(self, seen: list[float], membership: Membership) -> None:
         """Take note of the summed flags of an exchange that succeeded."""
         self._since_quorum += 1
-        ahead, marks = self._ahead, seen[_LEAVE:]
+        background, marks = self._background, seen[_LEAVE:]
         announced = frozenset(n for n, mark in zip(membership.names, marks, strict=True) if mark)
-        if max(marks) >= _GOES or len(announced) == len(marks):
+        if max(marks) >= _LEAVES_NOW or len(announced) == len(marks):
             self.drop()
-            self._part_with(announced)
-        elif ahead is not None and seen[_READY] == ahead.needed:
-            ahead.is_due = True
-            self._part_with(ahead.leavers)
-        elif ahead is not None and seen[_FAILED]:
+            self._record_leavers(announced)
+        elif background is not None and seen[_READY] == background.needed:
+            background.is_due = True
+            self._record_leavers(background.leavers)
+        elif background is not None and seen[_FAILED]:
             self.drop()
-            self._attempts += not ahead.leavers
-            self._part_with(ahead.leavers)
-        elif ahead is None and announced:
-            self._ahead = BackgroundReconfiguration(
-                partial(self._enrolment.without, announced),
-                self._enrolment.form,
+            self._attempts += not background.leavers
+            self._record_leavers(background.leavers)
+        elif background is None and announced:
+            self._background = BackgroundReconfiguration(
+                partial(self._rendezvous.plan_without, announced),
+                self._rendezvous.form,
                 needed=membership.workers - len(announced),
                 leavers=announced,
                 takes_part=self._name not in announced,
             )
-        elif ahead is None and seen[_WANT] and not seen[_DEFER]:
+        elif background is None and seen[_WANT] and not seen[_DEFER]:
             self._wanted = True
 
-    def _part_with(self, leavers: frozenset[str]) -> None:
+    def _record_leavers(self, leavers: frozenset[str]) -> None:
         """These have left with this exchange, this worker perhaps."""
         if not leavers:
             return
         self.leavers = leavers
         if self._name in leavers:
             self.left = True
-            self._enrolment.fall_silent()
+            self._rendezvous.mark_left()
         else:
             # A quorum asked for now would wait for the leavers' heartbeats to expire.
-            self._enrolment.departed |= leavers
+            self._rendezvous.departed |= leavers
             self._defer_until = monotonic() + 1.5 * self._timing.heartbeat_timeout_seconds
 
-    def change_over(self, shrink_only: bool) -> bool | None:
+    def apply_prepared(self, shrink_only: bool) -> bool | None:
         """Enter the membership that was prepared, if all are ready and it may begin now.
 
         Returns:
@@ -253,24 +246,26 @@ class Agreement:
         Raises:
             FormFailed: it cannot be used.
         """
-        ahead = self._ahead
-        if ahead is None or not ahead.is_due or (shrink_only and not ahead.leavers):
+        background = self._background
+        if background is None or not background.is_due or (shrink_only and not background.leavers):
             return None
-        self._ahead, self.leavers = None, frozenset()
-        healing = self._enrolment.enter(*ahead.take())
-        if not ahead.leavers:
+        self._background, self.leavers = None, frozenset()
+        healing = self._rendezvous.enter(*background.take())
+        if not background.leavers:
             self.renewed()
         return healing
 
-    def must_stand_still(self, workers: int) -> bool:
+    def needs_blocking_quorum(self, workers: int) -> bool:
         """A quorum is wanted: begin one beside the exchanges, or say that this did not help before."""
-        if not self._wanted or self._ahead is not None:
+        if not self._wanted or self._background is not None:
             return False
         if self._attempts >= _ATTEMPTS:
             return True
         self._wanted = False
-        foresee = partial(self._enrolment.ask_beside, self._enrolment.ballot_beside())
-        self._ahead = BackgroundReconfiguration(foresee, self._enrolment.form, needed=workers)
+        plan = partial(
+            self._rendezvous.request_in_background, self._rendezvous.build_background_request()
+        )
+        self._background = BackgroundReconfiguration(plan, self._rendezvous.form, needed=workers)
         return False
 
     def renewed(self) -> None:
@@ -280,8 +275,8 @@ class Agreement:
 
     def drop(self) -> None:
         """Give up what is being prepared; on all members after the same exchange, or after a failure."""
-        if self._ahead is not None:
-            self._ahead.drop()
-            self._ahead = None
+        if self._background is not None:
+            self._background.drop()
+            self._background = None
             if not self.left:
-                self._enrolment.stay()
+                self._rendezvous.restore_status()

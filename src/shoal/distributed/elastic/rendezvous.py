@@ -17,20 +17,23 @@ from shoal.control.client import versions
 from shoal.control.http import join_address, split_address
 from shoal.distributed.base import Change, Membership, StateHolder
 from shoal.distributed.elastic.membership import (
-    Prospect,
+    PendingMembership,
     changes_between,
-    check_beside,
+    check_background_change,
     plan_membership,
     plan_shrink,
     rejection_reason,
     select_members,
 )
-from shoal.distributed.elastic.peers import FormFailed, Member, asks_anew, first_alive
-from shoal.distributed.elastic.process_group import Ground, Group, barrier, form_group
-from shoal.distributed.elastic.quorum import Ballot, Coordinator
+from shoal.distributed.elastic.peers import PeerInfo, RendezvousError, first_alive, has_new_request
+from shoal.distributed.elastic.process_group import (
+    ElasticProcessGroup,
+    GroupResources,
+    form_group,
+)
+from shoal.distributed.elastic.quorum import QuorumClient, QuorumRequest
 from shoal.distributed.elastic.state_server import StateServer, await_settled, fetch_state, reaches
-from shoal.distributed.elastic.timeouts import ElasticTimeouts, Patience
-from shoal.distributed.elastic.world import Opening
+from shoal.distributed.elastic.timeouts import ElasticTimeouts, WaitDeadline
 from shoal.distributed.election import rank_order
 from shoal.errors import ResumableStop, UsageError
 from shoal.transfer.serialization import TransferError
@@ -38,9 +41,10 @@ from shoal.transfer.serialization import TransferError
 _log = logging.getLogger(__name__)
 _REFUSED_PAUSE_SECONDS = 0.1
 _ANSWER_SECONDS = 0.3
+_REACH_SECONDS = 2.0
 
 
-class Enrolment:
+class Rendezvous:
     """Enters fleets and leaves them.
 
     Args:
@@ -71,36 +75,35 @@ class Enrolment:
         self._link = link
         self._timing = timing
         self._min_workers = min_workers
-        self._coordinator = Coordinator(link, timing)
-        self._ground = Ground(link.advertise, device, timing)
-        self._server = StateServer(link.advertise, link.token, timing.transfer_idle_seconds)
-        self.opening = Opening(link.name, self._server)
-        self._ground.ports.add(self._server.port)
-        self._address = join_address(link.advertise, self._server.port)
-        self._ways = Ways(link.name, self._address, link.token, timing)
-        self._members: dict[str, Member] = {}
+        self._coordinator = QuorumClient(link, timing)
+        self._resources = GroupResources(link.advertise, device, timing)
+        self.server = StateServer(link.advertise, link.token, timing.transfer_idle_seconds)
+        self._resources.ports.add(self.server.port)
+        self._address = join_address(link.advertise, self.server.port)
+        self._connectivity = ConnectivityCheck(link.name, self._address, link.token, timing)
+        self._members: dict[str, PeerInfo] = {}
         self._changes: list[Change] = []
         self._entered = False
         self._wants_to_leave = wants_to_leave
         self.holder: StateHolder | None = None
         self.membership: Membership | None = None
-        self.group: Group | None = None
-        self._retired: Group | None = None
-        self.peers: tuple[Member, ...] = ()
+        self.group: ElasticProcessGroup | None = None
+        self._retired: ElasticProcessGroup | None = None
+        self.peers: tuple[PeerInfo, ...] = ()
         self.notes: dict[str, str] = {}
-        self.knocks = 0
+        self.joins_seen = 0
         self.departed: frozenset[str] = frozenset()
         self._versions = {name: found or "(none)" for name, found in versions().items()}
 
     @property
-    def coordinator_answers(self) -> bool:
+    def coordinator_reachable(self) -> bool:
         """Whether the coordinator answered when it was last looked at."""
-        return self._coordinator.answers
+        return self._coordinator.reachable
 
     @property
-    def is_knocked_at(self) -> bool:
+    def has_join_request(self) -> bool:
         """Whether somebody has come since the last quorum."""
-        return self._link.joins() != self.knocks
+        return self._link.joins() != self.joins_seen
 
     def renew(
         self, *, shrink_only: bool, intact: bool, note: str = "", is_called: bool = False
@@ -128,79 +131,79 @@ class Enrolment:
             self._link.ready()
             self._entered = True
         started = monotonic()
-        told, is_awaited = "", False
-        peers: dict[str, Ballot] | None = None
+        last_reason, is_awaited = "", False
+        peers: dict[str, QuorumRequest] | None = None
         # A meeting is worth a longer question: whoever is taken for dead there loses what it has trained.
         answer_seconds = timing.connect_seconds if note else _ANSWER_SECONDS
 
-        def is_sure() -> bool:
+        def should_extend() -> bool:
             if self._is_waited_for():
                 return True
-            is_meeting = bool(note) and self._coordinator.answers
-            return is_meeting and self._doubt(peers or {}, answer_seconds) != ""
+            is_meeting = bool(note) and self._coordinator.reachable
+            return is_meeting and self._find_missing_peer(peers or {}, answer_seconds) != ""
 
-        patience = Patience(timing.patience_seconds, is_sure)
+        deadline = WaitDeadline(timing.patience_seconds, should_extend)
         while True:
-            knocks = self._link.joins()
-            ballot = self._ballot(shrink_only=shrink_only, intact=intact, note=note)
-            self._server.tell({"nonce": ballot.nonce})
+            joins_seen = self._link.joins()
+            request = self._build_request(shrink_only=shrink_only, intact=intact, note=note)
+            self.server.set_status({"nonce": request.nonce})
             stays = intact
-            peers = self._coordinator.ask(
-                ballot,
-                patience,
+            peers = self._coordinator.request_quorum(
+                request,
+                deadline,
                 lambda waited, stays=stays: self._while_waiting(
                     waited, stays=stays, is_expected=bool(note) and stays and not is_called
                 ),
-                knock=ballot.last == "" or (is_called and self._wants_to_leave()),
+                announce=request.last == "" or (is_called and self._wants_to_leave()),
             )
             if peers is not None:
                 # Whoever is there and left out, by all alike, is not waited for.
-                here, peers = peers, select_members(ballot, peers)
-                refused = rejection_reason(ballot.name, peers, self._min_workers)
+                here, peers = peers, select_members(request, peers)
+                refused = rejection_reason(request.name, peers, self._min_workers)
                 is_awaited = False
-                if not refused and (note or monotonic() - started < timing.shrink_doubt_seconds):
-                    refused = self._doubt(here, answer_seconds)
+                if not refused and (note or monotonic() - started < timing.missing_peer_seconds):
+                    refused = self._find_missing_peer(here, answer_seconds)
                     is_awaited = refused != ""
                 if not refused:
-                    prospect = plan_membership(peers, self.membership, knocks)
+                    pending = plan_membership(peers, self.membership, joins_seen)
                     try:
-                        self._ways.check(peers)
-                        healing = self.enter(prospect, self.form(prospect))
-                    except (FormFailed, TransferError) as error:
+                        self._connectivity.check(peers)
+                        healing = self.enter(pending, self.form(pending))
+                    except (RendezvousError, TransferError) as error:
                         _log.warning("membership not formed, asking again: %s", error)
-                        self._ways.failed()
-                        self.cut()
+                        self._connectivity.failed()
+                        self.disconnect()
                         intact = False
                     else:
                         if note:
                             # At a meeting all who knocked until now are members, or knock again.
-                            self.knocks = self._link.joins()
+                            self.joins_seen = self._link.joins()
                         self.notes = {name: peer.note for name, peer in peers.items()}
                         return healing
-                elif refused != told:
+                elif refused != last_reason:
                     _log.warning("waiting: %s", refused)
-                told = refused or told
-            if patience.is_over():
+                last_reason = refused or last_reason
+            if deadline.expired():
                 raise ResumableStop(
                     f"no membership for {timing.patience_seconds:g} s"
-                    f"{': ' + told if told else ''}; the run can be resumed"
+                    f"{': ' + last_reason if last_reason else ''}; the run can be resumed"
                 )
-            if told:
+            if last_reason:
                 sleep(_REFUSED_PAUSE_SECONDS)
                 # A member that lives comes: whoever is to leave tells it then, and loses nothing.
                 self._while_waiting(0.0, stays=intact and is_awaited)
 
-    def _ballot(self, *, shrink_only: bool, intact: bool, note: str) -> Ballot:
+    def _build_request(self, *, shrink_only: bool, intact: bool, note: str) -> QuorumRequest:
         """What this worker says of itself in its next quorum request."""
         assert self.holder is not None, "attach() comes before start_step()"
         last = self.membership.token if self.membership is not None else ""
-        return Ballot(
+        return QuorumRequest(
             name=self._link.name,
             position=self.holder.position(),
             nonce=secrets.token_hex(8),
-            store=self._ground.store_address,
+            store=self._resources.store_address,
             state=self._address,
-            standing=last if intact else "",
+            active=last if intact else "",
             last=last,
             # Who has no membership yet joins a fleet, whatever its loop does first.
             shrink_only=shrink_only and last != "",
@@ -227,7 +230,7 @@ class Enrolment:
         if waited_seconds > 0 and not is_expected:
             self._link.announce()
 
-    def _doubt(self, peers: Mapping[str, Ballot], answer_seconds: float) -> str:
+    def _find_missing_peer(self, peers: Mapping[str, QuorumRequest], answer_seconds: float) -> str:
         """Why this quorum looks too small, "" if it does not.
 
         A coordinator that has just come back may not have heard of everybody. Should the members of
@@ -239,12 +242,12 @@ class Enrolment:
 
     def is_awaited(self) -> bool:
         """Whether a peer that answers asks for another quorum than the last one."""
-        return any(asks_anew(peer, self._link.token, _ANSWER_SECONDS) for peer in self.peers)
+        return any(has_new_request(peer, self._link.token, _ANSWER_SECONDS) for peer in self.peers)
 
-    def without(self, leavers: Set[str]) -> Prospect:
+    def plan_without(self, leavers: Set[str]) -> PendingMembership:
         """The membership that remains when some have left in order."""
         assert self.membership is not None
-        return plan_shrink(self.membership, self._members, leavers, self.knocks)
+        return plan_shrink(self.membership, self._members, leavers, self.joins_seen)
 
     def shrink(self, leavers: Set[str]) -> bool:
         """Go on without those that left in order.
@@ -252,67 +255,69 @@ class Enrolment:
         Returns:
             False if the others could not connect; then a quorum is needed after all.
         """
-        prospect = self.without(leavers)
+        pending = self.plan_without(leavers)
         # The same leave may have been prepared and given up, and have left its addresses under that token.
-        prospect = replace(prospect, token=f"{prospect.token}-now")
+        pending = replace(pending, token=f"{pending.token}-now")
         try:
-            self.enter(prospect, self.form(prospect))
-        except FormFailed as error:
+            self.enter(pending, self.form(pending))
+        except RendezvousError as error:
             _log.warning("going on without %s needs a quorum: %s", ", ".join(leavers), error)
-            self.cut()
+            self.disconnect()
             return False
         return True
 
-    def ballot_beside(self) -> Ballot:
+    def build_background_request(self) -> QuorumRequest:
         """What this worker says in a quorum that is asked for while its exchanges go on."""
-        ballot = self._ballot(shrink_only=False, intact=True, note="")
-        self._server.tell({"nonce": ballot.nonce})
-        return ballot
+        request = self._build_request(shrink_only=False, intact=True, note="")
+        self.server.set_status({"nonce": request.nonce})
+        return request
 
-    def ask_beside(self, ballot: Ballot) -> Prospect:
+    def request_in_background(self, request: QuorumRequest) -> PendingMembership:
         """Ask for a quorum once, in any thread; whoever is a member goes on meanwhile.
 
         Raises:
             FormFailed: there is none, or not one that all members can come to without standing still.
             ResumableStop: the coordinator does not answer.
         """
-        knocks = self._link.joins()
-        patience = Patience(self._timing.ask_seconds, lambda: False)
-        peers = self._coordinator.ask(ballot, patience, lambda waited: None, knock=False)
+        joins_seen = self._link.joins()
+        deadline = WaitDeadline(self._timing.quorum_request_seconds, lambda: False)
+        peers = self._coordinator.request_quorum(
+            request, deadline, lambda waited: None, announce=False
+        )
         if peers is None:
-            raise FormFailed("the coordinator did not answer in time")
-        peers = select_members(ballot, peers)
-        refused = rejection_reason(ballot.name, peers, self._min_workers)
+            raise RendezvousError("the coordinator did not answer in time")
+        peers = select_members(request, peers)
+        refused = rejection_reason(request.name, peers, self._min_workers)
         if refused:
-            raise FormFailed(refused)
-        prospect = plan_membership(peers, self.membership, knocks)
-        check_beside(prospect, peers, self._members, ballot.standing)
-        return prospect
+            raise RendezvousError(refused)
+        pending = plan_membership(peers, self.membership, joins_seen)
+        check_background_change(pending, peers, self._members, request.active)
+        return pending
 
     def form(
-        self, prospect: Prospect, given_up: Callable[[], bool] = lambda: False
-    ) -> Group | None:
+        self, pending: PendingMembership, cancelled: Callable[[], bool] = lambda: False
+    ) -> ElasticProcessGroup | None:
         """Connect to the members of a membership to be; exchanges of the standing one may go on.
 
         Raises:
             FormFailed: the members did not all meet.
         """
-        if prospect.stands:
-            if self.group is None and len(prospect.members) > 1:
+        if pending.unchanged:
+            if self.group is None and len(pending.members) > 1:
                 # The quorum has answered a request made before they were cut.
-                raise FormFailed("the standing membership has lost its connections")
+                raise RendezvousError("the standing membership has lost its connections")
             return self.group
         return form_group(
-            ground=self._ground,
-            members=list(prospect.members.values()),
+            resources=self._resources,
+            members=list(pending.members.values()),
             me=self._link.name,
-            owner=prospect.members[prospect.verdict.owner],
-            token=prospect.token,
+            owner=pending.members[pending.election.owner],
+            token=pending.token,
             secret=self._link.token,
-            given_up=given_up,
+            cancelled=cancelled,
         )
 
-    def enter(self, prospect: Prospect, group: Group | None) -> bool:
+    def enter(self, pending: PendingMembership, group: ElasticProcessGroup | None) -> bool:
         """Become a member, between two exchanges, and hand over or take the state.
 
         Returns:
@@ -323,50 +328,50 @@ class Enrolment:
             TransferError: the state could not be fetched.
         """
         # Whoever was given the state last has it by now: it asks in this quorum, or is gone.
-        self._server.withdraw()
-        if not prospect.stands:
-            self._begin(prospect, group)
+        self.server.withdraw()
+        if not pending.unchanged:
+            self._begin(pending, group)
             assert self.holder is not None, "attach() comes before start_step()"
             transfer_state(
-                prospect,
+                pending,
                 self._link.name,
                 self.holder,
-                self._server,
+                self.server,
                 secret=self._link.token,
                 idle_seconds=self._timing.transfer_idle_seconds,
                 interrupt=lambda: self._while_waiting(0.0, stays=False),
             )
             if group is not None and group.has_gpus:
-                barrier(group, self._timing.heal_seconds)
+                group.barrier(self._timing.heal_seconds)
                 group.connect_gpus()
-        self._ways.entered()
-        self._members = dict(prospect.members)
+        self._connectivity.entered()
+        self._members = dict(pending.members)
         self.peers = tuple(m for name, m in self._members.items() if name != self._link.name)
-        self.knocks = prospect.knocks
-        return bool(prospect.verdict.sources)
+        self.joins_seen = pending.joins_seen
+        return bool(pending.election.sources)
 
-    def stay(self) -> None:
+    def restore_status(self) -> None:
         """The standing membership goes on; whoever waits for another one is to ask again."""
         if self._link.name in self._members:
-            self._server.tell({"nonce": self._members[self._link.name].nonce})
+            self.server.set_status({"nonce": self._members[self._link.name].nonce})
 
-    def _begin(self, prospect: Prospect, group: Group | None) -> None:
+    def _begin(self, pending: PendingMembership, group: ElasticProcessGroup | None) -> None:
         """Let the old group go and use the new one."""
         if self._retired is not None:
             self._retired.close()
         # Others may still read the last bytes of the last exchange. When the next one is over, they have.
         self._retired, self.group = self.group, group
         old = self.membership.names if self.membership is not None else ()
-        names = tuple(prospect.members)
+        names = tuple(pending.members)
         self.membership = Membership(
-            names=names, ranks=(names.index(self._link.name),), token=prospect.token
+            names=names, ranks=(names.index(self._link.name),), token=pending.token
         )
-        self._server.enter(prospect.token)
+        self.server.enter(pending.token)
         self._changes += changes_between(old, names, self.departed)
         self.departed = frozenset()
-        _log.info("membership %s: %s", prospect.token, ", ".join(names))
+        _log.info("membership %s: %s", pending.token, ", ".join(names))
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Tear the connections down, so that whoever waits for us sees it at once."""
         for group in (self.group, self._retired):
             if group is not None:
@@ -381,15 +386,15 @@ class Enrolment:
                 needs it has it.
         """
         if not keep:
-            self._server.withdraw()
+            self.server.withdraw()
         if self._retired is not None:
             self._retired.close()
             self._retired = None
-        self._server.settle()
+        self.server.settle()
 
-    def fall_silent(self) -> None:
+    def mark_left(self) -> None:
         """Stop the heartbeats: this worker has left."""
-        self._server.tell({"left": "yes"})
+        self.server.set_status({"left": "yes"})
         self._coordinator.stop_heartbeats()
 
     def take_changes(self) -> list[Change]:
@@ -408,22 +413,19 @@ class Enrolment:
         deadline = monotonic() + self._timing.linger_seconds
         for peer in self.peers:
             left = deadline - monotonic()
-            word = (self.membership.token, self._server.settled, self._link.token)
-            if left <= 0 or not await_settled(peer.state, *word, left):
+            arguments = (self.membership.token, self.server.settled, self._link.token)
+            if left <= 0 or not await_settled(peer.state, *arguments, left):
                 _log.info("%s did not end the last exchange in time", peer.name)
 
     def close(self) -> None:
         """Free sockets, threads and connections. Harmless when called twice."""
         self._coordinator.close()
-        self.cut()
-        self._server.close()
-
-
-"""How a state comes to those that need it when a membership begins."""
+        self.disconnect()
+        self.server.close()
 
 
 def transfer_state(
-    prospect: Prospect,
+    pending: PendingMembership,
     me: str,
     holder: StateHolder,
     server: StateServer,
@@ -447,18 +449,18 @@ def transfer_state(
     Raises:
         TransferError: the state could not be fetched.
     """
-    verdict, token = prospect.verdict, prospect.token
-    if verdict.starter == me:
+    election, token = pending.election, pending.token
+    if election.starter == me:
         holder.bootstrap()
-    if me in verdict.sources.values():
-        host = _host(prospect, me)
+    if me in election.sources.values():
+        host = _host(pending, me)
         shared = any(
-            source == me and _host(prospect, name) == host
-            for name, source in verdict.sources.items()
+            source == me and _host(pending, name) == host
+            for name, source in election.sources.items()
         )
         server.publish(token, holder.snapshot(), shared=shared)
-    if me in verdict.sources:
-        source = prospect.members[verdict.sources[me]]
+    if me in election.sources:
+        source = pending.members[election.sources[me]]
         started = monotonic()
         tree = fetch_state(
             source.state,
@@ -468,29 +470,15 @@ def transfer_state(
             expected_nonce=source.nonce,
             interrupt=interrupt,
         )
-        if not isinstance(tree, dict):
-            raise TransferError(f"the state of {source.name} is no dict")
-        holder.restore(tree)  # pyright: ignore[reportArgumentType] - keys were checked
+        holder.restore(tree)
         _log.info("took the state of %s in %.3f s", source.name, monotonic() - started)
 
 
-def _host(prospect: Prospect, name: str) -> str:
-    return split_address(prospect.members[name].state)[0]
+def _host(pending: PendingMembership, name: str) -> str:
+    return split_address(pending.members[name].state)[0]
 
 
-"""Whether the workers of a quorum reach each other, and who goes if two of them do not.
-
-The coordinator sees whoever reaches *it*. A worker behind a firewall, or with an address that means something
-else on the other machines, would be in every quorum and come to none, and all others would stand still for it.
-So a newcomer asks the members before it takes part, and so does a member after a quorum that led to nothing. Of
-two that do not reach each other the newer one goes.
-"""
-
-
-_REACH_SECONDS = 2.0
-
-
-class Ways:
+class ConnectivityCheck:
     """This worker's side of it. Workers of one address are not asked: they reach each other.
 
     Args:
@@ -502,19 +490,19 @@ class Ways:
 
     def __init__(self, me: str, address: str, secret: str, timing: ElasticTimeouts):
         self._me, self._address, self._secret, self._timing = me, address, secret, timing
-        self._is_doubtful, self._is_new = True, True
+        self._needs_check, self._is_new = True, True
         self._blocked, self._since = "", 0.0
 
     def failed(self) -> None:
         """A quorum led to no membership: the next one's members are asked."""
-        self._is_doubtful = True
+        self._needs_check = True
 
     def entered(self) -> None:
         """All is well."""
-        self._is_doubtful = self._is_new = False
+        self._needs_check = self._is_new = False
         self._blocked = ""
 
-    def check(self, peers: Mapping[str, Ballot]) -> None:
+    def check(self, peers: Mapping[str, QuorumRequest]) -> None:
         """Ask the members of a quorum, if there is reason to.
 
         Raises:
@@ -522,7 +510,7 @@ class Ways:
             UsageError: it was not reached in two quorums, and this worker is new.
             ResumableStop: it was not reached for too long.
         """
-        blocked = self._look(peers) if self._is_doubtful else ""
+        blocked = self._find_unreachable(peers) if self._needs_check else ""
         if not blocked:
             return
         if blocked != self._blocked:
@@ -536,9 +524,9 @@ class Ways:
             )
         elif monotonic() - self._since > self._timing.silent_peer_seconds:
             raise ResumableStop(f"{blocked}; the others go on without this worker")
-        raise FormFailed(blocked)
+        raise RendezvousError(blocked)
 
-    def _look(self, peers: Mapping[str, Ballot]) -> str:
+    def _find_unreachable(self, peers: Mapping[str, QuorumRequest]) -> str:
         """The first member senior to this worker that it does not reach, or that does not reach it."""
         host = split_address(self._address)[0]
         mine = _seniority(peers[self._me])
@@ -550,10 +538,10 @@ class Ways:
         if not far:
             return ""
         with ThreadPoolExecutor(len(far)) as threads:
-            found = threads.map(self._ask, far)
+            found = threads.map(self._probe, far)
             return next((text for text in found if text), "")
 
-    def _ask(self, peer: Ballot) -> str:
+    def _probe(self, peer: QuorumRequest) -> str:
         answer = reaches(peer.state, self._address, self._secret, _REACH_SECONDS)
         if answer is None:
             return f"worker {self._me} does not reach {peer.name} at {split_address(peer.state)[0]}"
@@ -563,5 +551,5 @@ class Ways:
         return ""
 
 
-def _seniority(peer: Ballot) -> tuple[bool, tuple[str, int, str]]:
+def _seniority(peer: QuorumRequest) -> tuple[bool, tuple[str, int, str]]:
     return peer.last == "", rank_order(peer.name)

@@ -13,8 +13,8 @@ from time import monotonic
 from shoal.errors import UsageError
 
 _log = logging.getLogger(__name__)
-_RECENT = 64
-_FEW = 4
+_WINDOW_STEPS = 64
+_MIN_STEPS = 4
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,8 +61,8 @@ class ElasticTimeouts:
     heartbeat_timeout_seconds: float = 0.3
     probe_seconds: float = 0.25
     connect_seconds: float = 2.0
-    ask_seconds: float = 10.0
-    knock_seconds: float = 1.0
+    quorum_request_seconds: float = 10.0
+    announce_seconds: float = 1.0
     regather_seconds: float = 0.5
     form_seconds: float = 5.0
     first_exchange_seconds: float = 120.0
@@ -70,7 +70,7 @@ class ElasticTimeouts:
     exchange_floor_seconds: float = 60.0
     exchange_factor: float = 20.0
     silent_peer_seconds: float = 10.0
-    shrink_doubt_seconds: float = 2.0
+    missing_peer_seconds: float = 2.0
     transfer_idle_seconds: float = 15.0
     linger_seconds: float = 2.0
     patience_seconds: float = 60.0
@@ -93,7 +93,7 @@ class ElasticTimeouts:
             )
 
 
-class Pace:
+class AdaptiveTimeout:
     """The time limit of a reduction, from the time between this worker's commits.
 
     Args:
@@ -102,7 +102,7 @@ class Pace:
 
     def __init__(self, timing: ElasticTimeouts):
         self._timing = timing
-        self._recent: deque[float] = deque(maxlen=_RECENT)
+        self._recent: deque[float] = deque(maxlen=_WINDOW_STEPS)
         self._last: float | None = None
         self._is_measured = False
         self.limit_seconds = timing.first_exchange_seconds
@@ -117,7 +117,7 @@ class Pace:
         now = monotonic()
         if self._last is not None:
             self._recent.append(now - self._last)
-            if len(self._recent) >= _FEW:
+            if len(self._recent) >= _MIN_STEPS:
                 longest = max(self._recent)
                 wanted = max(
                     self._timing.exchange_floor_seconds, self._timing.exchange_factor * longest
@@ -145,7 +145,7 @@ class Pace:
         self.limit_seconds = limit
 
 
-class Patience:
+class WaitDeadline:
     """How long to go on waiting.
 
     Args:
@@ -153,13 +153,13 @@ class Patience:
         is_sure: whether waiting will end well; as long as it will, no time passes.
     """
 
-    def __init__(self, seconds: float, is_sure: Callable[[], bool]):
-        self._seconds, self._is_sure = seconds, is_sure
+    def __init__(self, seconds: float, should_extend: Callable[[], bool]):
+        self._seconds, self._should_extend = seconds, should_extend
         self._deadline = monotonic() + seconds
 
-    def is_over(self) -> bool:
+    def expired(self) -> bool:
         """Whether the limit has passed."""
         now = monotonic()
-        if self._is_sure():
+        if self._should_extend():
             self._deadline = now + self._seconds
         return now >= self._deadline

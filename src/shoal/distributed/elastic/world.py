@@ -15,10 +15,10 @@ In the order of a step:
 
 from __future__ import annotations
 
-import http.client
 import json
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from time import monotonic
 from typing import Literal
 
@@ -27,7 +27,6 @@ from torch import Tensor
 
 from shoal.control.base import SupervisorClient
 from shoal.control.coordination_client import CoordinationClient
-from shoal.control.http import split_address
 from shoal.distributed.base import (
     Change,
     Meeting,
@@ -38,12 +37,13 @@ from shoal.distributed.base import (
     receive_on_host,
     send_from_host,
 )
-from shoal.distributed.elastic.peers import FormFailed, Member, PeerWatch
-from shoal.distributed.elastic.process_group import DONE, Group, LostReduction, Message, Reduction
-from shoal.distributed.elastic.reconfiguration import Agreement
-from shoal.distributed.elastic.rendezvous import Enrolment
-from shoal.distributed.elastic.state_server import StateServer
-from shoal.distributed.elastic.timeouts import ElasticTimeouts, Pace
+from shoal.distributed.elastic.peers import PeerInfo, PeerMonitor, RendezvousError
+from shoal.distributed.elastic.process_group import ElasticProcessGroup
+from shoal.distributed.elastic.reconfiguration import ReconfigurationProtocol
+from shoal.distributed.elastic.rendezvous import Rendezvous
+from shoal.distributed.elastic.state_server import StateServer, fetch_first_reduction
+from shoal.distributed.elastic.timeouts import AdaptiveTimeout, ElasticTimeouts
+from shoal.distributed.single import DONE
 from shoal.errors import ExchangeFailed, ShoalError, UsageError
 
 _log = logging.getLogger(__name__)
@@ -69,24 +69,25 @@ class ElasticWorld:
     ):
         self._link = link
         self._timing = timing = timing or ElasticTimeouts()
-        self._pace = Pace(timing)
-        self._enrolment = Enrolment(link, timing, device, min_workers, self._wants_to_leave)
-        self._watch = PeerWatch(link.token, timing, self._give_up)
-        self._agreement = Agreement(link.name, self._enrolment, timing)
+        self._timeout = AdaptiveTimeout(timing)
+        self._rendezvous = Rendezvous(link, timing, device, min_workers, self._wants_to_leave)
+        self._guard = EvaluationGuard(link.name, self._rendezvous.server)
+        self._monitor = PeerMonitor(link.token, timing, self._on_silent_peer)
+        self._protocol = ReconfigurationProtocol(link.name, self._rendezvous, timing)
         # Equal on all members, or a failure has torn connections.
-        self._must_ask = True
-        self._leave = self._calls = False
+        self._needs_quorum = True
+        self._leave = self._sync_requested = False
         # The exchange under way.
         self._open = False
-        self._met: dict[str, dict[str, object]] = {}
+        self._metadata: dict[str, dict[str, object]] = {}
         self._failure: BaseException | None = None
         self._limit_seconds = timing.first_exchange_seconds
-        self._begun = 0.0
+        self._started_at = 0.0
         self._closed = False
 
     def attach(self, holder: StateHolder) -> None:
         """Introduce the fleet; called once, before the first ``start_step``."""
-        self._enrolment.holder = holder
+        self._rendezvous.holder = holder
 
     @property
     def name(self) -> str:
@@ -132,12 +133,12 @@ class ElasticWorld:
     @property
     def flag_slots(self) -> int:
         """Some slots and one per worker."""
-        return self._agreement.slots(self._standing.workers)
+        return self._protocol.slots(self._membership.workers)
 
     @property
     def connections(self) -> frozenset[str]:
         """Identities of the sockets over which this worker's present group talks (:mod:`.sockets`)."""
-        group = self._enrolment.group
+        group = self._rendezvous.group
         return frozenset() if group is None else frozenset(group.identities)
 
     def start_step(self, *, shrink_only: bool = False) -> Membership:
@@ -148,7 +149,7 @@ class ElasticWorld:
                 worker was asked to leave while it waited for others.
             UsageError: this worker is new, and runs other versions than the fleet.
         """
-        self._enrolment.opening.evaluates = shrink_only
+        self._guard.evaluates = shrink_only
         return self._begin(shrink_only, "")
 
     def meet(self, note: Note, *, shrink_only: bool = False) -> Meeting:
@@ -157,94 +158,99 @@ class ElasticWorld:
         Raises:
             ResumableStop, UsageError: as :meth:`start_step`.
         """
-        said = json.dumps({"note": dict(note), "leaving": self._wants_to_leave()})
-        self._enrolment.opening.evaluates = False
+        message = json.dumps({"note": dict(note), "leaving": self._wants_to_leave()})
+        self._guard.evaluates = False
         was_open = self._open
-        membership = self._begin(shrink_only, said)
+        membership = self._begin(shrink_only, message)
         if not was_open:
             # Whoever asked for a quorum without a note is in something else, and says nothing here.
             silent = {"note": {}, "leaving": False}
-            self._met = {
+            self._metadata = {
                 name: json.loads(text) if text else silent
-                for name, text in self._enrolment.notes.items()
+                for name, text in self._rendezvous.notes.items()
             }
         notes: dict[str, Note] = {}
         for name in membership.names:
-            told = self._met[name]["note"]
-            assert isinstance(told, dict)
-            notes[name] = told
-        leaving = frozenset(name for name in membership.names if self._met[name]["leaving"])
+            metadata = self._metadata[name]["note"]
+            assert isinstance(metadata, dict)
+            notes[name] = metadata
+        leaving = frozenset(name for name in membership.names if self._metadata[name]["leaving"])
         return Meeting(membership, notes, leaving)
 
     @property
     def is_meeting_wanted(self) -> bool:
         """Whether somebody knocks, or this worker was asked to leave; from memory."""
-        enrolment = self._enrolment
-        is_knocked_at = enrolment.coordinator_answers and enrolment.is_knocked_at
-        return is_knocked_at or self._wants_to_leave()
+        rendezvous = self._rendezvous
+        has_join_request = rendezvous.coordinator_reachable and rendezvous.has_join_request
+        return has_join_request or self._wants_to_leave()
 
     def call_meeting(self) -> None:
         """The others do not come to the next meeting by themselves: knock until they have."""
-        self._calls = True
+        self._sync_requested = True
 
     def adjourn(self) -> None:
         """End the meeting; who said in it that it leaves has left."""
-        leaving = frozenset(name for name in self._standing.names if self._met[name]["leaving"])
-        self.settle(torch.tensor(self._agreement.farewells(self._standing, leaving)))
+        leaving = frozenset(
+            name for name in self._membership.names if self._metadata[name]["leaving"]
+        )
+        self.settle(torch.tensor(self._protocol.leave_flags(self._membership, leaving)))
 
     def is_awaited(self) -> bool:
         """Whether another member has come to the next meeting and waits for this one; in any thread."""
-        return self._enrolment.is_awaited()
+        return self._rendezvous.is_awaited()
 
-    def _begin(self, shrink_only: bool, said: str) -> Membership:
+    def _begin(self, shrink_only: bool, message: str) -> Membership:
         if self.left or self._closed:
             raise ShoalError("this worker has left the fleet; no step can start")
         if self._open:
-            return self._standing
-        self._limit_seconds = self._pace.limit_seconds
-        if self._find_membership(shrink_only, said):
+            return self._membership
+        self._limit_seconds = self._timeout.limit_seconds
+        if self._find_membership(shrink_only, message):
             self._limit_seconds = max(self._limit_seconds, self._timing.heal_seconds)
-        if not said:
-            self._met = {}
+        if not message:
+            self._metadata = {}
         self._open = True
         self._failure = None
-        self._begun = monotonic()
-        if self._enrolment.peers:
-            self._watch.exchange_begins(self._enrolment.peers)
-        return self._standing
+        self._started_at = monotonic()
+        if self._rendezvous.peers:
+            self._monitor.exchange_begins(self._rendezvous.peers)
+        return self._membership
 
-    def _find_membership(self, shrink_only: bool, said: str) -> bool:
+    def _find_membership(self, shrink_only: bool, message: str) -> bool:
         """Change the membership as agreed, or ask for one; whether somebody has to be given the state."""
-        agreement, healing = self._agreement, None
-        if said:
+        protocol, healing = self._protocol, None
+        if message:
             # A quorum comes anyhow, and those that have left are gone by then.
-            agreement.drop()
-            self._must_ask |= bool(agreement.leavers)
-            agreement.leavers = frozenset()
+            protocol.drop()
+            self._needs_quorum |= bool(protocol.leavers)
+            protocol.leavers = frozenset()
         try:
-            healing = agreement.change_over(shrink_only)
-        except FormFailed as error:
+            healing = protocol.apply_prepared(shrink_only)
+        except RendezvousError as error:
             _log.warning("the prepared membership cannot be used: %s", error)
-            self._enrolment.cut()
-            self._must_ask = True
-        if agreement.leavers:
-            self._must_ask |= not self._enrolment.shrink(agreement.leavers)
-            agreement.leavers = frozenset()
-        wanted = not (said or self._must_ask or shrink_only)
+            self._rendezvous.disconnect()
+            self._needs_quorum = True
+        if protocol.leavers:
+            self._needs_quorum |= not self._rendezvous.shrink(protocol.leavers)
+            protocol.leavers = frozenset()
+        wanted = not (message or self._needs_quorum or shrink_only)
         if (
-            said
-            or self._must_ask
-            or (wanted and agreement.must_stand_still(self._standing.workers))
+            message
+            or self._needs_quorum
+            or (wanted and protocol.needs_blocking_quorum(self._membership.workers))
         ):
-            agreement.drop()
-            healing = self._enrolment.renew(
-                shrink_only=shrink_only, intact=not self._must_ask, note=said, is_called=self._calls
+            protocol.drop()
+            healing = self._rendezvous.renew(
+                shrink_only=shrink_only,
+                intact=not self._needs_quorum,
+                note=message,
+                is_called=self._sync_requested,
             )
-            self._calls = False
-            agreement.renewed()
-            self._must_ask = False
+            self._sync_requested = False
+            protocol.renewed()
+            self._needs_quorum = False
         if healing is not None:
-            self._pace.interrupted()
+            self._timeout.interrupted()
         return bool(healing)
 
     def all_reduce(self, tensor: Tensor) -> Work:
@@ -254,17 +260,17 @@ class ElasticWorld:
             UsageError: this worker begins an evaluation, and the next one in rank does not.
         """
         if self._failure is not None:
-            return LostReduction(self._failure)
-        group, opening = self._enrolment.group, self._enrolment.opening
+            return _FailedWork(self._fail(self._failure))
+        group, guard = self._rendezvous.group, self._guard
         if group is None:
             return DONE
-        if opening.is_due:
-            at, peers = self._standing, self._enrolment.peers
-            opening.begin(tensor, group, at.token, peers, at.ranks[0], self._limit_seconds)
+        if guard.is_due:
+            at, peers = self._membership, self._rendezvous.peers
+            guard.begin(tensor, group, at.token, peers, at.ranks[0], self._limit_seconds)
         try:
-            return Reduction(group.all_reduce(tensor, self._limit_seconds), group, self._fail)
+            return _ElasticWork(group.all_reduce(tensor, self._limit_seconds), self._fail)
         except RuntimeError as error:
-            return LostReduction(self._fail(error))
+            return _FailedWork(self._fail(error))
 
     def send(self, tensor: Tensor, rank: int) -> Work:
         """Send ``tensor`` to another member, in the background."""
@@ -275,42 +281,41 @@ class ElasticWorld:
         return receive_on_host(lambda held: self._message("receive", held, rank), tensor)
 
     def _message(self, what: Literal["send", "receive"], tensor: Tensor, rank: int) -> Work:
-        group = self._enrolment.group
+        group = self._rendezvous.group
         if self._failure is not None:
-            return LostReduction(self._failure)
+            return _FailedWork(self._fail(self._failure))
         if group is None:
             raise ShoalError(f"{what} with rank {rank}; a world of one has no other member")
         try:
-            pending = group.message(what, tensor, rank)
+            return _ElasticWork(group.message(what, tensor, rank, self._limit_seconds), self._fail)
         except RuntimeError as error:
-            return LostReduction(self._fail(error))
-        return Message(pending, self._limit_seconds, self._fail)
+            return _FailedWork(self._fail(error))
 
     def write_flags(self, slots: Tensor) -> None:
         """Write what this worker wants the others to know."""
-        self._agreement.write(
+        self._protocol.write(
             slots,
-            self._standing.ranks[0],
-            wants_out=self._wants_to_leave(),
+            self._membership.ranks[0],
+            leaving=self._wants_to_leave(),
             # Whoever leaves by itself takes part in this exchange only to say so.
-            step_seconds=0.0 if self._leave else self._pace.step_seconds,
+            step_seconds=0.0 if self._leave else self._timeout.step_seconds,
         )
 
     def settle(self, flags: Tensor | None) -> None:
         """End the exchange: the summed flags on the CPU, or None if this worker saw it fail."""
         self._open = False
-        self._enrolment.opening.over()
-        self._watch.exchange_ends()
-        self._enrolment.settled(keep=bool(self._met))
+        self._guard.end_exchange()
+        self._monitor.exchange_ends()
+        self._rendezvous.settled(keep=bool(self._metadata))
         if flags is None:
-            self._agreement.drop()
-            self._enrolment.cut()
-            self._must_ask = True
-            self._pace.interrupted()
+            self._protocol.drop()
+            self._rendezvous.disconnect()
+            self._needs_quorum = True
+            self._timeout.interrupted()
             return
         assert self._failure is None, "an exchange that failed is settled with None"
-        self._pace.committed()
-        self._agreement.settle(flags.tolist(), self._standing)
+        self._timeout.committed()
+        self._protocol.settle(flags.tolist(), self._membership)
 
     def request_leave(self) -> None:
         """Announce in the next exchange that this worker leaves after it."""
@@ -319,18 +324,18 @@ class ElasticWorld:
     @property
     def left(self) -> bool:
         """Whether an exchange that carried this worker's leave has been settled."""
-        return self._agreement.left
+        return self._protocol.left
 
     @property
     def survivors(self) -> int:
         """How many workers go on once this one has left; 0 when it is alone, or all have left together."""
-        return self._standing.workers - max(1, len(self._agreement.leavers))
+        return self._membership.workers - max(1, len(self._protocol.leavers))
 
     # --- what surrounds it
 
     def take_changes(self) -> list[Change]:
         """Changes of membership since the last call, oldest first."""
-        return self._enrolment.take_changes()
+        return self._rendezvous.take_changes()
 
     def report(self, progress: Mapping[str, float | int | str]) -> None:
         """Tell the supervisor where this worker is."""
@@ -349,18 +354,18 @@ class ElasticWorld:
         if self._closed:
             return
         self._closed = True
-        self._watch.close()
-        self._agreement.drop()
+        self._monitor.close()
+        self._protocol.drop()
         if not self._open:
-            self._enrolment.linger()
-        self._enrolment.close()
+            self._rendezvous.linger()
+        self._rendezvous.close()
         self._link.close()
 
     # --- parts
 
     @property
-    def _standing(self) -> Membership:
-        membership = self._enrolment.membership
+    def _membership(self) -> Membership:
+        membership = self._rendezvous.membership
         assert membership is not None, "there is no membership before the first start_step"
         return membership
 
@@ -372,34 +377,21 @@ class ElasticWorld:
         if self._failure is None:
             self._failure = error
             _log.info("exchange failed: %s", error)
-            self._enrolment.cut()
-            ran_out = monotonic() - self._begun >= self._limit_seconds
-            if ran_out and self._limit_seconds == self._pace.limit_seconds:
-                self._pace.timed_out()
+            self._rendezvous.disconnect()
+            ran_out = monotonic() - self._started_at >= self._limit_seconds
+            if ran_out and self._limit_seconds == self._timeout.limit_seconds:
+                self._timeout.timed_out()
         return ExchangeFailed(f"a peer was lost during an exchange: {error}")
 
-    def _give_up(self, name: str) -> None:
+    def _on_silent_peer(self, name: str) -> None:
         """A peer stays silent (called in the watching thread): end the exchange that waits for it."""
-        group = self._enrolment.group
+        group = self._rendezvous.group
         _log.warning("worker %s does not answer; going on without it", name)
         if group is not None:
-            group.sever()
+            group.abort()
 
 
-"""Whether the members begin an exchange with the same reduction.
-
-An evaluation is for all workers. A loop that asks for one on the first of them alone, as is usual elsewhere,
-would reduce its scores with the others' gradients, and Gloo aborts a process that receives more than it
-expects. So whoever comes to evaluate asks the next in rank, once, what that one has come for.
-
-Limits: it is not asked again where one evaluation follows another.
-"""
-
-
-_ANSWER_SECONDS = 5.0
-
-
-class Opening:
+class EvaluationGuard:
     """One worker's side of it.
 
     Args:
@@ -417,16 +409,16 @@ class Opening:
         self.evaluates = False
         self.is_due = True
 
-    def over(self) -> None:
+    def end_exchange(self) -> None:
         """The exchange is."""
         self._evaluated, self.is_due = self.evaluates, True
 
     def begin(
         self,
         tensor: Tensor,
-        group: Group,
+        group: ElasticProcessGroup,
         token: str,
-        peers: Sequence[Member],
+        peers: Sequence[PeerInfo],
         rank: int,
         seconds: float,
     ) -> None:
@@ -445,13 +437,15 @@ class Opening:
         """
         self.is_due = False
         mine = tensor.dtype, tensor.numel()
-        self._server.opens(mine)
+        self._server.set_first_reduction(mine)
         if not self.evaluates or self._evaluated:
             return
-        peer, place = peers[rank % len(peers)], f"{token}/{self._server.settled}"
+        peer = peers[rank % len(peers)]
         deadline = monotonic() + seconds
         while monotonic() < deadline and not group.broken():
-            theirs = _ask(peer.state, place, self._server.token)
+            theirs = fetch_first_reduction(
+                peer.state, token, self._server.settled, self._server.token
+            )
             if theirs is None or theirs == str(mine):
                 return
             if theirs:
@@ -462,19 +456,21 @@ class Opening:
                 )
 
 
-def _ask(address: str, place: str, secret: str) -> str | None:
-    """How a peer begins; "" if it has not yet, None if it is elsewhere or gone."""
-    host, port = split_address(address)
-    connection = http.client.HTTPConnection(host, port, timeout=_ANSWER_SECONDS)
-    try:
-        headers = {"Authorization": f"Bearer {secret}"}
-        connection.request("GET", f"/opening/{place}", headers=headers)
-        reply = connection.getresponse()
-        text = reply.read(200).decode(errors="replace").strip()
-        return text if reply.status == 200 else None
-    except TimeoutError:
-        return ""  # busy
-    except (OSError, http.client.HTTPException):
-        return None
-    finally:
-        connection.close()
+@dataclass(slots=True)
+class _ElasticWork:
+    block: Callable[[], object]
+    fail: Callable[[BaseException], ExchangeFailed]
+
+    def wait(self) -> None:
+        try:
+            self.block()
+        except RuntimeError as error:
+            raise self.fail(error) from error
+
+
+@dataclass(slots=True)
+class _FailedWork:
+    error: ExchangeFailed
+
+    def wait(self) -> None:
+        raise self.error
