@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import socket
 import threading
-from pathlib import Path
 
 from shoal.testing import processes
 from shoal.testing.processes import Child, Herd
 
 
 def serve(port: int, join_timeout_ms: int) -> None:
-    """The body of the process."""
     from torchft.coordination import LighthouseServer
 
     server = LighthouseServer(
@@ -38,7 +36,6 @@ class Lighthouse:
         self.child = self.start()
 
     def start(self) -> Child:
-        """Start it, or start it again."""
         self._starts += 1
         self.child = self._herd.start(
             serve, self.port, self._join_timeout_ms, name=f"lighthouse{self._starts}"
@@ -47,10 +44,4 @@ class Lighthouse:
         return self.child
 
     def kill(self) -> None:
-        """SIGKILL."""
         self.child.kill()
-
-
-def journal_names(directory: Path) -> list[str]:
-    """Workers that wrote something."""
-    return sorted(path.stem for path in directory.glob("*.steps"))

@@ -1,4 +1,4 @@
-"""Whose state counts: properties of a pure function."""
+"""State election, rank order and admission."""
 
 from types import SimpleNamespace
 
@@ -24,7 +24,7 @@ FLEETS = st.dictionaries(NAMES, POSITIONS, min_size=1, max_size=8)
 
 @settings(deadline=None)
 @given(FLEETS)
-def test_everybody_ends_with_one_state(fleet: dict[str, Position]) -> None:
+def test_all_members_end_with_one_state(fleet: dict[str, Position]) -> None:
     election = elect(fleet)
     held = {(fleet[name].commits, fleet[name].lineage) for name in election.primaries}
     assert len(held) == 1
@@ -45,7 +45,7 @@ def test_no_commit_is_ever_lost(fleet: dict[str, Position]) -> None:
 
 @settings(deadline=None)
 @given(FLEETS, st.randoms())
-def test_the_order_of_the_ballots_does_not_matter(fleet: dict[str, Position], random) -> None:
+def test_request_order_does_not_matter(fleet: dict[str, Position], random) -> None:
     shuffled = list(fleet.items())
     random.shuffle(shuffled)
     assert elect(dict(shuffled)) == elect(fleet)
@@ -61,7 +61,7 @@ def test_the_senders_share_the_work(fleet: dict[str, Position]) -> None:
 
 @settings(deadline=None)
 @given(FLEETS)
-def test_a_blank_fleet_is_started_by_the_newest_checkpoint(fleet: dict[str, Position]) -> None:
+def test_newest_checkpoint_starts_an_uninitialized_fleet(fleet: dict[str, Position]) -> None:
     blank = {n: Position(commits=-1, lineage=p.lineage, offer=p.offer) for n, p in fleet.items()}
     starter = elect(blank).starter
     assert starter is not None
@@ -70,7 +70,7 @@ def test_a_blank_fleet_is_started_by_the_newest_checkpoint(fleet: dict[str, Posi
     assert starter == min(offering, key=rank_order)
 
 
-def test_the_majority_of_those_that_trained_apart_counts() -> None:
+def test_majority_lineage_wins() -> None:
     fleet = {
         "a": Position(commits=7, lineage="x"),
         "b": Position(commits=7, lineage="y"),
@@ -109,9 +109,6 @@ def test_changes_lead_from_the_old_count_to_the_new(
     assert by_kind.get("kill", set()) == old - new - departed
 
 
-# ---- ranks, and who is admitted -------------------------------------------------------------------
-
-
 def test_ranks_follow_numbers_and_workers_of_other_machines_come_last() -> None:
     names = ["x1", "w10", "x12", "w2", "w0", "worker", "x3"]
     assert sorted(names, key=rank_order) == ["w0", "w2", "w10", "worker", "x1", "x3", "x12"]
@@ -135,7 +132,7 @@ def request(
 
 
 def everybody_admits(*ballots: QuorumRequest) -> list[str]:
-    """Whom all those that are admitted agree on; the others are left out or give up."""
+    """Return the membership that all admitted workers agree on."""
     peers = {one.name: one for one in sorted(ballots, key=lambda one: rank_order(one.name))}
     verdicts: dict[str, list[str]] = {}
     for name, me in peers.items():
@@ -150,17 +147,17 @@ def everybody_admits(*ballots: QuorumRequest) -> list[str]:
     return list(names)
 
 
-def test_a_newcomer_of_other_versions_is_left_out_by_all_and_gives_up_itself() -> None:
+def test_joiner_with_other_versions_is_rejected() -> None:
     old = [request("w1", last="t"), request("w2", last="t")]
-    # Its name comes first, and several of them are more than the fleet: neither counts.
+    # Neither a lower rank nor a majority of joiners overrides the existing members.
     strangers = [request(name, torchft="0.1.9") for name in ("w0", "w3", "w4")]
     assert everybody_admits(*old, *strangers, request("x5")) == ["w1", "w2", "x5"]
     peers = {one.name: one for one in (*old, *strangers)}
-    with pytest.raises(UsageError, match=r"'w0' runs .*0\.1\.9, worker 'w1' runs .*0\.2\.0"):
+    with pytest.raises(UsageError, match=r"'w0' runs .*0\.1\.9, but worker 'w1' runs .*0\.2\.0"):
         select_members(strangers[0], peers)
 
 
-def test_at_a_start_the_versions_of_most_are_the_fleets() -> None:
+def test_majority_versions_win_at_startup() -> None:
     assert everybody_admits(request("w0", torchft="0.1.9"), request("w1"), request("w2")) == [
         "w1",
         "w2",
@@ -168,13 +165,13 @@ def test_at_a_start_the_versions_of_most_are_the_fleets() -> None:
     assert everybody_admits(request("w0"), request("w1", torchft="0.1.9")) == ["w0"]
 
 
-def test_during_an_evaluation_only_its_members_count_whatever_strangers_say() -> None:
+def test_evaluation_admits_only_its_members() -> None:
     at_it = [request("w0", last="t", shrink_only=True), request("w1", last="t", shrink_only=True)]
     stranger = request("w2", torchft="0.1.9", shrink_only=True)
     assert everybody_admits(*at_it, stranger, request("w3")) == ["w0", "w1"]
 
 
-def test_a_member_that_cannot_be_read_is_passed_over() -> None:
+def test_unreadable_request_is_skipped() -> None:
     good = request("w10", last="t")
     participants = [
         SimpleNamespace(

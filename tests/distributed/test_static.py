@@ -31,7 +31,6 @@ def train(
     leave_at: int = -2,
     die_at: int = -2,
 ) -> dict[str, object]:
-    """The body of a worker process."""
     os.environ.update(
         RANK=str(rank), WORLD_SIZE=str(size), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port)
     )
@@ -71,7 +70,7 @@ def start(tmp_path: Path, herd: Herd, options: list[dict]) -> list[Child]:
 
 def test_all_take_the_state_of_the_newest_checkpoint(tmp_path: Path) -> None:
     with Herd(tmp_path) as herd:
-        # More than one piece of the broadcast, and a last one that is not full.
+        # The state spans several broadcast chunks, and the last is partial.
         options = [{"offer": offer, "ballast": 9_000_001} for offer in (-1, 5, 5)]
         results = [child.result(60) for child in start(tmp_path, herd, options)]
     assert [r["bootstraps"] for r in results] == [0, 1, 0]
@@ -81,7 +80,7 @@ def test_all_take_the_state_of_the_newest_checkpoint(tmp_path: Path) -> None:
     assert results[0]["commits"] == 5 + 20
 
 
-def test_one_that_wants_to_leave_stops_all_at_one_step(tmp_path: Path) -> None:
+def test_one_leave_stops_all_workers_at_the_same_step(tmp_path: Path) -> None:
     with Herd(tmp_path) as herd:
         options = [{}, {"leave_at": 7}]
         results = [child.result(60) for child in start(tmp_path, herd, options)]
@@ -98,8 +97,8 @@ def test_a_lost_worker_ends_the_run_with_advice(tmp_path: Path) -> None:
 
 
 def train_by_init(rank: int, port: int) -> dict[str, object]:
-    """What a process of torchrun does where there is no torchft."""
-    # The fork server may have imported it, and the package with it, which is to be imported without.
+    """Train as a torchrun worker without torchft."""
+    # The fork server may already have imported torchft and shoal.
     for name in list(sys.modules):
         if name.partition(".")[0] in ("shoal", "torchft"):
             del sys.modules[name]
@@ -111,7 +110,6 @@ def train_by_init(rank: int, port: int) -> dict[str, object]:
 
 
 def loop(seed: int) -> dict[str, object]:
-    """An ordinary loop in whatever world the process was started into."""
     import shoal
 
     generator = torch.Generator().manual_seed(1)
@@ -130,7 +128,7 @@ def loop(seed: int) -> dict[str, object]:
 
 
 def test_init_under_torchrun_needs_no_torchft(tmp_path: Path) -> None:
-    """Two processes train what one does, from the first one's weights."""
+    """Two processes match one process that starts from rank 0's weights."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with Herd(tmp_path) as herd:
@@ -143,7 +141,7 @@ def test_init_under_torchrun_needs_no_torchft(tmp_path: Path) -> None:
         assert result["weight"] == pytest.approx(alone["weight"], rel=1e-4, abs=1e-6)
 
 
-def test_alone(tmp_path: Path) -> None:
+def test_single_rank(tmp_path: Path) -> None:
     with Herd(tmp_path) as herd:
         (result,) = [child.result(60) for child in start(tmp_path, herd, [{}])]
     assert result["bootstraps"] == 1 and result["commits"] == 20
@@ -153,7 +151,7 @@ def test_missing_variables_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RANK", "0")
     for name in ("WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
         monkeypatch.delenv(name, raising=False)
-    with pytest.raises(UsageError, match="WORLD_SIZE, MASTER_ADDR, MASTER_PORT not set"):
+    with pytest.raises(UsageError, match="WORLD_SIZE, MASTER_ADDR, MASTER_PORT"):
         StaticWorld.from_environment()
 
 
@@ -169,6 +167,6 @@ def test_a_failed_exchange_cannot_be_settled(tmp_path: Path) -> None:
         with pytest.raises(ShoalError, match="--resume"):
             world.settle(None)
         world.close()
-        assert torch.distributed.is_initialized(), "it was not this world's to end"
+        assert torch.distributed.is_initialized(), "the world does not own the group"
     finally:
         torch.distributed.destroy_process_group()

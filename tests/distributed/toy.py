@@ -46,7 +46,7 @@ FAST = ElasticTimeouts(
 
 
 class Toy:
-    """The state, and the side of the fleet that a world sees."""
+    """A minimal state holder."""
 
     def __init__(self, seed: int, offer: int = -1, ballast: int = 0):
         self.commits = -1
@@ -104,7 +104,7 @@ class Toy:
         self.lineage = hashlib.blake2b(word, digest_size=8).hexdigest()
 
     def check(self) -> None:
-        """Exactly-once, from the state itself."""
+        """Assert that each position was used exactly once."""
         rounds, rest = divmod(self.cursor, POSITIONS)
         expected = rounds + (torch.arange(POSITIONS) < rest).double()
         wrong = int((self.counts != expected).sum())
@@ -112,7 +112,7 @@ class Toy:
 
 
 class Trainer:
-    """The walk through exchanges, with places at which a test can interfere."""
+    """Runs exchanges, with hooks for injecting faults."""
 
     def __init__(self, world: World, toy: Toy, journal: Path, pause_seconds: float = 0.002):
         self.world = world
@@ -125,7 +125,7 @@ class Trainer:
         world.attach(toy)
 
     def step(self) -> bool:
-        """One exchange; whether it was committed."""
+        """Run one exchange and return whether it committed."""
         world, toy = self.world, self.toy
         membership = world.start_step(shrink_only=self.shrink_only)
         for change in world.take_changes():
@@ -171,7 +171,7 @@ class Trainer:
 
 
 def rows(directory: Path, name: str) -> list[dict]:
-    """What a worker wrote, also after it was killed."""
+    """Read a worker's journal."""
     path = directory / f"{name}.steps"
     if not path.exists():
         return []
@@ -215,11 +215,10 @@ def train(
     join_request_at: int = -2,
     has_gpus: bool = False,
 ) -> dict[str, object]:
-    """The body of a worker process: train until the cursor has reached ``until``.
+    """Train until the cursor reaches ``until``.
 
-    ``waits_at`` is a commit at which it waits for a file ``go``; ``knocked_by`` one at which it waits until
-    somebody has knocked since commit 20. With ``has_gpus`` the journal says what the worker had been
-    given when its GPU was connected.
+    At commit ``waits_at`` the worker waits for a file named ``go``. At ``join_request_at`` it waits
+    for a join request made after commit 20. ``has_gpus`` records its state when NCCL would connect.
     """
     from shoal.distributed.elastic import nccl, process_group
     from shoal.distributed.elastic.world import ElasticWorld
@@ -247,7 +246,7 @@ def train(
         if place == "started" and commits == fork_at:
             child = os.fork()
             if child == 0:
-                # What a loader's worker does when its parent is gone: nothing, for a long time.
+                # Imitate an orphaned DataLoader worker.
                 time.sleep(600)
                 os._exit(0)
             processes.tell(["child", child])
@@ -264,7 +263,7 @@ def train(
         if (place, commits) == ("started", leave_at):
             world.request_leave()
         if (place, commits) == ("waiting", late_at[0]):
-            # Slow to notice that the exchange is over: meanwhile nobody may hang up.
+            # Peers must stay connected while this worker is slow to finish.
             time.sleep(late_at[1])
             group = world._rendezvous.group
             connected.append(group is not None and not group.broken())
@@ -285,7 +284,7 @@ def train(
             trainer.write(connected=[toy.bootstraps, toy.restores])
 
         def abort(self) -> None:
-            """Nothing is under way."""
+            pass
 
     if has_gpus:
         nccl.is_wanted, nccl.connect = lambda _: True, Gpu

@@ -9,7 +9,6 @@ learned, not from a log.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import os
 import time
@@ -27,7 +26,7 @@ from shoal.distributed.elastic.world import ElasticWorld
 from shoal.testing import processes
 from shoal.testing.links import BoardLink
 
-# In the second half of a run, until the test has nothing more to do, a step takes this much longer.
+# The longest that a micro-batch in the second half of a run waits for the test.
 HOLD_SECONDS = 20.0
 
 
@@ -47,7 +46,7 @@ class Counter(nn.Module):
 
 
 class ReadyLink(BoardLink):
-    """Says when its worker stands at the start barrier, its heartbeats already running."""
+    """Notifies the test when the worker reaches the start barrier."""
 
     def ready(self) -> None:
         processes.tell("ready")
@@ -55,7 +54,7 @@ class ReadyLink(BoardLink):
 
 
 class FailsOnce:
-    """A world's reduction that succeeded for all, but that this worker alone saw fail."""
+    """A reduction that fails on this worker only."""
 
     def __init__(self, world: ElasticWorld) -> None:
         self._world = world
@@ -72,7 +71,7 @@ def state_hash(fleet: shoal.Fleet) -> str:
 
 
 def plain_state(fleet: shoal.Fleet) -> dict[str, Any]:
-    """What the state holds beside tensors, for saying where two workers differ."""
+    """Return the non-tensor state, for readable diffs."""
     tree: Any = fleet._replica.snapshot()
     return {
         "progress": tree["progress"],
@@ -102,10 +101,7 @@ def train(
     timing: Mapping[str, Any] | None = None,
     scaling: Any = None,
 ) -> dict[str, Any]:
-    """One worker's whole life; tells (step, samples) every few steps and returns its end.
-
-    Every step that it commits goes to a file too, for who reads what killed workers did.
-    """
+    """Run one worker. Steps are also journaled, so that those of killed workers can be checked."""
     torch.set_num_threads(1)
     torch.manual_seed(slot)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
@@ -135,7 +131,7 @@ def train(
     scores: list[float] = []
     for number in fleet.epochs(epochs):
         if not trace and not scores:
-            # Let in, even if no share of this worker ever holds a sample.
+            # Report admission even if this worker never gets a sample.
             processes.tell((fleet.step_count, number, fleet.workers, 0.0))
         for batch in fleet.batches(numbers, local_batch=local_batch, micro_batch=micro_batch):
             fleet.backward(
@@ -163,7 +159,7 @@ def train(
                         "lr": fleet.lr,
                     }
                 )
-                if len(trace) <= 150:  # a pipe that nobody reads would fill up
+                if len(trace) <= 150:  # An unread pipe would fill up.
                     processes.tell(trace[-1])
         if evaluate:
             scores.append(fleet.evaluate(numbers, count, local_batch=max(1, samples // 7))["mean"])
@@ -187,7 +183,7 @@ def steps_file(board: str, slot: int | str) -> Path:
 
 
 def hurried(board: str) -> bool:
-    """Whether the test has nothing more to do to this fleet, so that it may run to its end."""
+    """Return whether the test has released the run."""
     return os.path.exists(board + ".hurry")
 
 
@@ -237,11 +233,6 @@ def _fail_once(world: ElasticWorld, fleet: shoal.Fleet, step: int) -> None:
 
     world.all_reduce = all_reduce  # type: ignore[method-assign]
     fleet._stepper.reducer._all_reduce = all_reduce
-
-
-def digest(result: Mapping[str, Any]) -> str:
-    """A short name of what was learned, for comparing workers in messages."""
-    return hashlib.sha256(repr(result["weight"]).encode()).hexdigest()[:8]
 
 
 def board_path(directory: Path) -> str:

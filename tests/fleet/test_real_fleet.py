@@ -80,7 +80,7 @@ class Run:
         self.until(slot, 0)
 
     def finish(self, seconds: float = 100.0) -> list[dict[str, Any]]:
-        """Let the fleet run to its end; all workers that were to stay must agree in everything."""
+        """Let the run finish, and assert that the remaining workers have equal states."""
         Path(f"{self.board.path}.hurry").touch()
         results = []
         for slot, worker in enumerate(self.workers):
@@ -94,16 +94,13 @@ class Run:
         return results
 
     def check_exactly_once(self, results: list[dict[str, Any]]) -> None:
-        """Every weight is the number of epochs, and so is what the counters say."""
+        """Assert that every sample was trained once per epoch."""
         for result in results:
             assert set(result["weight"]) == {float(self.settings["epochs"])}
         self.check_counters(results)
 
     def check_rates(self, results: list[dict[str, Any]]) -> None:
-        """The rule alone, replayed over the run's steps, gives every learning rate, and these the weights.
-
-        The steps are those of the line of commits that leads to the end, whoever has recorded them.
-        """
+        """Replay the scaling rule over the surviving lineage, and compare learning rates and weights."""
         n, rule = self.settings["samples"], self.settings["scaling"]
         policy = batch_policy(self.settings.get("policy", "proportional"))
         files = real_fleet.steps_file(str(self.board.path), "*")
@@ -163,7 +160,7 @@ def random_script(start_run: Any, seed: int) -> None:
         samples=samples,
         epochs=epochs,
         local_batch=local_batch,
-        # Some seconds to the half of the run, which then waits for the script to be over.
+        # The first half takes a few seconds. The second waits for the script.
         slow_seconds=max(0.004, 5.0 * 3 * local_batch / (samples * epochs)),
         micro_batch=rng.choice([None, 1]),
         policy=rng.choice(
@@ -252,8 +249,8 @@ def test_a_failure_seen_by_one_member_only(start_run: Any) -> None:
     run.go()
     results = run.finish()
     run.check_exactly_once(results)
-    # If the others had committed the step, the one that saw it fail adopted it; its end of the
-    # connections may also have gone before they had read everything, and then all drew it again.
+    # The worker either adopted the step from its peers, or disconnected early enough that all
+    # repeated it.
     steps = [step for step, *_ in results[1]["trace"]]
     assert len(steps) in (results[0]["step"] - 1, results[0]["step"])
 
@@ -324,7 +321,7 @@ def test_exact_sums_give_the_same_bits_for_any_number_of_processes(tmp_path: Pat
     board, boards = str(tmp_path / "board"), {}
     with Herd(tmp_path, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"}) as herd:
         lighthouse = Lighthouse(herd)
-        # The largest fleet first: whoever is done with it is out of the next one's way.
+        # Start with the largest fleet, so that consecutive fleets do not mix.
         for name in ("4", "3", "2", "1", ""):
             boards[name] = Board.create(board + name, workers=4, coordinator=lighthouse.address)
         workers = [
@@ -369,7 +366,7 @@ def test_exact_sums_give_the_same_bits_for_any_number_of_processes(tmp_path: Pat
 
 
 def _told(worker: Child, name: str) -> dict[str, Any]:
-    """What a worker says of the fleet ``name``, skipping its steps."""
+    """Skip a worker's step messages and return its result for the fleet ``name``."""
     while True:
         said = worker.message(60)
         if isinstance(said, tuple) and said[0] == name:

@@ -70,7 +70,7 @@ def test_an_evaluation_on_the_primary_alone_ends_with_one_line(tmp_path):
     one = Run(tmp_path, ON_ONE_WORKER, "--workers", "2")
     try:
         assert one.wait(120.0) == 2, one.out + one.err
-        assert re.search(r"^shoal: evaluate = called by w\d, while w\d trains; ", one.err, re.M)
+        assert re.search(r"^shoal: Worker w\d is evaluating while w\d is training", one.err, re.M)
     finally:
         one.close()
 

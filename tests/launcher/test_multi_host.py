@@ -141,7 +141,7 @@ def test_hosts_join_are_shut_out_cut_off_and_come_back(hosts, run, tmp_path):
     third.firewall("add", first.address)
     shut_out = join(third)
     assert shut_out.wait(120.0) == 2
-    assert re.search("x1 does not reach w0 at 198.18.0.1; .*firewalls", shut_out.out), shut_out.out
+    assert re.search("x1 cannot reach w0 at 198.18.0.1.*firewalls", shut_out.out), shut_out.out
     third.firewall("del", first.address)
     near, far = join(second), join(third)
     until_workers(3)

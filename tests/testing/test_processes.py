@@ -1,4 +1,4 @@
-"""The fork server that process tests stand on."""
+"""The fork server used by process tests."""
 
 import os
 import signal
@@ -84,7 +84,7 @@ def test_a_silent_child_is_a_failure(tmp_path: Path) -> None:
     with Herd(tmp_path) as herd:
         child = herd.start(sleeps)
         child.message(30)
-        with pytest.raises(ChildFailed, match="in vain"):
+        with pytest.raises(ChildFailed, match="timed out"):
             child.message(0.05)
     assert not child.alive
 

@@ -1,4 +1,4 @@
-"""A server that stands before another one and spoils its replies."""
+"""A proxy that injects faults into a server's replies."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def taken(puller: BackgroundFetcher) -> FetchedSnapshot:
     return fetched
 
 
-def test_what_arrived_is_taken_once(server: WeightServer, puller: BackgroundFetcher) -> None:
+def test_snapshot_is_taken_once(server: WeightServer, puller: BackgroundFetcher) -> None:
     assert puller.take() is None
     puller.request([server.address], publish(server, 1))
     fetched = taken(puller)
@@ -60,7 +60,7 @@ def test_what_arrived_is_taken_once(server: WeightServer, puller: BackgroundFetc
     assert pulls.payload_bytes == 1_600_000 < pulls.socket.received_bytes
 
 
-def test_memory_is_used_again_but_never_what_the_caller_has(
+def test_buffers_are_reused_except_the_callers(
     server: WeightServer, puller: BackgroundFetcher
 ) -> None:
     places: set[int] = set()
@@ -78,7 +78,7 @@ def test_memory_is_used_again_but_never_what_the_caller_has(
     assert puller.pulls().overtaken == 4
 
 
-def test_snapshots_of_another_shape_come_again(
+def test_shape_change_recovers_on_the_next_request(
     server: WeightServer, puller: BackgroundFetcher
 ) -> None:
     for i in range(2):
@@ -92,7 +92,7 @@ def test_snapshots_of_another_shape_come_again(
     assert set(taken(puller).tensors) == {"x", "m"}
 
 
-def test_the_latest_request_wins_and_nobody_waits(
+def test_latest_request_wins_without_blocking(
     server: WeightServer, puller: BackgroundFetcher
 ) -> None:
     keys = [publish(server, i) for i in range(1)]
@@ -130,7 +130,7 @@ def test_failures_are_counted_and_change_nothing(
     assert taken(puller).key == "r4"
 
 
-def test_closing_cuts_what_is_under_way(server: WeightServer) -> None:
+def test_close_cancels_a_download(server: WeightServer) -> None:
     with FaultyServer(server.address, [Fault(stall=500_000)]) as silent:
         puller = BackgroundFetcher(TOKEN, idle_seconds=60)
         puller.request([silent.address], publish(server, 1))
@@ -139,7 +139,7 @@ def test_closing_cuts_what_is_under_way(server: WeightServer) -> None:
     assert puller.take() is None
 
 
-def test_a_pull_may_take_only_so_long(server: WeightServer) -> None:
+def test_download_has_a_deadline(server: WeightServer) -> None:
     with FaultyServer(server.address, [Fault(trickle=True)]) as slow:
         puller = BackgroundFetcher(TOKEN, idle_seconds=60, pull_seconds=0.3)
         puller.request([slow.address], publish(server, 1))

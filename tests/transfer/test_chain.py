@@ -37,7 +37,7 @@ def vector(seed: int = 0) -> dict[str, Tensor]:
 
 
 class Relays:
-    """Relays under way, each in its thread, and their outcomes."""
+    """Runs relays in threads and collects their outcomes."""
 
     def __init__(self) -> None:
         self.outcomes: dict[int, FetchedSnapshot | Exception] = {}
@@ -111,7 +111,7 @@ def test_p_workers_move_p_minus_1_times_the_payload(crew, workers: int, wire: st
         assert fetched.digest == arrived[order[1]].digest
 
 
-def test_what_has_arrived_is_passed_on_at_once(crew) -> None:
+def test_blocks_are_forwarded_as_they_arrive(crew) -> None:
     (leader, middle, last), relays = crew(3), Relays()
     leader.publish("k", vector())
     with FaultyServer(leader.address, [Fault(pause=3_500_000)]) as slow:
@@ -124,7 +124,7 @@ def test_what_has_arrived_is_passed_on_at_once(crew) -> None:
             wanted = {"Range": f"bytes=0-{3 * BLOCK_BYTES - 1}"}
             head = connection.get("/weights/k", wanted)
             three = connection.body(head, 3 * BLOCK_BYTES)
-        assert not relays.outcomes, "nobody has it all"
+        assert not relays.outcomes, "no relay has finished"
         slow.go_on.set()
         arrived = relays.arrived()
     assert three == vector()["w"].numpy().tobytes()[: 3 * BLOCK_BYTES]
@@ -143,7 +143,7 @@ def test_a_damaged_block_is_not_passed_on(crew) -> None:
 
 
 @pytest.mark.parametrize("lost", [1, 2, 3])
-def test_a_lost_follower_costs_its_successor_a_switch(crew, lost: int) -> None:
+def test_successor_of_a_lost_follower_switches_source(crew, lost: int) -> None:
     servers, relays = crew(5), Relays()
     servers[0].publish("k", vector())
     with FaultyServer(servers[0].address, [Fault(pause=2_500_000)]) as slow:
@@ -163,7 +163,7 @@ def test_a_lost_follower_costs_its_successor_a_switch(crew, lost: int) -> None:
     assert sum(switched.payload_by_source.values()) < N + BLOCK_BYTES
 
 
-def test_a_lost_leader_ends_all_and_nothing_half_is_handed_out(crew) -> None:
+def test_lost_leader_fails_all_relays_without_partial_results(crew) -> None:
     servers, relays = crew(4), Relays()
     servers[0].publish("k", vector())
     began = time.monotonic()
@@ -183,7 +183,7 @@ def test_a_lost_leader_ends_all_and_nothing_half_is_handed_out(crew) -> None:
     assert torch.equal(again.tensors["w"], vector()["w"])
 
 
-def test_a_relay_that_never_begins_is_told_on(crew) -> None:
+def test_relay_that_fails_to_start_notifies_readers(crew) -> None:
     servers, relays = crew(3), Relays()
     servers[0].publish("k", {})
     servers[0].publish("k2", {})
@@ -195,7 +195,7 @@ def test_a_relay_that_never_begins_is_told_on(crew) -> None:
     assert "502" in str(relays.outcomes[2]), "at once, not when the time is up"
 
 
-def test_a_follower_serves_the_last_ones_it_passed_on_and_its_own(crew) -> None:
+def test_relayed_and_published_snapshots_are_evicted_separately(crew) -> None:
     leader, follower = crew(2)
     follower.publish("own", {})
     for i in range(3):
@@ -224,5 +224,5 @@ def test_a_worker_fetches_from_those_before_it(order: list[int]) -> None:
 
 
 def test_a_worker_outside_the_chain_is_refused() -> None:
-    with pytest.raises(UsageError, match="rank = 9"):
+    with pytest.raises(UsageError, match="Rank 9"):
         upstream([0, 1], 9)

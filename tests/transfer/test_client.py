@@ -1,4 +1,4 @@
-"""Publishing and fetching weights while everything that can go wrong does."""
+"""Snapshot downloads under injected faults."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def get(server: WeightServer | FaultyServer, key: str = "k", **more: object) -> 
     return fetch([server.address], key, TOKEN, idle_seconds=2.0, **more)  # pyright: ignore
 
 
-def test_weights_arrive_as_they_were_and_every_byte_is_counted(server: WeightServer) -> None:
+def test_round_trip_counts_every_byte(server: WeightServer) -> None:
     weights = vector()
     server.publish("k", weights)
     fetched = get(server)
@@ -58,13 +58,13 @@ def test_weights_arrive_as_they_were_and_every_byte_is_counted(server: WeightSer
     assert fetched.payload_by_source == {server.address: total}
     assert (fetched.source, fetched.resumes, fetched.repairs) == (server.address, 0, 0)
     assert not fetched.shared
-    assert total < fetched.received_bytes < total + 5000, "heads and the description"
-    wait_until(lambda: not server._open)
+    assert total < fetched.received_bytes < total + 5000, "headers and manifest"
+    wait_until(lambda: not server._server.connections)
     served = server.served()
     assert served.payload_bytes == total and served.requests == 1
     assert served.socket.sent_bytes - served.socket.resent_bytes == fetched.received_bytes
     asked = fetched.socket.sent_bytes - fetched.socket.resent_bytes
-    assert served.socket.received_bytes == asked + 1, "the kernel counts the hanging up as a byte"
+    assert served.socket.received_bytes == asked + 1, "the kernel counts FIN as a byte"
 
 
 def wait_until(condition) -> None:
@@ -74,7 +74,7 @@ def wait_until(condition) -> None:
         time.sleep(0.01)
 
 
-def test_they_are_received_into_the_memory_given(server: WeightServer) -> None:
+def test_fetch_into_given_buffers(server: WeightServer) -> None:
     weights = vector()
     server.publish("k", weights)
     out = {name: torch.zeros_like(tensor) for name, tensor in weights.items()}
@@ -84,7 +84,7 @@ def test_they_are_received_into_the_memory_given(server: WeightServer) -> None:
 
 
 @pytest.mark.parametrize("dtype", DTYPES.values(), ids=DTYPES)
-def test_every_dtype_travels(server: WeightServer, dtype: torch.dtype) -> None:
+def test_every_dtype_round_trips(server: WeightServer, dtype: torch.dtype) -> None:
     weights = {"x": torch.arange(5).to(dtype), "empty": torch.empty(0, dtype=dtype)}
     server.publish("k", weights)
     received = get(server).tensors
@@ -92,7 +92,7 @@ def test_every_dtype_travels(server: WeightServer, dtype: torch.dtype) -> None:
     assert torch.equal(received["x"].view(torch.uint8), weights["x"].view(torch.uint8))
 
 
-def test_nothing_at_all_travels_too(server: WeightServer) -> None:
+def test_empty_snapshot_round_trips(server: WeightServer) -> None:
     server.publish("k", {})
     fetched = get(server)
     assert (fetched.tensors, fetched.payload_bytes) == ({}, 0)
@@ -118,7 +118,7 @@ def test_bfloat16_halves_the_bytes_and_rounds_to_nearest(server: WeightServer) -
 @pytest.mark.parametrize(
     ("cut", "resumes"),
     [
-        *((cut, 0) for cut in (0, 1, 100, 400)),  # before the description is here
+        *((cut, 0) for cut in (0, 1, 100, 400)),  # before the manifest has arrived
         *((cut, 1) for cut in (1500, BLOCK_BYTES, BLOCK_BYTES + 1, 2_345_678, 4_024_000)),
     ],
 )
@@ -135,7 +135,7 @@ def test_a_broken_connection_is_resumed_at_the_first_byte_not_verified(
     assert fetched.resumes == resumes
 
 
-def test_a_source_that_breaks_again_and_again_is_left_for_the_next(server: WeightServer) -> None:
+def test_repeated_failures_switch_source(server: WeightServer) -> None:
     weights = vector()
     server.publish("k", weights)
     with FaultyServer(
@@ -167,7 +167,7 @@ def test_a_block_that_is_always_damaged_is_named(server: WeightServer) -> None:
     assert same(fetched.tensors, weights)
 
 
-def test_a_silent_source_is_left_after_the_time_allowed(server: WeightServer) -> None:
+def test_silent_source_times_out(server: WeightServer) -> None:
     weights = vector()
     server.publish("k", weights)
     with FaultyServer(server.address, [Fault(stall=2_000_000)] * 5) as faulty:
@@ -225,7 +225,7 @@ def test_keys_are_superseded_withdrawn_and_waited_for(server: WeightServer) -> N
     assert latest(server.address, TOKEN, idle_seconds=2.0) == "r1"
 
 
-def test_a_transfer_under_way_outlives_its_key(server: WeightServer) -> None:
+def test_running_transfer_outlives_its_key(server: WeightServer) -> None:
     weights = vector()
     snapshot = server.publish("k", weights)
     with FaultyServer(server.address, [Fault(pause=1_000_000)]) as faulty:
@@ -284,7 +284,7 @@ def test_bad_input_is_named(server: WeightServer, arguments, error, match) -> No
     assert server.latest == "taken"
 
 
-def test_no_source_no_server_no_patience(server: WeightServer) -> None:
+def test_invalid_arguments_and_closed_server_raise(server: WeightServer) -> None:
     with pytest.raises(UsageError, match="sources"):
         fetch([], "k", TOKEN, idle_seconds=1)
     with pytest.raises(UsageError, match="idle_seconds"):
@@ -298,7 +298,7 @@ def test_no_source_no_server_no_patience(server: WeightServer) -> None:
         server.publish("k", {})
 
 
-def test_a_description_that_contradicts_itself_is_refused() -> None:
+def test_inconsistent_manifest_is_rejected() -> None:
     manifest = serialization.build_manifest(
         "k",
         "fp32",

@@ -1,4 +1,4 @@
-"""Weights between real processes, some of which are killed at a bad moment."""
+"""Transfers between processes that are killed midway."""
 
 from __future__ import annotations
 
@@ -32,8 +32,6 @@ N = 4 * NUMBERS + 8
 
 
 class Worker:
-    """One process."""
-
     def __init__(self) -> None:
         self.process = subprocess.Popen(
             [sys.executable, str(Path(__file__).with_name("weights_worker.py"))],
@@ -45,36 +43,30 @@ class Worker:
 
     @property
     def address(self) -> str:
-        """Of its server."""
         if not self._address:
             self._address = self.answer()["address"]
         return self._address
 
     def tell(self, do: str, **more: object) -> None:
-        """Give it something to do."""
         assert self.address and self.process.stdin
         self.process.stdin.write(json.dumps({"do": do, **more}) + "\n")
         self.process.stdin.flush()
 
     def answer(self) -> dict:
-        """What came of it."""
         assert self.process.stdout
         line = self.process.stdout.readline()
         assert line, "the worker died"
         return json.loads(line)
 
     def ask(self, do: str, **more: object) -> dict:
-        """Both."""
         self.tell(do, **more)
         return self.answer()
 
     def kill(self) -> None:
-        """SIGKILL; returns when it is gone."""
         self.process.kill()
         self.process.wait(10)
 
     def close(self) -> None:
-        """End it, if it still lives."""
         assert self.process.stdin and self.process.stdout
         if self.process.poll() is None:
             self.kill()
@@ -84,7 +76,7 @@ class Worker:
 
 @contextmanager
 def own_shared_memory() -> Iterator[Path]:
-    """Where no server of another test removes what the dead have left, for this process and new workers."""
+    """Use a private shared-memory folder that other tests cannot sweep."""
     with (
         tempfile.TemporaryDirectory(dir="/dev/shm") as folder,
         pytest.MonkeyPatch.context() as patch,
@@ -100,7 +92,7 @@ def crew() -> Iterator[Callable[[int], list[Worker]]]:
     workers: list[Worker] = []
 
     def make(count: int) -> list[Worker]:
-        workers.extend(Worker() for _ in range(count))  # they import torch side by side
+        workers.extend(Worker() for _ in range(count))
         for worker in workers:
             assert worker.address
         return workers
@@ -121,7 +113,7 @@ def test_followers_and_then_the_leader_are_killed_in_the_transfer(crew) -> None:
         _wait_for_block(third.address, 2)
         first.kill()
         answers = [second.answer(), third.answer()]
-        # The second one had what the first had verified; the third one noticed nothing.
+        # The second follower kept the verified blocks, and the third was unaffected.
         assert [answer["resumes"] for answer in answers] == [1, 0]
         assert answers[0]["source"] == leader.address
         assert sum(answers[0]["payload_by_source"].values()) < N + BLOCK_BYTES
@@ -129,7 +121,7 @@ def test_followers_and_then_the_leader_are_killed_in_the_transfer(crew) -> None:
         assert answers[1]["payload_by_source"] == {second.address: N}
         assert answers[0]["digest"] == answers[1]["digest"]
 
-    # Now the leader, at some byte; whoever has the weights serves for it.
+    # Kill the leader midway. A follower with the weights takes over.
     cut = random.Random(8).randrange(N)
     with FaultyServer(leader.address, [Fault(pause=cut)]) as slow:
         second.tell("fetch", sources=[slow.address, third.address])
@@ -140,7 +132,7 @@ def test_followers_and_then_the_leader_are_killed_in_the_transfer(crew) -> None:
     assert answer["digest"] == answers[0]["digest"], f"killed at byte {cut}"
     assert answer["source"] == third.address
 
-    # And without one: an error, soon.
+    # Without such a follower, the transfer fails.
     began = time.monotonic()
     third.kill()
     answer = second.ask("fetch", sources=[leader.address, third.address])
@@ -148,7 +140,7 @@ def test_followers_and_then_the_leader_are_killed_in_the_transfer(crew) -> None:
 
 
 def _wait_for_block(address: str, block: int) -> None:
-    """Wait until a worker passes on what it has of a block."""
+    """Wait until a worker relays a block."""
     byte = {"Range": f"bytes={block * BLOCK_BYTES}-{block * BLOCK_BYTES}"}
     with StreamingConnection(address, TOKEN, TransferLimits(idle_seconds=10.0)) as connection:
         head = connection.get("/weights/k", byte)
@@ -169,7 +161,7 @@ def test_shared_memory_outlives_no_process(crew) -> None:
 
         assert reader.ask("sweep")["removed"] == [], "its owner lives"
         publisher.kill()
-        assert file.exists(), "nobody could remove it"
+        assert file.exists(), "a killed owner cannot clean up"
         assert leftovers.sweep("the secret of another run") == []
         assert reader.ask("sweep")["removed"] == [file.name]
         assert not file.exists()

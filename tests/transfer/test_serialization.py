@@ -1,4 +1,4 @@
-"""The format in which a state travels, and the server that hands it out."""
+"""State serialization."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ TREES = st.recursive(
 
 @settings(deadline=None)
 @given(TREES)
-def test_any_state_arrives_as_it_was(tree: Tree) -> None:
+def test_any_state_round_trips(tree: Tree) -> None:
     data = wire(tree)
     assert len(data) == encode(tree).length_bytes
     assert same(tree, read(data))
@@ -114,7 +114,7 @@ def state() -> dict[str, Tree]:
     }
 
 
-def test_a_non_contiguous_tensor_keeps_its_values_and_the_receiver_owns_what_it_gets() -> None:
+def test_non_contiguous_tensors_round_trip_into_owned_memory() -> None:
     received = read(wire(state()))
     assert isinstance(received, dict)
     turned, weights = received["turned"], received["weights"]
@@ -199,7 +199,7 @@ def test_host_copy_is_independent_and_plain() -> None:
         (torch.eye(2).to_sparse(), "dense tensors"),
     ],
 )
-def test_what_cannot_travel_is_named(tree: Tree, where: str) -> None:
+def test_unsupported_value_is_named(tree: Tree, where: str) -> None:
     with pytest.raises(UsageError, match=where):
         encode(tree)
 
@@ -221,7 +221,7 @@ def test_the_hash_sees_every_part() -> None:
     assert len(hashes) == 8
 
 
-def test_parts_that_do_not_belong_together_are_refused() -> None:
+def test_mismatched_tensors_are_rejected() -> None:
     parts = state_to_tensors(state())
     for name in parts:
         with pytest.raises(TransferError):

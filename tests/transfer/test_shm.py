@@ -1,4 +1,4 @@
-"""Weights in shared memory: the short way is taken only where it is sound."""
+"""Snapshots copied through shared memory, and the fallback to the network."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_no_payload_crosses_the_network(server: WeightServer, wire: str) -> None
     assert torch.equal(fetched.tensors["w"], expected)
 
 
-def test_it_is_offered_only_where_asked_for(server: WeightServer) -> None:
+def test_shared_memory_is_opt_in(server: WeightServer) -> None:
     snapshot = server.publish("k", vector())
     assert snapshot.prepare().location is None and not get(server).shared
 
@@ -71,9 +71,7 @@ def test_a_damaged_file_is_repaired_from_the_network(server: WeightServer) -> No
 
 
 @pytest.mark.parametrize("harm", ["gone", "short", "link"])
-def test_a_file_that_is_not_what_was_announced_is_left_alone(
-    server: WeightServer, harm: str, tmp_path: Path
-) -> None:
+def test_mismatched_file_is_ignored(server: WeightServer, harm: str, tmp_path: Path) -> None:
     file = file_of(server.publish("k", vector(), shared=True))
     if harm == "short":
         with file.open("r+b") as opened:
@@ -97,7 +95,7 @@ def test_no_other_file_is_read(name: str) -> None:
         shm.SharedReader(SharedLocation(boot=shm.boot_identity(), name=name), 1)
 
 
-def test_another_host_goes_by_the_network(server: WeightServer, monkeypatch) -> None:
+def test_remote_host_uses_the_network(server: WeightServer, monkeypatch) -> None:
     snapshot = server.publish("k", vector(), shared=True)
     manifest = snapshot.prepare()
     assert manifest.location is not None
@@ -106,7 +104,7 @@ def test_another_host_goes_by_the_network(server: WeightServer, monkeypatch) -> 
     assert not get(server).shared
 
 
-def test_without_shared_memory_the_network_does(
+def test_missing_shared_memory_falls_back_to_the_network(
     server: WeightServer, monkeypatch, tmp_path
 ) -> None:
     for module in (shm, leftovers):
@@ -116,7 +114,7 @@ def test_without_shared_memory_the_network_does(
     assert leftovers.sweep() == []
 
 
-def test_a_full_one_leaves_nothing_behind(server: WeightServer, monkeypatch) -> None:
+def test_full_shared_memory_leaves_no_file(server: WeightServer, monkeypatch) -> None:
     def full(descriptor: int, data: object) -> int:
         raise OSError(28, "No space left on device")
 
@@ -127,7 +125,7 @@ def test_a_full_one_leaves_nothing_behind(server: WeightServer, monkeypatch) -> 
     assert set(Path("/dev/shm").glob(f"*{leftovers.run_id(TOKEN)}*")) == before
 
 
-def test_files_go_with_their_snapshots(server: WeightServer) -> None:
+def test_files_are_removed_with_their_snapshots(server: WeightServer) -> None:
     files = [file_of(server.publish(f"r{i}", vector(), keep=2, shared=True)) for i in range(3)]
     assert [file.exists() for file in files] == [False, True, True]
     server.withdraw("r1")

@@ -1,4 +1,4 @@
-"""Weights that a host's workers read where they lie: never torn, never stale, and nothing left behind."""
+"""Zero-copy shared tensors are never torn, stale or leaked."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_followers_read_the_leaders_copy_and_receive_nothing(crew) -> None:
     assert len(files()) == 1 and files()[0].stat().st_mode & 0o777 == 0o600
     assert leader.served().payload_bytes == 0
 
-    # A worker elsewhere gets them from any of them, checked, under one digest.
+    # A remote worker can fetch from any of them and gets the same digest.
     far = [fetch([one.address], "k", TOKEN, idle_seconds=2.0) for one in (leader, followers[1])]
     assert all(torch.equal(one.tensors["x"], vector()) for one in far)
     assert far[0].digest == far[1].digest and not far[0].shared
@@ -95,7 +95,7 @@ def test_followers_read_the_leaders_copy_and_receive_nothing(crew) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64, torch.int64])
-def test_every_type_of_number_is_lent(lender: SharedTensorPool, dtype: torch.dtype) -> None:
+def test_every_dtype_can_be_shared(lender: SharedTensorPool, dtype: torch.dtype) -> None:
     weights = (vector() * 100).to(dtype).view(-1, 1)
     location, held = lend(lender, weights)
     assert torch.equal(held, weights)
@@ -109,22 +109,22 @@ def test_a_copy_that_is_read_is_never_written_over(lender: SharedTensorPool) -> 
     for seed in range(1, 7):
         lend(lender, vector(seed))
     assert torch.equal(reader, vector(0)[1:])
-    assert len(files()) == 2, "one that is read, and one that is used again and again"
+    assert len(files()) == 2, "one mapped file and one reused file"
     del reader
     assert lend(lender, vector(7))[0].name == location.name
 
 
-def test_a_later_copy_is_not_taken_for_the_one_that_was_announced(lender: SharedTensorPool) -> None:
+def test_stale_handle_is_rejected(lender: SharedTensorPool) -> None:
     stale, _ = lend(lender, vector(0))
     _ = None
     fresh, _ = lend(lender, vector(1))
     assert fresh.name == stale.name
-    with pytest.raises(OSError, match="holds other weights by now"):
+    with pytest.raises(OSError, match="overwritten"):
         map_shared_tensor(stale)
     assert torch.equal(map_shared_tensor(fresh), vector(1))
 
 
-def test_what_a_reader_writes_by_mistake_is_its_own(lender: SharedTensorPool) -> None:
+def test_reader_writes_stay_private(lender: SharedTensorPool) -> None:
     location, held = lend(lender, vector())
     map_shared_tensor(location).zero_()
     assert torch.equal(held, vector()) and torch.equal(map_shared_tensor(location), vector())
@@ -140,13 +140,13 @@ def test_what_a_reader_writes_by_mistake_is_its_own(lender: SharedTensorPool) ->
         {"generation": "00" * 16},
     ],
 )
-def test_nothing_else_is_read(lender: SharedTensorPool, harm: dict[str, Any]) -> None:
+def test_invalid_handle_is_rejected(lender: SharedTensorPool, harm: dict[str, Any]) -> None:
     location, _ = lend(lender, vector())
     with pytest.raises(OSError):
         map_shared_tensor(replace(location, **harm))
 
 
-def test_without_shared_memory_the_network_does(crew, monkeypatch, tmp_path: Path) -> None:
+def test_missing_shared_memory_falls_back_to_the_network(crew, monkeypatch, tmp_path: Path) -> None:
     leader, follower = crew(2)
     for module in (shm, leftovers):
         monkeypatch.setattr(module, "FOLDER", tmp_path / "none")
@@ -155,7 +155,7 @@ def test_without_shared_memory_the_network_does(crew, monkeypatch, tmp_path: Pat
     assert torch.equal(fetch([leader.address], "k", TOKEN, idle_seconds=2.0).tensors["x"], held)
 
 
-def test_a_full_one_leaves_nothing_behind(lender: SharedTensorPool, monkeypatch) -> None:
+def test_full_shared_memory_leaves_no_file(lender: SharedTensorPool, monkeypatch) -> None:
     def full(descriptor: int, start: int, length: int) -> None:
         raise OSError(28, "No space left on device")
 
@@ -164,20 +164,19 @@ def test_a_full_one_leaves_nothing_behind(lender: SharedTensorPool, monkeypatch)
 
 
 @pytest.mark.parametrize(("free", "fits"), [(0.45, False), (0.95, True)])
-def test_a_small_one_is_left_to_a_data_loaders_workers(
+def test_space_is_reserved_for_data_loaders(
     free: float, fits: bool, lender: SharedTensorPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They hand their batches over in it, and are killed where it is full."""
     blocks = 4 * MIN_SHARED_BYTES // 4096
     there = SimpleNamespace(f_frsize=4096, f_blocks=blocks, f_bavail=int(free * blocks))
     monkeypatch.setattr(os, "statvfs", lambda _: there)
     assert (lender.lend(vector()) is not None) == fits
     flat = TensorBytes([vector()])
-    with nullcontext() if fits else pytest.raises(OSError, match="too little to others"):
+    with nullcontext() if fits else pytest.raises(OSError, match="too little free"):
         shm.SharedFile(flat, TOKEN).remove()
 
 
-def test_files_of_no_use_are_given_back(lender: SharedTensorPool) -> None:
+def test_idle_files_are_released(lender: SharedTensorPool) -> None:
     lend(lender, vector())
     for _ in range(shm._MAX_IDLE_ROUNDS):
         lender.turn()
@@ -194,7 +193,7 @@ def test_many_sizes_do_not_pile_up(lender: SharedTensorPool) -> None:
 
 @pytest.mark.processes
 def test_locks_and_files_of_killed_processes_are_gone() -> None:
-    """A follower that dies with the weights, and a leader that dies with all written but the edition."""
+    """Kill a follower that holds a mapping, and a leader just before it writes the generation."""
     with own_shared_memory():
         reader, writer = Worker(), Worker()
         lender = SharedTensorPool(TOKEN)
@@ -213,7 +212,7 @@ def test_locks_and_files_of_killed_processes_are_gone() -> None:
             assert len(map_shared_tensor(first)) == NUMBERS
             writer.tell("lend", numbers=NUMBERS, dies=True)
             assert writer.process.wait(20) == -signal.SIGKILL
-            with pytest.raises(OSError, match="holds other weights by now"):
+            with pytest.raises(OSError, match="overwritten"):
                 map_shared_tensor(first)
             assert first.name in leftovers.sweep(TOKEN)
         finally:
@@ -237,10 +236,9 @@ def test_a_forked_child_keeps_no_lock(lender: SharedTensorPool) -> None:
 
 
 @pytest.mark.parametrize("is_lent", [True, False])
-def test_a_large_model_may_take_longer_to_copy_than_silence_is_borne(
+def test_slow_copy_does_not_time_out_readers(
     is_lent: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Followers ask for it at once, and would take the leader for lost."""
     idle = 0.5
     leader, follower = (WeightServer("127.0.0.1", TOKEN, idle_seconds=idle) for _ in range(2))
     lend = SharedTensorPool.lend
@@ -261,7 +259,7 @@ def test_a_large_model_may_take_longer_to_copy_than_silence_is_borne(
         server.close()
 
 
-def test_a_silent_publisher_is_told_from_one_that_lends_nothing(crew) -> None:
+def test_silent_publisher_differs_from_one_without_shared_memory(crew) -> None:
     (server,) = crew(1)
     with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(ConnectionStalled):
         address = f"127.0.0.1:{silent.getsockname()[1]}"

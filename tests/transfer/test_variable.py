@@ -1,4 +1,4 @@
-"""Visits to a variable, and snapshots: a server that works long is waited for, one that is silent is not."""
+"""The parameter server protocol, and keep-alive replies from a busy server."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ IDLE_SECONDS = 1.0
 
 
 class Kept:
-    """A variable without visitors of its own."""
+    """A minimal served variable."""
 
     def __init__(self) -> None:
         self.held = VariableState(value=torch.zeros(1, 4), visits=0)
@@ -31,7 +31,7 @@ class Kept:
         return self.held
 
     def gave(self, visits: int) -> None:
-        """Nobody asks."""
+        pass
 
     def add(self, sender: str, number: int, change: Tensor) -> int:
         self.held = VariableState(
@@ -44,7 +44,7 @@ class Kept:
 
 
 def late(call: Callable[..., Any]) -> Callable[..., Any]:
-    """The same, as with a model so large that it takes twice the silence that is borne."""
+    """Delay a function by twice the idle timeout."""
 
     def called(*arguments: object) -> object:
         time.sleep(2 * IDLE_SECONDS)
@@ -65,7 +65,7 @@ def visit(server: WeightServer | FaultyServer) -> VariableClient:
     return VariableClient(server.address, TOKEN, wire="fp32", idle_seconds=IDLE_SECONDS)
 
 
-def test_checksums_of_a_large_variable_may_take_longer_than_silence(
+def test_slow_variable_checksum_does_not_time_out(
     server: WeightServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(weights_server, "checksum", late(weights_server.checksum))
@@ -75,10 +75,10 @@ def test_checksums_of_a_large_variable_may_take_longer_than_silence(
     assert (view.value.tolist(), view.visits, view.counted) == ([[1.0] * 4], 1, {"a": 3})
 
 
-def test_those_of_a_large_snapshot_too(
+def test_slow_snapshot_checksum_does_not_time_out(
     server: WeightServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(weights_server, "build_manifest", late(weights_server.described))
+    monkeypatch.setattr(weights_server, "build_manifest", late(weights_server.build_manifest))
     server.publish("k", {"x": torch.arange(5.0)})
     fetched = fetch([server.address], "k", TOKEN, idle_seconds=IDLE_SECONDS)
     assert torch.equal(fetched.tensors["x"], torch.arange(5.0))
@@ -93,7 +93,7 @@ def test_a_variable_is_handed_over_whole(server: WeightServer) -> None:
     assert (view.visits, view.counted) == (3, {"b": 2})
 
 
-def test_a_server_that_hangs_is_given_up(server: WeightServer) -> None:
+def test_hung_server_times_out(server: WeightServer) -> None:
     with (
         FaultyServer(server.address, [Fault(stall=0)]) as silent,
         visit(silent) as client,

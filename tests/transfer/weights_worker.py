@@ -56,7 +56,7 @@ def _obey(server: WeightServer, command: dict[str, object]) -> dict[str, object]
             return _describe(fetch(sources, "k", TOKEN, idle_seconds=10.0))
         case {"do": "served"}:
             return {"payload_bytes": server.served().payload_bytes}
-        case {"do": "borrow", "lent": handle}:
+        case {"do": "borrow", "handle": handle}:
             _held.append(map_shared_tensor(SharedTensorHandle.from_json(handle)))
             return {}
         case {"do": "lend", "numbers": int(numbers), **more}:

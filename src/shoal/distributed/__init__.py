@@ -1,0 +1,1 @@
+"""Membership and collectives: single, static, virtual and elastic worlds."""

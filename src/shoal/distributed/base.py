@@ -1,17 +1,17 @@
-"""What a world is: who is there, and how they talk.
+"""The ``World`` interface: membership and collectives.
 
-The fleet walks through one exchange (a training step, or a round of evaluation) like this:
+An exchange is one training step or one round of evaluation::
 
-    membership = world.start_step()      # known before any sample is drawn; may heal this worker
-    ... draw this worker's share, forward, backward ...
-    world.write_flags(header_slots)      # what this worker wants to tell the others
-    work = world.all_reduce(bucket)      # several of them, SUM, in the same order on every worker
-    work.wait()                          # raises ExchangeFailed when a peer was lost
-    world.settle(flags)                  # reduced flags, or None when the exchange failed
+    membership = world.start_step()  # before drawing samples; may heal this worker
+    ...                              # forward, backward
+    world.write_flags(header_slots)
+    work = world.all_reduce(bucket)  # any number, in the same order on every worker
+    work.wait()                      # raises ExchangeFailed if a peer is lost
+    world.settle(flags)              # the summed flags, or None after a failure
 
-A worker *commits* an exchange when all its own reductions succeeded: there is no vote. Where only some
-members saw a failure, the next ``start_step`` makes those that lag adopt the state of those that
-committed. So an exchange is committed if any surviving worker committed it.
+A worker commits when all of its own reductions succeed, without a vote. If only some workers see a
+failure, the next ``start_step`` gives them the state of a worker that committed. An exchange
+therefore counts if any surviving worker committed it.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from shoal.transfer.serialization import Tree as Tree
 
 @dataclass(frozen=True)
 class Membership:
-    """Who takes part in the coming exchange.
+    """The workers of the next exchange.
 
-    Args:
-        names: the workers' names in rank order; its length is the number of workers.
-        ranks: the ranks this process plays: one in a real world, all of them in the virtual world.
-        token: the same string on all members, different whenever the membership was formed anew.
+    Attributes:
+        names: Worker names in rank order.
+        ranks: The ranks that this process runs: one, or all of them in a virtual world.
+        token: An id shared by all members. It changes whenever the membership is re-formed.
     """
 
     names: tuple[str, ...]
@@ -42,17 +42,12 @@ class Membership:
 
     @property
     def workers(self) -> int:
-        """Number of workers, >= 1."""
         return len(self.names)
 
 
 @dataclass(frozen=True)
 class Change:
-    """One change of membership, as the surviving workers saw it.
-
-    ``kind`` is ``join``, ``leave`` (announced) or ``kill`` (lost without a word); ``names`` are the workers
-    that came or went.
-    """
+    """A ``join``, an announced ``leave`` or an unannounced ``kill`` of the workers in ``names``."""
 
     kind: str
     workers_before: int
@@ -62,12 +57,12 @@ class Change:
 
 @dataclass(frozen=True)
 class Position:
-    """How far a worker's state has come: its committed exchanges and the history that led there.
+    """The version of a worker's state. Equal ``commits`` and ``lineage`` mean equal states.
 
-    ``commits`` is -1 for a blank worker, one that has not taken part in anything yet. Two workers hold the
-    same state exactly when both fields agree. ``offer`` is the step of the newest checkpoint a blank
-    worker could load, -1 if there is none: among blank workers the one with the largest offer starts the
-    run.
+    Attributes:
+        commits: Number of committed exchanges, or -1 for an uninitialized worker.
+        lineage: Identifies the history of those commits.
+        offer: Step of the newest checkpoint that an uninitialized worker can load, or -1.
     """
 
     commits: int
@@ -76,46 +71,45 @@ class Position:
 
 
 class StateHolder(Protocol):
-    """The side of the fleet that a world sees."""
+    """The training state, as a world accesses it."""
 
     def position(self) -> Position:
-        """Where this worker's state stands now."""
+        """Return the version of the state."""
         ...
 
     def bootstrap(self) -> None:
-        """Called on the one worker that starts a run: load the newest checkpoint, or begin as it is."""
+        """Load the newest checkpoint, if any. Called on the one worker that starts a run."""
         ...
 
     def snapshot(self) -> dict[str, Tree]:
-        """A copy of everything at the last commit point; later steps do not change it."""
+        """Return an independent copy of the state at the last commit."""
         ...
 
     def restore(self, tree: dict[str, Tree]) -> None:
-        """Take over a peer's snapshot, whole. The tensors given are writable and this worker's own."""
+        """Load a peer's snapshot. The holder may keep and modify its tensors."""
         ...
 
 
 class Work(Protocol):
-    """One reduction under way."""
+    """A handle to an asynchronous operation."""
 
     def wait(self) -> None:
-        """Block until the tensor holds the sum. Raises ExchangeFailed when a peer was lost."""
+        """Block until the operation completes. Raise ``ExchangeFailed`` if a peer is lost."""
         ...
 
 
-# What a worker tells all others when they meet: plain numbers, words, and lists and dicts of them.
+# JSON metadata that a worker shares at a sync point.
 Note = Mapping[str, object]
 
 
 @dataclass(frozen=True)
 class Meeting:
-    """Who has come to a meeting, and what each said there.
+    """The result of a sync point.
 
-    Args:
-        membership: who takes part.
-        notes: by name; those of all members, in rank order. A worker that was healed in the meeting had
-            written its note before.
-        leaving: those who leave when it is over.
+    Attributes:
+        notes: Each member's metadata, in rank order. A healed worker's metadata predates the
+            healing.
+        leaving: The workers that leave when the sync point ends.
     """
 
     membership: Membership
@@ -124,34 +118,30 @@ class Meeting:
 
 
 class World(Protocol):
-    """Who is there and how they talk; one instance per process and run."""
+    """Membership and collectives for one process and one run."""
 
     @property
     def flag_slots(self) -> int:
-        """How many float32 slots of the exchange's header the world uses now (0: none).
-
-        Fixed between ``start_step`` and ``settle``; the same on all members.
-        """
+        """Number of float32 header slots in use. Equal on all members and fixed within an exchange."""
         ...
 
     def attach(self, holder: StateHolder) -> None:
-        """Introduce the fleet; called once, before the first ``start_step``."""
+        """Register the training state. Call once, before the first ``start_step``."""
         ...
 
     def start_step(self, *, shrink_only: bool = False) -> Membership:
-        """Make sure of the membership for the next exchange and return it.
+        """Begin an exchange and return its membership. Idempotent until ``settle``.
 
-        Calling it again before ``settle`` returns the same membership. Heals this worker when it lags or
-        is blank (``holder.restore``), or starts the run with it (``holder.bootstrap``). With ``shrink_only``
-        (evaluation) nobody new is let in.
+        May call ``holder.restore`` to heal this worker or ``holder.bootstrap`` to start the run.
+        ``shrink_only`` admits no new workers, as evaluation requires.
 
         Raises:
-            ResumableStop: fewer workers than the run's minimum for longer than its patience.
+            ResumableStop: Timed out waiting for the minimum number of workers.
         """
         ...
 
     def all_reduce(self, tensor: Tensor) -> Work:
-        """Sum ``tensor`` over the members, in place, in the background (float32/64, bfloat16 or int64)."""
+        """Start an in-place sum of a float32, float64, bfloat16 or int64 tensor."""
         ...
 
     def write_flags(self, slots: Tensor) -> None:
@@ -159,85 +149,81 @@ class World(Protocol):
         ...
 
     def settle(self, flags: Tensor | None) -> None:
-        """End the exchange: the summed flags on the CPU, or None if this worker saw it fail."""
+        """End the exchange, given the summed flags on the CPU or None after a failure."""
         ...
 
     def request_leave(self) -> None:
-        """Announce in the next exchange that this worker leaves after it. Safe in a signal handler."""
+        """Leave after the next exchange. Safe to call from a signal handler."""
         ...
 
     @property
     def left(self) -> bool:
-        """Whether an exchange that carried this worker's leave has been settled."""
+        """Whether this worker's leave has taken effect."""
         ...
 
     @property
     def survivors(self) -> int:
-        """Once ``left``: how many workers go on without this one; 0 when all left together."""
+        """Number of workers that continue after this one has left."""
         ...
 
     def take_changes(self) -> list[Change]:
-        """Changes of membership since the last call, oldest first."""
+        """Return the membership changes since the last call, oldest first."""
         ...
 
     def report(self, progress: Mapping[str, float | int | str]) -> None:
-        """Tell the supervisor, if there is one, where this worker is. Never blocks; the latest wins."""
+        """Send progress to the supervisor, if any. Never blocks, and replaces an unsent report."""
         ...
 
     def event(self, row: Mapping[str, object]) -> None:
-        """Hand a JSON-able event to the supervisor, if there is one. Never blocks; none is lost in order."""
+        """Queue a JSON event for the supervisor, if any. Never blocks, and preserves order."""
         ...
 
     def close(self) -> None:
-        """Free sockets, threads and process groups. Harmless when called twice."""
+        """Release sockets, threads and process groups. Idempotent."""
         ...
 
 
 class MeetingWorld(World, Protocol):
-    """A world whose workers can go their own ways for a while, and meet.
+    """A world whose workers train independently between sync points.
 
-    A meeting is an exchange that begins with everybody's note::
+    A sync point is an exchange that starts with an all-gather of metadata::
 
-        meeting = world.meet(note)           # waits until all others have come, or are gone
-        ... world.all_reduce, send, receive, or nothing at all ...
-        world.adjourn()                      # or world.settle(None) when the exchange failed
-
-    Between two meetings nothing is open, and nobody waits for anybody.
+        sync = world.meet(metadata)  # waits for every live worker
+        ...                          # optional all_reduce, send, receive
+        world.adjourn()              # or world.settle(None) after a failure
     """
 
     def meet(self, note: Note, *, shrink_only: bool = False) -> Meeting:
-        """Come together; see :meth:`World.start_step`, of which this is the form with notes.
-
-        Args:
-            note: what to tell the others.
-            shrink_only: nobody new is let in.
-        """
+        """Begin a sync point: like :meth:`World.start_step`, but also all-gather ``note``."""
         ...
 
     def adjourn(self) -> None:
-        """End the meeting; who wanted to leave has left."""
+        """End the sync point. Requested leaves take effect."""
         ...
 
     def is_awaited(self) -> bool:
-        """Between two meetings: whether another member has come to the next one and waits. Asks them."""
+        """Ask the peers whether any of them is waiting at the next sync point."""
         ...
 
     def send(self, tensor: Tensor, rank: int) -> Work:
-        """Send ``tensor`` to another member, in the background."""
+        """Start sending ``tensor`` to ``rank``."""
         ...
 
     def receive(self, tensor: Tensor, rank: int) -> Work:
-        """Fill ``tensor`` with what another member sends, in the background."""
+        """Start receiving into ``tensor`` from ``rank``."""
         ...
 
 
 def send_from_host(send: Callable[[Tensor], Work], tensor: Tensor) -> Work:
-    """Send a tensor, wherever it is, by what can send from the host's memory only."""
+    """Send through host memory.
+
+    Gloo cannot read GPU memory, and NCCL deadlocks when two workers send to each other.
+    """
     return send(tensor.detach().cpu())
 
 
 def receive_on_host(receive: Callable[[Tensor], Work], tensor: Tensor) -> Work:
-    """Fill a tensor, wherever it is, by what can receive into the host's memory only."""
+    """Receive into host memory, then copy to the tensor's device."""
     if tensor.device.type == "cpu":
         return receive(tensor)
     staged = torch.empty_like(tensor, device="cpu")
@@ -251,6 +237,5 @@ class _StagedReceive:
         self._work, self._staged, self._tensor = work, staged, tensor
 
     def wait(self) -> None:
-        """Block until the message is where it belongs."""
         self._work.wait()
         self._tensor.copy_(self._staged)

@@ -1,8 +1,7 @@
-"""Whose state counts after a quorum: a pure function of what all members know of each other.
+"""Rank order, and the choice of the authoritative state after a quorum.
 
-Every member evaluates it on the same quorum and comes to the same verdict, so nothing is voted on.
-Starting a run, resuming one and healing a worker are the same: somebody holds the state, everybody
-else gets it from there.
+Every member computes the same result from the same quorum, so no vote is needed. Starting, resuming
+and healing all work alike: some members hold the state and the rest fetch it.
 """
 
 from __future__ import annotations
@@ -16,12 +15,12 @@ from shoal.distributed.base import Position
 
 @dataclass(frozen=True, kw_only=True)
 class ElectionResult:
-    """What the members of a quorum do next.
+    """Which members hold the state and which must fetch it.
 
-    Args:
-        primaries: the members that hold the state that counts, in rank order; never empty.
-        starter: the member that has to start the run (load a checkpoint or begin), or None.
-        sources: for each member that needs the state, the member that sends it.
+    Attributes:
+        primaries: The members that hold it, in rank order. Never empty.
+        starter: The member that must bootstrap the run, if any.
+        sources: Maps each member that needs the state to the member that sends it.
     """
 
     primaries: tuple[str, ...]
@@ -30,23 +29,16 @@ class ElectionResult:
 
     @property
     def owner(self) -> str:
-        """The member whose store the new process group meets at."""
+        """The member whose store hosts the rendezvous."""
         return self.primaries[0]
 
 
 def elect(positions: Mapping[str, Position]) -> ElectionResult:
-    """Choose whose state counts and who sends it to whom.
+    """Choose the authoritative state and spread its receivers evenly over its holders.
 
-    The state of the members with the most commits counts. If those hold different states (they
-    trained apart and came back), the state that more of them hold counts, and among equally frequent
-    ones that of the first in rank. If all members are blank, the one that offers the newest
-    checkpoint starts the run, the first in rank among equal offers.
-
-    Args:
-        positions: where each member stands, by name; at least one.
-
-    Returns:
-        The verdict. Members that need the state are spread evenly over those that hold it.
+    The state with the most commits wins. Ties go to the lineage with more holders, then to the
+    lowest rank. If all members are uninitialized, the lowest rank with the newest checkpoint starts
+    the run.
     """
     assert positions, "a quorum has at least one member"
     furthest = max(position.commits for position in positions.values())
@@ -66,18 +58,11 @@ def elect(positions: Mapping[str, Position]) -> ElectionResult:
 
 
 def rank_order(name: str) -> tuple[str, int, str]:
-    """The key by which workers are sorted: the text before a name's number, then the number.
+    """Return the sort key that assigns ranks: the name's prefix, then its number.
 
-    The first in this order has rank 0 and speaks for the fleet: it writes checkpoints and the final
-    weights. ``shoal run`` calls the workers on its own machine ``w0``, ``w1``, ... and those on machines
-    that joined ``x2``, ``x3``, ...: as long as one of its own is there, what is written is written on its
-    machine.
-
-    Args:
-        name: a worker's name.
-
-    Returns:
-        A key for :func:`sorted` and :func:`min`; equal for equal names alone.
+    Rank 0 writes checkpoints and the final weights. ``shoal run`` names local workers ``w0``,
+    ``w1`` and remote ones ``x2``, ``x3``, so these files stay on its machine while a local worker
+    is alive.
 
     Example:
         >>> sorted(["x3", "w10", "w2"], key=rank_order)

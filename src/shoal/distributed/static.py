@@ -1,8 +1,8 @@
-"""A world whose workers neither come nor go, over ``torch.distributed``.
+"""A fixed-size world over ``torch.distributed``.
 
-For platforms without a torchft wheel, and for workers started by torchrun, Slurm or anything else that
-sets RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT. A worker that is lost ends the run for all of them;
-it goes on from the last checkpoint when it is started again.
+Used on platforms without a torchft wheel and under launchers, such as torchrun, that set RANK,
+WORLD_SIZE, MASTER_ADDR and MASTER_PORT. Losing a worker ends the run, which can then resume from
+its last checkpoint.
 """
 
 from __future__ import annotations
@@ -38,11 +38,13 @@ _VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 
 class StaticWorld:
-    """All ranks of a process group; implements :class:`shoal.distributed.base.World`.
+    """A ``MeetingWorld`` of all ranks of a process group.
+
+    If one worker leaves, all stop. A lost worker raises ``ShoalError`` on the others.
 
     Args:
-        group: the process group; the default one if None, which must be initialised.
-        device: where tensors to be reduced live, and what is broadcast passes through.
+        group: An initialized process group, or None for the default group.
+        device: The device used for reductions and broadcasts.
     """
 
     def __init__(
@@ -50,12 +52,12 @@ class StaticWorld:
     ):
         self._group = group
         self._device = torch.device(device)
-        # NCCL has no use for flags and messages, which lie in the host's memory.
+        # Flags and messages are CPU tensors, which NCCL cannot handle.
         self._host = group
         if self._device.type == "cuda":
             everybody = None if group is None else dist.get_process_group_ranks(group)
             host = dist.new_group(everybody, timeout=_HOST_LIMIT, backend="gloo")
-            assert isinstance(host, dist.ProcessGroup), "this worker is one of them"
+            assert isinstance(host, dist.ProcessGroup), "this rank is in the group"
             self._host = host
         self._rank = dist.get_rank(group)
         self._size = dist.get_world_size(group)
@@ -71,26 +73,26 @@ class StaticWorld:
     def from_environment(
         cls, device: torch.device | str = "cpu", *, timeout_seconds: float = 300.0
     ) -> StaticWorld:
-        """The world that RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT describe.
+        """Create a world from RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT.
 
         Args:
-            device: CUDA devices use NCCL, all others Gloo.
-            timeout_seconds: a collective that lasts longer has failed. Gloo notices a worker that dies at
-                once on one machine, where this limit is for one that hangs; NCCL may not.
+            device: CUDA devices use NCCL. Others use Gloo.
+            timeout_seconds: Timeout of a collective. Gloo detects a dead local worker immediately,
+                but NCCL may need this timeout.
 
         Raises:
-            UsageError: a variable is missing, or the workers did not meet.
+            UsageError: A variable is missing or the rendezvous failed.
         """
         if dist.is_initialized():
             return cls(device=device)
         missing = [name for name in _VARIABLES if name not in os.environ]
         if missing:
             raise UsageError(
-                f"{', '.join(missing)} not set; a fleet of fixed size needs all of "
-                f"{', '.join(_VARIABLES)}; start it with torchrun, or unset RANK to train alone"
+                f"Missing environment variables: {', '.join(missing)}. Start the script with "
+                "torchrun, or unset RANK to train on one worker."
             )
         on = torch.device(device)
-        # With it a lost worker is an error where it is waited for; else NCCL's watchdog ends the process.
+        # Report a lost worker from wait(). Otherwise NCCL's watchdog kills the process.
         os.environ.setdefault("TORCH_NCCL_BLOCKING_WAIT", "1")
         try:
             dist.init_process_group(
@@ -98,9 +100,9 @@ class StaticWorld:
             )
         except (RuntimeError, ValueError) as error:
             raise UsageError(
-                f"RANK = {os.environ['RANK']}, WORLD_SIZE = {os.environ['WORLD_SIZE']}: the workers did "
-                f"not meet at {os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']} ({error}); start "
-                "all of them, with the same address and a free port"
+                f"Rank {os.environ['RANK']} of {os.environ['WORLD_SIZE']} failed to rendezvous "
+                f"at {os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']} ({error}). Start "
+                "all workers with the same address and a free port."
             ) from error
         world = cls(device=on)
         world._owns_group = True
@@ -108,21 +110,15 @@ class StaticWorld:
 
     @property
     def flag_slots(self) -> int:
-        """One: how many workers want to stop."""
+        """One slot, which counts the workers that want to stop."""
         return 1
 
     def attach(self, holder: StateHolder) -> None:
-        """Introduce the fleet; called once, before the first ``start_step``."""
         self._holder = holder
 
     def start_step(self, *, shrink_only: bool = False) -> Membership:
-        """The membership, always the same; the first call gives all workers one state.
-
-        Raises:
-            ShoalError: a worker was lost.
-        """
         if self._left or self._closed:
-            raise ShoalError("this worker has left the fleet; no step can start")
+            raise ShoalError("Cannot start a step: this worker has left the fleet.")
         if self._membership is None:
             token = self._synchronize_state()
             names = tuple(f"rank{rank}" for rank in range(self._size))
@@ -130,16 +126,10 @@ class StaticWorld:
         return self._membership
 
     def all_reduce(self, tensor: Tensor) -> Work:
-        """Sum ``tensor`` over the workers, in place, in the background."""
         group = self._group if tensor.device.type == self._device.type else self._host
         return _start_work(lambda: dist.all_reduce(tensor, group=group, async_op=True))
 
     def meet(self, note: Note, *, shrink_only: bool = False) -> Meeting:
-        """Everybody's note, by one all-gather.
-
-        Raises:
-            ShoalError: a worker was lost.
-        """
         membership = self.start_step(shrink_only=shrink_only)
         message = json.dumps({"note": dict(note), "leaving": self._leave}).encode()
         try:
@@ -148,80 +138,66 @@ class StaticWorld:
             raise _worker_lost_error(error) from error
         self._stop_flag = float(any(one["leaving"] for one in gathered))
         notes = {name: one["note"] for name, one in zip(membership.names, gathered, strict=True)}
-        # If one stops, all of them do.
         leaving = frozenset(membership.names if self._stop_flag else ())
         return Meeting(membership, notes, leaving)
 
     def adjourn(self) -> None:
-        """End the meeting."""
         self.settle(torch.tensor([self._stop_flag]))
 
     def is_awaited(self) -> bool:
-        """Nobody is told; the others could not go on without this worker."""
+        """Always False, because the others cannot continue without this worker anyway."""
         return False
 
     def send(self, tensor: Tensor, rank: int) -> Work:
-        """Send ``tensor`` to another rank."""
         return send_from_host(
             lambda held: _start_work(lambda: dist.isend(held, group=self._host, group_dst=rank)),
             tensor,
         )
 
     def receive(self, tensor: Tensor, rank: int) -> Work:
-        """Fill ``tensor`` with what another rank sends."""
         return receive_on_host(
             lambda held: _start_work(lambda: dist.irecv(held, group=self._host, group_src=rank)),
             tensor,
         )
 
     def write_flags(self, slots: Tensor) -> None:
-        """Write whether this worker wants to stop."""
         slots[0] = float(self._leave)
 
     def settle(self, flags: Tensor | None) -> None:
-        """End the exchange. Nobody can leave alone: if one wants to, all stop together.
-
-        Raises:
-            ShoalError: ``flags`` is None: the exchange failed, and this world cannot go on.
-        """
         if flags is None:
             raise _worker_lost_error(None)
         if float(flags[0]) > 0:
             self._left = True
 
     def request_leave(self) -> None:
-        """Ask all workers to stop after the next exchange."""
         self._leave = True
 
     @property
     def left(self) -> bool:
-        """Whether an exchange in which a worker asked to stop has been settled."""
         return self._left
 
     @property
     def survivors(self) -> int:
-        """Nobody goes on when one leaves."""
         return 0
 
     def take_changes(self) -> list[Change]:
-        """Never any."""
         return []
 
     def report(self, progress: Mapping[str, float | int | str]) -> None:
-        """There is no supervisor."""
+        pass
 
     def event(self, row: Mapping[str, object]) -> None:
-        """There is no supervisor."""
+        pass
 
     def close(self) -> None:
-        """End the process group, if this world began it. Harmless when called twice."""
+        """Destroy the process group if this world created it. Idempotent."""
         if not self._closed:
             self._closed = True
             if self._owns_group and dist.is_initialized():
                 dist.destroy_process_group()
 
     def _synchronize_state(self) -> str:
-        """Give every worker the state that counts, and a word that all share."""
+        """Give all ranks the elected state and return the membership token."""
         holder = self._holder
         assert holder is not None, "attach() comes before start_step()"
         try:
@@ -242,7 +218,6 @@ class StaticWorld:
         return gathered[0][3]
 
     def _gather(self, mine: bytes) -> list[bytes]:
-        """The bytes of all ranks, in rank order."""
         length = torch.tensor([len(mine)], device=self._device)
         lengths = [torch.zeros_like(length) for _ in range(self._size)]
         dist.all_gather(lengths, length, group=self._group)
@@ -257,7 +232,7 @@ class StaticWorld:
         ]
 
     def _broadcast_state(self, holder: StateHolder, source: int, *, lagging: bool) -> None:
-        """Broadcast the state of ``source``, piece by piece; those that have it look away."""
+        """Broadcast the state of ``source``. Ranks that already have it discard the data."""
         root = dist.get_global_rank(self._group, source) if self._group is not None else source
         length = torch.zeros(1, dtype=torch.int64, device=self._device)
         payload: EncodedState | None = None
@@ -273,7 +248,7 @@ class StaticWorld:
             stream.drain()
 
     def _pieces(self, payload: EncodedState | None, total: int, root: int) -> Iterator[memoryview]:
-        """Broadcasts of at most ``_CHUNK_BYTES`` each; every rank consumes all of them."""
+        """Broadcast in chunks. Every rank must consume all of them."""
         outgoing = _ChunkReader(iter(())) if payload is None else _ChunkReader(payload.chunks())
         buffer = torch.empty(min(total, _CHUNK_BYTES), dtype=torch.uint8)
         view = memoryview(buffer.numpy())  # pyright: ignore - an array is a buffer
@@ -291,7 +266,6 @@ class StaticWorld:
 
 
 def _start_work(start: Callable[[], dist.Work | None]) -> Work:
-    """What torch has begun, to be waited for."""
     try:
         work = start()
     except RuntimeError as error:
@@ -307,7 +281,6 @@ class _StaticWork:
         self._work = work
 
     def wait(self) -> None:
-        """Block until the tensor holds the sum; a lost worker is a ShoalError."""
         try:
             self._work.wait()
         except RuntimeError as error:
@@ -315,14 +288,13 @@ class _StaticWork:
 
 
 class _ChunkReader:
-    """Bytes that come in pieces of one size and are wanted in pieces of another."""
+    """Reads an iterator of chunks as a byte stream."""
 
     def __init__(self, pieces: Iterator[bytes | memoryview]):
         self._pieces = pieces
         self._rest = memoryview(b"")
 
     def read_into(self, view: memoryview) -> int:
-        """Fill a beginning of ``view``; 0 at the end."""
         while not self._rest:
             piece = next(self._pieces, None)
             if piece is None:
@@ -334,13 +306,13 @@ class _ChunkReader:
         return size
 
     def drain(self) -> None:
-        """Take part in the remaining pieces."""
         for _ in self._pieces:
             pass
 
 
 def _worker_lost_error(error: BaseException | None) -> ShoalError:
     return ShoalError(
-        f"a worker was lost{f' ({error})' if error else ''}; a fleet of fixed size cannot go on without "
-        "it; start all workers again with --resume (or resume=True) to continue from the last checkpoint"
+        f"A worker was lost{f' ({error})' if error else ''}, and a fixed-size fleet "
+        "cannot continue without it. Restart all workers with --resume (or resume=True)"
+        " to continue from the last checkpoint."
     )

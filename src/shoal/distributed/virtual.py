@@ -1,9 +1,8 @@
-"""k virtual workers inside one process, by exact accumulation.
+"""Virtual workers in one process, emulated by gradient accumulation.
 
-The process plays every rank: it draws all shares of a step, one after the other, and its gradients add up
-to what an all-reduce over k workers would give. Joins, leaves and kills follow a script, at the same
-boundaries and with the same consequences as in a real fleet: a killed worker takes its step with it,
-whose samples are drawn again by those that are left.
+The process runs every rank in turn, so its gradients add up to the all-reduced gradient. Scripted
+joins, leaves and kills behave as in a real fleet: a kill aborts the step, and the survivors draw
+its samples again.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ KINDS = ("join", "leave", "kill")
 
 @dataclass(frozen=True, kw_only=True)
 class VirtualEvent:
-    """``workers`` workers ``kind`` (join, leave or kill) once the fleet has come that far.
+    """A scripted membership change. Set exactly one of ``at_step`` and ``at_samples``.
 
     Args:
-        kind: ``join`` and ``leave`` take effect before the first step at or past the mark; ``kill``
-            interrupts that step, which is not committed.
-        workers: how many, >= 1.
-        at_step: the mark in committed steps, >= 0; or
-        at_samples: the mark in committed samples, >= 0. Exactly one of the two.
+        kind: ``join`` and ``leave`` apply before the first step at or past the trigger. ``kill``
+            aborts that step.
+        workers: Number of workers affected, at least 1.
+        at_step: Trigger in committed steps, at least 0.
+        at_samples: Trigger in committed samples, at least 0.
     """
 
     kind: str
@@ -42,50 +41,50 @@ class VirtualEvent:
 
     def __post_init__(self) -> None:
         if self.kind not in KINDS:
-            raise UsageError(f"event kind = {self.kind!r}; known are {', '.join(KINDS)}")
+            raise UsageError(f"Unknown event kind {self.kind!r}. Choose from {', '.join(KINDS)}.")
         if self.workers < 1:
-            raise UsageError(f"event workers = {self.workers}; at least one worker comes or goes")
+            raise UsageError(f"An event needs at least one worker, got workers={self.workers}.")
         marks = [m for m in (self.at_step, self.at_samples) if m is not None]
         if len(marks) != 1 or marks[0] < 0:
             raise UsageError(
-                f"event at_step = {self.at_step}, at_samples = {self.at_samples}; exactly one of them, "
-                "and not negative, says when it happens"
+                "Set exactly one of at_step and at_samples to a non-negative value, got "
+                f"at_step={self.at_step} and at_samples={self.at_samples}."
             )
 
     def due(self, step: int, samples: int) -> bool:
-        """Whether the mark is reached."""
+        """Return whether the trigger has been reached."""
         if self.at_step is not None:
             return step >= self.at_step
         return samples >= (self.at_samples or 0)
 
 
 class VirtualStateHolder(StateHolder, Protocol):
-    """What the virtual world asks of the fleet beyond any world."""
+    """A state holder that also reports training progress."""
 
     def mark(self) -> tuple[int, int]:
-        """(committed steps, committed samples)."""
+        """Return the numbers of committed steps and samples."""
         ...
 
 
 class _KilledWork:
     def wait(self) -> None:
-        raise ExchangeFailed("a virtual worker was killed in this exchange")
+        raise ExchangeFailed("A virtual worker was killed during this exchange.")
 
 
 class VirtualWorld:
-    """``workers`` virtual workers and a script of events.
+    """A ``World`` of virtual workers with scripted membership changes.
 
     Args:
-        workers: workers at the start, >= 1.
-        events: in any order; they happen in the order of their marks, ties as given.
+        workers: Initial number of workers.
+        events: Applied in trigger order, with ties in the order given.
 
     Raises:
-        UsageError: no worker at the start.
+        UsageError: ``workers`` is less than 1.
     """
 
     def __init__(self, workers: int, events: Sequence[VirtualEvent] = ()) -> None:
         if workers < 1:
-            raise UsageError(f"workers = {workers}; a virtual world starts with at least one")
+            raise UsageError(f"A virtual world needs at least one worker, got workers={workers}.")
         self._names = [f"v{i}" for i in range(workers)]
         self._next_id = workers
         self._events = list(events)
@@ -98,25 +97,20 @@ class VirtualWorld:
 
     @classmethod
     def from_script(cls, path: str | Path, workers: int = 1) -> VirtualWorld:
-        """The script of a ``shoal run --script``, tried in one process first.
+        """Create a world from the TOML file of ``shoal run --script``.
 
-        A named worker's leave or kill counts as the newest one's: who computes a sample changes sums by
-        rounding only. A killed coordinator changes no weights and is passed over.
-
-        Args:
-            path: the TOML file.
-            workers: workers at the start, >= 1.
+        Leaves and kills always remove the newest worker, because the choice affects only rounding.
+        Coordinator kills do not change the weights and are ignored.
 
         Raises:
-            UsageError: the file is wrong, an event is a ``hang`` (virtual workers share one process), or
-                no worker at the start.
+            UsageError: The file is invalid or contains a ``hang``, or ``workers`` is less than 1.
         """
         events = []
         for number, event in enumerate(event_script.load(path), start=1):
             if event.action == "hang":
                 raise UsageError(
-                    f"{path}: event {number} is a hang, which virtual workers cannot do; a hung worker "
-                    "is killed in the end: write kill"
+                    f"{path}: event {number} is a hang, but virtual workers share one process. To "
+                    "get the same result, write kill instead."
                 )
             if event.action != "kill_coordinator":
                 marks = {"at_step": event.at_step, "at_samples": event.at_samples}
@@ -125,29 +119,21 @@ class VirtualWorld:
 
     @property
     def flag_slots(self) -> int:
-        """No flags: the script knows."""
         return 0
 
     @property
     def left(self) -> bool:
-        """Whether a requested leave has taken effect."""
         return self._left
 
     @property
     def survivors(self) -> int:
-        """The process plays all workers, so nobody goes on without it."""
         return 0
 
     def attach(self, holder: StateHolder) -> None:
-        """Introduce the fleet."""
         self._holder = holder  # type: ignore[assignment]
 
     def start_step(self, *, shrink_only: bool = False) -> Membership:
-        """The membership by the script.
-
-        Raises:
-            ResumableStop: the script has removed the last worker.
-        """
+        """Apply the events that are due. Raise ``ResumableStop`` if no worker remains."""
         assert self._holder is not None, "attach() comes first"
         if not self._started:
             self._started = True
@@ -160,7 +146,7 @@ class VirtualWorld:
             self._events.remove(event)
             self._apply(event)
         if not self._names:
-            raise ResumableStop("the script has removed the last virtual worker")
+            raise ResumableStop("The script removed the last virtual worker.")
         return Membership(
             names=tuple(self._names),
             ranks=tuple(range(len(self._names))),
@@ -168,36 +154,33 @@ class VirtualWorld:
         )
 
     def all_reduce(self, tensor: Tensor) -> CompletedWork | _KilledWork:
-        """All shares are in the tensor already."""
+        """Leave ``tensor`` as it is, because it has already accumulated every rank."""
         return _KilledWork() if self._dying else DONE
 
     def write_flags(self, slots: Tensor) -> None:
-        """Nothing to write."""
+        pass
 
     def settle(self, flags: Tensor | None) -> None:
-        """End the exchange; those killed in it are gone now."""
         if self._dying:
             dead, self._dying = self._dying, ()
             self._change("kill", dead, [n for n in self._names if n not in dead])
         self._left = self._leaving
 
     def request_leave(self) -> None:
-        """Leave after the present exchange."""
         self._leaving = True
 
     def take_changes(self) -> list[Change]:
-        """Changes since the last call."""
         changes, self._changes = self._changes, []
         return changes
 
     def report(self, progress: Mapping[str, float | int | str]) -> None:
-        """No supervisor to tell."""
+        pass
 
     def event(self, row: Mapping[str, object]) -> None:
-        """No supervisor to tell."""
+        pass
 
     def close(self) -> None:
-        """Nothing to free."""
+        pass
 
     def _next(self, step: int, samples: int) -> VirtualEvent | None:
         due = [event for event in self._events if event.due(step, samples)]

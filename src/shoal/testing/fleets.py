@@ -1,13 +1,13 @@
-"""Sync rules in whole fleets of real processes, in which one worker joins in mid-period and another one leaves.
+"""Check sync rules on real processes, with a mid-period join and a leave.
 
-    from shoal.testing.fleets import check_in_fleets
+Usage::
 
     def test_my_rule(tmp_path: Path) -> None:
         check_in_fleets({"mine": MyRule(sync_every=4)}, tmp_path)
 
-One launch of three processes trains a small classifier under all rules given, one after the other, by the loop
-that a user writes. The worker that leaves never uses one branch of the model. Afterwards every sample was
-trained once an epoch, and those that stayed have made equal counts and deliver the same finite model.
+Three processes train a small classifier under each rule in turn. The leaving worker never uses one
+branch of the model. Every sample must be trained once per epoch, and the remaining workers must end
+with equal step counts and the same finite model.
 """
 
 from __future__ import annotations
@@ -46,13 +46,12 @@ class Branched(nn.Module):
         self.head, self.branch = nn.Linear(8, 3), nn.Linear(8, 3)
 
     def forward(self, x: Tensor, uses_branch: bool) -> Tensor:
-        """Logits."""
         hidden = self.body(x)
         return self.head(hidden) + (self.branch(hidden) if uses_branch else 0.0)
 
 
 def samples() -> tuple[Tensor, Tensor, Tensor]:
-    """Inputs, labels, and which sample it is."""
+    """Return inputs, labels and sample indices."""
     generator = torch.Generator().manual_seed(3)
     x = torch.randn(SAMPLES, 6, generator=generator)
     return x, (x @ torch.randn(6, 3, generator=generator)).argmax(1), torch.arange(SAMPLES)
@@ -61,9 +60,9 @@ def samples() -> tuple[Tensor, Tensor, Tensor]:
 def train_in_turn(
     directory: str, slot: int, rules: Sequence[SyncRule[Any]], result: str, device: str = "cpu"
 ) -> None:
-    """The body of a worker's process: one fleet after the other; what came of them goes to a file."""
+    """Train under each rule as one worker, and save the outcomes to ``result``."""
     torch.set_num_threads(1)
-    os.environ["RANK"] = str(slot)  # for the names of files: no supervisor tells workers apart
+    os.environ["RANK"] = str(slot)  # Keeps file names distinct without a supervisor.
     torch.save(
         [_train(f"{directory}/board{n}", slot, rule, device) for n, rule in enumerate(rules)],
         result,
@@ -103,7 +102,7 @@ def _train(board: str, slot: int, rule: SyncRule[Any], device: str) -> dict[str,
                     entering.touch()
                 if slot == JOINER:
                     entered.touch()
-    except SystemExit:  # it has left
+    except SystemExit:
         left.touch()
     stayed = slot != LEAVER
     delivered = fleet._scoring.delivered(None) if stayed else model
@@ -117,7 +116,7 @@ def _train(board: str, slot: int, rule: SyncRule[Any], device: str) -> dict[str,
 
 
 def _hold(entered: Path, left: Path) -> None:
-    """Late in the run, give those that are to come and go the time for it."""
+    """Slow down late steps until the join and the leave have happened."""
     over = time.monotonic() + HOLD_SECONDS
     while time.monotonic() < over and not (entered.exists() and left.exists()):
         time.sleep(0.005)
@@ -127,7 +126,7 @@ def _await(path: Path) -> None:
     limit = time.monotonic() + PATIENCE_SECONDS
     while not path.exists():
         if time.monotonic() > limit:
-            raise TimeoutError(f"{path.name} did not come")
+            raise TimeoutError(f"Timed out waiting for {path.name}.")
         time.sleep(0.005)
 
 
@@ -137,20 +136,20 @@ def check_in_fleets(
     *,
     worker: Callable[[str, int, Sequence[SyncRule[Any]], str], None] = train_in_turn,
 ) -> None:
-    """Hold rules to what a fleet promises while its workers come and go.
+    """Check each rule through a join and a leave.
 
     Args:
-        rules: by label, ready to use, with periods of a few steps.
-        directory: for logs and results; empty.
-        worker: the body of a worker's process, which calls :func:`train_in_turn`.
+        rules: Rules by label, with periods of a few steps.
+        directory: An empty directory for logs and results.
+        worker: The worker's entry point, which must call :func:`train_in_turn`.
 
     Raises:
-        AssertionError: the first rule and promise that do not hold.
-        ChildFailed: a process failed; its log is in the text.
+        AssertionError: A check failed.
+        ChildFailed: A process failed.
     """
     files = [directory / f"fleets{slot}.pt" for slot in range(WORKERS)]
     with Herd(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"}) as herd:
-        # Each fleet has a lighthouse of its own, so that one cannot run into the next.
+        # Separate lighthouses keep consecutive fleets from mixing.
         ports = [_free_port() for _ in rules]
         addresses = herd.start(coordinate, ports, name="coordinator").message(60)
         assert isinstance(addresses, list)
@@ -178,18 +177,18 @@ def _check(label: str, found: Sequence[Mapping[str, Any]]) -> None:
     counts = Counter(number for worker in found for number in worker["drawn"])
     wrong = {n: counts[n] for n in range(SAMPLES) if counts[n] != EPOCHS}
     if wrong:
-        raise AssertionError(f"{label}: trained in {EPOCHS} epochs, by sample: {wrong}")
+        raise AssertionError(f"{label}: expected {EPOCHS} uses of each sample, got {wrong}")
     if not all(worker["drawn"] for worker in found):
         raise AssertionError(f"{label}: a worker came too late or left too early to train")
     first, last = found[0], found[JOINER]
     if first["step"] != last["step"]:
         raise AssertionError(
-            f"{label}: {first['step']} and {last['step']} steps on those that stayed"
+            f"{label}: the remaining workers took {first['step']} and {last['step']} steps"
         )
     if not bool(torch.isfinite(first["weights"]).all()):
-        raise AssertionError(f"{label}: the delivered model is not finite")
+        raise AssertionError(f"{label}: the output model is not finite")
     if not torch.equal(first["weights"], last["weights"]):
-        raise AssertionError(f"{label}: those that stayed deliver different models")
+        raise AssertionError(f"{label}: the remaining workers have different output models")
 
 
 def _free_port() -> int:

@@ -1,10 +1,12 @@
-"""A link without a supervisor: workers that share one small file.
+"""A fake supervisor for tests, backed by a memory-mapped file.
+
+Usage::
 
     board = Board.create(tmp_path / "board", workers=4, coordinator="http://127.0.0.1:29510")
-    link = BoardLink(tmp_path / "board", slot=0, name="w0")     # in any process or thread
+    link = BoardLink(tmp_path / "board", slot=0, name="w0")  # in any process or thread
 
-The test holds the board: it opens the start barrier, asks workers to leave, tells the link that a
-worker has died, and moves the coordinator. Every number has one writer, so no lock is needed.
+The test uses the board to open the start barrier, request leaves, report deaths and move the
+coordinator. Each value has a single writer, so no lock is needed.
 """
 
 from __future__ import annotations
@@ -21,16 +23,12 @@ from shoal.errors import ResumableStop
 _ADDRESS_BYTES = 256
 _OPEN_AT = _ADDRESS_BYTES
 _SLOTS_AT = _OPEN_AT + 8
-# Each slot: knocks, commits, dead, leave, arrived (int64 each).
-_KNOCKS, _COMMITS, _DEAD, _LEAVE, _ARRIVED, _FIELDS = 0, 1, 2, 3, 4, 5
+# The int64 fields of each worker's slot.
+_JOIN_REQUESTS, _COMMITS, _DEAD, _LEAVE, _ARRIVED, _FIELDS = 0, 1, 2, 3, 4, 5
 
 
 class Board:
-    """The shared file: the coordinator's address, the barrier, and some numbers per worker.
-
-    Args:
-        path: the file, as made by :meth:`create`.
-    """
+    """The test's side of the fake supervisor. Opens a file made by :meth:`create`."""
 
     def __init__(self, path: Path | str):
         self.path = Path(path)
@@ -69,19 +67,17 @@ class Board:
 
     @property
     def arrived(self) -> int:
-        """How many workers wait, or waited, at the start barrier."""
+        """Number of workers that have reached the start barrier."""
         return sum(self.get(slot, _ARRIVED) for slot in range(self.workers))
 
     def get(self, slot: int, field: int) -> int:
-        """One number of a slot."""
         return struct.unpack_from("<q", self._map, self._at(slot, field))[0]
 
     def put(self, slot: int, field: int, value: int) -> None:
-        """Set one number of a slot."""
         struct.pack_into("<q", self._map, self._at(slot, field), value)
 
     def ask_to_leave(self, slot: int) -> None:
-        """What a supervisor does when it drains a worker."""
+        """Request a graceful leave."""
         self.put(slot, _LEAVE, 1)
 
     def leave_asked(self, slot: int) -> bool:
@@ -89,29 +85,25 @@ class Board:
         return self.get(slot, _LEAVE) != 0
 
     def mark_dead(self, slot: int) -> None:
-        """What a supervisor does when a worker's process has ended."""
+        """Record that a worker's process has exited."""
         self.put(slot, _DEAD, 1)
 
     def commits(self, slot: int) -> int:
-        """The commits a worker reported last, 0 if none."""
+        """Return a worker's last reported commit count, or 0."""
         return self.get(slot, _COMMITS)
 
     def _at(self, slot: int, field: int) -> int:
         if not 0 <= slot < self.workers:
-            raise IndexError(f"slot = {slot}; the board has {self.workers}")
+            raise IndexError(f"Slot {slot} is out of range for {self.workers} workers.")
         return _SLOTS_AT + 8 * (_FIELDS * slot + field)
 
 
 class BoardLink:
-    """A worker's view of a board; implements the elastic world's ``Link``.
+    """A worker's client of the fake supervisor.
 
     Args:
-        path: the board's file.
-        slot: this worker's slot; no other worker's, not even an earlier one's.
-        name: this worker's name.
-        token: the run's secret.
-        advertise: address under which this worker is reached.
-        patience_seconds: how long ``ready`` waits.
+        slot: Must be unique, even among workers that have exited.
+        patience_seconds: Timeout of :meth:`ready`.
     """
 
     def __init__(
@@ -134,27 +126,26 @@ class BoardLink:
 
     @property
     def coordinator(self) -> str:
-        """Address of the lighthouse."""
         return self._board.coordinator
 
     def ready(self) -> None:
-        """Wait until the test opens the board."""
+        """Wait at the start barrier."""
         deadline = monotonic() + self._patience
         self._board.put(self._slot, _ARRIVED, 1)
         while not self._board.ready:
             if monotonic() > deadline:
-                raise ResumableStop(f"the board was not opened for {self._patience:g} s")
+                raise ResumableStop(f"The start barrier did not open within {self._patience:g} s.")
             sleep(0.002)
 
     def announce(self) -> None:
-        """Knock."""
+        """Send a join request."""
         board = self._board
-        board.put(self._slot, _KNOCKS, board.get(self._slot, _KNOCKS) + 1)
+        board.put(self._slot, _JOIN_REQUESTS, board.get(self._slot, _JOIN_REQUESTS) + 1)
 
     def joins(self) -> int:
-        """Knocks of all other workers."""
+        """Count the other workers' join requests."""
         others = (slot for slot in range(self._board.workers) if slot != self._slot)
-        return sum(self._board.get(slot, _KNOCKS) for slot in others)
+        return sum(self._board.get(slot, _JOIN_REQUESTS) for slot in others)
 
     def trained(self) -> bool:
         """Whether another worker has reported commits and is not marked dead."""
@@ -169,14 +160,12 @@ class BoardLink:
         return self._board.leave_asked(self._slot)
 
     def report(self, progress: Mapping[str, float | int | str]) -> None:
-        """Keep the commits."""
         self._board.put(self._slot, _COMMITS, int(progress.get("commits", 0)))
 
     def event(self, row: Mapping[str, object]) -> None:
-        """Append the event to this worker's own file beside the board."""
+        """Append the event to ``PATH.events.SLOT.jsonl``."""
         with self._events.open("a") as file:
             file.write(json.dumps(row) + "\n")
 
     def close(self) -> None:
-        """A worker that ended in order is not alive."""
         self._board.mark_dead(self._slot)

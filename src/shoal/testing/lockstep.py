@@ -1,8 +1,7 @@
-"""Workers in threads, each with its own row only: what a rule may see in a real process.
+"""Run a sync rule in threads that each see only their own row, as real workers do.
 
-Their collectives meet at a barrier and are computed by one :class:`~shoal.sync.stacked.Stacked` exchange, so
-that a rule that gives other numbers here than on stacked rows has looked at rows that are not its own. Visits
-to the server are made in the order of ranks.
+One ``Stacked`` exchange computes the collectives. A rule whose result here differs from its stacked
+result has read another worker's row. Parameter server requests run in rank order.
 """
 
 from __future__ import annotations
@@ -19,12 +18,10 @@ from shoal.sync.stacked import Stacked
 T = TypeVar("T")
 
 PATIENCE_SECONDS = 20.0
-"""After so long a worker that waits for another one gives up: some of them ask for different things."""
+"""Timeout that catches workers calling different collectives."""
 
 
-class _Meeting:
-    """Where the workers' calls come together."""
-
+class _SharedState:
     def __init__(self, workers: int) -> None:
         self.stacked = Stacked(workers)
         self.given: list[Any] = [None] * workers
@@ -35,17 +32,12 @@ class _Meeting:
 
 
 class OneRow:
-    """The exchange of one worker among several threads.
-
-    Args:
-        meeting: shared by all.
-        rank: of this worker.
-    """
+    """The :class:`shoal.sync.Exchange` of one worker thread."""
 
     is_together = True
 
-    def __init__(self, meeting: _Meeting, rank: int) -> None:
-        self._meeting, self._rank = meeting, rank
+    def __init__(self, meeting: _SharedState, rank: int) -> None:
+        self._shared, self._rank = meeting, rank
         self._visit: set[str] = set()
         self.ranks = (rank,)
         self.workers = meeting.stacked.workers
@@ -53,54 +45,46 @@ class OneRow:
         self.group_of = meeting.stacked.group_of
 
     def mean(self, x: Tensor, *, weights: Tensor | None = None) -> Tensor:
-        """See :class:`~shoal.sync.base.Exchange`."""
 
         def of_all(given: list[tuple[Tensor, Tensor | None]]) -> Tensor:
             shares = [share for _, share in given if share is not None]
             together = torch.cat([row for row, _ in given])
-            return self._meeting.stacked.mean(
+            return self._shared.stacked.mean(
                 together, weights=torch.cat(shares) if shares else None
             )
 
-        return self._together((x, weights), of_all)
+        return self._collective((x, weights), of_all)
 
     def largest(self, x: Tensor) -> Tensor:
-        """See :class:`~shoal.sync.base.Exchange`."""
-        return self._together(x, lambda given: self._meeting.stacked.largest(torch.cat(given)))
+        return self._collective(x, lambda given: self._shared.stacked.largest(torch.cat(given)))
 
     def scores(self, own: Sequence[float]) -> list[float]:
-        """See :class:`~shoal.sync.base.Exchange`."""
         (score,) = own
-        return self._together(score, self._meeting.stacked.scores)
+        return self._collective(score, self._shared.stacked.scores)
 
     def from_workers(self, x: Tensor, sources: Sequence[int]) -> Tensor:
-        """See :class:`~shoal.sync.base.Exchange`."""
-        rows = self._together(
-            x, lambda given: self._meeting.stacked.from_workers(torch.cat(given), sources)
+        rows = self._collective(
+            x, lambda given: self._shared.stacked.from_workers(torch.cat(given), sources)
         )
         return rows[self._rank : self._rank + 1]
 
     def send(self, x: Tensor, targets: Sequence[int]) -> Tensor:
-        """See :class:`~shoal.sync.base.Exchange`."""
-        rows = self._together(
-            x, lambda given: self._meeting.stacked.send(torch.cat(given), targets)
+        rows = self._collective(
+            x, lambda given: self._shared.stacked.send(torch.cat(given), targets)
         )
         return rows[self._rank : self._rank + 1]
 
     def place(self, value: Tensor) -> None:
-        """See :class:`~shoal.sync.base.Exchange`."""
-        self._together(value, lambda given: self._meeting.stacked.place(given[0]))
+        self._collective(value, lambda given: self._shared.stacked.place(given[0]))
 
     def fetch(self, row: int) -> Tensor:
-        """See :class:`~shoal.sync.base.Exchange`; waits for its turn among the ranks."""
-        return self._in_turn("fetch", lambda: self._meeting.stacked.fetch(self._rank))
+        return self._in_turn("fetch", lambda: self._shared.stacked.fetch(self._rank))
 
     def push(self, row: int, change: Tensor) -> None:
-        """See :class:`~shoal.sync.base.Exchange`; waits for its turn among the ranks."""
-        self._in_turn("push", lambda: self._meeting.stacked.push(self._rank, change))
+        self._in_turn("push", lambda: self._shared.stacked.push(self._rank, change))
 
-    def _together(self, given: object, compute: Callable[[Any], T]) -> T:
-        meeting = self._meeting
+    def _collective(self, given: object, compute: Callable[[Any], T]) -> T:
+        meeting = self._shared
         meeting.given[self._rank] = given
         if meeting.barrier.wait(PATIENCE_SECONDS) == 0:
             meeting.answer = compute(list(meeting.given))
@@ -110,8 +94,8 @@ class OneRow:
         return _own_copy(answer)
 
     def _in_turn(self, what: str, act: Callable[[], T]) -> T:
-        """A visit is one fetch and one push, in either order; then it is the next rank's turn."""
-        meeting = self._meeting
+        """Let each rank in turn do one fetch and one push, in either order."""
+        meeting = self._shared
         with meeting.changed:
             if not meeting.changed.wait_for(lambda: meeting.turn == self._rank, PATIENCE_SECONDS):
                 raise threading.BrokenBarrierError
@@ -125,24 +109,12 @@ class OneRow:
 
 
 def _own_copy(answer: T) -> T:
-    """An answer that no other worker can write into."""
     return cast(T, answer.clone()) if isinstance(answer, Tensor) else answer
 
 
 def in_lockstep(workers: int, work: Callable[[OneRow], T]) -> list[T]:
-    """Run ``work`` for each worker, each in a thread with an exchange of its own.
-
-    Args:
-        workers: how many, >= 1.
-        work: what a worker does with its exchange.
-
-    Returns:
-        What each returned, by rank.
-
-    Raises:
-        Exception: what the first of them raised; the others are let go.
-    """
-    meeting = _Meeting(workers)
+    """Run ``work`` in one thread per worker. Return results by rank, or raise a worker's error."""
+    meeting = _SharedState(workers)
     results: list[Any] = [None] * workers
     failures: list[Exception] = []
 

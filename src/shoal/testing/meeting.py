@@ -1,4 +1,4 @@
-"""Where threads that play workers meet: memberships, healing, reductions, and whose turn it is."""
+"""The shared state behind :mod:`shoal.testing.threads`."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from shoal.distributed.base import Change, Position, StateHolder
 
 @dataclass(frozen=True, kw_only=True)
 class ThreadScript:
-    """What happens to a fleet of threads. Exchanges are counted from 0, evaluation rounds among them.
+    """Scripted events. Exchanges are numbered from 0 and include evaluation rounds.
 
     Args:
-        failures: exchange -> the workers that see it fail, though the others see it succeed.
-        leaves: worker -> the exchange in which it announces that it leaves.
-        kills: worker -> the exchange in which it dies without a word.
-        joins: worker -> the first exchange it may take part in; others are there from the start.
+        failures: Maps an exchange to the workers that see it fail while the others succeed.
+        leaves: Maps a worker to the exchange in which it announces its leave.
+        kills: Maps a worker to the exchange in which it dies.
+        joins: Maps a late joiner to the first exchange that it may enter.
     """
 
     failures: Mapping[int, Collection[int]] = field(default_factory=dict[int, Collection[int]])
@@ -36,7 +36,7 @@ class Mismatch(AssertionError):
 
 
 class Over(BaseException):
-    """Raised in a worker that the script kills, or that comes when all others have ended."""
+    """Raised in a worker that is killed or that joins after all others have finished."""
 
 
 class Aborted(BaseException):
@@ -44,7 +44,7 @@ class Aborted(BaseException):
 
 
 class Meeting:
-    """Where the threads meet: memberships, reductions, and whose turn it is."""
+    """Schedules worker threads and implements their rendezvous, healing and reductions."""
 
     def __init__(self, workers: int, script: ThreadScript, timeout_seconds: float) -> None:
         self.script = script
@@ -66,10 +66,8 @@ class Meeting:
         self._sums: dict[int, dict[int, Tensor]] = {}
         self._torn: set[int] = set()
 
-    # -- turns ------------------------------------------------------------------------------------
-
     def take_turn(self, number: int) -> None:
-        """Wait until all threads run, so that their order does not depend on how fast they start."""
+        """Wait for all threads to start, so that startup speed cannot affect their order."""
         self._begun += 1
         self.turn.notify_all()
         self.wait(lambda: self._begun == self._workers, f"worker {number} waits for all to start")
@@ -80,12 +78,12 @@ class Meeting:
         while not ready():
             self._check()
             if not self.turn.wait(timeout=max(0.0, self.deadline - time.monotonic())):
-                self.abort(TimeoutError(f"{what}; nobody answers"))
+                self.abort(TimeoutError(f"Timed out: {what}."))
         self._check()
         torch.set_rng_state(state)
 
     def abort(self, error: BaseException) -> None:
-        """Stop all workers; the first error counts."""
+        """Stop all workers, keeping the first error."""
         if self.error is None and not isinstance(error, Aborted):
             self.error = error
         self.turn.notify_all()
@@ -94,10 +92,8 @@ class Meeting:
         if self.error is not None:
             raise Aborted
 
-    # -- memberships ------------------------------------------------------------------------------
-
     def arrive(self, number: int, shrink_only: bool, holder: StateHolder) -> list[Change]:
-        """Wait for the members of the coming exchange and heal whoever lags."""
+        """Wait for the next exchange's members, and heal this worker if it lags."""
         before = self.exchange
         self._waiting[number] = shrink_only
         self._positions[number] = holder.position()
@@ -112,14 +108,14 @@ class Meeting:
         return self._changes
 
     def _met(self, number: int, before: int) -> bool:
-        """Whether ``number`` need not wait any more: it is a member, or there is nobody left to join."""
+        """Return whether the worker is admitted or has no fleet left to join."""
         self._form()
         if number in self.members:
             return self.exchange > before
         return bool(self.members) and all(n in self.gone for n in self.members)
 
     def _form(self) -> bool:
-        """Make the next membership if everybody who must be there is; False otherwise."""
+        """Form the next membership if all required workers have arrived."""
         following = self.exchange + 1
         joins = self.script.joins
         living = [n for n in range(self._workers) if n not in self.gone]
@@ -163,7 +159,7 @@ class Meeting:
         return changes
 
     def _elect(self) -> int:
-        """Who has come furthest; among blank workers who has the newest checkpoint."""
+        """Choose the worker with the most commits or, at startup, the newest checkpoint."""
 
         def worth(number: int) -> tuple[int, int, int]:
             at = self._positions[number]
@@ -172,16 +168,15 @@ class Meeting:
         return max(self.members, key=worth)
 
     def _gave_up(self, number: int) -> bool:
-        """Whether ``number`` hands in nothing any more in this exchange."""
         return number in self.gone or number in self._waiting or number in self._torn
 
     def tear(self, number: int) -> None:
-        """``number`` saw the exchange fail and hands in nothing more of it."""
+        """Mark the current exchange as failed for a worker."""
         self._torn.add(number)
         self.turn.notify_all()
 
     def torn(self, number: int) -> bool:
-        """Whether ``number`` saw the present exchange fail."""
+        """Return whether the current exchange has failed for a worker."""
         return number in self._torn
 
     def _heal(self, number: int, holder: StateHolder) -> None:
@@ -207,14 +202,12 @@ class Meeting:
             holder.restore(_copied(self._snapshot))
 
     def leave(self, number: int, how: str) -> None:
-        """``number`` takes part no more."""
+        """Remove a worker."""
         self.gone.setdefault(number, how)
         self.turn.notify_all()
 
-    # -- reductions -------------------------------------------------------------------------------
-
     def contribute(self, number: int, place: int, tensor: Tensor) -> None:
-        """Hand in the worker's part of the ``place``-th reduction of the exchange."""
+        """Submit a worker's tensor to reduction number ``place``."""
         parts = self._sums.setdefault(place, {})
         for other, part in parts.items():
             if (part.shape, part.dtype) != (tensor.shape, tensor.dtype):
@@ -230,7 +223,7 @@ class Meeting:
         self.turn.notify_all()
 
     def total(self, number: int, place: int) -> Tensor | None:
-        """The sum of all parts in rank order; None when somebody will not hand in its part."""
+        """Return the sum in rank order, or None if a member will not contribute."""
         exchange, members = self.exchange, self.members
         parts = self._sums[place]
         self.wait(

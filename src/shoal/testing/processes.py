@@ -1,22 +1,19 @@
-"""Real processes for tests, from a fork server that has torch imported already.
+"""Child processes for tests, forked from a server that has already imported torch.
 
-Importing torch takes seconds on busy cores; a process forked from a server that has done so starts
-in some milliseconds. The server itself never runs tensors or threads, so forking it is safe.
+A child starts in milliseconds. The server runs no tensor operations or threads, so it is safe to
+fork::
 
-    from shoal.testing import processes
-
-    def worker(steps):                        # a module-level function of an importable module
-        processes.tell({"pid": os.getpid()})  # to the test; processes.hear(timeout) listens to it
+    def worker(steps):  # must be importable
+        processes.tell({"pid": os.getpid()})
         return steps * 2
 
     with processes.Herd(tmp_path) as herd:
         child = herd.start(worker, 3, name="w0")
-        child.message(timeout=10)             # {"pid": ...}
-        child.result(timeout=10)              # 6; ChildFailed, with its log, if it raised or died
+        child.message(timeout=10)  # {"pid": ...}
+        child.result(timeout=10)   # 6
 
-``child.kill()`` is SIGKILL, ``child.suspend()`` SIGSTOP, ``child.proceed()`` SIGCONT. Standard
-output and error go to ``DIRECTORY/NAME.log``. Leaving the ``with`` block kills whatever still runs;
-on Linux the children also die with the fork server, which dies with the test process.
+Output goes to ``DIRECTORY/NAME.log``. Leaving the block kills the remaining children. On Linux they
+also die with the test process.
 """
 
 from __future__ import annotations
@@ -57,53 +54,42 @@ _pipe: Connection | None = None
 
 
 class ChildFailed(AssertionError):
-    """A child raised, died or stayed silent; the text has the end of its log."""
+    """A child raised, died or timed out. The message includes the end of its log."""
 
 
 def context() -> ForkServerContext:
-    """The multiprocessing context of the fork server, with torch to be imported in it."""
+    """Return the fork server's multiprocessing context."""
     chosen = multiprocessing.get_context("forkserver")
     assert isinstance(chosen, ForkServerContext)
-    # A name that cannot be imported is passed over by the server.
+    # The server skips modules that it cannot import.
     chosen.set_forkserver_preload([*PRELOAD, *_OPTIONAL_PRELOAD])
     return chosen
 
 
 @functools.cache
-def _server_is_up() -> None:
-    """Wait for the server's imports once, so that no test's time limit has to allow for them."""
+def _wait_for_server() -> None:
+    """Wait for the server's imports once, so that test timeouts need not cover them."""
     first = context().Process(target=os.getpid, name="first", daemon=True)
     first.start()
     first.join()
 
 
 def tell(message: object) -> None:
-    """In a child: send ``message`` (picklable) to the test; ``Child.message`` reads it there."""
+    """Send a picklable message from a child to :meth:`Child.message`."""
     assert _pipe is not None, "tell() works only in a process started by a Herd"
     _pipe.send(("message", message))
 
 
 def hear(timeout: float | None = None) -> object:
-    """In a child: wait for what the test sends with ``Child.send``.
-
-    Args:
-        timeout: seconds to wait; None waits without end.
-
-    Raises:
-        TimeoutError: nothing came in time.
-    """
+    """Receive a message from :meth:`Child.send`, or raise TimeoutError after ``timeout`` seconds."""
     assert _pipe is not None, "hear() works only in a process started by a Herd"
     if not _pipe.poll(timeout):
-        raise TimeoutError(f"nothing heard from the test in {timeout} s")
+        raise TimeoutError(f"No message from the test within {timeout} s.")
     return _pipe.recv()
 
 
-def _let_the_server_end() -> None:
-    """Give up this child's hold on the fork server, so that it ends, and all children with it, with the test.
-
-    Python hands every child the end of a pipe that keeps the server alive: after a SIGKILL to the test the
-    server would wait for its children and they, told to die with it, for the server.
-    """
+def _release_server() -> None:
+    """Close the pipe through which this child would keep the fork server alive after the test dies."""
     server = vars(vars(multiprocessing.forkserver)["_forkserver"])
     held = server["_forkserver_alive_fd"]
     server["_forkserver_alive_fd"] = None
@@ -119,9 +105,8 @@ def _run(
     target: str,
     function: bytes,
 ) -> None:
-    """What a child does from its first instruction on."""
     global _pipe
-    _let_the_server_end()
+    _release_server()
     die_with_parent()
     os.environ.update(environment)
     sys.path[:] = path
@@ -146,7 +131,7 @@ def _run(
     pipe.send(outcome)
     sys.stdout.flush()
     sys.stderr.flush()
-    # Threads that a test left behind must not keep the process: its work is done.
+    # Exit without waiting for leftover threads.
     os._exit(
         0 if outcome[0] == "result" else 1 if outcome[0] == "error" else _exit_code(outcome[1])
     )
@@ -171,14 +156,14 @@ class Child:
 
     @property
     def pid(self) -> int:
-        """Process id, valid also after its end."""
+        """The process id, also available after exit."""
         pid = self._process.pid
         assert pid is not None
         return pid
 
     @property
     def alive(self) -> bool:
-        """Whether the process still runs (a suspended one does)."""
+        """Whether the process is running or suspended."""
         return self._process.is_alive()
 
     @property
@@ -196,35 +181,31 @@ class Child:
         self._pipe.send(message)
 
     def signal(self, number: int) -> None:
-        """Send a signal to this child, unless it has ended."""
-        # It may end between the look and the signal; the fork server has then reaped it already.
+        """Send a signal unless the child has exited."""
+        # The child can exit and be reaped between the check and the signal.
         if self.alive:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """SIGKILL, and wait until it is gone."""
+        """Send SIGKILL and wait for the exit."""
         self.signal(signal.SIGKILL)
         self._process.join()
 
     def suspend(self) -> None:
-        """SIGSTOP: alive, but doing nothing."""
+        """Send SIGSTOP."""
         self.signal(signal.SIGSTOP)
 
     def proceed(self) -> None:
-        """SIGCONT after :meth:`suspend`."""
+        """Send SIGCONT."""
         self.signal(signal.SIGCONT)
 
     def terminate(self) -> None:
-        """SIGTERM; the child may handle it."""
+        """Send SIGTERM."""
         self.signal(signal.SIGTERM)
 
     def message(self, timeout: float = 30.0) -> object:
-        """The next message the child told.
-
-        Raises:
-            ChildFailed: it ended, or said nothing, within ``timeout`` seconds.
-        """
+        """Return the next message. Raise :class:`ChildFailed` on exit or after ``timeout`` seconds."""
         deadline = monotonic() + timeout
         while not self._messages:
             self._receive(deadline, "a message")
@@ -235,7 +216,7 @@ class Child:
         return self._messages.popleft()
 
     def messages(self) -> list[object]:
-        """All messages that have come and were not taken yet; does not wait."""
+        """Return all unread messages without waiting."""
         while self._outcome is None and self._pipe.poll(0):
             self._receive(monotonic(), "a message")
         taken = list(self._messages)
@@ -243,11 +224,7 @@ class Child:
         return taken
 
     def result(self, timeout: float = 60.0) -> object:
-        """What the function returned.
-
-        Raises:
-            ChildFailed: it raised, was killed, or took longer than ``timeout`` seconds.
-        """
+        """Return the function's result. Raise :class:`ChildFailed` on error, death or timeout."""
         deadline = monotonic() + timeout
         while self._outcome is None:
             self._receive(deadline, "a result")
@@ -257,24 +234,19 @@ class Child:
         return value
 
     def wait(self, timeout: float = 60.0) -> int:
-        """Wait for the end of the process; its exit status.
-
-        Raises:
-            ChildFailed: it still runs after ``timeout`` seconds.
-        """
+        """Return the exit status. Raise :class:`ChildFailed` after ``timeout`` seconds."""
         deadline = monotonic() + timeout
-        # A child whose last words fill the pipe can only end once they are read.
+        # Drain the pipe, because a child blocked on writing cannot exit.
         while self._outcome is None and self.alive:
-            self._receive(deadline, "its end")
+            self._receive(deadline, "the process to exit")
         self._process.join(max(0.0, deadline - monotonic()))
         if self.exitcode is None:
-            raise ChildFailed(f"{self.name} still runs after {timeout} s{self._tail()}")
+            raise ChildFailed(f"{self.name} is still running after {timeout} s{self._tail()}")
         return self.exitcode
 
     def _receive(self, deadline: float, awaited: str) -> None:
-        """Take one item from the pipe: a message, or how the child ended."""
         if not self._pipe.poll(max(0.0, deadline - monotonic())):
-            raise ChildFailed(f"{self.name}: waited in vain for {awaited}{self._tail()}")
+            raise ChildFailed(f"{self.name}: timed out waiting for {awaited}{self._tail()}")
         try:
             kind, value = self._pipe.recv()
         except (EOFError, OSError):
@@ -291,18 +263,18 @@ class Child:
 
 
 class Herd:
-    """Starts children and never leaves one behind.
+    """Starts child processes and kills them on exit.
 
     Args:
-        directory: where the log files go.
-        environment: variables set in every child before its function runs.
+        directory: Receives the log files.
+        environment: Variables to set in every child.
     """
 
     def __init__(self, directory: Path | str, environment: Mapping[str, str] | None = None):
         self._directory = Path(directory)
         self._environment = dict(environment or {})
         self._context = context()
-        _server_is_up()
+        _wait_for_server()
         self.children: list[Child] = []
 
     def start(
@@ -312,20 +284,10 @@ class Herd:
         name: str = "",
         **keywords: object,
     ) -> Child:
-        """Run ``function(*arguments, **keywords)`` in a new process.
-
-        Args:
-            function: a module-level function; it is found by its module's name in the child.
-            arguments: picklable arguments.
-            name: name of the child and of its log file; must not repeat in this herd.
-            keywords: picklable keyword arguments.
-
-        Returns:
-            The child; its process is running.
-        """
+        """Run an importable function with picklable arguments in a child with a unique ``name``."""
         name = name or f"{function.__name__}-{len(self.children)}"
         if any(child.name == name for child in self.children):
-            raise ValueError(f"name = {name!r} is taken in this herd; give each child its own name")
+            raise ValueError(f"The name {name!r} is taken. Give each child its own name.")
         mine, theirs = self._context.Pipe()
         log = self._directory / f"{name}.log"
         call = bytes(ForkingPickler.dumps((function, arguments, keywords)))
@@ -336,14 +298,14 @@ class Herd:
             daemon=True,
         )
         process.start()
-        # Our copy of its end must go, or its death would never be seen as an end of file.
+        # Close this copy, or the child's death would not produce an end of file.
         theirs.close()
         child = Child(name, process, mine, log)
         self.children.append(child)
         return child
 
     def close(self) -> None:
-        """Kill whatever still runs, and wait for it."""
+        """Kill and reap all children."""
         for child in self.children:
             child.kill()
 

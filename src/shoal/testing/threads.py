@@ -1,13 +1,8 @@
-"""Several workers of one fleet as threads of one process, for tests.
+"""Run a fleet's workers as threads, with scripted failures and no sockets.
 
-Each thread runs an ordinary training loop on its own replica with its own :class:`ThreadWorld`. The
-worlds share a meeting point, so empty shares, gathers, synchronised statistics, failures seen by one
-member only, joins, leaves and kills take the same way through the fleet as with real processes, without
-sockets, ports or timing: failures are scripted by the number of the exchange.
-
-Only one thread runs at a time; it hands over where it waits for the others, and takes its state of
-torch's global random generator along. So a test gives the same result every time, and two threads
-never mix their dropout.
+Each thread runs an ordinary training loop with its own :class:`ThreadWorld`, through the same fleet
+code as a real worker. Only one thread runs at a time, and each keeps its own state of torch's
+global generator, so results are deterministic.
 
 Example:
     >>> import torch, shoal
@@ -46,10 +41,7 @@ ResultT = TypeVar("ResultT")
 
 @dataclass(frozen=True)
 class Ended:
-    """A worker's result when its function did not return.
-
-    ``how`` is ``killed``; ``left`` with the exit code; or ``late``: it joined when the others had ended.
-    """
+    """The result of a worker that was ``killed``, ``left`` with an exit code, or joined too ``late``."""
 
     how: str
     code: int | None = None
@@ -62,20 +54,14 @@ def run_workers(
     *,
     timeout_seconds: float = 60.0,
 ) -> list[ResultT | Ended]:
-    """Run ``function(world)`` in as many threads, and return what each returned, by worker.
-
-    Args:
-        workers: threads, >= 1, those that join later included.
-        function: one worker's whole life; called with its world.
-        script: failures, leaves, kills and joins.
-        timeout_seconds: after this the whole fleet is aborted.
+    """Run ``function(world)`` in ``workers`` threads, counting later joiners.
 
     Returns:
-        The results; :class:`Ended` for a worker that was killed or left by SystemExit.
+        Each worker's return value, or :class:`Ended` if it did not return.
 
     Raises:
-        BaseException: whatever the first failing worker raised; the others are stopped.
-        TimeoutError: the workers wait for each other in vain.
+        BaseException: The first error of any worker. The others are stopped.
+        TimeoutError: The workers did not finish within ``timeout_seconds``.
     """
     meeting = Meeting(workers, script or ThreadScript(), timeout_seconds)
     results: list[Any] = [None] * workers
@@ -108,12 +94,12 @@ def run_workers(
     if meeting.error is not None:
         raise meeting.error
     if any(thread.is_alive() for thread in threads):
-        raise TimeoutError(f"workers still run after {timeout_seconds:g} s")
+        raise TimeoutError(f"Workers are still running after {timeout_seconds:g} s.")
     return results
 
 
 class ThreadWorld:
-    """One thread's world; implements :class:`shoal.distributed.base.World`."""
+    """The ``World`` of one thread. ``events`` collects the events that it reports."""
 
     def __init__(self, meeting: Meeting, number: int) -> None:
         self.number = number
@@ -132,31 +118,27 @@ class ThreadWorld:
 
     @property
     def flag_slots(self) -> int:
-        """One slot a worker, for leaving."""
+        """One leave flag per worker."""
         assert self._membership is not None, "start_step comes first"
         return self._membership.workers
 
     @property
     def exchange(self) -> int:
-        """Number of the present exchange."""
+        """Index of the current exchange."""
         return self._meeting.exchange
 
     @property
     def left(self) -> bool:
-        """Whether this worker's leave was announced."""
         return self._left
 
     @property
     def survivors(self) -> int:
-        """Workers that go on without this one."""
         return self._survivors
 
     def attach(self, holder: StateHolder) -> None:
-        """Introduce the fleet."""
         self._holder = holder
 
     def start_step(self, *, shrink_only: bool = False) -> Membership:
-        """Meet the others; the same membership again until the exchange is settled."""
         assert self._holder is not None, "attach() comes first"
         assert not self._left and not self._closed, "a worker that has left starts no exchange"
         if self._open:
@@ -193,18 +175,16 @@ class ThreadWorld:
         total = None if torn else self._meeting.total(self.number, place)
         if total is None or self._failed:
             self._meeting.tear(self.number)
-            raise ExchangeFailed("the script, or a worker that is gone, made this exchange fail")
+            raise ExchangeFailed("The exchange failed because of the script or a lost worker.")
         with torch.no_grad():
             tensor.copy_(total)
 
     def write_flags(self, slots: Tensor) -> None:
-        """Announce a leave."""
         assert self._membership is not None
         if self._leaving:
             slots[self._membership.ranks[0]] = 1.0
 
     def settle(self, flags: Tensor | None) -> None:
-        """End the exchange."""
         assert self._open and self._membership is not None, "settle() ends what start_step() began"
         self._open = False
         if flags is None:
@@ -217,23 +197,20 @@ class ThreadWorld:
             self._meeting.leave(self.number, "leave")
 
     def request_leave(self) -> None:
-        """Leave after the next exchange."""
         self._leaving = True
 
     def take_changes(self) -> list[Change]:
-        """Changes since the last call."""
         changes, self._changes = self._changes, []
         return changes
 
     def report(self, progress: Mapping[str, float | int | str]) -> None:
-        """Nobody listens."""
+        pass
 
     def event(self, row: Mapping[str, object]) -> None:
-        """Keep the event for the test."""
         self.events.append(dict(row))
 
     def close(self) -> None:
-        """Without a leave before, the others see a lost worker."""
+        """Disconnect. Without a prior leave, the peers see a kill."""
         if not self._closed:
             self._closed = True
             with self._meeting.turn:
@@ -241,11 +218,8 @@ class ThreadWorld:
 
 
 class _Sum:
-    """One reduction of one worker."""
-
     def __init__(self, world: ThreadWorld, place: int, tensor: Tensor) -> None:
         self._world, self._place, self._tensor = world, place, tensor
 
     def wait(self) -> None:
-        """Block until the tensor holds the sum. Raises ExchangeFailed when the exchange failed."""
         self._world.finish(self._place, self._tensor)

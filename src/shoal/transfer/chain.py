@@ -1,11 +1,8 @@
-"""A broadcast along a chain: every worker passes on what it has while the rest is still arriving.
+"""Pipelined broadcast, in which each worker forwards blocks as they arrive.
 
-The leader sends its N bytes once, each follower but the last sends them once: p workers move exactly
-(p-1)N bytes of payload, and the whole takes little longer than one transfer. A worker that dies costs
-its successor a switch to the next source of its list, where it goes on at its first missing byte.
-
-A worker that is *silent* (stopped, not dead) is noticed by all behind it at about the same time, so
-that several of them may turn to the leader: still correct, but more than (p-1)N.
+Broadcasting N bytes among p workers moves (p-1)N bytes and takes little longer than one transfer.
+If a worker dies, its successor resumes from another source. A stalled worker can make several
+successors fall back to the leader at once, which is correct but moves more data.
 """
 
 from __future__ import annotations
@@ -36,20 +33,9 @@ _log = logging.getLogger(__name__)
 
 
 def upstream(order: Sequence[int], rank: int) -> list[int]:
-    """Whom to fetch from, best first: the predecessor, the leader, then the others before it.
-
-    Args:
-        order: in which the broadcast visits the workers, the one that has the weights first.
-        rank: who asks.
-
-    Returns:
-        Ranks; empty for the leader.
-
-    Raises:
-        UsageError: ``rank`` is not in the order.
-    """
+    """List a rank's sources: its predecessor, the leader (``order[0]``), then other earlier ranks."""
     if rank not in order:
-        raise UsageError(f"rank = {rank} is not in the chain {list(order)}")
+        raise UsageError(f"Rank {rank} is not in the chain {list(order)}.")
     before = list(order[: list(order).index(rank)])
     return list(dict.fromkeys([*before[-1:], *before[:1], *reversed(before)]))
 
@@ -67,35 +53,14 @@ def relay(
     keep: int = 2,
     stop: Callable[[], bool] | None = None,
 ) -> FetchedSnapshot:
-    """Fetch ``key`` and serve it to others at the same time.
+    """Fetch a snapshot while serving each verified block from ``server``.
 
-    Whoever asks this server for ``key`` meanwhile is sent each block as soon as it is verified here.
-    Afterwards the snapshot stays served like a published one, in the sender's wire format; if it does
-    not arrive, those who wait for it are told at once.
-
-    Args:
-        server: this worker's.
-        key: the snapshot's name.
-        upstream_sources: ``HOST:PORT`` as for :func:`~shoal.transfer.client.fetch`, in the order of
-            :func:`upstream`.
-        token: the run's token.
-        out: as for ``fetch``; and it must not change while the snapshot is served, since it is served
-            from there (tensors that were rounded to bfloat16 for the wire are served from their own
-            memory).
-        idle_seconds: the longest silence of a source.
-        deadline: instant of ``time.monotonic()`` at which to give up, None for never.
-        tries: as for ``fetch``.
-        keep: how many snapshots passed on stay served here, this one included.
-        stop: asked about ten times a second whether to give up.
-
-    Returns:
-        The snapshot.
+    Arguments and errors are those of :func:`~shoal.transfer.client.fetch`. The last ``keep``
+    relayed snapshots stay served in the sender's wire format, and ``out`` must not change during
+    that time. If the fetch fails, waiting readers fail immediately.
 
     Raises:
-        TransferError: no source gave it; nothing of it is handed out or served any more.
-        Superseded: likewise, and one of them has a newer one.
-        UsageError: as for ``fetch``; or this server already serves ``key``, or is closed.
-        TypeError: as for ``fetch``.
+        UsageError: ``server`` is closed or already serves ``key``.
     """
     passing: list[Snapshot] = []
     server.shelf.expect(checked_key(key))
@@ -132,20 +97,13 @@ def map_from_publisher(
     idle_seconds: float,
     keep: int = 2,
 ) -> tuple[Tensor | None, SocketBytes]:
-    """Read ``key`` where its publisher, on this host, has written it; and serve it to others, as :func:`relay`.
-
-    Args:
-        server, key, token, keep: as for :func:`relay`.
-        name: of the one tensor in the snapshot.
-        source: ``HOST:PORT`` of the publisher.
-        idle_seconds: its longest silence.
+    """Map a single-tensor snapshot from a publisher on this host, and serve it as ``name``.
 
     Returns:
-        The tensor, into which nobody writes, and what the kernel counted for asking; None: it has to
-        be fetched.
+        The read-only tensor, or None if it must be fetched instead, and the socket traffic.
 
     Raises:
-        Stalled: the publisher is silent, or has published nothing for as long: to wait again is of no use.
+        ConnectionStalled: The publisher sent or published nothing within ``idle_seconds``.
     """
     socket = SocketBytes()
     try:
@@ -156,7 +114,7 @@ def map_from_publisher(
             head = connection.get(f"/weights/{key}/lent", headers)
             text = connection.body(head, 4096)
             socket = connection.counted()
-        if head.status == 404:  # it has been waited for
+        if head.status == 404:  # The server has already waited for it.
             raise ConnectionStalled(f"{source} has not published {key}")
         reply = json.loads(text) if head.status == 200 else None
         if reply is None:
@@ -166,7 +124,7 @@ def map_from_publisher(
     except ConnectionStalled:
         raise
     except (ConnectionBroken, OSError, ValueError, KeyError, TypeError) as error:
-        _log.debug("%s is not read where it lies: %s", key, error)
+        _log.debug("Cannot map %s from shared memory: %s", key, error)
         return None, socket
     server.publish_shared(key, name, handle, tensor, keep=keep)
     return tensor, socket

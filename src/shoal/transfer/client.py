@@ -1,9 +1,4 @@
-"""One HTTP connection to a weight server, with time limits that hold whatever the peer does.
-
-The standard library's client reads heads and bodies with one time limit per read, so that a peer that
-sends a byte now and then holds it for ever. Here silence, a deadline and a request to stop are watched
-at every read.
-"""
+"""Verified, resumable snapshot downloads, in the foreground or the background."""
 
 from __future__ import annotations
 
@@ -43,52 +38,41 @@ _POLL_SECONDS = 0.1
 _STATUS = re.compile(r"HTTP/1\.[01] (\d{3})(?: .*)?")
 _log = logging.getLogger(__name__)
 _PAUSE_SECONDS = 0.02
-# Of the longest silence, the share for which a server is asked to wait: its answer still comes in time.
+# Servers may long-poll for this fraction of the idle timeout, so their reply arrives in time.
 WAIT_SHARE = 0.8
 _GONE = 410
 
 
 class ConnectionBroken(Exception):
-    """The connection failed; another one may go better."""
+    """The connection failed, and a retry may succeed."""
 
 
 class ConnectionStalled(ConnectionBroken):
-    """The peer was silent for too long; it is likely to be so again."""
+    """The peer exceeded the idle timeout, so a retry is unlikely to help."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TransferLimits:
-    """How long to bear with a peer.
-
-    Args:
-        idle_seconds: the longest silence. > 0.
-        deadline: instant of ``time.monotonic()`` after which all ends, None for never.
-        stop: asked about ten times a second whether to give up.
-    """
+    """Conditions that end a transfer. See :func:`fetch` for the fields."""
 
     idle_seconds: float
     deadline: float | None = None
     stop: Callable[[], bool] | None = None
 
     def check(self) -> None:
-        """Raise TransferError when the deadline has passed or a stop is asked for."""
+        """Raise ``TransferError`` if the transfer is stopped or past its deadline."""
         if self.stop is not None and self.stop():
-            raise TransferError("the transfer was stopped")
+            raise TransferError("The transfer was stopped.")
         if self.deadline is not None and monotonic() >= self.deadline:
-            raise TransferError("the transfer's deadline has passed")
+            raise TransferError("The transfer exceeded its deadline.")
 
     def slice(self, since: float) -> float:
-        """Seconds until the next look, given when the peer was heard last.
-
-        Raises:
-            Stalled: it has been silent for too long.
-            TransferError: as :meth:`check`.
-        """
+        """Check all limits and return the next read timeout, given when data last arrived."""
         self.check()
         now = monotonic()
         left = since + self.idle_seconds - now
         if left <= 0:
-            raise ConnectionStalled(f"it was silent for {self.idle_seconds:g} s")
+            raise ConnectionStalled(f"the peer was silent for {self.idle_seconds:g} s")
         if self.deadline is not None:
             left = min(left, self.deadline - now)
         return max(min(left, _POLL_SECONDS), 0.001)
@@ -96,13 +80,7 @@ class TransferLimits:
 
 @dataclass(frozen=True)
 class ResponseHead:
-    """The beginning of a reply.
-
-    Args:
-        status: HTTP status.
-        length: bytes of the body.
-        headers: the other headers, names in lower case.
-    """
+    """An HTTP status, body length and headers with lowercase names."""
 
     status: int
     length: int
@@ -110,15 +88,9 @@ class ResponseHead:
 
 
 class StreamingConnection:
-    """A connection to ``HOST:PORT``; a context manager.
+    """An HTTP connection that checks its limits on every read. Failures raise ``ConnectionBroken``.
 
-    Args:
-        address: of the server.
-        token: the run's token.
-        limits: patience.
-
-    Raises:
-        Broken: it does not answer.
+    ``http.client`` has only a per-read timeout, so a trickling peer could block it forever.
     """
 
     def __init__(self, address: str, token: str, limits: TransferLimits):
@@ -134,25 +106,17 @@ class StreamingConnection:
             raise ConnectionStalled(f"no connection within {timeout:.3g} s") from error
         except (OSError, ValueError, OverflowError) as error:
             raise ConnectionBroken(f"no connection: {error}") from error
-        # A head and its body are two writes: the second would wait for the first one's receipt.
+        # Headers and body are separate writes, and Nagle's algorithm would delay the second.
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def get(self, path: str, headers: Mapping[str, str] | None = None) -> ResponseHead:
-        """Send a request and read the reply's head.
-
-        Raises:
-            Broken: the connection failed, or the reply is malformed.
-        """
+        """Send a GET request and read the response headers."""
         return self._request("GET", path, headers or {}, TensorBytes([]))
 
     def send(
         self, method: str, path: str, headers: Mapping[str, str], body: TensorBytes
     ) -> ResponseHead:
-        """The same for a request with a body, ``POST`` or ``PUT``.
-
-        Raises:
-            Broken: as :meth:`get`; the peer may have received it all the same.
-        """
+        """Send a request with a body. The peer may have received it even if this raises."""
         return self._request(
             method, path, {**headers, "Content-Length": str(body.length_bytes)}, body
         )
@@ -170,13 +134,13 @@ class StreamingConnection:
             self._socket.settimeout(self._limits.idle_seconds)
             self._socket.sendall(("\r\n".join(lines) + "\r\n\r\n").encode())
             for piece in body.pieces(0, body.length_bytes):
-                # Each part of it may take so long, not the whole.
+                # Send in chunks, so that the idle timeout applies to each chunk.
                 for start in range(0, len(piece), _SEND_BYTES):
                     self._limits.check()
                     self._socket.sendall(piece[start : start + _SEND_BYTES])
         except TimeoutError as error:
             raise ConnectionStalled(
-                f"it took nothing for {self._limits.idle_seconds:g} s"
+                f"the peer accepted no data for {self._limits.idle_seconds:g} s"
             ) from error
         except OSError as error:
             raise ConnectionBroken(f"the request could not be sent: {error}") from error
@@ -184,14 +148,14 @@ class StreamingConnection:
             head = self._next_head()
             if head.status >= 200:
                 return head
-            # It is still at work on the reply, and says so: that is no silence.
+            # An interim response restarts the idle timeout.
 
     def _next_head(self) -> ResponseHead:
         since = monotonic()
         buffer = bytearray(4096)
         while b"\r\n\r\n" not in self._rest:
             if len(self._rest) > _HEAD_LIMIT_BYTES:
-                raise ConnectionBroken("its reply has an endless head")
+                raise ConnectionBroken("the response headers are too long")
             got = self._receive(memoryview(buffer), since)
             self._rest += buffer[:got]
         raw, _, rest = self._rest.partition(b"\r\n\r\n")
@@ -199,16 +163,12 @@ class StreamingConnection:
         return _parse_head(raw.decode("latin-1"))
 
     def fill(self, view: memoryview) -> None:
-        """Fill ``view`` with the next bytes of a body.
-
-        Raises:
-            Broken: they do not come.
-        """
+        """Fill ``view`` with the next bytes of the body."""
         for _ in self.filling(view):
             pass
 
     def filling(self, view: memoryview) -> Iterator[int]:
-        """The same; yields the number of bytes each time that some have come."""
+        """Like :meth:`fill`, but yield the size of each read."""
         if self._rest:
             taken = min(len(self._rest), len(view))
             view[:taken] = self._rest[:taken]
@@ -221,25 +181,18 @@ class StreamingConnection:
             yield got
 
     def body(self, head: ResponseHead, limit_bytes: int) -> bytes:
-        """The whole body of a reply.
-
-        Raises:
-            Broken: it does not come, or is longer than ``limit_bytes``.
-        """
+        """Read a whole body of at most ``limit_bytes``."""
         if head.length > limit_bytes:
-            raise ConnectionBroken(
-                f"it announces {head.length} bytes where at most {limit_bytes} are expected"
-            )
+            raise ConnectionBroken(f"expected at most {limit_bytes} bytes, got {head.length}")
         buffer = bytearray(head.length)
         self.fill(memoryview(buffer))
         return bytes(buffer)
 
     def counted(self) -> SocketBytes:
-        """What the kernel counted so far."""
+        """Return the socket's traffic so far."""
         return socket_bytes_or_zero(self._socket)
 
     def close(self) -> None:
-        """Hang up."""
         with contextlib.suppress(OSError):
             self._socket.close()
 
@@ -250,7 +203,6 @@ class StreamingConnection:
         self.close()
 
     def _receive(self, view: memoryview, since: float) -> int:
-        """Some bytes, at least one; ``since`` is when the peer was heard last."""
         while True:
             self._socket.settimeout(self._limits.slice(since))
             try:
@@ -260,7 +212,7 @@ class StreamingConnection:
             except OSError as error:
                 raise ConnectionBroken(f"the connection broke: {error}") from error
             if got == 0:
-                raise ConnectionBroken("it hung up early")
+                raise ConnectionBroken("the peer closed the connection early")
             return got
 
 
@@ -268,14 +220,14 @@ def _parse_head(text: str) -> ResponseHead:
     first, *lines = text.split("\r\n")
     match = _STATUS.fullmatch(first)
     if match is None:
-        raise ConnectionBroken(f"its reply begins with {first[:60]!r}")
+        raise ConnectionBroken(f"invalid status line {first[:60]!r}")
     headers: dict[str, str] = {}
     for line in lines:
         name, _, value = line.partition(":")
         headers[name.strip().lower()] = value.strip()
     length = "0" if match[1].startswith("1") else headers.get("content-length", "")
     if not (length.isascii() and length.isdigit() and len(length) < 19):
-        raise ConnectionBroken("it does not say how long its reply is")
+        raise ConnectionBroken("the response has no valid Content-Length")
     return ResponseHead(int(match[1]), int(length), headers)
 
 
@@ -284,7 +236,7 @@ class SnapshotSuperseded(TransferError):
 
 
 class _SourceFailed(Exception):
-    """This source will not give it; asking again is of no use."""
+    """Retrying this source will not help."""
 
     def __init__(self, text: str, status: int = 0):
         super().__init__(text)
@@ -293,21 +245,17 @@ class _SourceFailed(Exception):
 
 @dataclass(frozen=True, kw_only=True)
 class FetchedSnapshot:
-    """A snapshot that arrived whole, and what that took.
+    """A complete snapshot with transfer statistics.
 
-    Args:
-        key: its name.
-        tensors: by name, on the CPU; those given as ``out``, or new ones.
-        digest: names the content: equal on all workers that got the same bytes under the same key.
-        payload_bytes: length of the snapshot on the wire.
-        payload_by_source: payload bytes that came over the network from each source, those received in
-            vain included. Empty when shared memory had all of it.
-        socket: what the kernel counted on all connections, HTTP heads and descriptions included.
-        seconds: wall time.
-        source: whose bytes came last.
-        shared: whether the bytes came through shared memory.
-        resumes: how often the transfer went on after a connection broke, there or elsewhere.
-        repairs: how many blocks arrived damaged and were fetched again.
+    Attributes:
+        digest: Identifies the key and content.
+        payload_bytes: Size of the snapshot in its wire format.
+        payload_by_source: Network payload from each source, including discarded bytes.
+        socket: Traffic of all connections, including headers and manifests.
+        source: The last source used.
+        shared: Whether all data came through shared memory.
+        resumes: Number of reconnections.
+        repairs: Number of corrupt blocks that were fetched again.
     """
 
     key: str
@@ -324,7 +272,7 @@ class FetchedSnapshot:
 
     @property
     def received_bytes(self) -> int:
-        """Bytes received on sockets, HTTP heads included."""
+        """Bytes received, including HTTP headers."""
         return self.socket.received_bytes
 
 
@@ -339,51 +287,31 @@ def fetch(
     tries: int = 3,
     stop: Callable[[], bool] | None = None,
 ) -> FetchedSnapshot:
-    """Get the snapshot published under ``key``; waits a while for one that is still to come.
+    """Download a snapshot, waiting briefly if it is not yet published.
 
-    A broken connection is resumed at the first byte that is not verified: at the same source while it
-    answers, at most ``tries`` times in a row without progress, then at the next one. A source that is
-    silent for ``idle_seconds`` is left at once. Blocks that arrive damaged are fetched again.
+    A broken transfer resumes at the first unverified byte, and corrupt blocks are fetched again.
 
     Args:
-        sources: ``HOST:PORT`` of the servers to ask, in that order.
-        key: the snapshot's name.
-        token: the run's token.
-        out: spare memory to receive into: contiguous CPU tensors with the names, shapes and dtypes of
-            the snapshot. After a TransferError its contents are undefined, so never pass weights that
-            are in use. None: new tensors.
-        idle_seconds: the longest silence of a source. > 0.
-        deadline: instant of ``time.monotonic()`` at which to give up, None for never.
-        tries: see above; also how often one source may send the same block damaged. >= 1.
-        stop: asked about ten times a second whether to give up.
-
-    Returns:
-        The snapshot.
+        sources: ``HOST:PORT`` of the servers to try, in order.
+        out: Contiguous CPU tensors to receive into. Their contents are undefined after an error, so
+            never pass live weights.
+        idle_seconds: Silence after which a source is abandoned.
+        deadline: A ``time.monotonic()`` value at which to give up.
+        tries: Attempts without progress, or corrupt copies of one block, allowed per source.
+        stop: Polled about ten times a second. Returning True cancels the download.
 
     Raises:
-        TransferError: no source gave it; the text says of each why. Or ``out`` does not fit.
-        Superseded: likewise, and one of them said that it has a newer one.
-        UsageError: no source, a malformed key, ``idle_seconds`` or ``tries`` not positive.
-        TypeError: a tensor of ``out`` cannot be received into.
+        TransferError: Every source failed, or ``out`` does not match the snapshot.
+        SnapshotSuperseded: Every source failed, and one has a newer snapshot.
+        UsageError: An argument is invalid.
+        TypeError: A tensor in ``out`` is unsupported.
     """
     limits = TransferLimits(idle_seconds=idle_seconds, deadline=deadline, stop=stop)
     return SnapshotDownload(key, token, out, limits, tries).run(sources)
 
 
 def latest(source: str, token: str, *, idle_seconds: float) -> str | None:
-    """The key that a server published last.
-
-    Args:
-        source: ``HOST:PORT`` of the server.
-        token: the run's token.
-        idle_seconds: the longest silence.
-
-    Returns:
-        The key, None if it serves none.
-
-    Raises:
-        TransferError: it cannot be reached, or refuses.
-    """
+    """Return a server's newest key, or None if it has none. Failures raise ``TransferError``."""
     try:
         with StreamingConnection(
             source, token, TransferLimits(idle_seconds=idle_seconds)
@@ -391,9 +319,9 @@ def latest(source: str, token: str, *, idle_seconds: float) -> str | None:
             head = connection.get("/latest")
             text = connection.body(head, 4096)
     except ConnectionBroken as error:
-        raise TransferError(f"{source} does not tell its latest weights: {error}") from error
+        raise TransferError(f"Could not get the latest key from {source}: {error}") from error
     if head.status not in (200, 404):
-        raise TransferError(f"{source} answers {head.status} when asked for its latest weights")
+        raise TransferError(f"Could not get the latest key from {source}: HTTP {head.status}")
     with suppress(ValueError, TypeError, KeyError):
         key = json.loads(text)["key"]
         return key if isinstance(key, str) else None
@@ -401,16 +329,11 @@ def latest(source: str, token: str, *, idle_seconds: float) -> str | None:
 
 
 class SnapshotDownload:
-    """One snapshot on its way here.
+    """The state of one :func:`fetch`.
 
     Args:
-        key: its name.
-        token: the run's token.
-        out: as for :func:`fetch`.
-        limits: patience.
-        tries: as for :func:`fetch`.
-        begins: called with description and memory when the first source has described it.
-        arrived: called with the number of each block once it is verified.
+        on_manifest: Called once with the manifest and the receive buffers.
+        arrived: Called with the index of each verified block.
     """
 
     def __init__(
@@ -426,7 +349,7 @@ class SnapshotDownload:
     ):
         if not limits.idle_seconds > 0 or tries < 1:
             raise UsageError(
-                f"idle_seconds = {limits.idle_seconds}, tries = {tries}; both are positive"
+                f"idle_seconds and tries must be positive, got {limits.idle_seconds} and {tries}."
             )
         for name, tensor in (out or {}).items():
             check_tensor(f"out[{name!r}]", tensor)
@@ -445,14 +368,9 @@ class SnapshotDownload:
         self._resumes = self._repairs = 0
 
     def run(self, sources: Sequence[str]) -> FetchedSnapshot:
-        """Try the sources in order.
-
-        Raises:
-            TransferError: none gave it; or ``out`` does not fit.
-            Superseded: as for :func:`fetch`.
-        """
+        """Try the sources in order."""
         if not sources:
-            raise UsageError(f"sources = []; {self._key} needs at least one HOST:PORT to come from")
+            raise UsageError(f"Cannot fetch {self._key} from an empty list of sources.")
         began = monotonic()
         reasons: list[str] = []
         gone = False
@@ -466,10 +384,9 @@ class SnapshotDownload:
                 continue
             return self._finished(monotonic() - began)
         error = SnapshotSuperseded if gone else TransferError
-        raise error(f"the weights {self._key} could not be fetched. {'; '.join(reasons)}")
+        raise error(f"Could not fetch snapshot {self._key}. {'; '.join(reasons)}")
 
     def _fetch_from(self, source: str) -> None:
-        """Get what is missing from one source, or raise _Refused."""
         self._damaged.clear()
         failures = 0
         while True:
@@ -487,7 +404,6 @@ class SnapshotDownload:
             sleep(_PAUSE_SECONDS * failures)
 
     def _attempt(self, source: str) -> None:
-        """One connection."""
         with StreamingConnection(source, self._token, self._limits) as connection:
             try:
                 if self._manifest is None:
@@ -502,7 +418,7 @@ class SnapshotDownload:
                 self._socket += connection.counted()
 
     def _begin(self, connection: StreamingConnection) -> None:
-        """Learn what is to come, prepare memory for it, and look into shared memory."""
+        """Read the manifest, allocate buffers and try shared memory."""
         head = connection.get(f"/weights/{self._key}/about", self._wait_header())
         _require(connection, head, 200)
         text = connection.body(head, MAX_MANIFEST_BYTES)
@@ -511,7 +427,7 @@ class SnapshotDownload:
         except TransferError as error:
             raise _SourceFailed(str(error)) from error
         if manifest.key != self._key:
-            raise _SourceFailed(f"it describes {manifest.key!r}")
+            raise _SourceFailed(f"got the manifest of {manifest.key!r}")
         self._prepare_memory(manifest)
         self._manifest, self._missing = manifest, set(range(manifest.blocks))
         if self._on_manifest is not None:
@@ -531,8 +447,8 @@ class SnapshotDownload:
             for name in {**ours, **theirs}:
                 if ours.get(name) != theirs.get(name):
                     raise TransferError(
-                        f"weights {self._key}: {name} is {_describe(theirs.get(name))} at the sender and "
-                        f"{_describe(ours.get(name))} here; replicas must have the same shapes"
+                        f"In snapshot {self._key}, {name} is {_describe(theirs.get(name))} at the sender"
+                        f" but {_describe(ours.get(name))} here. All replicas must have the same shapes."
                     )
         for part in manifest.parts:
             target = torch.empty(part.shape, dtype=part.dtype) if out is None else out[part.name]
@@ -544,7 +460,6 @@ class SnapshotDownload:
         self._flat = TensorBytes(self._wire_buffers)
 
     def _read_shared(self, manifest: SnapshotManifest) -> None:
-        """Take all blocks from shared memory, if this is the publisher's host."""
         assert manifest.location is not None
         try:
             with SharedReader(manifest.location, manifest.total_bytes) as reader:
@@ -553,11 +468,11 @@ class SnapshotDownload:
                     reader.read_into(self._flat, *manifest.span(block))
                     self._verify(manifest, block)
         except OSError as error:
-            _log.debug("%s does not come through shared memory: %s", self._key, error)
+            _log.debug("Cannot read %s from shared memory: %s", self._key, error)
         self._shared = not self._missing
 
     def _fetch_range(self, connection: StreamingConnection, source: str) -> None:
-        """Get the first row of missing blocks that follow each other."""
+        """Fetch the first contiguous run of missing blocks."""
         manifest = self._manifest
         assert manifest is not None
         order = sorted(self._missing)
@@ -568,11 +483,11 @@ class SnapshotDownload:
         head = connection.get(f"/weights/{self._key}", wanted)
         _require(connection, head, 206)
         if head.headers.get("shoal-digest") != manifest.digest:
-            raise _SourceFailed("it has other weights under this key")
+            raise _SourceFailed("the source has other weights under this key")
         expected_range = f"bytes {start}-{stop - 1}/{manifest.total_bytes}"
         if head.length != stop - start or head.headers.get("content-range") != expected_range:
             raise _SourceFailed(
-                f"it gives {head.headers.get('content-range')!r} where {expected_range!r} is due"
+                f"expected {expected_range!r}, got {head.headers.get('content-range')!r}"
             )
         for block in blocks:
             for piece in self._flat.pieces(*manifest.span(block)):
@@ -590,7 +505,7 @@ class SnapshotDownload:
         if self._flat.checksum(*manifest.span(block)) != manifest.checksums[block]:
             self._damaged[block] += 1
             self._repairs += 1
-            _log.warning("block %d of the weights %s arrived damaged", block, self._key)
+            _log.warning("Block %d of snapshot %s failed its checksum.", block, self._key)
             return
         self._missing.discard(block)
         if self._arrived is not None:
@@ -619,10 +534,9 @@ class SnapshotDownload:
 
 
 def _require(connection: StreamingConnection, head: ResponseHead, status: int) -> None:
-    """Raise _Refused unless the reply has this status."""
     if head.status != status:
         text = connection.body(head, 4096).decode(errors="replace").strip()
-        raise _SourceFailed(f"it answers {head.status}: {text[:200]}", head.status)
+        raise _SourceFailed(f"HTTP {head.status} {text[:200]}", head.status)
 
 
 def _describe(what: tuple[torch.dtype, tuple[int, ...]] | None) -> str:
@@ -631,18 +545,13 @@ def _describe(what: tuple[torch.dtype, tuple[int, ...]] | None) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class FetchStats:
-    """What a puller did so far.
+    """Counters of a :class:`BackgroundFetcher`.
 
-    Args:
-        asked: requests.
-        replaced: those of them that a later one replaced before they began.
-        arrived: snapshots that arrived whole.
-        overtaken: those of them that a later one replaced before they were taken.
-        failures: requests that failed.
-        superseded: those of them that failed because the source had moved on to a newer snapshot.
-        payload_bytes: payload of what arrived, as it travelled.
-        socket: what the kernel counted for what arrived.
-        last_error: why the last failure failed, ``""`` without one.
+    Attributes:
+        replaced: Requests replaced before they started.
+        overtaken: Snapshots that arrived but were replaced before they were taken.
+        superseded: Failures caused by the source having a newer snapshot.
+        payload_bytes, socket: Traffic of the successful downloads.
     """
 
     asked: int = 0
@@ -657,15 +566,10 @@ class FetchStats:
 
 
 class BackgroundFetcher:
-    """One thread that fetches snapshots, one at a time, into spare memory.
+    """Downloads one snapshot at a time in a thread, each within ``pull_seconds`` if that is set.
 
-    At most three buffers exist: one that is being filled, one that waits to be taken, one that the
-    caller has. No call but :meth:`close` blocks.
-
-    Args:
-        token: the run's token.
-        idle_seconds: the longest silence of a source.
-        pull_seconds: the longest time for one snapshot, None for any.
+    At most three buffers exist: one downloading, one ready and one held by the caller. Only
+    :meth:`close` blocks.
     """
 
     def __init__(self, token: str, *, idle_seconds: float, pull_seconds: float | None = None):
@@ -682,12 +586,7 @@ class BackgroundFetcher:
         self._thread.start()
 
     def request(self, sources: Sequence[str], key: str) -> None:
-        """Ask for ``key``; a request that has not begun yet is replaced.
-
-        Args:
-            sources: ``HOST:PORT`` as for :func:`~shoal.transfer.client.fetch`.
-            key: the snapshot's name.
-        """
+        """Queue a download, replacing any that has not started."""
         with self._changed:
             replaced = self._wanted is not None
             self._wanted = tuple(sources), key
@@ -695,11 +594,7 @@ class BackgroundFetcher:
             self._changed.notify_all()
 
     def take(self) -> FetchedSnapshot | None:
-        """The snapshot that arrived last, None if there is none since the last call.
-
-        Its tensors are the caller's until a later call returns another one, which makes them spare
-        memory for the snapshots to come.
-        """
+        """Return the newest untaken snapshot, if any. The previous one's tensors are then reused."""
         with self._changed:
             if self._ready is None:
                 return None
@@ -710,24 +605,16 @@ class BackgroundFetcher:
 
     @property
     def busy(self) -> bool:
-        """Whether a request is under way or waits."""
+        """Whether a download is running or queued."""
         with self._changed:
             return self._busy or self._wanted is not None
 
     def pulls(self) -> FetchStats:
-        """What it did so far."""
         with self._changed:
             return self._pulls
 
     def close(self, seconds: float = 5.0) -> bool:
-        """Give up what is under way and end the thread. Harmless when repeated.
-
-        Args:
-            seconds: the longest wait; the thread is in the way of nobody if it needs more.
-
-        Returns:
-            Whether the thread has ended.
-        """
+        """Cancel any download, and return whether the thread ended within ``seconds``."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
@@ -759,8 +646,8 @@ class BackgroundFetcher:
                 stop=lambda: self._closed,
             )
         except Exception as error:
-            # A failed pull is a pull that did not happen: the worker trains on. Its spare memory is let go,
-            # for that may be what did not fit.
+            # Training continues without this snapshot. Drop the buffer, whose shape may be the
+            # cause.
             ours = isinstance(error, ShoalError)
             _log.log(logging.INFO if ours else logging.ERROR, "%s", error, exc_info=not ours)
             with self._changed:

@@ -1,13 +1,9 @@
-"""Snapshots in shared memory by the names of their files, and the removal of those that nobody owns any more.
+"""Naming of shared-memory files, and cleanup after killed processes.
 
-The name carries the publisher's process:
-
-    shoal-weights-RUN-PIDNAMESPACE-PID-BORN-RANDOM
-
-RUN is derived from the run's token, BORN the process's start time in the kernel's ticks. So whoever comes later
-can tell the files of processes that were killed. The supervisor sweeps when one of its processes has ended, its
-guard when it was killed itself, and every server of weights when it starts. This module needs the standard
-library alone: the guard runs it by its path.
+A file is named ``shoal-weights-RUN-PIDNAMESPACE-PID-STARTTIME-RANDOM``, which shows whether its
+owner is alive. The supervisor sweeps when a worker exits, its guard sweeps when the supervisor is
+killed, and each weight server sweeps on startup. The guard runs this file by path, so it may import
+only the standard library.
 """
 
 from __future__ import annotations
@@ -25,25 +21,16 @@ PREFIX = "shoal-weights-"
 
 
 def new_name(token: str) -> str:
-    """The name of a file of this process that nobody can guess.
-
-    Args:
-        token: the run's.
-    """
+    """Return an unguessable file name owned by this process."""
     pid = os.getpid()
     owner = "-".join((run_id(token), _pid_namespace(), str(pid), start_ticks(pid)))
     return f"{PREFIX}{owner}-{secrets.token_hex(16)}"
 
 
 def sweep(token: str | None = None) -> list[str]:
-    """Remove what killed processes left in shared memory.
+    """Remove the files of dead processes, optionally of one run only, and return their names.
 
-    Args:
-        token: only what belongs to the run of this token; None: whatever the run.
-
-    Returns:
-        The names of the files removed. Files of living processes, of other users and of processes in
-        another process namespace (a container that shares this ``/dev/shm``) are left alone.
+    Files of other users and other PID namespaces are kept.
     """
     removed: list[str] = []
     try:
@@ -65,12 +52,12 @@ def sweep(token: str | None = None) -> list[str]:
                 os.unlink(FOLDER / name)
                 removed.append(name)
     if removed:
-        _log.info("removed %d snapshots that killed workers left in shared memory", len(removed))
+        _log.info("Removed %d shared-memory files left by killed workers.", len(removed))
     return removed
 
 
 def run_id(token: str) -> str:
-    """12 hexadecimal digits that stand for a run without telling its token."""
+    """Identify a run without revealing its token."""
     return hashlib.blake2b(token.encode(), digest_size=6, person=b"shoal-shm").hexdigest()
 
 
@@ -81,7 +68,7 @@ def _pid_namespace() -> str:
 
 
 def start_ticks(pid: int) -> str:
-    """When a process started, in the kernel's ticks; ``""`` if there is none or it has only not been reaped."""
+    """Return a process's start time in kernel ticks, or "" if it is dead or a zombie."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:

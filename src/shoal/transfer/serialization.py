@@ -1,14 +1,22 @@
-"""How a state travels between workers: a JSON skeleton and the tensors' raw bytes.
+"""Pickle-free serialization for checkpoints and transfers.
 
-    8 bytes   b"SHOALST1"
-    8 bytes   length of the skeleton, little-endian
-    ...       skeleton, JSON: {"tensors": [[dtype, [sizes]], ...], "tree": ...}
-    ...       the bytes of each tensor, in that order, contiguous, without padding
+A state is split into named tensors and a JSON skeleton with these nodes::
 
-In the tree ``["x", i]`` is tensor i, ``["l", ...]`` a list, ``["t", ...]`` a tuple and
-``["d", [key, value], ...]`` a dict, whose integer keys thus stay integers. Nothing is unpickled, and
-all lengths are checked against the skeleton before memory is taken. Bytes are in the machine's
-order, which is the same on all workers of a run (the elastic world checks it).
+    {"tensor": NAME, "dtype": DTYPE, "shape": [...]}
+    {"dict": [[KEY, NODE], ...]}
+    {"list": [NODE, ...]}, with "tuple": true for a tuple
+    {"value": SCALAR}
+
+Named tensors are sent as a snapshot: their bytes in order, unpadded and in native byte order,
+described by a manifest::
+
+    {"format": 1, "key": KEY, "wire": "fp32", "parts": [[name, dtype, wire dtype, shape], ...],
+     "total_bytes": N, "block_bytes": 1048576, "checksums": [CRC-32 of each block, ...],
+     "digest": BLAKE2b of the above, "shared": {"boot": ..., "name": ...} or null}
+
+The ``"fp32"`` wire format sends tensors unchanged. ``"bf16"`` rounds float32 and float64 to nearest
+even, with a relative error of at most 2^-8. The checksums detect accidental corruption, not a
+malicious peer that holds the run's token.
 """
 
 from __future__ import annotations
@@ -45,7 +53,7 @@ Tree = (
 
 
 BLOCK_BYTES = 2**20
-# A description has some tens of bytes per tensor and per MiB: no more than this is read of it.
+# A manifest needs only tens of bytes per tensor and per block.
 MAX_MANIFEST_BYTES = 64 * 2**20
 WIRES = ("fp32", "bf16")
 _FORMAT = 1
@@ -77,14 +85,13 @@ DTYPES: dict[str, torch.dtype] = {
         torch.complex128,
     )
 }
-"""The dtypes that travel, by the names that they travel under."""
 
-# Fills a buffer's beginning and returns how many bytes it wrote; 0 means that no more will come.
+# Like io.RawIOBase.readinto: returns the number of bytes read, or 0 at the end.
 ReadInto = Callable[[memoryview], int]
 
 
 class TransferError(ShoalError):
-    """A state that was cut off, malformed, refused or unreachable; nothing of it is used."""
+    """A transfer failed, and none of its data is used."""
 
 
 def flatten_state(state: object) -> tuple[dict[str, Any], dict[str, Tensor]]:
@@ -207,27 +214,17 @@ def _is_pair(pair: object) -> bool:
 
 
 def checked_key(key: str) -> str:
-    """``key``, if it can name a snapshot.
-
-    Raises:
-        UsageError: it is empty, too long, or has other characters than letters, digits, ``.``, ``_``,
-            ``:`` and ``-``.
-    """
+    """Return ``key``, or raise ``UsageError`` if it is not a valid snapshot name."""
     if not _KEY.fullmatch(key):
         raise UsageError(
-            f"key = {key!r}; a snapshot's name has 1 to 200 letters, digits and characters of '._:-'"
+            f"Invalid snapshot key {key!r}. Use 1 to 200 letters, digits or characters from '._:-'."
         )
     return key
 
 
 @dataclass(frozen=True, kw_only=True)
 class SharedLocation:
-    """Where a snapshot's bytes also lie: a file in shared memory.
-
-    Args:
-        boot: identity of the machine's running kernel.
-        name: the file's name, with 128 random bits: whoever finds it has the same shared memory.
-    """
+    """A shared-memory file, identified by the kernel's boot id and a random name."""
 
     boot: str
     name: str
@@ -235,14 +232,7 @@ class SharedLocation:
 
 @dataclass(frozen=True, kw_only=True)
 class TensorSpec:
-    """One tensor of a snapshot.
-
-    Args:
-        name: its name.
-        dtype: what the receiver gets.
-        wire_dtype: what travels.
-        shape: its sizes.
-    """
+    """Describes one tensor of a snapshot."""
 
     name: str
     dtype: torch.dtype
@@ -251,21 +241,13 @@ class TensorSpec:
 
     @property
     def length_bytes(self) -> int:
-        """Bytes on the wire."""
+        """Size in the wire format."""
         return prod(self.shape) * self.wire_dtype.itemsize
 
 
 @dataclass(frozen=True, kw_only=True)
 class SnapshotManifest:
-    """The description of a snapshot.
-
-    Args:
-        key: its name.
-        wire: format of the bytes, one of :data:`WIRES`.
-        parts: its tensors, in the order of their bytes.
-        checksums: CRC-32 of each block of :data:`BLOCK_BYTES` (the last one may be shorter).
-        place: where the bytes also lie, None if only the network has them.
-    """
+    """Describes a snapshot's tensors, block checksums and optional shared-memory copy."""
 
     key: str
     wire: str
@@ -275,32 +257,28 @@ class SnapshotManifest:
 
     @cached_property
     def total_bytes(self) -> int:
-        """Payload: bytes of all parts on the wire."""
         return sum(part.length_bytes for part in self.parts)
 
     @property
     def blocks(self) -> int:
-        """Number of blocks."""
         return len(self.checksums)
 
     @cached_property
     def digest(self) -> str:
-        """32 hexadecimal digits that stand for key, format, tensors and all bytes."""
+        """A hash of the key, format, tensor specs and checksums."""
         return hashlib.blake2b(
             json.dumps(self._content(), separators=(",", ":")).encode(), digest_size=16
         ).hexdigest()
 
     def span(self, block: int) -> tuple[int, int]:
-        """First byte of a block, and the one after its last."""
+        """Return a block's half-open byte range."""
         start = block * BLOCK_BYTES
         return start, min(start + BLOCK_BYTES, self.total_bytes)
 
     def with_location(self, location: SharedLocation) -> SnapshotManifest:
-        """The same, with the place where the bytes also lie."""
         return replace(self, location=location)
 
     def to_json(self) -> bytes:
-        """The document that travels."""
         shared = (
             None
             if self.location is None
@@ -311,30 +289,25 @@ class SnapshotManifest:
 
     @staticmethod
     def from_json(text: bytes) -> SnapshotManifest:
-        """Read a document.
-
-        Raises:
-            TransferError: it is malformed or contradicts itself.
-        """
+        """Parse and validate a manifest, or raise :class:`TransferError`."""
         try:
             document = json.loads(text)
             manifest = _parse_manifest(document)
             claimed = (document["format"], document["block_bytes"], document["total_bytes"])
             digest = document["digest"]
         except (ValueError, KeyError, TypeError, RecursionError) as error:
-            raise TransferError(f"the description of a snapshot is malformed: {error!r}") from error
+            raise TransferError(f"Malformed snapshot manifest: {error!r}") from error
         if claimed != (_FORMAT, BLOCK_BYTES, manifest.total_bytes):
             raise TransferError(
-                f"a snapshot of format, block and total bytes {claimed} is announced; "
-                f"{(_FORMAT, BLOCK_BYTES, manifest.total_bytes)} is expected"
+                "Expected format, block size and total size "
+                f"{(_FORMAT, BLOCK_BYTES, manifest.total_bytes)} in the manifest, got {claimed}."
             )
         if manifest.blocks != block_count(manifest.total_bytes):
             raise TransferError(
-                f"{manifest.blocks} checksums are announced for {manifest.total_bytes} bytes; "
-                f"{block_count(manifest.total_bytes)} are expected"
+                f"Expected {block_count(manifest.total_bytes)} checksums, got {manifest.blocks}."
             )
         if manifest.digest != digest:
-            raise TransferError("the description of a snapshot does not have the digest it claims")
+            raise TransferError("The snapshot manifest does not match its digest.")
         return manifest
 
     def _content(self) -> dict[str, object]:
@@ -353,11 +326,7 @@ class SnapshotManifest:
 
 
 class TensorBytes:
-    """The bytes of some tensors as one long array, without a copy.
-
-    Args:
-        tensors: contiguous, on the CPU.
-    """
+    """A zero-copy view of contiguous CPU tensors as one byte array."""
 
     def __init__(self, tensors: Iterable[Tensor]):
         held = [tensor for tensor in tensors if tensor.numel()]
@@ -367,7 +336,7 @@ class TensorBytes:
         self.length_bytes = ends[-1] if ends else 0
 
     def pieces(self, start: int, stop: int) -> Iterator[memoryview]:
-        """The bytes from ``start`` up to ``stop``, as one writable view per tensor they touch."""
+        """Yield a byte range as one writable view per tensor."""
         index = bisect_right(self._starts, start) - 1
         while start < stop:
             view, first = self._views[index], self._starts[index]
@@ -377,7 +346,7 @@ class TensorBytes:
             index += 1
 
     def checksum(self, start: int, stop: int) -> int:
-        """CRC-32 of the bytes from ``start`` up to ``stop``."""
+        """Return the CRC-32 of a byte range."""
         value = 0
         for piece in self.pieces(start, stop):
             value = zlib.crc32(piece, value)
@@ -385,23 +354,13 @@ class TensorBytes:
 
 
 def block_count(total_bytes: int) -> int:
-    """How many blocks that many bytes have."""
     return -(-total_bytes // BLOCK_BYTES)
 
 
 def describe_tensors(tensors: Mapping[str, Tensor], wire: str) -> tuple[TensorSpec, ...]:
-    """Describe tensors that are to be served.
-
-    Args:
-        tensors: dense, contiguous, on the CPU.
-        wire: one of :data:`WIRES`.
-
-    Raises:
-        UsageError: ``wire`` is unknown.
-        TypeError: a tensor is on another device, not contiguous, or of a dtype that cannot travel.
-    """
+    """Validate tensors and choose their wire dtypes."""
     if wire not in WIRES:
-        raise UsageError(f"wire = {wire!r}; it is one of {', '.join(WIRES)}")
+        raise UsageError(f"Unknown wire format {wire!r}. Choose from {', '.join(WIRES)}.")
     parts: list[TensorSpec] = []
     for name, tensor in tensors.items():
         check_tensor(name, tensor)
@@ -416,7 +375,7 @@ def describe_tensors(tensors: Mapping[str, Tensor], wire: str) -> tuple[TensorSp
 
 
 def check_tensor(name: str, tensor: Tensor) -> None:
-    """Raise TypeError unless the tensor's bytes can be sent from, or received, where they lie."""
+    """Raise TypeError unless the tensor can be sent or received without a copy."""
     if (
         tensor.layout != torch.strided
         or tensor.device.type != "cpu"
@@ -426,9 +385,10 @@ def check_tensor(name: str, tensor: Tensor) -> None:
         or tensor.is_neg()
     ):
         raise TypeError(
-            f"{name} is a {tensor.layout} tensor of {tensor.dtype} on {tensor.device} with strides "
-            f"{tensor.stride() if tensor.layout == torch.strided else None}; weights travel from "
-            f"dense, contiguous CPU tensors of {', '.join(DTYPES)}; copy it into one first"
+            f"Cannot transfer {name}, a {tensor.layout} tensor of {tensor.dtype} on "
+            f"{tensor.device} with strides "
+            f"{tensor.stride() if tensor.layout == torch.strided else None}. Copy it to a "
+            f"dense, contiguous CPU tensor with one of these dtypes: {', '.join(DTYPES)}."
         )
 
 
@@ -443,7 +403,6 @@ def build_manifest(
 
 
 def _parse_manifest(document: Any) -> SnapshotManifest:
-    """The description a document holds; ValueError, KeyError or TypeError where it is malformed."""
     parts: list[TensorSpec] = []
     for name, dtype, wire_dtype, shape in document["parts"]:
         if type(name) is not str or not all(type(size) is int and size >= 0 for size in shape):

@@ -1,6 +1,18 @@
-"""Serving weights: what a worker publishes, and what it passes on for others.
+"""A worker's HTTP server for snapshots and for the routes of :mod:`.variable`.
 
-The requests themselves are answered in :mod:`.listener`.
+Every route needs the run's token::
+
+    GET /weights/KEY        the bytes; supports "Range: bytes=A-" and "bytes=A-B"
+    GET /weights/KEY/about  the manifest
+    GET /weights/KEY/lent   a SharedTensorHandle, or null
+    GET /latest             {"key": KEY} of the newest published snapshot
+
+A request for an unknown key waits up to ``Shoal-Wait`` seconds and then gets 404. A superseded key
+gets 410 and a failed relay 502. Relayed blocks are sent as they arrive, and the connection closes
+early if they stop. ``Shoal-Digest`` lets a client that changes source detect different content.
+
+Copying and checksumming a large model can exceed a client's idle timeout, so the server sends "102
+Processing" in the meantime.
 """
 
 from __future__ import annotations
@@ -61,7 +73,7 @@ from shoal.transfer.variable import (
 _log = logging.getLogger(__name__)
 _PROCESSING = b"HTTP/1.1 102 Processing\r\n\r\n"
 _KEEP_ALIVE_SECONDS = 1.0
-# Those alive in this process, for its forked children to let go of.
+# Tracked so that forked children can close the inherited sockets.
 _servers: weakref.WeakSet[WeightServer] = weakref.WeakSet()
 _SEND_BYTES = 256 * 1024
 _RANGE = re.compile(r"bytes=(\d{1,18})-(\d{1,18})?")
@@ -74,13 +86,12 @@ _STATUS = {
 
 @dataclass(frozen=True, kw_only=True)
 class ServerStats:
-    """What a server has sent and received so far, over all its connections.
+    """Cumulative traffic of a server.
 
-    Args:
-        payload_bytes: bytes of snapshots, whatever became of them.
-        socket: what the kernel counted, HTTP heads, descriptions and refusals included. It lags
-            ``payload_bytes`` by what still waits in send buffers, and is zero outside Linux.
-        requests: requests for bytes of a snapshot that were answered with some.
+    Attributes:
+        payload_bytes: Tensor bytes written to sockets.
+        socket: Kernel counters, which include headers and exclude send buffers. Zero outside Linux.
+        requests: Number of requests answered with tensor data.
     """
 
     payload_bytes: int
@@ -89,29 +100,27 @@ class ServerStats:
 
 
 class WeightServer:
-    """Serves immutable snapshots of weights under names, to those that show the run's token.
+    """Serves immutable snapshots by key.
 
-    Args:
-        host: the address to bind and to tell others.
-        token: what a peer has to show.
-        idle_seconds: how long a transfer may stand still, and the longest wait for a snapshot that is
-            not here yet. > 0.
+    Attributes:
+        address: The ``HOST:PORT`` that peers fetch from.
+        idle_seconds: Idle timeout of a transfer, and the longest wait for an unknown key.
+        lender: Shared memory for peers on this host. Set it to None to use only the network.
+        variable: An optional variable that peers pull from and push to.
 
     Raises:
-        UsageError: ``host`` is not an address of this machine, or ``idle_seconds`` is not positive.
+        UsageError: ``host`` is not a local address, or ``idle_seconds`` is not positive.
     """
 
     def __init__(self, host: str, token: str, idle_seconds: float):
         if not idle_seconds > 0:
-            raise UsageError(f"idle_seconds = {idle_seconds}; it is positive, 5.0 for example")
+            raise UsageError(f"idle_seconds must be positive, got {idle_seconds}.")
         sweep()
         self._token = token
         self.lender: SharedTensorPool | None = SharedTensorPool(token)
-        """Of memory for others on this host; None: they get weights over the network too."""
         self.idle_seconds = idle_seconds
         self.shelf = SnapshotStore()
         self.variable: ServedVariable | None = None
-        """One that others may fetch, and add to."""
         self._lock = threading.Condition()
         self._sending = self._payload = self._requests = 0
         routes: dict[str, Route] = {
@@ -138,28 +147,17 @@ class WeightServer:
         wire: str = "fp32",
         shared: bool = False,
     ) -> Snapshot:
-        """Serve a snapshot; returns at once.
-
-        Nothing is copied here, and nothing computed: checksums, the rounding to bfloat16 and the copy
-        into shared memory happen in a server thread when the first reader asks (or in
-        ``snapshot.prepare()``).
+        """Serve tensors without copying. Checksums and conversions run on the first request.
 
         Args:
-            key: its name; letters, digits and ``._:-``.
-            tensors: dense, contiguous CPU tensors by name. They must not change while
-                ``snapshot.in_use``.
-            keep: how many published snapshots, this one included, stay served; older ones are
-                superseded (HTTP 410). >= 1. Snapshots passed on for others are counted apart.
-            wire: ``"fp32"``, as they are; ``"bf16"``: float32 and float64 travel as bfloat16.
-            shared: offer the bytes in shared memory too. Where that fails the network alone is used.
-
-        Returns:
-            The snapshot.
+            tensors: Contiguous CPU tensors, which must not change while ``snapshot.in_use``.
+            keep: Number of published snapshots to retain, including this one.
+            wire: ``"fp32"`` or ``"bf16"``.
+            shared: Also offer the bytes in shared memory, if possible.
 
         Raises:
-            UsageError: the key is malformed or being served, the server closed, or ``keep`` or
-                ``wire`` are not as said above.
-            TypeError: a tensor is on another device, not contiguous, or of a dtype that cannot travel.
+            UsageError: An argument is invalid, the key is in use or the server is closed.
+            TypeError: A tensor is unsupported.
         """
         parts = describe_tensors(tensors, wire)
         held = [tensor.detach() for tensor in tensors.values()]
@@ -171,18 +169,7 @@ class WeightServer:
         return snapshot
 
     def publish_copy(self, key: str, name: str, tensor: Tensor, *, keep: int = 2) -> Tensor:
-        """Serve one tensor as it is now; it may change at once.
-
-        It is copied once. Workers of this host read the copy where it lies (:mod:`.lent`).
-
-        Args:
-            key, keep: as for :meth:`publish`.
-            name: of the tensor in the snapshot.
-            tensor: contiguous, on any device.
-
-        Returns:
-            The copy, on the CPU; nobody writes into it.
-        """
+        """Serve and return a read-only CPU copy of a contiguous tensor. Local peers can map it."""
         with self.shelf.making(key):
             handle = None
             if self.lender is not None and tensor.nbytes >= MIN_SHARED_BYTES:
@@ -204,11 +191,7 @@ class WeightServer:
         own: bool = False,
         keep: int = 2,
     ) -> None:
-        """Serve a tensor that lies in lent memory; arguments as for :meth:`publish_copy`.
-
-        Args:
-            own: whether it is this worker's, and not passed on for another.
-        """
+        """Serve a tensor that is in shared memory. ``own=False`` counts it as relayed."""
         parts = describe_tensors({name: tensor}, "fp32")
         make = partial(_prepare_snapshot, key, "fp32", parts, [tensor], None)
         self.shelf.put(Snapshot(checked_key(key), make, handle), own=own, keep=keep)
@@ -216,49 +199,33 @@ class WeightServer:
     def publish_arriving(
         self, manifest: SnapshotManifest, flat: TensorBytes, *, keep: int = 2
     ) -> Snapshot:
-        """Serve a snapshot that is still arriving; see :func:`shoal.transfer.chain.relay`.
-
-        Args:
-            about: its description.
-            flat: where its bytes will be.
-            keep: how many snapshots passed on, this one included, stay served.
-
-        Returns:
-            The snapshot, whose ``arrived`` has to be called for each block.
-
-        Raises:
-            UsageError: the key is being served, or the server closed.
-        """
+        """Serve a snapshot that is still downloading. Call its ``arrived`` for each block."""
         snapshot = Snapshot.arriving(manifest, flat)
         self.shelf.put(snapshot, own=False, keep=keep)
         return snapshot
 
     def withdraw(self, key: str) -> None:
-        """Serve ``key`` no more; a transfer under way goes on. Harmless if it is not served."""
+        """Stop serving ``key``, if present. Transfers in progress finish."""
         self.shelf.take_down(key)
 
     @property
     def latest(self) -> str | None:
-        """Key of the snapshot published last, None if there is none or it was withdrawn."""
+        """The newest published key that is still served."""
         return self.shelf.latest
 
     def served(self) -> ServerStats:
-        """What went through this server so far."""
+        """Return the traffic so far."""
         with self._lock:
             total = self._server.socket_bytes()
             return ServerStats(payload_bytes=self._payload, socket=total, requests=self._requests)
 
     def drain(self, seconds: float) -> bool:
-        """Wait until no bytes are being sent; for a worker that leaves in order.
-
-        Returns:
-            Whether that came to pass within ``seconds``.
-        """
+        """Wait for uploads to finish. Return False on timeout."""
         with self._lock:
             return self._lock.wait_for(lambda: self._sending == 0, seconds)
 
     def close(self) -> None:
-        """Stop serving and cut the connections. Harmless when called twice."""
+        """Stop serving and break all connections. Idempotent."""
         self.shelf.close()
         if self.lender is not None:
             self.lender.close()
@@ -411,7 +378,6 @@ class _MeteredServer(HttpServer):
 def _prepare_snapshot(
     key: str, wire: str, parts: tuple[TensorSpec, ...], tensors: list[Tensor], token: str | None
 ) -> tuple[SnapshotManifest, TensorBytes, SharedFile | None]:
-    """Description, bytes and shared file of an own snapshot."""
     with torch.no_grad():
         flat = TensorBytes(
             tensor.to(part.wire_dtype) for tensor, part in zip(tensors, parts, strict=True)
@@ -422,13 +388,13 @@ def _prepare_snapshot(
     try:
         file = SharedFile(flat, token)
     except OSError as error:
-        _log.warning("shared memory is not used for weights (%s); the network is", error)
+        _log.warning("Shared memory is unavailable (%s). Sending weights over the network.", error)
         return manifest, flat, None
     return manifest.with_location(file.location), flat, file
 
 
 def _close_inherited_sockets() -> None:
-    """In a forked child: close the parent's sockets, so that they end when the parent does."""
+    """Keep a forked child from holding its parent's connections open."""
     ports = {server.port for server in _servers}
     if ports:
         close_sockets(ports, set())
@@ -439,7 +405,7 @@ if hasattr(os, "register_at_fork"):
 
 
 def _parse_range(header: str | None, total: int) -> tuple[int, int] | None:
-    """First byte asked for and the one after the last, None if there are no such bytes."""
+    """Return the requested half-open range, or None if it is unsatisfiable."""
     if header is None:
         return 0, total
     match = _RANGE.fullmatch(header)

@@ -1,8 +1,13 @@
-"""A snapshot's bytes in shared memory, for workers of the same host.
+"""Transfers through ``/dev/shm`` between workers on one host.
 
-The publisher writes them into a file of ``/dev/shm`` with a name nobody can guess and mode 0600, and
-removes it when the snapshot is no longer served; if it was killed, others do (:mod:`.leftovers`). Readers that
-have a file open keep its bytes.
+Files have unguessable names and mode 0600. Their publisher removes them, or :mod:`.leftovers` does
+if it is killed. There are two modes:
+
+* :class:`SharedFile` is written once. Readers copy it and verify the checksums.
+* :class:`SharedTensorPool` reuses its files, because fresh pages cost several times as much as the
+  copy. Readers map them without copying or checksums. They hold a shared ``flock``, and the writer
+  needs an exclusive one. Each file starts with a random generation id that is zero during a write,
+  so readers reject torn or newer contents.
 """
 
 from __future__ import annotations
@@ -37,31 +42,23 @@ _log = logging.getLogger(__name__)
 MIN_SHARED_BYTES = 2**20
 _HEAD_BYTES = mmap.PAGESIZE
 _GENERATION_BYTES = 16
-# One is read until the next one is there, and a leader's momentum may go with its weights.
+# Double buffering for a leader's weights and momentum.
 _MAX_FILES = 4
 _MAX_IDLE_ROUNDS = 16
 
 
 class SharedFile:
-    """One snapshot's bytes in shared memory, until it is removed or this process exits.
-
-    Args:
-        flat: the bytes.
-        token: the run's token.
-
-    Raises:
-        OSError: there is no shared memory here, or not enough.
-    """
+    """A shared-memory copy of a snapshot. Creating it raises OSError if there is no space."""
 
     def __init__(self, flat: TensorBytes, token: str):
         self.location = SharedLocation(boot=boot_identity(), name=new_name(token))
         check_free_space(flat.length_bytes)
         path = FOLDER / self.location.name
         descriptor = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, MODE)
-        # Called once: at remove(), when this object is gone, or when the interpreter ends.
+        # Runs once: on remove(), garbage collection or exit.
         self._finalizer = weakref.finalize(self, remove, path, os.getpid())
         try:
-            # Written, not mapped: where memory is short this is an error and no SIGBUS.
+            # When memory runs out, write() raises an error where a mapping would raise SIGBUS.
             for piece in flat.pieces(0, flat.length_bytes):
                 while piece:
                     piece = piece[os.write(descriptor, piece) :]
@@ -72,35 +69,23 @@ class SharedFile:
             os.close(descriptor)
 
     def remove(self) -> None:
-        """Remove the file. Harmless when repeated."""
+        """Remove the file. Idempotent."""
         self._finalizer()
 
 
 class SharedReader:
-    """Reads another process's :class:`SharedFile`; a context manager.
-
-    Args:
-        place: where the publisher says it is.
-        length_bytes: how long it has to be.
-
-    Raises:
-        OSError: it is on another host, gone, not this user's, or of another length.
-    """
+    """Reads a :class:`SharedFile`. Failures raise OSError."""
 
     def __init__(self, location: SharedLocation, length_bytes: int):
         self._descriptor = open_shared_file(location.boot, location.name, length_bytes)
 
     def read_into(self, flat: TensorBytes, start: int, stop: int) -> None:
-        """Copy the bytes from ``start`` up to ``stop`` into the same place of ``flat``.
-
-        Raises:
-            OSError: the file ends earlier.
-        """
+        """Copy a byte range into the same range of ``flat``."""
         for piece in flat.pieces(start, stop):
             while piece:
                 got = os.preadv(self._descriptor, [piece], start)
                 if got <= 0:
-                    raise OSError("a snapshot's shared memory was cut off")
+                    raise OSError("The shared-memory file is truncated.")
                 piece, start = piece[got:], start + got
 
     def __enter__(self) -> SharedReader:
@@ -111,57 +96,42 @@ class SharedReader:
 
 
 def open_shared_file(boot: str, name: str, length_bytes: int) -> int:
-    """Open a file of shared memory that another process has announced, for reading.
-
-    Args:
-        boot: identity of the kernel that it lies under.
-        name: of the file.
-        length_bytes: how long it has to be.
-
-    Returns:
-        Its descriptor.
-
-    Raises:
-        OSError: it is on another host, gone, not this user's, or of another length.
-    """
+    """Open a peer's file for reading. Raise OSError unless its host, owner and size match."""
     if boot != boot_identity() or not name.startswith(PREFIX):
-        raise OSError("the snapshot's shared memory is that of another host")
+        raise OSError("The shared-memory file is on another host.")
     if "/" in name or "\0" in name:
-        raise OSError(f"{name!r} is no name of shared memory")
+        raise OSError(f"Invalid shared-memory file name {name!r}.")
     flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
     descriptor = os.open(FOLDER / name, flags)
     info = os.fstat(descriptor)
     is_owned = stat.S_ISREG(info.st_mode) and info.st_uid == os.geteuid()
     if not is_owned or info.st_size != length_bytes:
         os.close(descriptor)
-        raise OSError(f"{name} is not what its publisher announced")
+        raise OSError(f"{name} has an unexpected type, owner or size.")
     return descriptor
 
 
 def check_free_space(length_bytes: int) -> None:
-    """Make sure that a new file leaves room for others: 2 GiB, or half of a smaller memory.
+    """Raise OSError unless a new file leaves 2 GiB free, or half of a smaller ``/dev/shm``.
 
-    A DataLoader's workers hand their batches over there, and die where it is full. A container has 64 MB of it.
-
-    Raises:
-        OSError: it does not, or there is no shared memory.
+    DataLoader workers crash when it is full, and containers have only 64 MB by default.
     """
     usage = os.statvfs(FOLDER)
     spare = min(_SPARE_BYTES, usage.f_blocks * usage.f_frsize // 2)
     is_limited = usage.f_blocks > 0
     if is_limited and usage.f_bavail * usage.f_frsize - length_bytes < spare:
-        raise OSError(errno.ENOSPC, f"{length_bytes} bytes more would leave too little to others")
+        raise OSError(errno.ENOSPC, f"allocating {length_bytes} bytes would leave too little free")
 
 
 def boot_identity() -> str:
-    """Identity of this machine's running kernel, ``""`` where it has none."""
+    """Return the kernel's boot id, or "" if it has none."""
     with contextlib.suppress(OSError):
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return ""
 
 
 def remove(path: Path, owner: int) -> None:
-    """Remove a file of this process."""
+    """Remove a file if this process owns it."""
     # A forked child inherits the finalizer, not the file.
     if os.getpid() == owner:
         with contextlib.suppress(OSError):
@@ -170,15 +140,7 @@ def remove(path: Path, owner: int) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class SharedTensorHandle:
-    """Where a tensor lies.
-
-    Args:
-        boot: identity of the machine's running kernel.
-        name: of the file.
-        edition: what the file holds as long as it is this tensor.
-        dtype: of the tensor, without ``torch.``.
-        shape: its sizes.
-    """
+    """Identifies one generation of a file in a :class:`SharedTensorPool`."""
 
     boot: str
     name: str
@@ -188,35 +150,25 @@ class SharedTensorHandle:
 
     @property
     def length_bytes(self) -> int:
-        """Of the tensor."""
         return prod(self.shape) * DTYPES[self.dtype].itemsize
 
     def to_json(self) -> dict[str, Any]:
-        """What travels."""
         return asdict(self)
 
     @staticmethod
     def from_json(document: Any) -> SharedTensorHandle:
-        """The inverse.
-
-        Raises:
-            ValueError, KeyError, TypeError: it is malformed.
-        """
+        """Parse a handle. Malformed input raises ValueError, KeyError or TypeError."""
         found = SharedTensorHandle(**document)
         texts = (found.boot, found.name, found.generation)
         if not all(type(text) is str for text in texts) or found.dtype not in DTYPES:
-            raise ValueError("lent memory")
+            raise ValueError("Malformed shared tensor handle.")
         if not all(type(size) is int and size >= 0 for size in found.shape):
-            raise ValueError("sizes of lent memory")
+            raise ValueError("Malformed shared tensor shape.")
         return found
 
 
 class SharedTensorPool:
-    """The files of one process.
-
-    Args:
-        token: the run's.
-    """
+    """Reusable shared-memory files that peers map without copying."""
 
     def __init__(self, token: str) -> None:
         self._token = token
@@ -225,10 +177,9 @@ class SharedTensorPool:
         self._warned = False
 
     def lend(self, tensor: Tensor) -> tuple[SharedTensorHandle, Tensor] | None:
-        """Write a copy for others to read; it stays until nobody holds a tensor over it.
+        """Copy a tensor into the pool. Return its handle and a mapping, or None without space.
 
-        Returns:
-            Where it is, and such a tensor; None if there is no shared memory, or not enough.
+        The copy is not overwritten while any mapping of it is alive.
         """
         with self._lock:
             try:
@@ -237,24 +188,28 @@ class SharedTensorPool:
                 return handle, map_shared_tensor(handle)
             except OSError as error:
                 level = logging.DEBUG if self._warned else logging.WARNING
-                _log.log(level, "shared memory is not used for weights (%s)", error)
+                _log.log(
+                    level,
+                    "Shared memory is unavailable (%s). Sending weights over the network.",
+                    error,
+                )
                 self._warned = True
                 return None
 
     def turn(self) -> None:
-        """A round is over: give back what has been of no use for many of them."""
+        """Count a sync round, and release files that have long been unused."""
         with self._lock:
             for file in self._files:
                 file.idle_rounds += 1
             self._keep([file for file in self._files if file.idle_rounds <= _MAX_IDLE_ROUNDS])
 
     def close(self) -> None:
-        """Remove the files; who reads one goes on."""
+        """Remove the files. Existing mappings stay valid."""
         with self._lock:
             self._keep([])
 
     def _free(self, length_bytes: int) -> _PoolFile:
-        """A file of this length that nobody reads, locked."""
+        """Find or create a file without readers, and lock it."""
         for file in self._files:
             if file.length_bytes == length_bytes and file.lock():
                 return file
@@ -272,8 +227,6 @@ class SharedTensorPool:
 
 
 class _PoolFile:
-    """One file, mapped by its owner."""
-
     def __init__(self, name: str, length_bytes: int) -> None:
         self.name, self.length_bytes = name, length_bytes
         self.idle_rounds = 0
@@ -281,10 +234,10 @@ class _PoolFile:
         path = FOLDER / name
         flags = os.O_CREAT | os.O_EXCL | os.O_RDWR | os.O_CLOEXEC
         self._descriptor = os.open(path, flags, MODE)
-        # Called once: at close(), when this object is gone, or when the interpreter ends.
+        # Runs once: on close(), garbage collection or exit.
         self._finalizer = weakref.finalize(self, remove, path, os.getpid())
         try:
-            # Where memory is short this is an error here, and no SIGBUS later.
+            # Reserve the pages now, to get an error instead of a later SIGBUS.
             os.posix_fallocate(self._descriptor, 0, length_bytes)
             self._memory = mmap.mmap(self._descriptor, length_bytes)
         except BaseException:
@@ -292,7 +245,7 @@ class _PoolFile:
             raise
 
     def lock(self) -> bool:
-        """Lock it against readers; False if there are some."""
+        """Take the exclusive lock. Return False if the file has readers."""
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -320,27 +273,23 @@ class _PoolFile:
         )
 
     def close(self) -> None:
-        """Remove the file."""
         self._finalizer()
         os.close(self._descriptor)
 
 
 def map_shared_tensor(handle: SharedTensorHandle) -> Tensor:
-    """A tensor over the memory of whoever lends it, of this process or another.
-
-    It stays as it is for as long as this tensor, or a view of it, lives. Write nothing into it: the lender and
-    others would not see it, but this process.
+    """Map a pooled tensor. It stays unchanged while the result or any view of it is alive.
 
     Raises:
-        OSError: it is on another host, gone, not this user's, or holds something else by now.
+        OSError: The file is remote, missing, owned by another user or overwritten.
     """
     length = _HEAD_BYTES + handle.length_bytes
     descriptor = open_shared_file(handle.boot, handle.name, length)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         if os.pread(descriptor, _GENERATION_BYTES, 0).hex() != handle.generation:
-            raise OSError(f"{handle.name} holds other weights by now")
-        # Private, so that torch may take it for writable; no page of it is copied unless somebody writes.
+            raise OSError(f"{handle.name} has been overwritten.")
+        # torch needs writable memory. A private mapping copies a page only if it is written.
         memory = mmap.mmap(
             descriptor, length, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ | mmap.PROT_WRITE
         )
@@ -353,8 +302,7 @@ def map_shared_tensor(handle: SharedTensorHandle) -> Tensor:
 
 
 def _unlock(descriptor: int, owner: int) -> None:
-    # Forked children have the same lock: it would outlive this reader until they end, were it only closed.
-    # They themselves are not to drop it.
+    # Forked children share the lock, so closing is not enough and only the owner may unlock.
     if os.getpid() == owner:
         fcntl.flock(descriptor, fcntl.LOCK_UN)
         os.close(descriptor)

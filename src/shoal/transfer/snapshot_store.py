@@ -1,4 +1,4 @@
-"""The snapshots a worker serves, whole or still arriving."""
+"""The snapshots that a weight server offers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shoal.transfer.serialization import SnapshotManifest, TensorBytes
 from shoal.transfer.shm import SharedFile, SharedTensorHandle
 
 _log = logging.getLogger(__name__)
-# Names of snapshots served no more are remembered, so that who asks hears why; not without end.
+# This many removed keys are remembered, so that clients can be told why they are gone.
 _MAX_TOMBSTONES = 1024
 
 
@@ -23,16 +23,15 @@ class MissingSnapshot(Enum):
 
     UNKNOWN = "no such snapshot"
     SUPERSEDED = "no longer served"
-    FAILED = "it did not arrive here"
+    FAILED = "the relay failed"
 
 
 class Snapshot:
-    """Some bytes under a key; they never change, and all of them or only some are here.
+    """Immutable bytes under a key, possibly still downloading.
 
     Args:
-        key: its name.
-        make: gives description, bytes and shared file; called once, when somebody asks.
-        lent: where others on this host may read it as it lies; it is one tensor.
+        make: Builds the manifest, bytes and shared file on first use.
+        handle: Set if the snapshot is a single tensor that local peers can map.
     """
 
     def __init__(
@@ -54,47 +53,46 @@ class Snapshot:
 
     @staticmethod
     def arriving(manifest: SnapshotManifest, flat: TensorBytes) -> Snapshot:
-        """A snapshot of which no block is here yet; ``flat`` is where they will be."""
+        """Create a snapshot whose blocks will be downloaded into ``flat``."""
         snapshot = Snapshot(manifest.key, lambda: (manifest, flat, None))
         snapshot._missing.update(range(manifest.blocks))
         return snapshot
 
     def prepare(self) -> SnapshotManifest:
-        """Convert, compute checksums and share, unless that is done; the description."""
+        """Build the snapshot if necessary, and return its manifest."""
         return self._ready()[0]
 
     @property
     def flat(self) -> TensorBytes:
-        """The bytes."""
         return self._ready()[1]
 
     @property
     def in_use(self) -> bool:
-        """Whether its tensors must still be left alone: it is served, or being sent."""
+        """Whether the tensors are still served or being sent, and so must not change."""
         with self._changed:
             return self._served or self._senders > 0
 
     def arrived(self, block: int) -> None:
-        """A block is here and verified."""
+        """Mark a block as verified."""
         with self._changed:
             self._missing.discard(block)
             self._changed.notify_all()
 
     def fail(self) -> None:
-        """The rest will not come: who waits for it is told."""
+        """Tell waiting readers that no more blocks will arrive."""
         with self._changed:
             self._failed = True
             self._changed.notify_all()
 
     def wait(self, block: int, seconds: float) -> bool:
-        """Wait for a block; False when it did not come in time, or will not come."""
+        """Wait for a block. Return False on timeout or failure."""
         with self._changed:
             self._changed.wait_for(lambda: self._failed or block not in self._missing, seconds)
             return block not in self._missing
 
     @contextmanager
     def sending(self) -> Iterator[None]:
-        """For as long as its bytes are read."""
+        """Keep the snapshot in use during an upload."""
         with self._changed:
             self._senders += 1
         try:
@@ -104,8 +102,8 @@ class Snapshot:
                 self._senders -= 1
 
     def drop(self) -> None:
-        """It is served no more; a transfer under way goes on."""
-        # Not under the lock of the making: a publisher does not wait for a reader's preparations.
+        """Stop serving it. Transfers in progress finish."""
+        # Avoid the build lock, so that the publisher never waits for a reader.
         with self._changed:
             self._served = False
             file, self._file = self._file, None
@@ -126,7 +124,7 @@ class Snapshot:
 
 
 class SnapshotStore:
-    """Snapshots by key. Own ones and those passed on for others are counted apart."""
+    """Snapshots by key. Published and relayed snapshots are evicted separately."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -139,26 +137,22 @@ class SnapshotStore:
 
     @property
     def latest(self) -> str | None:
-        """Key of the own snapshot put here last, if it is still served."""
+        """The newest published key that is still served."""
         with self._changed:
             return self._own[-1] if self._own else None
 
     def put(self, snapshot: Snapshot, *, own: bool, keep: int) -> None:
-        """Serve a snapshot, and of its kind no more than the last ``keep``.
-
-        Raises:
-            UsageError: the key is taken, or ``keep`` < 1.
-        """
+        """Add a snapshot, and evict all but the last ``keep`` of its kind."""
         if keep < 1:
-            raise UsageError(f"keep = {keep}; at least the snapshot itself is kept: 1 or more")
+            raise UsageError(f"keep must be at least 1, got {keep}.")
         with self._changed:
             if snapshot.key in self._snapshots:
                 raise UsageError(
-                    f"key = {snapshot.key!r} is being served; a snapshot never changes: publish "
-                    "under a new key, or withdraw this one first"
+                    f"Snapshot {snapshot.key!r} is already being served. Use a new key or withdraw "
+                    "it first."
                 )
             if self._closed:
-                raise UsageError(f"key = {snapshot.key!r}: this server is closed")
+                raise UsageError(f"Cannot publish {snapshot.key!r}: the server is closed.")
             line = self._own if own else self._relayed
             line.append(snapshot.key)
             self._snapshots[snapshot.key] = snapshot
@@ -171,7 +165,7 @@ class SnapshotStore:
             old.drop()
 
     def take_down(self, key: str, why: MissingSnapshot = MissingSnapshot.SUPERSEDED) -> None:
-        """Serve ``key`` no more, and say why to those who ask; harmless if it is not here."""
+        """Remove ``key``, if present, and record the reason for clients."""
         with self._changed:
             snapshot = self._forget(key, why) if key in self._snapshots else None
             if snapshot is None and why is MissingSnapshot.FAILED:
@@ -181,13 +175,13 @@ class SnapshotStore:
             snapshot.drop()
 
     def expect(self, key: str) -> None:
-        """``key`` will come (again): who asks for it waits."""
+        """Forget an earlier removal, so that clients wait for ``key`` again."""
         with self._changed:
             self._gone.pop(key, None)
 
     @contextmanager
     def making(self, key: str) -> Iterator[None]:
-        """While what ``key`` will name is being copied: who asks for it waits, however large it is."""
+        """Make clients wait without a timeout while ``key`` is being copied."""
         with self._changed:
             self._making.add(key)
         try:
@@ -198,12 +192,11 @@ class SnapshotStore:
                 self._changed.notify_all()
 
     def serves(self, key: str) -> bool:
-        """Whether there is a snapshot under ``key``, whole or arriving."""
         with self._changed:
             return key in self._snapshots
 
     def find(self, key: str, seconds: float) -> Snapshot | MissingSnapshot:
-        """The snapshot under ``key``; waits for it, unless it is known not to come."""
+        """Wait for a snapshot, unless it is known to be gone."""
 
         def is_known() -> bool:
             return self._closed or key in self._snapshots or key in self._gone
@@ -214,7 +207,7 @@ class SnapshotStore:
             return self._snapshots.get(key) or self._gone.get(key, MissingSnapshot.UNKNOWN)
 
     def close(self) -> None:
-        """Serve nothing any more; nobody waits."""
+        """Remove all snapshots and wake waiting clients."""
         with self._changed:
             self._closed = True
             snapshots = list(self._snapshots.values())

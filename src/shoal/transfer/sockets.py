@@ -1,8 +1,7 @@
-"""This process's own sockets, found in its table of descriptors (Linux).
+"""Inspect, meter and shut down this process's sockets, including those of native libraries (Linux).
 
-Libraries keep theirs to themselves; these functions reach them from outside. A descriptor may be closed
-and used again at any moment by another thread, so each look is taken through a duplicate, and a socket
-is known by its identity (``socket:[INODE]``), which no other socket ever has.
+Another thread can close and reuse a descriptor at any time. Sockets are therefore accessed through
+duplicates and recognized by their identity, ``socket:[INODE]``.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ _LENGTH = 216
 
 
 def own_sockets() -> dict[int, str]:
-    """This process's sockets, as descriptor → ``socket:[INODE]``."""
+    """Map each socket descriptor of this process to its identity."""
     found: dict[int, str] = {}
-    # The directory does not exist outside Linux: then connections end by their time limits.
+    # Outside Linux there is no /proc, and connections end by timeout instead.
     with contextlib.suppress(FileNotFoundError):
         for name in os.listdir(_DESCRIPTORS):
             with contextlib.suppress(OSError):
@@ -35,7 +34,6 @@ def own_sockets() -> dict[int, str]:
 
 
 def _duplicate(descriptor: int) -> socket.socket | None:
-    """A second handle of a socket, which stays valid when its owner closes the first."""
     try:
         copy = os.dup(descriptor)
     except OSError:
@@ -48,7 +46,7 @@ def _duplicate(descriptor: int) -> socket.socket | None:
 
 
 def listening_ports(descriptors: set[int]) -> set[int]:
-    """The ports of the listening TCP sockets among ``descriptors``."""
+    """Return the ports of the listening sockets among ``descriptors``."""
     ports: set[int] = set()
     for descriptor in descriptors:
         handle = _duplicate(descriptor)
@@ -61,7 +59,7 @@ def listening_ports(descriptors: set[int]) -> set[int]:
 
 
 def connections_of(listener: int, peers: set[int]) -> dict[int, str]:
-    """Connected TCP sockets from or to our device, as descriptor → identity."""
+    """Find the connections with local port ``listener`` or a remote port in ``peers``."""
     found: dict[int, str] = {}
     for descriptor, identity in own_sockets().items():
         handle = _duplicate(descriptor)
@@ -79,7 +77,7 @@ def connections_of(listener: int, peers: set[int]) -> dict[int, str]:
 
 
 def is_closed(descriptor: int, identity: str) -> bool:
-    """Whether a connection has ended: the descriptor is no longer it, or its peer has hung up."""
+    """Return whether either side has closed a connection."""
     handle = _duplicate(descriptor)
     if handle is None:
         return True
@@ -95,7 +93,7 @@ def is_closed(descriptor: int, identity: str) -> bool:
 
 
 def shut_down(descriptor: int, identity: str) -> None:
-    """Shut one connection down, if the descriptor is still that connection."""
+    """Shut down a connection, unless its descriptor has been reused."""
     handle = _duplicate(descriptor)
     if handle is None:
         return
@@ -105,10 +103,7 @@ def shut_down(descriptor: int, identity: str) -> None:
 
 
 def close_sockets(ports: set[int], identities: set[str]) -> None:
-    """Close the sockets of some local ports, and some connections besides.
-
-    See :func:`shoal._support.processes.release_descriptors` for what becomes of the descriptors.
-    """
+    """Close the sockets that have one of the given local ports or identities."""
     selected: list[int] = []
     for descriptor, identity in own_sockets().items():
         if identity in identities:
@@ -125,13 +120,12 @@ def close_sockets(ports: set[int], identities: set[str]) -> None:
 
 @dataclass(frozen=True)
 class SocketBytes:
-    """What the kernel counted on one TCP connection, or on several.
+    """Kernel byte counters of TCP connections.
 
-    Args:
-        sent_bytes: bytes handed to the network so far, those sent again included; TCP's own headers
-            are not. Bytes that wait in the send buffer are not counted yet.
-        received_bytes: bytes received in order; the peer's hanging up counts as one more.
-        resent_bytes: those of ``sent_bytes`` that were sent again.
+    Attributes:
+        sent_bytes: Includes retransmissions. Excludes TCP headers and the send buffer.
+        received_bytes: Bytes received in order. The peer's FIN counts as one.
+        resent_bytes: The retransmitted part of ``sent_bytes``.
     """
 
     sent_bytes: int = 0
@@ -147,17 +141,9 @@ class SocketBytes:
 
 
 def socket_bytes(connection: socket.socket) -> SocketBytes:
-    """Ask the kernel for a connection's counts (``TCP_INFO``).
+    """Read a TCP socket's counters. Raise OSError if it is closed or they are unavailable.
 
-    Args:
-        connection: a TCP socket, open, connected or once connected.
-
-    Returns:
-        Its counts, HTTP heads and all.
-
-    Raises:
-        OSError: the socket is closed, is no TCP socket, or this system does not keep these counts
-            (they are Linux's, since 4.19).
+    Source: ``struct tcp_info`` in ``linux/tcp.h``, whose offsets are stable since Linux 4.19.
     """
     option = getattr(socket, "TCP_INFO", None)
     if option is None:
@@ -171,7 +157,7 @@ def socket_bytes(connection: socket.socket) -> SocketBytes:
 
 
 def socket_bytes_or_zero(connection: socket.socket) -> SocketBytes:
-    """The same; zeros where the kernel does not tell."""
+    """Like :func:`socket_bytes`, but return zeros on failure."""
     with contextlib.suppress(OSError):
         return socket_bytes(connection)
     return SocketBytes()

@@ -1,13 +1,13 @@
-"""A variable on one worker that others fetch and add to, one at a time, by the server of its weights.
+"""The HTTP protocol of the parameter server.
 
-    GET  /variable    its bytes, with "Shoal-Visits" (how often it was added to) and "Shoal-Counted" (JSON: the
-                      last number of each visitor that it holds)
-    POST /variable    bytes to add, with "Shoal-Visitor" and "Shoal-Number"; the answer is {"visits": N}
-    PUT  /variable    the variable itself, with "Shoal-Visits", "Shoal-Counted" and "Shoal-Met": kept here now
+Routes and their headers::
 
-"Shoal-Wire" is ``fp32`` (bytes as they are) or ``bf16`` (rounded to bfloat16, widened again by the receiver),
-"Shoal-Checksum" the CRC-32 of the bytes. A visitor numbers what it sends: a number that comes again, after a
-broken connection or at another worker that has taken the variable over, is not added again.
+    GET  /variable  pull; Shoal-Visits (update count), Shoal-Counted (last number per sender)
+    POST /variable  push; Shoal-Visitor (sender), Shoal-Number; returns {"visits": N}
+    PUT  /variable  take over as primary; Shoal-Visits, Shoal-Counted, Shoal-Met
+
+``Shoal-Wire`` is ``fp32`` or ``bf16``, and ``Shoal-Checksum`` is the body's CRC-32. Senders number
+their pushes, so a push repeated after a reconnect or failover is applied only once.
 """
 
 from __future__ import annotations
@@ -42,12 +42,11 @@ _PAUSE_SECONDS = 0.02
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class VariableState:
-    """A variable as somebody saw it.
+    """A read-only version of the variable.
 
-    Args:
-        value: of it; nobody writes into it.
-        visits: how often it had been added to.
-        counted: of each visitor the last number that it holds.
+    Attributes:
+        visits: Number of updates applied.
+        counted: The last sequence number applied for each sender.
     """
 
     value: Tensor
@@ -56,84 +55,67 @@ class VariableState:
 
 
 class VariableMoved(Exception):
-    """The variable is not kept here."""
+    """Another worker is now the primary."""
 
 
 class ServedVariable(Protocol):
-    """What a server gives to visitors, from its threads."""
+    """The variable behind the routes. Its methods are called from server threads."""
 
     def view(self) -> VariableState | None:
-        """As it is; None if there is none."""
+        """Return the current state, or None if there is none."""
         ...
 
     def gave(self, visits: int) -> None:
-        """Somebody has got it as it was after so many."""
+        """Record that a client has pulled the version with this update count."""
         ...
 
     def add(self, sender: str, number: int, change: Tensor, /) -> int:
-        """Add a visitor's change, unless that number has been: how often it has been added to.
-
-        Raises:
-            Elsewhere: another worker keeps the variable.
-        """
+        """Apply an update at most once and return the update count, or raise ``VariableMoved``."""
         ...
 
     def inherit(self, view: VariableState, met: int) -> None:
-        """Keep it from now on: the worker that did leaves.
-
-        Args:
-            view: of it, which nobody can add to there any more.
-            met: how many meetings that worker has seen.
+        """Take over from a leaving primary that has seen ``met`` sync points.
 
         Raises:
-            Elsewhere: those here have met without it, and go on with another.
+            VariableMoved: A later sync point has already chosen another primary.
         """
         ...
 
 
 def to_wire(value: Tensor, wire: str) -> Tensor:
-    """The tensor whose bytes travel: on the CPU, contiguous, rounded if the wire is narrow."""
+    """Convert a tensor to a contiguous CPU tensor in the wire format."""
     is_narrow = wire == "bf16" and value.is_floating_point()
     kind = torch.bfloat16 if is_narrow else value.dtype
     return value.detach().to("cpu", kind).contiguous()
 
 
 def allocate_wire_buffer(like: Tensor, wire: str) -> Tensor:
-    """Memory for what travels of such a tensor."""
+    """Allocate a buffer to receive a tensor shaped like ``like``."""
     return torch.empty(like.shape, dtype=to_wire(like[:0], wire).dtype)
 
 
 def checksum(flat: TensorBytes) -> str:
-    """Of all its bytes, as it is told."""
+    """Return the value of the ``Shoal-Checksum`` header."""
     return str(flat.checksum(0, flat.length_bytes))
 
 
 def state_to_headers(view: VariableState) -> dict[str, str]:
-    """What is told of a view beside its bytes."""
     counted = json.dumps(dict(view.counted), separators=(",", ":"))
     return {"Shoal-Visits": str(view.visits), "Shoal-Counted": counted}
 
 
 def state_from_headers(value: Tensor, headers: Mapping[str, str]) -> VariableState:
-    """The inverse of :func:`state_to_headers`; ``headers``: names in lower case."""
+    """Invert :func:`state_to_headers`, given lowercase header names."""
     visits, counted = int(headers["shoal-visits"]), json.loads(headers["shoal-counted"])
     return VariableState(value=value, visits=visits, counted=counted)
 
 
 class VariableClient:
-    """One worker's requests to the worker that keeps a variable; a context manager.
-
-    They go over one connection. When it breaks they are made again over another one.
-
-    Args:
-        address: ``HOST:PORT`` of the server of its weights.
-        token: the run's token.
-        wire: ``"fp32"`` or ``"bf16"``.
-        idle_seconds: the longest silence.
+    """A reconnecting client of a served variable. Failed requests raise ``TransferError``.
 
     Attributes:
-        pushed_bytes, fetched_bytes: payload.
-        socket: what the kernel counted on connections that are closed.
+        pushed_bytes, fetched_bytes: Payload so far.
+        socket: Traffic of the connections closed so far.
     """
 
     def __init__(self, address: str, token: str, *, wire: str, idle_seconds: float) -> None:
@@ -144,14 +126,7 @@ class VariableClient:
         self.socket = SocketBytes()
 
     def fetch(self, like: Tensor) -> VariableState:
-        """The variable as it is now.
-
-        Args:
-            like: has its shape, type and device.
-
-        Raises:
-            TransferError: it cannot be had there.
-        """
+        """Pull the variable, with the shape, dtype and device of ``like``."""
 
         def receive(connection: StreamingConnection) -> VariableState:
             head = connection.get(PATH, {"Shoal-Wire": self._wire})
@@ -160,7 +135,7 @@ class VariableClient:
             flat = TensorBytes([received])
             if head.length != flat.length_bytes:
                 raise TransferError(
-                    f"{self._address} has a variable of {head.length} bytes; {flat.length_bytes} are expected"
+                    f"Expected {flat.length_bytes} bytes from {self._address}, got {head.length}."
                 )
             for piece in flat.pieces(0, flat.length_bytes):
                 connection.fill(piece)
@@ -172,32 +147,18 @@ class VariableClient:
         return self._retry(receive)
 
     def push(self, sender: str, number: int, change: Tensor) -> int:
-        """Add to it, once, however often this is repeated.
+        """Add ``change`` and return the update count. ``number`` counts a sender's pushes from 1.
 
-        Args:
-            visitor: names this worker; nobody else has that name.
-            number: of the change, 1 for the first one.
-            change: to add.
-
-        Returns:
-            How often it has been added to.
-
-        Raises:
-            TransferError: it is not known whether it was.
+        After an error the update may or may not have been applied. Repeating it is safe.
         """
         named = {"Shoal-Visitor": sender, "Shoal-Number": str(number)}
         return self._send("POST", named, change)
 
     def hand_over(self, view: VariableState, met: int) -> None:
-        """Let the variable be kept there from now on; see :meth:`ServedVariable.inherit`.
-
-        Raises:
-            TransferError: it may not be.
-        """
+        """Make the server the new primary. See :meth:`ServedVariable.inherit`."""
         self._send("PUT", {**state_to_headers(view), "Shoal-Met": str(met)}, view.value)
 
     def _send(self, method: str, named: Mapping[str, str], value: Tensor) -> int:
-        """Send a tensor; how often the variable has been added to."""
         flat = TensorBytes([to_wire(value, self._wire)])
         headers = {"Shoal-Wire": self._wire, "Shoal-Checksum": checksum(flat), **named}
 
@@ -210,7 +171,6 @@ class VariableClient:
         return self._retry(send)
 
     def close(self) -> None:
-        """Hang up."""
         connection, self._connection = self._connection, None
         if connection is not None:
             self.socket += connection.counted()
@@ -223,7 +183,7 @@ class VariableClient:
         self.close()
 
     def _retry(self, request: Callable[[StreamingConnection], T]) -> T:
-        """Make a request, again after a broken connection; not at a worker that has fallen silent."""
+        """Retry after a broken connection, but not after an idle timeout."""
         for failures in range(1, _TRIES + 1):
             try:
                 if self._connection is None:
@@ -233,7 +193,7 @@ class VariableClient:
                 self.close()
                 if failures == _TRIES or isinstance(error, ConnectionStalled):
                     raise TransferError(
-                        f"{self._address} has no variable for us: {error}"
+                        f"Request to the parameter server at {self._address} failed: {error}"
                     ) from error
             sleep(_PAUSE_SECONDS * failures)
         raise AssertionError("the last try returns or raises")
@@ -246,4 +206,4 @@ class VariableClient:
             text = connection.body(head, 4096).decode(errors="replace").strip()
         self.close()
         kind = ConnectionBroken if head.status == STATUS_CORRUPT else TransferError
-        raise kind(f"{self._address} answers {head.status}: {text[:200]}")
+        raise kind(f"{self._address} returned HTTP {head.status} {text[:200]}")

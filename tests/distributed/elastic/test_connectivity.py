@@ -1,4 +1,4 @@
-"""Who goes when two workers of a quorum do not reach each other. Each address of loopback is a "host"."""
+"""Workers that cannot reach each other. Each loopback address acts as a host."""
 
 import re
 from contextlib import ExitStack
@@ -20,14 +20,13 @@ TIMING = ElasticTimeouts(
 
 
 def unused_address(host):
-    """An address where nobody listens."""
     with listen(host) as taken:
         return join_address(host, taken.getsockname()[1])
 
 
 @pytest.fixture
 def hosts():
-    """Gives an address with a worker's state server behind it."""
+    """Yield a function that starts a state server and returns its address."""
     with ExitStack() as servers:
 
         def worker(host):
@@ -39,7 +38,7 @@ def hosts():
 
 
 def quorum(last="", **states):
-    """Ballots of workers at these addresses; the first, in rank order, was a member before."""
+    """Build requests for these addresses, with w0 as an existing member."""
     return {
         name: QuorumRequest(
             name=name,
@@ -61,7 +60,7 @@ def connectivity(name, peers):
     return ConnectivityCheck(name, peers[name].state, "secret", TIMING)
 
 
-def test_who_is_reached_takes_part(hosts):
+def test_reachable_workers_pass(hosts):
     peers = quorum(w0=hosts("127.0.0.1"), x1=hosts("127.0.0.2"), x2=hosts("127.0.0.3"))
     for name in peers:
         connectivity(name, peers).check(peers)
@@ -69,9 +68,9 @@ def test_who_is_reached_takes_part(hosts):
 
 @pytest.mark.parametrize(
     ("blocked", "text"),
-    [("w0", "x1 does not reach w0 at 127.0.0.1"), ("x1", "x1 is not reached by w0 at 127.0.0.2")],
+    [("w0", "x1 cannot reach w0 at 127.0.0.1"), ("x1", "x1 cannot be reached by w0 at 127.0.0.2")],
 )
-def test_a_newcomer_that_is_cut_off_ends_and_holds_nobody_up(hosts, blocked, text):
+def test_unreachable_joiner_exits_without_blocking_members(hosts, blocked, text):
     at = {"w0": "127.0.0.1", "x1": "127.0.0.2"}
     peers = quorum(
         **{n: unused_address(host) if n == blocked else hosts(host) for n, host in at.items()}
@@ -80,13 +79,13 @@ def test_a_newcomer_that_is_cut_off_ends_and_holds_nobody_up(hosts, blocked, tex
     newcomer = connectivity("x1", peers)
     with pytest.raises(RendezvousError, match=text):  # it may have died just now
         newcomer.check(peers)
-    with pytest.raises(UsageError, match=f"{re.escape(text)}; .*--advertise"):
+    with pytest.raises(UsageError, match=f"{re.escape(text)}.*--advertise"):
         newcomer.check(peers)
 
 
 @pytest.mark.parametrize("busy", ["w0", "x1"])
-def test_a_worker_that_is_too_busy_to_answer_is_reached(hosts, busy):
-    """Its process computes and lets no other thread run; a firewall would take no connection."""
+def test_busy_worker_counts_as_reachable(hosts, busy):
+    """A busy process still accepts connections, unlike a firewall."""
     at = {"w0": "127.0.0.1", "x1": "127.0.0.2"}
     with listen(at[busy]) as silent:
         silent_address = join_address(at[busy], silent.getsockname()[1])
@@ -94,7 +93,7 @@ def test_a_worker_that_is_too_busy_to_answer_is_reached(hosts, busy):
         connectivity("x1", peers).check(peers)
 
 
-def test_a_member_is_asked_only_after_a_failure_and_goes_when_that_lasts(hosts):
+def test_member_checks_after_a_failure_and_exits_if_it_persists(hosts):
     fine = quorum("before", w0=hosts("127.0.0.1"), x1=hosts("127.0.0.2"))
     lost = {**fine, "w0": quorum(w0=unused_address("127.0.0.1"))["w0"]}
     member = connectivity("x1", fine)
@@ -104,13 +103,13 @@ def test_a_member_is_asked_only_after_a_failure_and_goes_when_that_lasts(hosts):
     member.failed()
     with pytest.raises(RendezvousError):
         member.check(lost)
-    with pytest.raises(ResumableStop, match="the others go on without this worker"):
+    with pytest.raises(ResumableStop, match="others continue without this worker"):
         member.check(lost)
     member.entered()
     member.failed()
     member.check(fine)
 
 
-def test_workers_of_one_address_are_not_asked(hosts):
+def test_same_host_is_not_probed(hosts):
     peers = quorum(w0=unused_address("127.0.0.1"), w1=hosts("127.0.0.1"))
     connectivity("w1", peers).check(peers)

@@ -1,4 +1,4 @@
-"""An evaluation that not all workers have come to is found out before anything is reduced."""
+"""An evaluation on only some workers is detected before any reduction."""
 
 from __future__ import annotations
 
@@ -17,8 +17,6 @@ SCORES, GRADIENTS = torch.zeros(9, dtype=torch.float64), torch.zeros(300)
 
 
 class Connected:
-    """A group whose connections hold, unless told otherwise."""
-
     is_broken = False
 
     def broken(self) -> bool:
@@ -49,16 +47,14 @@ def pair() -> Iterator[tuple[Worker, Worker]]:
         worker.server.close()
 
 
-def test_a_worker_that_evaluates_alone_is_told_so(pair: tuple[Worker, Worker]) -> None:
+def test_evaluating_alone_raises(pair: tuple[Worker, Worker]) -> None:
     one, other = pair
     other.begin(one, GRADIENTS, evaluates=False)
-    with pytest.raises(
-        UsageError, match=r"evaluate = called by w0, while w1 trains; .*on every worker"
-    ):
+    with pytest.raises(UsageError, match=r"w0 is evaluating while w1 is training.*on every worker"):
         one.begin(other, SCORES, evaluates=True)
 
 
-def test_it_is_waited_for_whoever_has_not_come_yet(pair: tuple[Worker, Worker]) -> None:
+def test_guard_waits_for_a_late_peer(pair: tuple[Worker, Worker]) -> None:
     one, other = pair
     found: list[BaseException] = []
 
@@ -80,18 +76,20 @@ def test_it_is_waited_for_whoever_has_not_come_yet(pair: tuple[Worker, Worker]) 
     assert not thread.is_alive() and len(found) == 1
 
 
-def test_together_they_ask_once_an_evaluation(pair: tuple[Worker, Worker]) -> None:
+def test_guard_checks_once_per_evaluation(pair: tuple[Worker, Worker]) -> None:
     one, other = pair
     one.server.set_first_reduction((SCORES.dtype, SCORES.numel()))
     other.begin(one, SCORES, evaluates=True)
     one.begin(other, SCORES, evaluates=True)
     for worker in pair:
         worker.settle()
-    other.server.close()  # nobody asks it any more
+    other.server.close()
     one.begin(other, SCORES, evaluates=True)
 
 
-def test_who_is_elsewhere_or_gone_is_left_to_the_reduction(pair: tuple[Worker, Worker]) -> None:
+def test_guard_ignores_a_peer_that_is_gone_or_in_another_membership(
+    pair: tuple[Worker, Worker],
+) -> None:
     one, other = pair
     other.server.enter("m2")
     other.begin(one, GRADIENTS, evaluates=False)

@@ -1,4 +1,4 @@
-"""NCCL's communicators with stand-ins for what only a GPU has: torch's process group and its handles."""
+"""NCCL handling, with stand-ins for torch's process group and work handles."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ GPU = torch.device("cuda", 0)
 
 
 class Clock:
-    """It moves only when somebody sleeps."""
+    """A clock that advances only on sleep."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100.0
@@ -40,7 +40,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 class Work:
-    """A reduction that the GPU has passed after some looks at it."""
+    """A reduction that completes after a number of polls."""
 
     def __init__(self, looks: float = 0, error: str = "") -> None:
         self.looks, self.error = looks, error
@@ -50,18 +50,18 @@ class Work:
         return self.looks < 0
 
     def wait(self) -> None:
-        assert self.looks < 0, "it would block without a limit that is ours"
+        assert self.looks < 0, "wait() would block"
         if self.error:
             raise RuntimeError(self.error)
 
 
-def test_a_reduction_ends_when_the_gpu_has_passed_it(clock: Clock) -> None:
+def test_wait_returns_when_the_kernel_completes(clock: Clock) -> None:
     pending = NcclReduction(Work(5), lambda: False, clock.now + 10)
     pending.wait(timedelta(seconds=1))
     assert pending.is_completed()
 
 
-def test_what_went_wrong_in_it_is_told(clock: Clock) -> None:
+def test_kernel_error_is_raised(clock: Clock) -> None:
     with pytest.raises(RuntimeError, match="remote process exited"):
         NcclReduction(Work(3, "remote process exited"), lambda: False, clock.now + 10).wait(
             timedelta(seconds=1)
@@ -71,7 +71,7 @@ def test_what_went_wrong_in_it_is_told(clock: Clock) -> None:
 def test_a_reduction_can_be_waited_for_again(clock: Clock) -> None:
     pending = NcclReduction(Work(float("inf")), lambda: False, clock.now + 10)
     for _ in range(3):
-        with pytest.raises(RuntimeError, match="did not end in time"):
+        with pytest.raises(RuntimeError, match="timed out"):
             pending.wait(timedelta(seconds=1))
         assert not pending.is_completed()
     assert clock.now == pytest.approx(103.0, abs=0.1)
@@ -81,7 +81,7 @@ def test_a_reduction_can_be_waited_for_again(clock: Clock) -> None:
     assert pending.is_completed()
 
 
-def test_what_an_aborted_communicator_leaves_is_no_sum(clock: Clock) -> None:
+def test_aborted_reduction_fails(clock: Clock) -> None:
     aborted = [False]
     pending = NcclReduction(Work(), lambda: aborted[0], clock.now + 10)
     aborted[0] = True
@@ -122,7 +122,7 @@ class FakeNcclGroup:
 
 @pytest.fixture
 def uuids(monkeypatch: pytest.MonkeyPatch) -> dict[torch.device, str]:
-    """Of the GPUs, by device; to be filled."""
+    """Fake NCCL and return a map from device to UUID for the test to fill."""
     found: dict[torch.device, str] = {}
     ones = torch.ones
     monkeypatch.setenv("TORCH_NCCL_BLOCKING_WAIT", "0")
@@ -142,20 +142,19 @@ def test_members_with_a_gpu_each_are_connected(uuids: dict[torch.device, str]) -
     assert isinstance(engine, NcclCommunicator) and not engine.aborted
 
 
-def test_two_on_one_gpu_are_told_what_to_do(uuids: dict[torch.device, str]) -> None:
-    """The second one ends with one line, the others go on without it."""
+def test_shared_gpu_is_rejected(uuids: dict[torch.device, str]) -> None:
     uuids[GPU] = "a"
     store = dist.HashStore()
     for rank, found in enumerate(["a", "a", "b"]):
         store.set(f"gpu/{rank}", found)
     names = ["w0", "w1", "w2"]
-    with pytest.raises(UsageError, match=r"cuda:0; w0 trains on the same GPU.*start fewer workers"):
+    with pytest.raises(UsageError, match=r"w0 already uses cuda:0.*start fewer workers"):
         connect(store, names, 1, GPU, lambda: False)
-    with pytest.raises(RuntimeError, match="have one GPU"):
+    with pytest.raises(RuntimeError, match="share a GPU"):
         connect(store, names, 0, GPU, lambda: False)
 
 
-def test_nobody_waits_for_a_member_that_dies_while_nccl_connects(
+def test_connect_fails_when_a_member_dies(
     uuids: dict[torch.device, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     uuids[GPU] = "a"
@@ -167,7 +166,7 @@ def test_nobody_waits_for_a_member_that_dies_while_nccl_connects(
     never.set()
 
 
-def test_a_sum_that_is_none_is_noticed_before_training(
+def test_wrong_test_sum_fails_initialization(
     uuids: dict[torch.device, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     uuids[GPU] = "a"
@@ -179,7 +178,7 @@ def test_a_sum_that_is_none_is_noticed_before_training(
 
 
 @pytest.mark.parametrize("is_busy", [True, False])
-def test_buckets_are_nobodys_when_a_group_is_closed(
+def test_close_stops_running_kernels_before_returning(
     monkeypatch: pytest.MonkeyPatch, is_busy: bool
 ) -> None:
     """A kernel that waits for a dead peer may write its bucket until the communicator is gone."""

@@ -1,4 +1,4 @@
-"""Asking members where they are, when there are many of them."""
+"""Liveness checks with many peers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def told(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, dict[str, str] |
     yield reachable
 
 
-def test_those_of_a_machine_that_has_vanished_are_waited_for_together(
+def test_silent_peers_are_polled_in_parallel(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     all_are_asked = threading.Barrier(MANY)
@@ -45,13 +45,13 @@ def test_those_of_a_machine_that_has_vanished_are_waited_for_together(
     assert first_alive([member(n) for n in range(MANY)], "secret", 0.3) == "w7"
 
 
-def test_whoever_has_left_is_not_alive(told: dict[str, dict[str, str] | None]) -> None:
+def test_departed_peer_is_not_alive(told: dict[str, dict[str, str] | None]) -> None:
     told["0"], told["1"] = None, {"left": "yes"}
     assert first_alive([member(0), member(1)], "secret", 0.3) == ""
     assert first_alive([], "secret", 0.3) == ""
 
 
-def test_a_lookout_comes_to_every_member(
+def test_monitor_polls_every_member(
     told: dict[str, dict[str, str] | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(peers, "_POLL_SECONDS", 0.0)

@@ -41,9 +41,9 @@ class Attempt:
             thread.join(30)
 
 
-def test_what_is_left_of_an_attempt_is_no_part_of_the_next_group() -> None:
+def test_abandoned_attempt_does_not_affect_the_next_group() -> None:
     store = dist.HashStore()
-    # Two are connected and wait for a third, who never comes, until their time is over.
+    # Two members wait for a third until they time out.
     old = Attempt(dist.PrefixStore("old", store), 3, 1.0)
     new = Attempt(dist.PrefixStore("new", store), 2, 30.0)
     new.join()
@@ -54,7 +54,7 @@ def test_what_is_left_of_an_attempt_is_no_part_of_the_next_group() -> None:
     assert not any(is_closed(*connection) for connection in connections.items())
 
 
-def test_members_that_cannot_connect_say_so() -> None:
+def test_failed_connection_raises() -> None:
     endpoint = GlooEndpoint("127.0.0.1", 0.2)
     with pytest.raises(RendezvousError, match="the members could not connect"):
         endpoint.connect(dist.HashStore(), 0, 2, lambda: None)
@@ -62,7 +62,7 @@ def test_members_that_cannot_connect_say_so() -> None:
 
 
 class Stuck:
-    """A reduction that never ends, as Gloo's does that was about to send when its peer went."""
+    """A reduction that hangs, as Gloo's can when a peer disconnects."""
 
     def __init__(self) -> None:
         self.waits = 0
@@ -86,15 +86,15 @@ class Connections:
         return self.lasts < 0
 
 
-def test_a_stuck_reduction_is_left_when_its_connections_are_gone() -> None:
+def test_stuck_reduction_fails_when_connections_break() -> None:
     pending = Stuck()
     with pytest.raises(RuntimeError):
         wait_for_reduction(pending, Connections(7).broken)
-    assert pending.waits == 9, "seven looks at good connections, and a last chance"
+    assert pending.waits == 9, "seven healthy polls, the break, and one more wait"
 
 
 class EndsMeanwhile(Stuck):
-    """A reduction that ends between the end of a look and the next question."""
+    """A reduction that completes just after a wait times out."""
 
     def wait(self, timeout: timedelta) -> None:
         if not self.waits:
@@ -104,7 +104,7 @@ class EndsMeanwhile(Stuck):
         return self.waits > 0
 
 
-def test_a_reduction_that_ends_as_a_look_runs_out_has_not_failed() -> None:
+def test_completion_just_after_a_poll_is_a_success() -> None:
     pending = EndsMeanwhile()
     wait_for_reduction(pending, Connections(7).broken)
     assert pending.waits == 1

@@ -1,4 +1,4 @@
-"""Changes of membership that are agreed on by flags, with members that share one process and no network."""
+"""The flag protocol for joins and leaves, without a network."""
 
 from __future__ import annotations
 
@@ -24,8 +24,6 @@ SHORT, LONG = 0.001, 10.0
 
 
 class FakeRendezvous:
-    """What an agreement asks of an enrolment."""
-
     def __init__(self) -> None:
         self.coordinator_reachable = True
         self.has_join_request = False
@@ -48,7 +46,7 @@ class FakeRendezvous:
         return self._pending([name for name in ("w0", "w1", "w2") if name not in leavers])
 
     def build_background_request(self) -> None:
-        """Nothing to say."""
+        pass
 
     def request_in_background(self, request: None) -> PendingMembership:
         return self._pending(["w0", "w1", "w2", "w3"])
@@ -79,7 +77,7 @@ class Trio:
         ]
 
     def exchange(self, *leaving: int, step_seconds: float = SHORT) -> None:
-        """One that succeeds on all; then what is prepared beside the next one is done."""
+        """Run a successful exchange and wait for background preparation."""
         total = torch.zeros(ReconfigurationProtocol.slots(3))
         for rank, member in enumerate(self.members):
             slots = torch.zeros(ReconfigurationProtocol.slots(3))
@@ -91,7 +89,7 @@ class Trio:
         self.prepared()
 
     def begin(self, *, shrink_only: bool = False) -> list[bool | None]:
-        """What the members do before the next exchange: change over, or ask for a quorum."""
+        """Switch membership or start a quorum, as before an exchange."""
         changed = [m.apply_prepared(shrink_only) for m in self.members if not m.left]
         if not shrink_only:
             self.still = [m.needs_blocking_quorum(3) for m in self.members if not m.left]
@@ -123,7 +121,7 @@ def trio() -> Trio:
 def test_the_others_connect_while_a_leaver_still_trains(trio: Trio) -> None:
     trio.exchange(2)
     assert trio.left == [False] * 3
-    assert trio.begin() == [None] * 3, "nobody is ready before an exchange has said so"
+    assert trio.begin() == [None] * 3, "readiness must first be exchanged"
     trio.exchange(2)
     assert trio.left == [False, False, True] and trio.fakes[2].silent
     assert trio.begin() == [False, False]
@@ -149,15 +147,13 @@ def test_a_leaver_waits_for_the_others_for_a_limited_time(
 def test_all_leave_at_once_or_one_after_the_other(trio: Trio) -> None:
     trio.exchange(0)
     trio.exchange(0, 1, 2)
-    assert trio.left == [True] * 3, (
-        "whoever comes second does not wait for what the first announced"
-    )
+    assert trio.left == [True] * 3, "later leavers do not wait for the first"
     trio = Trio()
     trio.exchange(0, 1, 2)
     assert trio.left == [True] * 3
 
 
-def test_who_cannot_connect_beside_the_exchanges_does_so_between_them(trio: Trio) -> None:
+def test_failed_preparation_falls_back_to_a_blocking_shrink(trio: Trio) -> None:
     def fail() -> None:
         raise RendezvousError("w0 is gone")
 
@@ -169,7 +165,7 @@ def test_who_cannot_connect_beside_the_exchanges_does_so_between_them(trio: Trio
     assert trio.members[0].leavers == trio.members[1].leavers == {"w2"}
 
 
-def test_a_newcomer_is_let_in_when_all_are_ready_but_not_in_an_evaluation(trio: Trio) -> None:
+def test_joiner_is_admitted_when_ready_except_during_evaluation(trio: Trio) -> None:
     trio.fakes[1].has_join_request = True
     trio.exchange()
     assert trio.begin(shrink_only=True) == [None] * 3
@@ -182,7 +178,7 @@ def test_a_newcomer_is_let_in_when_all_are_ready_but_not_in_an_evaluation(trio: 
     assert all(fake.entered == [("w0", "w1", "w2", "w3")] for fake in trio.fakes)
 
 
-def test_all_stand_still_for_a_quorum_that_fails_twice_beside_the_exchanges(trio: Trio) -> None:
+def test_two_background_failures_cause_a_blocking_quorum(trio: Trio) -> None:
     def fail() -> None:
         raise RuntimeError("whatever it is, the others are told")
 
@@ -199,8 +195,7 @@ def test_all_stand_still_for_a_quorum_that_fails_twice_beside_the_exchanges(trio
     assert [fake.stays for fake in trio.fakes] == [2, 2, 2], "newcomers are told to ask again"
 
 
-def test_a_newcomer_that_dies_before_it_is_let_in_fails_no_step(trio: Trio) -> None:
-    """As it can while the members evaluate, or make a long step."""
+def test_joiner_death_before_admission_fails_no_step(trio: Trio) -> None:
     hung_up: list[bool] = []
     group = SimpleNamespace(broken=lambda: bool(hung_up), close=lambda: None)
     trio.fakes[1].has_join_request = True
@@ -215,7 +210,7 @@ def test_a_newcomer_that_dies_before_it_is_let_in_fails_no_step(trio: Trio) -> N
     assert [fake.stays for fake in trio.fakes] == [1, 1, 1]
 
 
-def test_a_failure_gives_up_what_is_prepared(trio: Trio) -> None:
+def test_failure_cancels_preparation(trio: Trio) -> None:
     trio.exchange(2)
     for member in trio.members:
         member.drop()
@@ -226,14 +221,14 @@ def test_a_failure_gives_up_what_is_prepared(trio: Trio) -> None:
     assert trio.left == [False, False, True]
 
 
-def test_a_leaver_does_not_say_afterwards_that_it_is_still_there(trio: Trio) -> None:
+def test_leaver_does_not_restore_its_status(trio: Trio) -> None:
     trio.exchange(2)
     trio.exchange(2)
     trio.members[2].drop()  # as when it closes
     assert trio.left[2] and not trio.fakes[2].stays
 
 
-def test_a_newcomer_waits_until_what_is_prepared_for_a_leave_has_happened(trio: Trio) -> None:
+def test_join_waits_for_a_prepared_leave(trio: Trio) -> None:
     trio.fakes[1].has_join_request = True
     trio.exchange()
     trio.begin(shrink_only=True)
@@ -243,9 +238,6 @@ def test_a_newcomer_waits_until_what_is_prepared_for_a_leave_has_happened(trio: 
     assert trio.left == [False, False, True]
     trio.begin()
     assert [fake.entered for fake in trio.fakes] == [[("w0", "w1")], [("w0", "w1")], []]
-
-
-# -- what a quorum beside the exchanges may lead to ---------------------------------------------------
 
 
 def request(name: str, lineage: str, active: str) -> QuorumRequest:
@@ -264,7 +256,7 @@ def request(name: str, lineage: str, active: str) -> QuorumRequest:
 
 
 def rendezvous(*answered: QuorumRequest) -> Rendezvous:
-    """That of w0, beside w1; the coordinator answers with these."""
+    """Fake w0's rendezvous, with w1 as its peer and a fixed quorum."""
     fake = SimpleNamespace(
         _link=SimpleNamespace(joins=lambda: 1),
         _timing=ElasticTimeouts(),
@@ -277,18 +269,18 @@ def rendezvous(*answered: QuorumRequest) -> Rendezvous:
     return cast(Rendezvous, fake)
 
 
-def test_only_who_is_given_the_state_is_let_in_beside_the_exchanges() -> None:
-    """The members go on until they change over; what was equal to theirs is not then."""
+def test_background_join_requires_healing() -> None:
+    """A state that is equal now is stale by the time of the switch."""
     members = request("w0", "a", "duo"), request("w1", "a", "duo")
     blank, equal = request("w2", "", ""), request("w2", "a", "")
     found = Rendezvous.request_in_background(rendezvous(*members, blank), members[0])
     assert found.election.sources == {"w2": "w0"}
-    with pytest.raises(RendezvousError, match="w2 comes with a state of its own"):
+    with pytest.raises(RendezvousError, match="w2 is joining with its own state"):
         Rendezvous.request_in_background(rendezvous(*members, equal), members[0])
 
 
-def test_a_membership_does_not_stand_without_its_connections() -> None:
-    """Or every worker would take its own numbers for the sum."""
+def test_disconnected_membership_is_not_reused() -> None:
+    """Otherwise each worker would mistake its local tensor for the sum."""
     fake = rendezvous(request("w0", "a", "duo"), request("w1", "a", "duo"))
     found = Rendezvous.request_in_background(fake, request("w0", "a", "duo"))
     assert found.unchanged

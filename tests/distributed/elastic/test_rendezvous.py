@@ -1,4 +1,4 @@
-"""Who comes to a meeting in which nobody new is let in: real coordinator, workers that are threads."""
+"""Rendezvous with a real coordinator and workers in threads."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.distributed.toy import FAST, Toy
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
-# Shows itself to the coordinator, which forgets it after a second, every two seconds.
+# Sends a heartbeat every two seconds, although the coordinator's timeout is one second.
 RARELY_SEEN = ElasticTimeouts(
     heartbeat_seconds=400, heartbeat_timeout_seconds=1000, probe_seconds=2
 )
@@ -53,7 +53,7 @@ def enter(tmp_path: Path) -> Iterator[Callable[..., ElasticWorld]]:
 
 
 def start_sync(world: ElasticWorld, *, shrink_only: bool = False) -> Future[tuple[str, ...]]:
-    """Go to a meeting in a thread of its own; the names of all that are there."""
+    """Run a sync point in a thread, and resolve to its members' names."""
     found: Future[tuple[str, ...]] = Future()
 
     def meet() -> None:
@@ -69,7 +69,6 @@ def start_sync(world: ElasticWorld, *, shrink_only: bool = False) -> Future[tupl
 
 
 def join_both(first: ElasticWorld, second: ElasticWorld) -> None:
-    """The first lets the second in."""
     assert start_sync(first).result(60) == ("w0",)
     entering = start_sync(second)
     while start_sync(first).result(60) == ("w0",):
@@ -77,7 +76,7 @@ def join_both(first: ElasticWorld, second: ElasticWorld) -> None:
     assert entering.result(60) == ("w0", "w1")
 
 
-def test_a_member_that_was_taken_for_dead_once_comes_to_an_evaluation(
+def test_member_with_a_late_heartbeat_joins_the_evaluation(
     enter: Callable[..., ElasticWorld],
 ) -> None:
     first, second = enter(), enter(RARELY_SEEN)
@@ -97,7 +96,7 @@ def test_a_member_that_was_taken_for_dead_once_comes_to_an_evaluation(
         assert there.result(30) == ("w0", "w1")
 
 
-def test_who_knocks_during_an_evaluation_comes_to_the_meeting_after_it(
+def test_join_during_evaluation_is_deferred(
     enter: Callable[..., ElasticWorld],
 ) -> None:
     members = enter(), enter()
@@ -114,10 +113,10 @@ def test_who_knocks_during_an_evaluation_comes_to_the_meeting_after_it(
     assert entering.result(60) == ("w0", "w1", "w2")
 
 
-def test_an_evaluation_does_not_wait_for_a_worker_that_it_leaves_out(
+def test_evaluation_does_not_wait_for_an_excluded_worker(
     enter: Callable[..., ElasticWorld],
 ) -> None:
-    """One that failed to connect where the others did: it has missed a membership that counts it in."""
+    """The worker failed to connect to a membership that included it."""
     first, second = enter(), enter()
     join_both(first, second)
     rendezvous = second._rendezvous

@@ -56,7 +56,7 @@ def test_a_published_state_is_fetched(server: StateServer) -> None:
 
 @pytest.mark.parametrize("shown", ["", "Bearer ", "Bearer wrong", TOKEN, f"bearer {TOKEN}", "é"])
 @pytest.mark.parametrize("path", ["/state/key", "/where", "/settled/t/0", "/"])
-def test_without_the_token_nothing_is_told(server: StateServer, shown: str, path: str) -> None:
+def test_routes_require_the_token(server: StateServer, shown: str, path: str) -> None:
     server.publish("key", state())
     server.set_status({"nonce": "n1"})
     connection = http.client.HTTPConnection("127.0.0.1", server.port, timeout=5)
@@ -68,14 +68,14 @@ def test_without_the_token_nothing_is_told(server: StateServer, shown: str, path
     connection.close()
 
 
-def test_a_wrong_token_is_an_error_of_the_transfer(server: StateServer) -> None:
+def test_wrong_token_raises_transfer_error(server: StateServer) -> None:
     server.publish("key", state())
     with pytest.raises(TransferError, match="403"):
         fetch(server, "key", token="guess")
     assert fetch_status(address(server), "guess", 2.0) is None
 
 
-def test_a_withdrawn_or_unknown_state_is_waited_for_only_while_it_can_come(
+def test_fetch_fails_once_the_source_has_moved_on(
     server: StateServer,
 ) -> None:
     server.set_status({"nonce": "n2"})
@@ -104,7 +104,7 @@ def test_a_state_that_is_still_prepared_is_waited_for(server: StateServer) -> No
     publisher.join()
 
 
-def test_where_tells_the_last_request(server: StateServer) -> None:
+def test_status_reports_the_last_request(server: StateServer) -> None:
     assert fetch_status(address(server), TOKEN, 2.0) == {}
     server.set_status({"nonce": "n7"})
     assert fetch_status(address(server), TOKEN, 2.0) == {"nonce": "n7"}
@@ -119,7 +119,7 @@ def test_a_peer_that_is_gone_is_an_error(server: StateServer) -> None:
 
 
 def spoiled(server: StateServer, *faults: Fault) -> FaultyServer:
-    """What readers are sent to in the place of the server that has the bytes."""
+    """Put a faulty proxy in front of the weight server."""
     weights = server._weights
     assert weights is not None
     before = FaultyServer(weights.address, faults)
@@ -130,7 +130,6 @@ def spoiled(server: StateServer, *faults: Fault) -> FaultyServer:
 def test_a_damaged_state_is_fetched_again_and_a_broken_connection_resumed(
     server: StateServer,
 ) -> None:
-    """Neither a wrong number nor the bytes that had arrived before the connection broke twice."""
     large = {"x": torch.arange(float(BLOCK_BYTES)), "step": 7}
     total = encode(large).length_bytes
     server.publish("key", large)
@@ -157,14 +156,14 @@ def test_a_source_that_dies_in_the_transfer_is_an_error_not_a_hang(
         fetch(server, "key")
 
 
-def test_a_source_that_stands_still_is_an_error() -> None:
+def test_stalled_source_raises() -> None:
     with listen("127.0.0.1") as listening:
         port = listening.getsockname()[1]
         with pytest.raises(TransferError):
             fetch_state(f"127.0.0.1:{port}", "key", TOKEN, 0.1, expected_nonce="n1")
 
 
-def test_the_sums_of_an_older_state_do_not_make_a_newer_one_ready(server: StateServer) -> None:
+def test_older_checksums_do_not_mark_a_newer_state_ready(server: StateServer) -> None:
     server.set_status({"nonce": "n1"})
     for number in range(20):
         server.publish(f"key{number}", {"number": number})
@@ -179,7 +178,7 @@ def test_a_silent_connection_is_closed(server: StateServer, monkeypatch) -> None
             assert silent.recv(100) == b""
 
 
-def test_there_are_only_so_many_connections(server: StateServer) -> None:
+def test_connections_are_limited(server: StateServer) -> None:
     with contextlib.ExitStack() as stack:
         for _ in range(MAX_CONNECTIONS):
             stack.enter_context(socket.create_connection(("127.0.0.1", server.port), 10))
@@ -187,7 +186,7 @@ def test_there_are_only_so_many_connections(server: StateServer) -> None:
         assert one_more.recv(100) == b""
     deadline = time.monotonic() + 10
     while fetch_status(address(server), TOKEN, 2.0) is None:
-        assert time.monotonic() < deadline, "their places are free again"
+        assert time.monotonic() < deadline, "the connection slots were not released"
 
 
 def test_a_peer_is_waited_for_until_it_is_done_with_an_exchange(server: StateServer) -> None:

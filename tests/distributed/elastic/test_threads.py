@@ -1,4 +1,4 @@
-"""A process that ends waits for its threads in torch's code, but not for one that is stuck."""
+"""Background threads at interpreter exit."""
 
 import subprocess
 import sys
@@ -18,7 +18,7 @@ start(lambda: time.sleep(300), "stuck")
 """
 
 
-def test_a_process_waits_at_its_end_for_threads_that_come_back(tmp_path: Path) -> None:
+def test_exit_joins_threads_but_not_stuck_ones(tmp_path: Path) -> None:
     source = Path(shoal.__file__).parent / "distributed/elastic/threads.py"
     command = [sys.executable, "-c", SCRIPT, str(source), str(tmp_path / "done")]
     assert subprocess.run(command, timeout=60, check=False).returncode == 0
@@ -66,8 +66,8 @@ except ResumableStop:
 """
 
 
-def test_who_leaves_while_it_waits_for_others_ends_well(tmp_path: Path) -> None:
-    """torchft's answer must not come to an interpreter that ends: the process would be aborted."""
+def test_leaving_during_a_quorum_exits_cleanly(tmp_path: Path) -> None:
+    """A torchft reply during interpreter shutdown would abort the process."""
     pytest.importorskip("torchft")
     command = [sys.executable, "-c", ASKING, str(tmp_path / "board")]
     done = subprocess.run(command, timeout=200, check=False, capture_output=True, text=True)

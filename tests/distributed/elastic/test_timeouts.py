@@ -1,4 +1,4 @@
-"""Time limits, and waiting for reductions that may never end."""
+"""Fixed and adaptive timeouts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from shoal.errors import UsageError
 
 
 class Clock:
-    """A clock that moves only when told to, or when somebody sleeps."""
+    """A manually advanced clock."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch):
         self.now = 100.0
@@ -48,7 +48,7 @@ def test_the_limit_follows_the_longest_recent_step(clock: Clock) -> None:
     assert timeout.limit_seconds == pytest.approx(1.0), "the floor"
 
 
-def test_the_first_measured_limit_counts_however_near(clock: Clock) -> None:
+def test_first_measurement_always_sets_the_limit(clock: Clock) -> None:
     timeout = AdaptiveTimeout(ElasticTimeouts())
     assert timeout.limit_seconds == 120.0
     commits(timeout, clock, *[0.01] * 6)
@@ -58,7 +58,7 @@ def test_the_first_measured_limit_counts_however_near(clock: Clock) -> None:
     assert timeout.limit_seconds == pytest.approx(140.0)
 
 
-def test_time_spent_otherwise_is_no_step(clock: Clock) -> None:
+def test_interruptions_are_not_measured(clock: Clock) -> None:
     timeout = AdaptiveTimeout(ElasticTimeouts(exchange_floor_seconds=1.0))
     commits(timeout, clock, *[0.01] * 6)
     timeout.interrupted()
@@ -77,18 +77,18 @@ def test_running_out_of_time_doubles_the_limit(clock: Clock) -> None:
 @pytest.mark.parametrize(
     ("field", "value", "text"),
     [
-        ("patience_seconds", 0.0, "patience_seconds = 0.0; .* above 0; .* default of 60"),
-        ("quorum_every", -1, "quorum_every = -1"),
-        ("heartbeat_timeout_seconds", 0.06, "twice heartbeat_seconds = 0.05"),
-        ("form_seconds", float("nan"), "form_seconds = nan"),
+        ("patience_seconds", 0.0, "patience_seconds must be positive.* default of 60"),
+        ("quorum_every", -1, "quorum_every .* -1"),
+        ("heartbeat_timeout_seconds", 0.06, "twice heartbeat_seconds"),
+        ("form_seconds", float("nan"), "form_seconds .* nan"),
     ],
 )
-def test_impossible_times_are_refused(field: str, value: float, text: str) -> None:
+def test_invalid_timeouts_are_rejected(field: str, value: float, text: str) -> None:
     with pytest.raises(UsageError, match=text):
         ElasticTimeouts(**{field: value})
 
 
-def test_patience_lasts_while_waiting_is_sure_to_end_well(clock: Clock) -> None:
+def test_deadline_restarts_while_extended(clock: Clock) -> None:
     sure = [True]
     waiting = WaitDeadline(60.0, lambda: sure[0])
     for _ in range(10):

@@ -1,4 +1,4 @@
-"""Real workers that come, leave, hang and are killed, with a real lighthouse."""
+"""Worker processes that join, leave, hang and die, with a real lighthouse."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Fleet:
         self.workers: dict[str, Child] = {}
 
     def start(self, **options: Any) -> Child:
-        """One more worker; options as for ``toy.train``."""
+        """Start a worker with the options of ``toy.train``."""
         slot = len(self.workers)
         child = self.herd.start(train, self.directory, slot, name=f"w{slot}", **options)
         self.workers[child.name] = child
@@ -56,14 +56,14 @@ class Fleet:
         self.board.ready = True
 
     def kill(self, child: Child) -> float:
-        """SIGKILL a worker, and tell the others' links as a supervisor does; when it was."""
+        """Kill a worker, report it as dead and return the time."""
         at = time.monotonic()
         child.kill()
         self.board.mark_dead(int(child.name[1:]))
         return at
 
     def died(self, child: Child) -> None:
-        """A worker that kills itself: wait for it, and tell the others' links."""
+        """Wait for a worker to kill itself, and report it as dead."""
         assert child.wait(60) < 0
         self.board.mark_dead(int(child.name[1:]))
 
@@ -93,13 +93,13 @@ class Fleet:
         return max(row["commits"] for row in rows(self.directory, child.name) if "commits" in row)
 
     def results(self, *children: Child) -> list[dict]:
-        """What workers returned; all have one and the same state."""
+        """Collect results and assert equal states."""
         found = [child.result(60) for child in children]
         assert len({(r["hash"], r["commits"]) for r in found if not r["left"]}) <= 1, found
         return found
 
     def finish(self, *children: Child) -> list[dict]:
-        """Let workers leave, some perhaps a step before the others; what they returned."""
+        """Ask workers to leave and collect their results."""
         for child in children:
             child.terminate()
         found = [child.result(60) for child in children]
@@ -112,10 +112,7 @@ class Fleet:
         return [row["change"] for row in rows(self.directory, child.name) if "change" in row]
 
     def agree(self) -> None:
-        """Wherever two workers committed the same step of one lineage, their states were equal.
-
-        Those of a lineage that died out with its workers are compared like all others.
-        """
+        """Assert equal states wherever two workers committed the same step of one lineage."""
         hashes: dict[tuple, str] = {}
         compared = 0
         for name in self.workers:
@@ -143,7 +140,7 @@ def test_a_fleet_grows_from_one_to_three_with_equal_states(fleet: Fleet) -> None
     results = fleet.finish(first, second, third)
     assert [r["bootstraps"] for r in results] == [1, 0, 0]
     assert [r["restores"] for r in results] == [0, 1, 1]
-    # Nobody's step failed because somebody came.
+    # Joins fail no step.
     assert [r["failures"] for r in results] == [0, 0, 0]
     assert fleet.changes(first)[:2] == [["join", 1, 2], ["join", 2, 3]]
     assert not [change for change in fleet.changes(third) if change[0] == "join"]
@@ -175,7 +172,7 @@ def test_a_worker_killed_at_any_place_of_a_step(fleet: Fleet, victim: int, place
 
 
 def test_kills_at_random_moments_and_replacements(fleet: Fleet) -> None:
-    """Rounds of SIGKILL, the store's owner among the victims; nobody else restarts or diverges."""
+    """Survivors neither restart nor diverge, even when the store's owner is killed."""
     chance = random.Random(20261130)
     fleet.shut()
     alive = [fleet.start(until=10**6) for _ in range(3)]
@@ -198,7 +195,7 @@ def test_children_of_a_killed_worker_do_not_keep_its_connections(fleet: Fleet) -
     """A loader's worker, forked in the middle of training, outlives its parent here."""
     from shoal.distributed.elastic.timeouts import ElasticTimeouts
 
-    # Nothing but the closed connection can tell the survivor within the time of this test.
+    # With these timeouts, only a closed connection can alert the survivor.
     timing = ElasticTimeouts(silent_peer_seconds=300.0, exchange_floor_seconds=300.0)
     fleet.shut()
     workers = [
@@ -289,14 +286,14 @@ def test_a_survivor_dies_between_the_leave_and_the_local_shrink(fleet: Fleet) ->
 
 
 def test_a_failure_seen_by_one_member_only(fleet: Fleet) -> None:
-    """Two commit and one does not: it adopts what they committed, and nothing is used twice."""
+    """The worker that saw the failure is healed, and no sample is used twice."""
     fleet.shut()
     workers = [fleet.start(until=300, fail_at=50 if slot == 1 else -1) for slot in range(3)]
     fleet.open()
     results = fleet.results(*workers)
     assert results[1]["restores"] == 2, "once at the start, once after its failure"
     assert max(result["failures"] for result in results) >= 1
-    assert fleet.changes(workers[0]) == [], "nobody was put out of the fleet"
+    assert fleet.changes(workers[0]) == [], "no worker was evicted"
     fleet.agree()
 
 
@@ -309,7 +306,7 @@ def test_the_coordinator_is_killed_and_comes_back(fleet: Fleet) -> None:
     # Steps do not notice it, periodic quorums included.
     before = fleet.commits(workers[0])
     fleet.until_width(workers[0], 2, beyond=before + 150)
-    # Nobody can be let in or put out until it is back.
+    # Membership cannot change until the coordinator is back.
     fleet.kill(workers[1])
     joiner = fleet.start(until=10**6)
     time.sleep(0.5)
@@ -350,7 +347,7 @@ def test_a_joiner_that_dies_while_it_is_healed(fleet: Fleet) -> None:
 
 
 def test_a_joiner_that_waits_for_the_state_can_be_asked_to_leave(fleet: Fleet) -> None:
-    """The members prepare its membership beside a step that takes very long."""
+    """The members prepare the join during a very long step."""
     fleet.shut()
     workers = [fleet.start(until=10**6, join_request_at=30, waits_at=31) for _ in range(2)]
     fleet.open()
@@ -359,7 +356,7 @@ def test_a_joiner_that_waits_for_the_state_can_be_asked_to_leave(fleet: Fleet) -
     while "membership" not in joiner.log:
         time.sleep(0.005)
     fleet.board.ask_to_leave(2)
-    with pytest.raises(ChildFailed, match="ResumableStop: asked to leave"):
+    with pytest.raises(ChildFailed, match=r"ResumableStop: .*asked to leave"):
         joiner.result(30)
     assert fleet.commits(workers[0]) == 31, "the members are still in that step"
     (fleet.directory / "go").touch()
@@ -374,7 +371,7 @@ def test_gpus_are_connected_when_all_members_have_come(fleet: Fleet) -> None:
     second = fleet.start(until=10**6, has_gpus=True)
     fleet.until_width(first, 2)
     fleet.finish(first, second)
-    # What it was given shows that the other one had changed over.
+    # A restored state shows that the source had already switched groups.
     for worker, given in (first, [1, 0]), (second, [0, 1]):
         connected = [row for row in rows(fleet.directory, worker.name) if "connected" in row]
         assert [row["connected"] for row in connected] == [given]
@@ -395,7 +392,7 @@ def test_a_source_that_dies_while_it_serves(fleet: Fleet) -> None:
 
 
 def test_a_joiner_that_dies_while_it_connects(fleet: Fleet) -> None:
-    """The others go on without having noticed; the limit of connecting is longer than this test."""
+    """The members continue without waiting for the connection timeout."""
     from shoal.distributed.elastic.timeouts import ElasticTimeouts
 
     timing = ElasticTimeouts(form_seconds=300.0, announce_seconds=0.4, probe_seconds=0.1)
@@ -413,7 +410,7 @@ def test_a_joiner_that_dies_while_it_connects(fleet: Fleet) -> None:
     fleet.agree()
 
 
-def test_a_member_slower_than_the_time_limit_is_waited_for_in_the_end(fleet: Fleet) -> None:
+def test_timeout_grows_to_fit_a_slow_member(fleet: Fleet) -> None:
     from shoal.distributed.elastic.timeouts import ElasticTimeouts
 
     timing = ElasticTimeouts(exchange_floor_seconds=0.4, exchange_factor=1.0, announce_seconds=0.4)
@@ -425,12 +422,12 @@ def test_a_member_slower_than_the_time_limit_is_waited_for_in_the_end(fleet: Fle
     fleet.open()
     results = fleet.results(*workers)
     assert results[0]["failures"] >= 1
-    assert "an exchange ran out of time" in workers[0].log
-    assert fleet.changes(workers[0]) == [], "being slow is no reason to be put out"
+    assert "an exchange timed out" in workers[0].log
+    assert fleet.changes(workers[0]) == [], "a slow worker is not evicted"
 
 
 def test_a_hung_worker_stops_the_others_until_it_is_killed(fleet: Fleet) -> None:
-    """Its heartbeats go on and it answers; that it makes no progress, the supervisor sees."""
+    """A hung worker still sends heartbeats, so only the supervisor can detect it."""
     fleet.shut()
     workers = [fleet.start(until=500, hang_at=40 if slot == 1 else -2) for slot in range(3)]
     fleet.open()
@@ -443,7 +440,7 @@ def test_a_hung_worker_stops_the_others_until_it_is_killed(fleet: Fleet) -> None
     fleet.agree()
 
 
-def test_of_those_that_trained_apart_the_majority_counts(fleet: Fleet) -> None:
+def test_majority_lineage_wins(fleet: Fleet) -> None:
     fleet.shut()
     unchanged = [(5, "apart"), (5, "together"), (5, "together"), (4, "together")]
     workers = [fleet.start(until=300, stands_at=at) for at in unchanged]
@@ -475,7 +472,7 @@ def test_joiners_at_once_never_split_the_fleet(fleet: Fleet) -> None:
     assert [result["bootstraps"] for result in results] == [1, 0, 0, 0]
 
 
-def test_blank_workers_do_not_start_a_run_beside_a_slow_one(fleet: Fleet) -> None:
+def test_joiners_do_not_bootstrap_while_a_trained_worker_lives(fleet: Fleet) -> None:
     """The trained worker is suspended: two joiners wait for it rather than begin anew."""
     first = fleet.start(until=10**6)
     fleet.until_width(first, 1, beyond=10)
@@ -489,8 +486,7 @@ def test_blank_workers_do_not_start_a_run_beside_a_slow_one(fleet: Fleet) -> Non
     assert [result["bootstraps"] for result in results] == [1, 0, 0]
 
 
-def test_a_suspended_worker_is_put_out_and_comes_back(fleet: Fleet) -> None:
-    """After its return it lags behind, with a state of its own: it takes the others'."""
+def test_suspended_worker_is_evicted_and_rejoins(fleet: Fleet) -> None:
     fleet.shut()
     workers = [fleet.start(until=10**6) for _ in range(3)]
     fleet.open()
@@ -504,7 +500,7 @@ def test_a_suspended_worker_is_put_out_and_comes_back(fleet: Fleet) -> None:
     fleet.agree()
 
 
-def test_nobody_is_let_in_during_an_evaluation(fleet: Fleet) -> None:
+def test_no_joins_during_evaluation(fleet: Fleet) -> None:
     fleet.shut()
     options = {"until": 10**6, "evaluate_from": 20, "evaluate_until": 200, "join_request_at": 100}
     workers = [
@@ -548,7 +544,7 @@ def test_below_the_minimum_the_fleet_waits_then_stops(fleet: Fleet) -> None:
     assert "1 of at least 2 workers" in workers[0].log
 
 
-def test_a_newcomer_of_other_versions_gives_up_and_the_fleet_goes_on(fleet: Fleet) -> None:
+def test_joiner_with_other_versions_exits_and_the_fleet_continues(fleet: Fleet) -> None:
     fleet.shut()
     workers = [fleet.start(until=10**6) for _ in range(2)]
     fleet.open()
@@ -585,10 +581,9 @@ def test_a_joiner_waits_for_a_slow_fleet_longer_than_its_patience(fleet: Fleet) 
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-def test_nobody_hangs_up_before_all_are_done_with_the_last_exchange(
+def test_workers_stay_connected_until_all_finish_the_last_exchange(
     fleet: Fleet, leaves: bool
 ) -> None:
-    """One is slow to notice that the last exchange is over; those that were faster wait for it."""
     fleet.shut()
     last = 30
     until = 10**6 if leaves else 3 * last
@@ -614,7 +609,6 @@ def test_nobody_hangs_up_before_all_are_done_with_the_last_exchange(
 
 
 def test_many_short_runs_end_with_one_lineage(fleet: Fleet) -> None:
-    """Three workers that end, each for itself, right after the last exchange."""
     fleet.shut()
     for round_number in range(6):
         fleet.board.ready = False
@@ -628,7 +622,7 @@ def test_many_short_runs_end_with_one_lineage(fleet: Fleet) -> None:
         assert [result["failures"] for result in results] == [0, 0, 0]
 
 
-def test_names_are_those_of_the_links(fleet: Fleet) -> None:
+def test_worker_name_comes_from_the_supervisor(fleet: Fleet) -> None:
     worker = fleet.start(until=30)
     result = worker.result(30)
     assert result["name"] == "w0"
@@ -645,11 +639,8 @@ def test_names_are_those_of_the_links(fleet: Fleet) -> None:
         ),
     ],
 )
-def test_a_storm(fleet: Fleet, seed: int, rounds: int) -> None:
-    """Joins, leaves, kills (sometimes two at once) and coordinator restarts in random order.
-
-    What must hold is in the states: every worker that ends checks that it used each position once.
-    """
+def test_random_membership_changes(fleet: Fleet, seed: int, rounds: int) -> None:
+    """Each position is used once through random joins, leaves, kills and coordinator restarts."""
     chance = random.Random(seed)
     alive = [fleet.start(until=10**6) for _ in range(2)]
     for _ in range(rounds):
@@ -674,7 +665,6 @@ def test_a_storm(fleet: Fleet, seed: int, rounds: int) -> None:
             time.sleep(chance.uniform(0.0, 0.4))
             fleet.lighthouse.start()
         time.sleep(chance.uniform(0.0, 0.2))
-        # All that should be there come together, and go on.
         after = max((fleet.commits(w) for w in alive if rows(fleet.directory, w.name)), default=0)
         for worker in alive:
             fleet.until_width(worker, len(alive), beyond=after)

@@ -1,0 +1,1 @@
+"""The elastic world: quorums, rendezvous, process groups and healing."""

@@ -1,4 +1,4 @@
-"""A membership to be, as all its members know it before it begins: pure functions of what they know."""
+"""Pure functions that turn a quorum into a membership. All members compute the same result."""
 
 from __future__ import annotations
 
@@ -16,14 +16,13 @@ from shoal.errors import UsageError
 
 @dataclass(frozen=True, kw_only=True)
 class PendingMembership:
-    """Who will be there, and whose state counts.
+    """A membership that is agreed but not yet active.
 
-    Args:
-        members: in rank order.
-        verdict: who holds the state, and who needs it.
-        token: the membership's; the same on all members and never used before.
-        knocks: the link's count of joins that it takes care of.
-        stands: it is the standing membership, confirmed; nothing changes.
+    Attributes:
+        members: In rank order.
+        token: A fresh id shared by all members.
+        joins_seen: The supervisor's count of join requests before the quorum.
+        unchanged: Whether the quorum only confirmed the active membership.
     """
 
     members: Mapping[str, PeerInfo]
@@ -36,13 +35,7 @@ class PendingMembership:
 def plan_membership(
     peers: Mapping[str, QuorumRequest], active: Membership | None, joins_seen: int
 ) -> PendingMembership:
-    """The membership that a quorum leads to.
-
-    Args:
-        peers: the members' ballots, in rank order.
-        standing: this worker's present membership, if it has one.
-        knocks: the link's count of joins before the quorum was asked for.
-    """
+    """Derive the next membership from a quorum's requests, given in rank order."""
     election = elect({name: peer.position for name, peer in peers.items()})
     unchanged = (
         active is not None
@@ -71,38 +64,21 @@ def check_background_change(
     members: Collection[str],
     active: str,
 ) -> None:
-    """Whether all can come to a membership without standing still: the present members train until then.
-
-    Args:
-        prospect: what the quorum leads to.
-        peers: its members' ballots.
-        members: those of the standing membership.
-        standing: its token.
-
-    Raises:
-        FormFailed: they cannot.
-    """
+    """Raise ``RendezvousError`` unless the current members can keep training until the switch."""
     for member in members:
         unchanged = member in peers and peers[member].active == active
         if not unchanged or member in pending.election.sources:
-            raise RendezvousError(f"{member} is not where it was")
+            raise RendezvousError(f"{member} is no longer in the active membership")
     for name in peers:
         if name not in members and name not in pending.election.sources:
-            # It has this state now, and would not be given the one that members train until then.
-            raise RendezvousError(f"{name} comes with a state of its own")
+            # The joiner would not be healed, so it would miss the steps before the switch.
+            raise RendezvousError(f"{name} is joining with its own state")
 
 
 def plan_shrink(
     active: Membership, members: Mapping[str, PeerInfo], leavers: Set[str], joins_seen: int
 ) -> PendingMembership:
-    """The membership of those that stay when some leave in order; no quorum is needed.
-
-    Args:
-        standing: the present membership.
-        members: its members, in rank order.
-        leavers: those that leave; not all of them.
-        knocks: the link's count of joins that the standing one has taken care of.
-    """
+    """Derive the membership that remains after a graceful leave, without a quorum."""
     rest = {name: member for name, member in members.items() if name not in leavers}
     word = "|".join((active.token, *sorted(leavers)))
     return PendingMembership(
@@ -116,30 +92,21 @@ def plan_shrink(
 def select_members(
     me: QuorumRequest, peers: Mapping[str, QuorumRequest]
 ) -> dict[str, QuorumRequest]:
-    """The members that count.
+    """Return the admitted workers in rank order, which may exclude this one.
 
-    Left out are those of other versions than the fleet's and, during an evaluation, those that do not
-    share a last membership with it. The fleet's versions are those of most members that have had a
-    membership before, or of most members if there is none of these; among equally frequent ones those
-    of the first in rank.
-
-    Args:
-        me: this worker's own ballot.
-        peers: all ballots that could be read, in rank order.
-
-    Returns:
-        The members in rank order; this worker may not be among them.
+    A worker is excluded if its versions differ from the fleet's, or if the fleet is evaluating and
+    the worker was not in its last membership. Existing members never raise, so one bad peer cannot
+    stop the run.
 
     Raises:
-        UsageError: this worker has had no membership yet, and runs other versions than the fleet; the
-            text names a worker of the fleet and both versions.
+        UsageError: This worker is new and does not match the fleet.
     """
     reference = _reference_worker(peers)
     if reference is not None and me.last == "" and dict(me.versions) != dict(reference.versions):
         raise UsageError(
-            f"worker {me.name!r} runs {_format_versions(me.versions)}, worker {reference.name!r} runs "
-            f"{_format_versions(reference.versions)}; all workers of a fleet run the same versions; install "
-            "the same constraints on both machines"
+            f"Worker {me.name!r} runs {_format_versions(me.versions)}, but worker "
+            f"{reference.name!r} runs {_format_versions(reference.versions)}. Install the "
+            "same versions on both machines."
         )
     fitting = {
         name: peer
@@ -153,25 +120,19 @@ def select_members(
 
 
 def rejection_reason(name: str, peers: Mapping[str, QuorumRequest], min_workers: int) -> str:
-    """Why a quorum is not good enough, "" if it is; all its members come to the same result.
-
-    Args:
-        name: this worker's.
-        peers: the members that count.
-        min_workers: a smaller quorum is not accepted.
-    """
+    """Return why a quorum cannot be used, or "" if it can."""
     if name not in peers:
-        return "the fleet lets nobody in now (it is in an evaluation, or runs other versions)"
+        return "the fleet is evaluating or runs other versions"
     if len(peers) < min_workers:
-        return f"{len(peers)} of at least {min_workers} workers are here"
+        return f"only {len(peers)} of at least {min_workers} workers are present"
     blank = all(peer.position.commits < 0 for peer in peers.values())
     if blank and any(peer.trained for peer in peers.values()):
-        return "only blank workers are here, but a worker that has trained is alive elsewhere"
+        return "all workers in the quorum are uninitialized, but a trained worker is still alive"
     return ""
 
 
 def _reference_worker(peers: Mapping[str, QuorumRequest]) -> QuorumRequest | None:
-    """A member that runs the fleet's versions, the first in rank; None for an empty quorum."""
+    """Return the lowest rank with the most common versions, preferring existing members."""
     voters = [peer for peer in peers.values() if peer.last] or list(peers.values())
     frequency = Counter(_format_versions(peer.versions) for peer in voters)
     return min(
@@ -188,15 +149,9 @@ def _format_versions(versions: Mapping[str, str]) -> str:
 def changes_between(
     old: Sequence[str], new: Sequence[str], departed: Set[str] = frozenset()
 ) -> list[Change]:
-    """The changes that lead from one membership to the next, losses first.
+    """Classify a membership change as at most one leave, one kill and one join, in that order.
 
-    Args:
-        old: names before; empty for a worker that was in none, which saw no change.
-        new: names after.
-        departed: names that had announced their leave.
-
-    Returns:
-        At most one change of each kind: ``leave``, ``kill``, ``join``.
+    ``departed`` holds the workers that announced their leave. A first membership has no changes.
     """
     if not old:
         return []

@@ -1,12 +1,10 @@
-"""Reductions of CUDA tensors: NCCL beside Gloo.
+"""Abortable NCCL reductions for CUDA tensors.
 
-NCCL moves the tensors, while the backward pass goes on; Gloo's connections, which every group has, tell who
-is alive: NCCL itself may not notice a peer that died. A reduction has ended when the GPU has passed it; until
-then the host looks from time to time, so that it can give up. Aborting the communicator ends its kernels with
-arbitrary contents, hence a reduction of an aborted communicator always counts as failed.
+NCCL may not notice a dead peer, so the group's Gloo connections provide liveness while the host
+polls each reduction. An abort leaves arbitrary data in the tensors, so every reduction of an
+aborted communicator counts as failed.
 
-Limits: not run on a GPU by this project's own tests, which check the waiting with stand-ins for
-reduction and communicator. Two workers need two GPUs; NCCL refuses to share one.
+Limits: tested with stand-ins only, not on a GPU. NCCL needs a separate GPU for each worker.
 """
 
 from __future__ import annotations
@@ -35,19 +33,19 @@ _POLL_SECONDS = 0.05
 
 
 class NcclWork(Protocol):
-    """What is used of torch's handle of a reduction."""
+    """The part of torch's ``Work`` that is used here."""
 
     def is_completed(self) -> bool:
-        """Whether the GPU has passed it, or it has failed."""
+        """Return whether the kernel has finished or failed."""
         ...
 
     def wait(self) -> object:
-        """Raise what went wrong; let the current stream see the sum."""
+        """Raise any error, and make the result visible to the current stream."""
         ...
 
 
 def is_wanted(device: torch.device) -> bool:
-    """Whether tensors on ``device`` are reduced by NCCL; without it Gloo copies them to the host."""
+    """Return whether to use NCCL. Otherwise Gloo reduces through host memory."""
     return device.type == "cuda" and torch.distributed.is_nccl_available()
 
 
@@ -58,28 +56,21 @@ def connect(
     device: torch.device,
     is_lost: Callable[[], bool],
 ) -> NcclCommunicator:
-    """Connect the members' GPUs; all members are here and call this.
-
-    Args:
-        store: where they meet; the same prefix on all of them, never used before.
-        names: of the members, in rank order.
-        rank: this worker's.
-        device: this worker's GPU.
-        is_lost: whether a member is gone; asked all the time.
+    """Create a communicator. All members must call this with the same, unused store prefix.
 
     Raises:
-        RuntimeError: it did not succeed.
-        UsageError: this worker shares its GPU with one before it.
+        RuntimeError: Initialization failed or timed out, or ``is_lost`` returned True.
+        UsageError: A lower rank uses the same GPU.
     """
     _check_gpus(store, names, rank, device)
-    # With it torch starts no watchdog, which would end the process for a lost peer. A handle's ``wait`` blocks
-    # then, so it is called when there is nothing left to wait for.
+    # This disables torch's watchdog, which would kill the process when a peer is lost. It also
+    # makes Work.wait() block, so that is called only after completion.
     os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "1"
     options = dist.ProcessGroupNCCL.Options()
     options._timeout = timedelta(seconds=_CONNECT_SECONDS)
-    # NCCL looks for its networks before the first member says there where the others meet it.
+    # Rank 0 probes the networks before it writes NCCL's id to the store, which can be slow.
     store.set_timeout(options._timeout)
-    # As torch has it by default: communicators that do not block have failed or hung in several versions.
+    # Keep torch's default. Non-blocking communicators have failed or hung in several versions.
     options.config.blocking = 1
     engine = NcclCommunicator(dist.ProcessGroupNCCL(store, rank, len(names), options), device)
     failure: list[Exception] = []
@@ -92,13 +83,13 @@ def connect(
             failure.append(error)
         done.set()
 
-    # NCCL waits for a member that dies meanwhile; this worker need not.
+    # Use a thread, because NCCL keeps waiting for a member that dies.
     threads.start(initialize, "shoal-nccl")
     deadline = monotonic() + _CONNECT_SECONDS
     while not done.wait(_POLL_SECONDS):
         if is_lost() or monotonic() >= deadline:
             threads.start(engine.abort, "shoal-bury")
-            raise RuntimeError("a member was lost meanwhile, or the time limit has passed")
+            raise RuntimeError("initialization timed out or a member was lost")
     if failure:
         threads.start(engine.abort, "shoal-bury")
         raise RuntimeError(str(failure[0])) from failure[0]
@@ -106,44 +97,33 @@ def connect(
 
 
 def _check_gpus(store: dist.Store, names: Sequence[str], rank: int, device: torch.device) -> None:
-    """Make sure that every member has a GPU of its own; the first who has one keeps it."""
+    """Require a separate GPU for each member. The lowest rank keeps a shared one."""
     store.set(f"gpu/{rank}", str(torch.cuda.get_device_properties(device).uuid))
     found = [store.get(f"gpu/{other}") for other in range(len(names))]
     first = found.index(found[rank])
     if first != rank:
         raise UsageError(
-            f"device = {device}; {names[first]} trains on the same GPU, which NCCL does not let them share; "
-            "leave device out, so that each worker takes one of its own, or start fewer workers here"
+            f"{names[first]} already uses {device}, and NCCL cannot share a GPU. Omit the "
+            "device argument so that each worker gets its own, or start fewer workers on "
+            "this machine."
         )
     if len(set(found)) < len(found):
-        raise RuntimeError("two other members have one GPU")
+        raise RuntimeError("two members share a GPU")
 
 
 class NcclCommunicator:
-    """A communicator of all members.
-
-    Args:
-        engine: torch's process group.
-        device: this worker's GPU.
-
-    Attributes:
-        aborted: whether its reductions count as failed.
-    """
+    """Wraps a ``ProcessGroupNCCL`` so that it can be polled and aborted."""
 
     def __init__(self, engine: Any, device: torch.device):
         self._engine, self._device = engine, device
-        # Each holds its tensor: memory that a kernel writes to is not free.
+        # These handles keep their tensors allocated while kernels write to them.
         self._in_flight: list[NcclWork] = []
         self._abort_lock = threading.Lock()
         self._destroyed = False
         self.aborted = False
 
     def initialize(self, size: int) -> None:
-        """Connect, and add up to ``size`` with the others: whatever is wrong shows here, not in a step.
-
-        Raises:
-            RuntimeError: something is.
-        """
+        """Connect and run a test reduction, so that problems surface before training."""
         self._engine.eager_connect_single_device(self._device)
         count = torch.ones(1, device=self._device)
         self._reduce(count).wait()
@@ -151,7 +131,7 @@ class NcclCommunicator:
             raise RuntimeError(f"the sum of {size} ones is {float(count)}")
 
     def all_reduce(self, tensor: Tensor, limit_seconds: float) -> NcclReduction:
-        """Start to sum ``tensor``, in place, after what the current stream has been given so far."""
+        """Start an in-place sum after the work already queued on the current stream."""
         self._in_flight = [work for work in self._in_flight if not work.is_completed()]
         work = self._reduce(tensor)
         self._in_flight.append(work)
@@ -164,14 +144,11 @@ class NcclCommunicator:
 
     @property
     def is_busy(self) -> bool:
-        """Whether its kernels may still write somewhere."""
+        """Whether a kernel may still write to a tensor."""
         return self._abort_lock.locked() or any(not work.is_completed() for work in self._in_flight)
 
     def abort(self) -> None:
-        """End all reductions, which count as failed, and wait until none writes anywhere any more.
-
-        May be called from any thread, and again.
-        """
+        """Fail all reductions and wait for their kernels to stop. Thread-safe and idempotent."""
         self.aborted = True
         with self._abort_lock:
             if self._destroyed:
@@ -183,18 +160,12 @@ class NcclCommunicator:
                 if was_busy:
                     torch.cuda.synchronize(self._device)
             except RuntimeError as error:
-                _log.warning("NCCL's communicator could not be ended: %s", error)
+                _log.warning("Could not abort the NCCL communicator: %s", error)
             self._in_flight = []
 
 
 class NcclReduction:
-    """One reduction on the GPU.
-
-    Args:
-        work: torch's handle.
-        aborted: whether its communicator was aborted.
-        deadline: when it has failed (``time.monotonic``).
-    """
+    """A pollable GPU reduction with a ``time.monotonic`` deadline."""
 
     __slots__ = ("_aborted", "_deadline", "_work")
 
@@ -204,16 +175,12 @@ class NcclReduction:
         self._deadline = deadline
 
     def wait(self, timeout: timedelta) -> None:
-        """Wait until the GPU has passed the reduction.
-
-        Raises:
-            RuntimeError: it failed or was aborted, or its time limit or ``timeout`` has passed.
-        """
+        """Wait for the kernel. Raise RuntimeError on failure, abort or timeout."""
         until = min(monotonic() + timeout.total_seconds(), self._deadline)
         pause = _PAUSE_SECONDS
         while not (self._aborted() or self._work.is_completed()):
             if monotonic() >= until:
-                raise RuntimeError("a reduction on the GPU did not end in time")
+                raise RuntimeError("the GPU reduction timed out")
             sleep(pause)
             pause = min(1.5 * pause, _LONGEST_PAUSE_SECONDS)
         if self._aborted():
@@ -221,5 +188,4 @@ class NcclReduction:
         self._work.wait()
 
     def is_completed(self) -> bool:
-        """Whether it has ended, well or badly."""
         return self._aborted() or self._work.is_completed() or monotonic() >= self._deadline

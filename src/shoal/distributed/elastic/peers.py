@@ -1,4 +1,4 @@
-"""How the members of a membership to be find each other, and whether it is worth while to wait for them."""
+"""Liveness checks of peers during a rendezvous and during an exchange."""
 
 from __future__ import annotations
 
@@ -13,24 +13,17 @@ from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import ShoalError
 
 _POLL_SECONDS = 0.1
-# With all of them at a time, a hundred workers that connect would do little else than answer each other.
+# Polling every peer at once would swamp a rendezvous of a hundred workers.
 _PEERS_PER_POLL = 8
 
 
 class RendezvousError(ShoalError):
-    """The members of a quorum did not all meet; another quorum has to be asked for."""
+    """The members of a quorum failed to connect, so a new quorum is needed."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeerInfo:
-    """What is needed to meet a member.
-
-    Args:
-        name: its name.
-        nonce: the word of its last quorum request.
-        store: ``HOST:PORT`` of its store.
-        state: ``HOST:PORT`` of its state server.
-    """
+    """A member's name, last request nonce, and the ``HOST:PORT`` of its store and state server."""
 
     name: str
     nonce: str
@@ -39,12 +32,7 @@ class PeerInfo:
 
 
 class RendezvousMonitor:
-    """Looks, now and then, whether it is worth while to wait for members.
-
-    Args:
-        secret: the run's token, for asking them where they are.
-        given_up: whether this worker has given the membership up itself.
-    """
+    """Ends a rendezvous early when it can no longer succeed."""
 
     def __init__(self, secret: str, cancelled: Callable[[], bool]):
         self._secret, self._cancelled = secret, cancelled
@@ -53,23 +41,20 @@ class RendezvousMonitor:
 
     @property
     def is_due(self) -> bool:
-        """Whether :meth:`for_all` would ask now."""
+        """Whether :meth:`check` would poll now."""
         return monotonic() >= self._next
 
     def check(self, members: Sequence[PeerInfo]) -> None:
-        """Raise FormFailed if a member is gone, or somebody has given this membership up.
-
-        They are asked in turn, a few each time.
-        """
+        """Poll a few members in turn. Raise ``RendezvousError`` if one has died or moved on."""
         if self._cancelled():
-            raise RendezvousError("the membership is not wanted any more")
+            raise RendezvousError("the rendezvous was cancelled")
         if not self.is_due:
             return
         count = min(_PEERS_PER_POLL, len(members))
         asked = [members[(self._turn + i) % len(members)] for i in range(count)]
         self._turn += count
         for member in asked:
-            # Many that connect keep a machine busy: how long that may last is limited elsewhere.
+            # Slow replies are normal while many workers connect. The caller enforces the timeout.
             as_before = {"nonce": member.nonce}
             status = fetch_status(member.state, self._secret, 1.0, if_busy=as_before)
             if status is None:
@@ -80,13 +65,13 @@ class RendezvousMonitor:
 
 
 def has_new_request(member: PeerInfo, secret: str, answer_seconds: float) -> bool:
-    """Whether a member answers, and asks for another quorum than its last one."""
+    """Return whether a member has made another quorum request since its last membership."""
     status = fetch_status(member.state, secret, answer_seconds)
     return status is not None and status.get("nonce", member.nonce) != member.nonce
 
 
 def first_alive(members: Sequence[PeerInfo], secret: str, answer_seconds: float) -> str:
-    """The first of these whose process answers, and has not left; "" if there is none."""
+    """Return the first member that responds and has not left, or ""."""
     if not members:
         return ""
 
@@ -94,19 +79,19 @@ def first_alive(members: Sequence[PeerInfo], secret: str, answer_seconds: float)
         status = fetch_status(member.state, secret, answer_seconds)
         return status is not None and "left" not in status
 
-    # At once: those of a machine that has vanished would each let this wait to the end.
+    # Poll in parallel, because each worker of a lost host takes the full timeout.
     with ThreadPoolExecutor(len(members)) as threads:
         found = zip(members, threads.map(is_there, members), strict=True)
         return next((member.name for member, there in found if there), "")
 
 
 class PeerMonitor:
-    """Asks the peers of an exchange that lasts.
+    """Detects lost hosts and suspended processes during a long exchange.
 
-    Args:
-        secret: the run's token.
-        timing: ``silent_peer_seconds`` is how long a peer may stay silent.
-        give_up: called, in the watching thread, with the name of a silent peer.
+    These do not close their connections, and the reduction timeout must be long to allow for slow
+    peers. A thread therefore polls the peers and calls ``on_silent`` with any that has not
+    responded for ``silent_peer_seconds``. A peer whose training hangs still responds, and is left
+    to the supervisor.
     """
 
     def __init__(self, secret: str, timing: ElasticTimeouts, on_silent: Callable[[str], None]):
@@ -121,16 +106,13 @@ class PeerMonitor:
         self._thread.start()
 
     def exchange_begins(self, peers: Sequence[PeerInfo]) -> None:
-        """An exchange with ``peers`` begins now; costs two assignments."""
         self._peers = peers
         self._since = monotonic()
 
     def exchange_ends(self) -> None:
-        """Nobody is waited for."""
         self._since = None
 
     def close(self) -> None:
-        """Stop watching. Harmless when called twice."""
         self._stop.set()
         self._thread.join()
 

@@ -1,18 +1,15 @@
-"""Process groups that can be formed anew in milliseconds and torn down at once.
+"""Process groups that form in milliseconds and can be aborted immediately.
 
-A worker owns one store (an in-process TCPStore server) for its whole life. A group is a set of connections
-between Gloo devices of its members (:mod:`.door`), which meet at the store of one of them. Keys are prefixed
-by the group's token, so nothing stale is ever read.
+Each worker runs one TCPStore for its lifetime. A group rendezvouses at one member's store, with
+keys prefixed by the membership token so that stale keys are never read.
 
-Tearing a group down has to be seen by peers that are blocked on this worker, and has to free this
-worker's own threads that are blocked on a peer. Gloo's ``abort()`` does nothing, and dropping the
-group waits for its threads. What works is to shut the connections' sockets down (measured: 0.3 ms,
-and the peers fail within 1 ms; without it they wait for their whole time limit). They are known from
-the process's own table of descriptors (:mod:`.sockets`): their local port is our device's, or their
-remote port a peer's.
+An abort must wake both the peers and this worker's own threads. Gloo's ``abort()`` does nothing and
+its destructor joins those threads, so the group shuts down Gloo's sockets instead. That takes about
+0.3 ms, and peers fail within 1 ms instead of at their timeout. The sockets are found by port in the
+process's descriptor table.
 
-A process that this one forks (a DataLoader's worker) inherits the sockets, and would keep them open
-when this one is killed: the peers would not notice. So it lets go of them as its first act.
+Forked children, such as DataLoader workers, close the inherited sockets. Otherwise they would hide
+this worker's death from its peers.
 """
 
 from __future__ import annotations
@@ -50,40 +47,25 @@ _log = logging.getLogger(__name__)
 _PAUSE_SECONDS = 0.01
 _CONNECT_SECONDS = 1.0
 
-# Those alive in this process, for its forked children to let go of.
+# Tracked so that forked children can close the inherited sockets.
 _live_resources: weakref.WeakSet[GroupResources] = weakref.WeakSet()
 _POLL_INTERVAL = timedelta(seconds=0.25)
 
 
 class PollableWork(Protocol):
-    """A reduction under way in a group, as torch has it."""
+    """A Gloo or NCCL reduction in progress."""
 
     def wait(self, timeout: timedelta) -> object:
-        """Wait; raise RuntimeError when it failed, and also when ``timeout`` has passed."""
+        """Raise RuntimeError if the reduction fails or ``timeout`` expires."""
         ...
 
     def is_completed(self) -> bool:
-        """Whether it has ended, well or badly."""
+        """Return whether the reduction has succeeded or failed."""
         ...
 
 
 class GroupResources:
-    """What this worker's groups stand on: its store, made once, and its address.
-
-    Args:
-        host: the address that other workers reach this one under.
-        device: where reduced tensors live.
-        timing: time constants.
-
-    Attributes:
-        host, tensors, timing: as given.
-        ports: this worker's listening ports; others of its servers may be added.
-        doors: those of groups that are being formed.
-        groups: those that are there.
-
-    Raises:
-        UsageError: this machine does not have that address.
-    """
+    """The store, address and listening ports shared by all of a worker's process groups."""
 
     def __init__(self, host: str, device: str, timing: ElasticTimeouts):
         self.timing = timing
@@ -107,20 +89,16 @@ class GroupResources:
         _live_resources.add(self)
 
     def connect_store(self, owner: PeerInfo) -> dist.Store:
-        """A new connection to the store of ``owner``, this worker's own included.
+        """Open a new connection to the store of ``owner``, or raise ``RendezvousError``.
 
-        A connection serves one request at a time, so that an attempt that was given up while it
-        waited for a key would block the next one on the same connection.
-
-        Raises:
-            FormFailed: nobody listens there any more.
+        Connections are not reused, because an abandoned attempt may still be blocking on a key.
         """
         host, port = split_address(owner.store)
         limit = self.timing.form_seconds
         try:
-            # The store's client tries a refused address until its time limit; we need to know now.
+            # TCPStore retries a refused connection until its timeout, so probe first.
             socket.create_connection((host, port), limit).close()
-            # Its owner may die just here, too.
+            # Keep this timeout short, because the owner can still die after the probe.
             soon = timedelta(seconds=min(limit, _CONNECT_SECONDS))
             store = dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=soon)
             store.set_timeout(timedelta(seconds=limit))
@@ -130,13 +108,11 @@ class GroupResources:
 
 
 class ElasticProcessGroup:
-    """The connections of one membership.
+    """The Gloo group and optional NCCL communicator of one membership.
 
     Args:
-        engine: the process group.
-        sockets: its connections, as descriptor → identity.
-        port: where this worker listens for it.
-        connect_nccl: makes what reduces CUDA tensors in its place; told how to ask whether a member is lost.
+        sockets: Gloo's connections, as a map from descriptor to identity.
+        connect_nccl: Creates the communicator, given a function that detects a lost member.
     """
 
     def __init__(
@@ -156,18 +132,17 @@ class ElasticProcessGroup:
 
     @property
     def has_gpus(self) -> bool:
-        """Whether its members' GPUs have to be connected, by :meth:`connect_gpus`."""
+        """Whether :meth:`connect_gpus` must be called."""
         return self._connect_nccl is not None
 
     def connect_gpus(self) -> None:
-        """Connect them, once all members are here and in no exchange of another group any more.
+        """Create the NCCL communicator, once all members have left their previous group.
 
-        Two communicators at work on one GPU can wait for each other; and NCCL does not notice that
-        a member never comes.
+        Two active communicators on one GPU can deadlock, and NCCL does not detect a missing member.
 
         Raises:
-            FormFailed: NCCL could not connect the members.
-            UsageError: this worker shares its GPU with one before it.
+            RendezvousError: NCCL failed to connect.
+            UsageError: A lower rank uses the same GPU.
         """
         assert self._connect_nccl is not None, "has_gpus"
         try:
@@ -216,32 +191,29 @@ class ElasticProcessGroup:
         return partial(start([tensor], rank, 0).wait, timedelta(seconds=limit_seconds))
 
     def broken(self) -> bool:
-        """Whether a connection has been closed, by a peer or here."""
+        """Return whether either side has closed a connection."""
         if self._engine is None:
             return True
         return any(is_closed(*connection) for connection in self._sockets.items())
 
     def abort(self) -> None:
-        """Cut all connections: peers and our own threads that wait in this group fail at once.
-
-        May be called from any thread.
-        """
+        """Fail every pending operation, here and on the peers. Thread-safe."""
         _shut_down_all(self._sockets)
         engine = self._nccl
         if engine is not None:
-            # The thread that trains may be inside NCCL.
+            # The training thread may be blocked inside NCCL.
             engine.abort()
 
     def close(self) -> None:
-        """Cut all connections and forget the group. Harmless when called twice."""
+        """Disconnect and release the group. Idempotent."""
         engine, self._engine = self._engine, None
         if engine is not None:
             _shut_down_all(self._sockets)
             gpus, self._nccl = self._nccl, None
             if gpus is not None and (gpus.aborted or gpus.is_busy):
-                # Until that is over, kernels write into what the next step is to fill.
+                # Abort synchronously, or old kernels could overwrite the next step's buffers.
                 gpus.abort()
-            # Its destructor waits for its threads, and one of them may be stuck (see Reduction).
+            # Destroy it in the background, because the destructor joins threads that may be stuck.
             last = [engine]
             del engine
 
@@ -250,13 +222,13 @@ class ElasticProcessGroup:
                     gpus.abort()
                 last.clear()
 
-            # From Python 3.12 on no thread starts once the interpreter ends; the process's end frees it all.
+            # Python 3.12 cannot start threads during shutdown. Exiting frees the group anyway.
             with contextlib.suppress(RuntimeError):
                 threads.start(destroy, "shoal-bury")
 
     @property
     def identities(self) -> Collection[str]:
-        """The connections' identities (see :mod:`.sockets`)."""
+        """The identities of the group's sockets."""
         return self._sockets.values()
 
 
@@ -270,23 +242,13 @@ def form_group(
     secret: str,
     cancelled: Callable[[], bool] = lambda: False,
 ) -> ElasticProcessGroup | None:
-    """Meet the other members and connect to each of them.
+    """Connect ``members``, given in rank order, through the store of ``owner``.
 
-    Args:
-        ground: this worker's store and address.
-        members: all members in rank order.
-        me: this worker's name.
-        owner: the member at whose store they meet.
-        token: the new membership's token, the same on all members and never used before.
-        secret: the run's token, for asking a missing member where it is.
-        given_up: whether the group is not wanted any more; asked all the time.
-
-    Returns:
-        The group, or None for a single member, who needs none.
+    ``token`` identifies the membership, and ``secret`` is the run's token. A single member needs no
+    group and gets None.
 
     Raises:
-        FormFailed: a member is gone, or is asking for another quorum, or did not come in time; or it was
-            given up.
+        RendezvousError: A member died, moved on or timed out, or ``cancelled`` returned True.
     """
     if len(members) == 1:
         return None
@@ -305,7 +267,7 @@ def form_group(
     try:
         engine = endpoint.connect(store, rank, len(members), lambda: monitor.check(others))
     except RendezvousError:
-        # Whoever is connected to us already must not wait for us.
+        # Wake the peers that have already connected.
         _shut_down_all(endpoint.connections(ports))
         raise
     connections = endpoint.connections(ports)
@@ -334,14 +296,7 @@ def _wait_for_members(
     monitor: RendezvousMonitor,
     deadline: float,
 ) -> set[int]:
-    """Wait until all members are at the store; give up when one will not come.
-
-    No member gives up once all are there, so that either all of them go on to connect or none does,
-    unless one dies in between.
-
-    Returns:
-        The ports at which the others listen.
-    """
+    """Return the peers' ports once all have registered, so that all connect or none does."""
     store.set(f"here/{rank}", str(port))
     others = {f"here/{i}": member for i, member in enumerate(members) if i != rank}
     pause = 0.0005
@@ -352,7 +307,7 @@ def _wait_for_members(
             missing = [member for place, member in others.items() if not store.check([place])]
         if is_late and missing:
             names = ", ".join(member.name for member in missing)
-            raise RendezvousError(f"{names} did not come to the meeting")
+            raise RendezvousError(f"timed out waiting for {names}")
         monitor.check(missing)
         sleep(pause)
         pause = min(2 * pause, _PAUSE_SECONDS)
@@ -365,7 +320,6 @@ def _shut_down_all(sockets: Mapping[int, str]) -> None:
 
 
 def _close_inherited_sockets() -> None:
-    """In a forked child: close the parent's sockets, so that they end when the parent does."""
     live = list(_live_resources)
     if live:
         groups = [group for resources in live for group in resources.groups]
@@ -380,14 +334,9 @@ if hasattr(os, "register_at_fork"):
 
 
 class GlooEndpoint:
-    """This worker's Gloo device for one group.
+    """A Gloo device for one group. ``port`` is 0 where it cannot be determined.
 
-    Args:
-        host: the address to listen at.
-        limit_seconds: for connecting.
-
-    Attributes:
-        port: where it listens, 0 if that cannot be known.
+    Each group listens on its own port, so an abandoned attempt cannot interfere with the next one.
     """
 
     def __init__(self, host: str, limit_seconds: float):
@@ -395,7 +344,7 @@ class GlooEndpoint:
         self._options._threads = 2
         self._options._timeout = timedelta(seconds=limit_seconds)
         ports: set[int] = set()
-        while len(ports) != 1:  # another thread may have begun to listen in the same moment
+        while len(ports) != 1:  # Retry if another thread opened a port at the same time.
             self._before = frozenset(own_sockets().values())
             device = dist.ProcessGroupGloo.create_device(hostname=host, lazy_init=False)
             found = own_sockets().items()
@@ -406,18 +355,10 @@ class GlooEndpoint:
     def connect(
         self, store: dist.Store, rank: int, size: int, monitor: Callable[[], None]
     ) -> dist.ProcessGroupGloo:
-        """Connect to all members, in a thread.
+        """Connect to all members, or raise ``RendezvousError``.
 
-        A thread that is left behind ends by its time limit, and its connections with it.
-
-        Args:
-            store: where the members find each other's doors.
-            rank: this worker's.
-            size: number of members.
-            look: called while it lasts; what it raises is raised here.
-
-        Raises:
-            FormFailed: the members could not connect.
+        ``monitor`` is polled and may raise to cancel. The connecting thread then ends at its
+        timeout.
         """
         outcome: list[dist.ProcessGroupGloo | BaseException] = []
         done = threading.Event()
@@ -438,9 +379,9 @@ class GlooEndpoint:
         return engine
 
     def connections(self, peers: set[int]) -> dict[int, str]:
-        """Connections with the doors at these ports, as descriptor → identity."""
+        """Map descriptor to identity for the connections to the given peer ports."""
         found = connections_of(self.port, peers).items()
-        # One that was there before goes to another host, where that port is something else.
+        # An older socket with a matching port belongs to an unrelated service on another host.
         return {place: identity for place, identity in found if identity not in self._before}
 
 

@@ -1,12 +1,11 @@
-"""The coordinator seen from a worker: heartbeats, and quorums that outlive its restarts.
+"""Heartbeats and quorum requests to the coordinator, a torchft lighthouse.
 
-torchft's ``ManagerServer`` is used as a heart that beats in a native thread, whatever Python does,
-and its ``LighthouseClient`` asks for quorums. torchft's Python ``Manager`` is not used: it would
-heal by comparing step numbers only, and its wrapper of DDP does not survive a peer's death.
+torchft's ``ManagerServer`` sends heartbeats from a native thread, independently of the GIL. Its
+Python ``Manager`` is not used, because it heals by step number alone and its DDP wrapper does not
+survive a peer's death.
 
-A second, slow thread looks whether the coordinator answers. It alone builds and rebuilds the
-connection, so a coordinator that is lost and comes back between two quorums is not noticed by the
-steps.
+A probe thread owns the connection, so training does not notice a coordinator restart between
+quorums.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from shoal.distributed.election import rank_order
 from shoal.errors import ResumableStop
 from shoal.transfer.sockets import connections_of, shut_down
 
-# torchft reads it once, when it is imported; its default writes lines for every connection.
+# torchft reads this on import. Its default level logs every connection.
 os.environ.setdefault("RUST_LOG", "warn")
 from torchft.coordination import LighthouseClient, ManagerServer, Quorum
 
@@ -38,20 +37,18 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class QuorumRequest:
-    """What a worker says of itself in a quorum; all members see it.
+    """A worker's entry in a quorum, visible to all members.
 
-    Args:
-        name: the worker's name.
-        position: where its state stands.
-        nonce: a random word, new for each request; keys of a meeting are derived from it.
-        store: ``HOST:PORT`` of its store.
+    Attributes:
+        nonce: Random for each request. The membership token is derived from it.
+        store: ``HOST:PORT`` of the worker's TCPStore.
         state: ``HOST:PORT`` of its state server.
-        standing: token of its membership if that still works, else "".
-        last: token of its last membership, "" before the first.
-        shrink_only: it is in an evaluation and wants nobody new.
-        trained: it believes that a worker with commits is alive.
-        versions: versions that must be equal in a fleet.
-        note: what it has to tell at a meeting, as JSON; "" if this is none.
+        active: Token of its membership if that is still connected, otherwise "".
+        last: Token of its last membership, or "" before the first.
+        shrink_only: Whether it is evaluating and admits no new workers.
+        trained: Whether it believes that a worker with commits is alive.
+        versions: Values that must match across the fleet.
+        note: JSON metadata at a sync point, otherwise "".
     """
 
     name: str
@@ -67,7 +64,7 @@ class QuorumRequest:
     note: str = ""
 
     def data(self) -> dict[Hashable, object]:
-        """The part that travels as the quorum's free data."""
+        """Return the fields sent in torchft's ``data`` argument."""
         return {
             "commits": self.position.commits,
             "lineage": self.position.lineage,
@@ -83,11 +80,7 @@ class QuorumRequest:
 
 
 def peers_of(quorum: Quorum) -> dict[str, QuorumRequest]:
-    """The members' ballots by name, in rank order.
-
-    A member that is no shoal worker of this version is passed over: everybody else goes on without it,
-    whoever it is and whatever it does there.
-    """
+    """Parse a quorum's requests in rank order, skipping any that are unreadable."""
     peers: dict[str, QuorumRequest] = {}
     for member in sorted(quorum.participants, key=lambda member: rank_order(member.replica_id)):
         data = member.data or {}
@@ -111,8 +104,7 @@ def peers_of(quorum: Quorum) -> dict[str, QuorumRequest]:
             )
         except (KeyError, ValueError, TypeError) as error:
             _log.warning(
-                "the coordinator has a member %r that is no worker of this version of shoal (%r); "
-                "going on without it",
+                "Ignoring quorum member %r, which is not a worker of this shoal version (%r).",
                 member.replica_id,
                 error,
             )
@@ -126,12 +118,7 @@ def _parse_versions(value: object) -> dict[str, str]:
 
 
 class QuorumClient:
-    """This worker's connection to the lighthouse.
-
-    Args:
-        link: gives the coordinator's address, and takes the knocks.
-        timing: time constants.
-    """
+    """A worker's connection to the coordinator."""
 
     def __init__(self, link: SupervisorClient, timing: ElasticTimeouts):
         self._link = link
@@ -148,15 +135,11 @@ class QuorumClient:
 
     @property
     def reachable(self) -> bool:
-        """Whether the coordinator answered when it was last looked at."""
+        """Whether the last probe succeeded."""
         return self._reachable
 
     def start(self) -> None:
-        """Begin to send heartbeats and to watch the coordinator.
-
-        Raises:
-            ResumableStop: it could not be reached within the patience.
-        """
+        """Start heartbeats and probing. Raise ``ResumableStop`` if the coordinator stays unreachable."""
         self._prober = threads.start(self._probe, "shoal-coordinator")
         deadline = monotonic() + self._timing.patience_seconds
         self._wait_until_reachable(lambda: monotonic() >= deadline, lambda: None)
@@ -169,20 +152,18 @@ class QuorumClient:
         *,
         announce: bool,
     ) -> dict[str, QuorumRequest] | None:
-        """Ask for a quorum once, in a thread, so that signals are handled while it lasts.
+        """Request one quorum. The call runs in a thread so that signal handlers keep working.
 
         Args:
-            ballot: what to say of this worker.
-            patience: how long to wait for a coordinator that does not answer.
-            interrupt: called about every knock_seconds with how long the request has lasted; what
-                it raises is raised here.
-            knock: announce the request at once; the fleet has to be told that somebody is there.
+            deadline: Limits the wait for an unreachable coordinator.
+            interrupt: Called every ``announce_seconds`` with the elapsed time. May raise to cancel.
+            announce: Whether to send the fleet a join request immediately.
 
         Returns:
-            The members' ballots, or None when the request failed and should be made again.
+            All members' requests, or None if the caller should retry.
 
         Raises:
-            ResumableStop: the coordinator did not come back in time.
+            ResumableStop: The coordinator stayed unreachable.
         """
         self._wait_until_reachable(deadline.expired, lambda: interrupt(0.0))
         client = self._client
@@ -200,8 +181,8 @@ class QuorumClient:
                         store_address=request.store,
                         step=max(0, request.position.commits),
                         world_size=1,
-                        # The members leave out whoever is new. The coordinator would leave out everybody
-                        # that its last quorum was without: a member whose heartbeats were late once, for good.
+                        # Members filter joiners themselves. The coordinator would permanently
+                        # exclude a member whose heartbeat was late once.
                         shrink_only=False,
                         data=request.data(),
                     )
@@ -213,7 +194,7 @@ class QuorumClient:
         self._request = threads.start(send, "shoal-quorum")
         asked = monotonic()
         if announce:
-            # After the request: whoever hears the knock then finds the request there.
+            # Announce second, so that the members find the request already waiting.
             self._link.announce()
         while not done.wait(self._timing.announce_seconds):
             interrupt(monotonic() - asked)
@@ -222,12 +203,12 @@ class QuorumClient:
             return peers_of(outcome)
         if isinstance(outcome, TimeoutError):
             return None
-        _log.info("the coordinator was lost during a quorum: %s", outcome)
+        _log.info("Lost the coordinator during a quorum: %s", outcome)
         self._lost(client)
         return None
 
     def stop_heartbeats(self) -> None:
-        """Fall silent at once: the coordinator takes this worker for gone after its timeout."""
+        """Stop heartbeats, so that the coordinator drops this worker after its timeout."""
         with self._state:
             self._stopped = True
             heartbeat, self._heartbeat = self._heartbeat, None
@@ -237,13 +218,13 @@ class QuorumClient:
             heartbeat.shutdown()
 
     def close(self) -> None:
-        """Stop heartbeats and the watching thread. Harmless when called twice."""
+        """Stop heartbeats and probing. Idempotent."""
         self.stop_heartbeats()
         if self._prober is not None:
             self._prober.join(2 * self._timing.connect_seconds)
             self._prober = None
         if self._request is not None and self._request.is_alive():
-            # Nobody wants the answer any more, and the end of the process would wait for it.
+            # Cancel the pending request, which would otherwise delay exit.
             port = urlsplit(self._link.coordinator).port
             for connection in connections_of(0, {port or 80}).items():
                 shut_down(*connection)
@@ -251,19 +232,19 @@ class QuorumClient:
     def _wait_until_reachable(
         self, expired: Callable[[], bool], interrupt: Callable[[], None]
     ) -> None:
-        """Wait until the coordinator answers and had time to gather the others' heartbeats."""
+        """Wait until the coordinator is up and has had time to collect heartbeats."""
         while True:
             with self._state:
                 now = monotonic()
                 ready_at = self._returned_at + self._timing.regather_seconds
                 if self._stopped:
-                    raise ResumableStop("this worker has closed its connection to the coordinator")
+                    raise ResumableStop("The connection to the coordinator is closed.")
                 if self._reachable and now >= ready_at:
                     return
                 if expired():
                     raise ResumableStop(
-                        f"the coordinator at {self._link.coordinator} did not answer for "
-                        f"{self._timing.patience_seconds:g} s; the run can be resumed"
+                        f"The coordinator at {self._link.coordinator} was unreachable for "
+                        f"{self._timing.patience_seconds:g} s. The run can be resumed."
                     )
                 wait = self._timing.announce_seconds
                 self._state.wait(min(wait, ready_at - now) if self._reachable else wait)
@@ -276,7 +257,6 @@ class QuorumClient:
         self._wake.set()
 
     def _probe(self) -> None:
-        """The watching thread: look, rebuild what is lost, sleep."""
         pause = self._timing.probe_seconds
         built_before = False
         while not self._stopped:
@@ -291,21 +271,21 @@ class QuorumClient:
                 pause = self._timing.probe_seconds
             except (RuntimeError, TimeoutError, OSError) as error:
                 if self._reachable:
-                    _log.warning("the coordinator does not answer: %s", error)
+                    _log.warning("The coordinator is unreachable: %s", error)
                     pause = 0.02
                 with self._state:
                     self._reachable = False
-                # Back-off is bounded low: the fleet stands still until the first quorum.
+                # Keep the backoff short, because training may be blocked on a quorum.
                 pause = min(2 * pause, self._timing.probe_seconds)
             self._wake.wait(pause)
             self._wake.clear()
 
     def _build(self, *, returned: bool) -> None:
-        """Connect, beat, and only then let requests through."""
+        """Connect and send a heartbeat before allowing requests."""
         address = self._link.coordinator
         parts = urlsplit(address)
         limit = self._timing.connect_seconds
-        # torchft tries a refused address until its limit; a refusal is known at once from here.
+        # torchft retries a refused connection until its timeout, so probe first.
         socket.create_connection((parts.hostname or "", parts.port or 80), limit).close()
         client = LighthouseClient(address, timedelta(seconds=limit))
         heartbeat = ManagerServer(
@@ -328,7 +308,7 @@ class QuorumClient:
             self._reachable = True
             if returned:
                 self._returned_at = monotonic()
-                _log.warning("the coordinator at %s is back", address)
+                _log.warning("Reconnected to the coordinator at %s.", address)
             self._state.notify_all()
         if old is not None:
             old.shutdown()

@@ -1,9 +1,8 @@
-"""A change of membership that is prepared beside the exchanges, so that nobody stands still for it.
+"""Joins and graceful leaves that do not pause training.
 
-All members begin one after the same exchange. Each asks for the quorum, if one is needed, and connects to
-the next membership's members in a thread, while it goes on training in the standing one. Its flags say when
-it is ready; when the sum of an exchange's flags says that all are, all change over before the next one.
-A failure in the standing membership ends it, and a quorum is asked for as if it had never begun.
+Members coordinate through flags that are summed with each exchange, so all make the same decision
+after the same step. Each connects the next group in a thread while it keeps training, and all
+switch once the flags show that all are ready. A failed exchange cancels the preparation.
 """
 
 from __future__ import annotations
@@ -25,28 +24,23 @@ from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.errors import ShoalError
 
 _log = logging.getLogger(__name__)
-# Slots: want a quorum, put it off, ready to change over, unable to, and one per rank for leaving. There a
-# member announces that it wants to leave, or says that it leaves with this exchange.
+# Flag slots: want a quorum, defer it, ready to switch, preparation failed, then one leave slot per
+# rank.
 _WANT, _DEFER, _READY, _FAILED, _LEAVE = 0, 1, 2, 3, 4
 _LEAVES_SOON, _LEAVES_NOW = 0.5, 1.0
-# An announced leave that the others have not prepared by then happens without preparation.
+# A leaver waits at most this long for the others to prepare.
 _ANNOUNCED_SECONDS = 1.0
-# So often a quorum beside the exchanges may fail before all stand still for one.
+# After this many failed background quorums, training pauses for a blocking one.
 _ATTEMPTS = 2
 
 
 class BackgroundReconfiguration:
-    """One worker's side of it.
-
-    Args:
-        foresee: who will be there; may take long.
-        connect: connects to them, until it is told that this was given up.
-        needed: how many members have to be ready.
-        leavers: members that leave when all others are ready. They only wait for that.
-        takes_part: whether this worker is no leaver.
+    """Plans and connects the next membership in a thread.
 
     Attributes:
-        is_due: all are ready; the next exchange may be the first of the new membership.
+        needed: Number of members that must be ready.
+        leavers: Members that leave at the switch. They prepare nothing (``takes_part=False``).
+        is_due: Whether all members are ready to switch.
     """
 
     def __init__(
@@ -71,22 +65,22 @@ class BackgroundReconfiguration:
 
     @property
     def is_ready(self) -> bool:
-        """Whether this worker could change over; not once :attr:`has_failed`."""
+        """Whether the group was connected. :attr:`has_failed` takes precedence."""
         return self._ready is not None
 
     @property
     def has_failed(self) -> bool:
-        """Whether this worker cannot, maybe because somebody has hung up that was to come."""
+        """Whether preparation failed or a future member has since disconnected."""
         group = self._ready[1] if self._ready is not None else None
         return self._failed or (group is not None and group.broken())
 
     def take(self) -> tuple[PendingMembership, ElasticProcessGroup | None]:
-        """The membership and its connections; the caller owns them."""
+        """Hand the prepared membership and its group to the caller."""
         assert self._ready is not None, "all members are ready"
         return self._ready
 
     def drop(self) -> None:
-        """Give it up, and cut what was connected; what still connects is cut by its own thread."""
+        """Cancel and close the group. A thread that is still connecting closes its own."""
         with self._lock:
             self._cancelled = True
         if self._ready is not None:
@@ -104,11 +98,11 @@ class BackgroundReconfiguration:
                     return
             _close_unused(pending, group)
         except Exception as error:
-            # Whatever it is: the others wait for this worker's word, and can do without the change.
+            # Catch everything, because the peers are waiting for a ready or failed flag.
             expected = isinstance(error, ShoalError)
             _log.log(
                 logging.INFO if expected else logging.ERROR,
-                "no change of membership beside the exchanges: %s",
+                "Background reconfiguration failed: %s",
                 error,
                 exc_info=not expected,
             )
@@ -121,16 +115,11 @@ def _close_unused(pending: PendingMembership, group: ElasticProcessGroup | None)
 
 
 class ReconfigurationProtocol:
-    """One worker's side of it.
-
-    Args:
-        name: this worker's.
-        enrolment: its membership.
-        timing: time constants.
+    """Writes this worker's flags and acts on their sum.
 
     Attributes:
-        leavers: members that left with the last exchange; the next one goes without them.
-        left: whether this worker is one of them.
+        leavers: Members that left in the last exchange.
+        left: Whether this worker is one of them.
     """
 
     def __init__(self, name: str, rendezvous: Rendezvous, timing: ElasticTimeouts):
@@ -140,33 +129,23 @@ class ReconfigurationProtocol:
         self._wanted = False
         self._attempts = 0
         self._background: BackgroundReconfiguration | None = None
-        # This worker's own view; it acts on it by flags only.
+        # These differ between members, so they may influence decisions only through flags.
         self._since_quorum = 0
         self._defer_until = float("-inf")
         self._asked_to_leave_at: float | None = None
 
     @staticmethod
     def slots(workers: int) -> int:
-        """How many flags a membership of that size has."""
+        """Return the number of flags for a membership of this size."""
         return _LEAVE + workers
 
-    # --- what is said
-
     def write(self, slots: Tensor, rank: int, *, leaving: bool, step_seconds: float) -> None:
-        """Write what this worker wants the others to know.
-
-        Args:
-            slots: zeros.
-            rank: this worker's.
-            wants_out: whether it is to leave.
-            step_seconds: what a step takes; 0 if it cannot wait for another one.
-        """
+        """Write flags into zeroed ``slots``. A ``step_seconds`` of 0 makes a leave immediate."""
         rendezvous, background = self._rendezvous, self._background
         if background is not None:
             has_failed = background.has_failed
             slots[_READY] = float(background.is_ready and not has_failed)
             slots[_FAILED] = float(has_failed)
-        # Nobody wants a quorum while the coordinator is away.
         elif rendezvous.coordinator_reachable and (
             self._since_quorum >= self._timing.quorum_every or rendezvous.has_join_request
         ):
@@ -177,10 +156,7 @@ class ReconfigurationProtocol:
             slots[_LEAVE + rank] = self._leave_flag(step_seconds)
 
     def _leave_flag(self, step_seconds: float) -> float:
-        """Whether this worker goes with this exchange, or lets the others prepare for it first.
-
-        That is worth while where steps are short: otherwise to connect is a small part of one.
-        """
+        """Give advance notice only if steps are short enough for the reconnection time to matter."""
         now, background = monotonic(), self._background
         if self._asked_to_leave_at is None:
             self._asked_to_leave_at = now
@@ -193,13 +169,11 @@ class ReconfigurationProtocol:
 
     @staticmethod
     def leave_flags(membership: Membership, leaving: frozenset[str]) -> list[float]:
-        """The sum of flags that says nothing but that these leave."""
+        """Return summed flags that signal only the given leaves."""
         return [0.0] * _LEAVE + [_LEAVES_NOW * (name in leaving) for name in membership.names]
 
-    # --- what follows from the sum
-
     def settle(self, seen: list[float], membership: Membership) -> None:
-        """Take note of the summed flags of an exchange that succeeded."""
+        """Act on the summed flags of a successful exchange."""
         self._since_quorum += 1
         background, marks = self._background, seen[_LEAVE:]
         announced = frozenset(n for n, mark in zip(membership.names, marks, strict=True) if mark)
@@ -225,7 +199,6 @@ class ReconfigurationProtocol:
             self._wanted = True
 
     def _record_leavers(self, leavers: frozenset[str]) -> None:
-        """These have left with this exchange, this worker perhaps."""
         if not leavers:
             return
         self.leavers = leavers
@@ -238,13 +211,10 @@ class ReconfigurationProtocol:
             self._defer_until = monotonic() + 1.5 * self._timing.heartbeat_timeout_seconds
 
     def apply_prepared(self, shrink_only: bool) -> bool | None:
-        """Enter the membership that was prepared, if all are ready and it may begin now.
+        """Switch to the prepared membership if it is due, or raise ``RendezvousError``.
 
         Returns:
-            Whether somebody has to be given the state; None if there is no change.
-
-        Raises:
-            FormFailed: it cannot be used.
+            Whether any member needs healing, or None if there was no switch.
         """
         background = self._background
         if background is None or not background.is_due or (shrink_only and not background.leavers):
@@ -256,7 +226,7 @@ class ReconfigurationProtocol:
         return healing
 
     def needs_blocking_quorum(self, workers: int) -> bool:
-        """A quorum is wanted: begin one beside the exchanges, or say that this did not help before."""
+        """Start a wanted quorum in the background, or return True if that keeps failing."""
         if not self._wanted or self._background is not None:
             return False
         if self._attempts >= _ATTEMPTS:
@@ -269,12 +239,12 @@ class ReconfigurationProtocol:
         return False
 
     def renewed(self) -> None:
-        """A quorum has led to a membership."""
+        """Record a successful quorum."""
         self._since_quorum = self._attempts = 0
         self._wanted = False
 
     def drop(self) -> None:
-        """Give up what is being prepared; on all members after the same exchange, or after a failure."""
+        """Cancel any preparation. All members do so after the same exchange or after a failure."""
         if self._background is not None:
             self._background.drop()
             self._background = None

@@ -1,7 +1,4 @@
-"""A worker's membership: how it comes about, who gives whom the state, and how it ends.
-
-Everything here happens between two exchanges. What decides that it happens is in :mod:`.world`.
-"""
+"""Forming a membership: quorum, connectivity check, process group and state transfer."""
 
 from __future__ import annotations
 
@@ -45,23 +42,15 @@ _REACH_SECONDS = 2.0
 
 
 class Rendezvous:
-    """Enters fleets and leaves them.
-
-    Args:
-        link: this worker's side of the supervisor's control endpoint.
-        timing: time constants.
-        device: where reduced tensors live.
-        min_workers: a smaller quorum is not accepted.
-        wants_to_leave: whether this worker was asked to leave; then it does not wait for others.
+    """Forms and tears down one worker's memberships.
 
     Attributes:
-        membership: the present one; None before the first.
-        group: its connections; None when there is nobody else, or when they were torn down.
-        peers: the other members.
-        knocks: the link's count of joins that the last quorum has taken care of.
-        notes: what each member said in the last quorum, as JSON, in rank order.
-        departed: members that announced their leave and have not been seen to be gone.
-        opening: how exchanges begin.
+        membership: The active membership, or None before the first.
+        group: Its process group, or None if this worker is alone or disconnected.
+        peers: The other members.
+        joins_seen: The count of join requests that the last quorum covered.
+        notes: Each member's JSON metadata from the last quorum.
+        departed: Members that left gracefully since this membership formed.
     """
 
     def __init__(
@@ -97,33 +86,30 @@ class Rendezvous:
 
     @property
     def coordinator_reachable(self) -> bool:
-        """Whether the coordinator answered when it was last looked at."""
         return self._coordinator.reachable
 
     @property
     def has_join_request(self) -> bool:
-        """Whether somebody has come since the last quorum."""
+        """Whether a worker has asked to join since the last quorum."""
         return self._link.joins() != self.joins_seen
 
     def renew(
         self, *, shrink_only: bool, intact: bool, note: str = "", is_called: bool = False
     ) -> bool:
-        """Ask for quorums until one leads to a membership that works.
+        """Request quorums until one yields a working membership.
 
         Args:
-            shrink_only: nobody new is to be let in.
-            intact: the standing membership works; it is kept if the quorum has the same members.
-            note: what to tell the members. Then this is a meeting: they come when their own steps are done,
-                and are waited for as long as they live.
-            is_called: they do not come to this meeting by themselves.
-
-        Raises:
-            ResumableStop: too few workers, or no coordinator, for longer than the patience; or this
-                worker was asked to leave meanwhile.
-            UsageError: this worker is new, and runs other versions than the fleet.
+            shrink_only: Admit no new workers.
+            intact: The active membership is connected, and is kept if the quorum confirms it.
+            note: Metadata that makes this a sync point, which waits for every live member.
+            is_called: The sync point is unscheduled, so the peers must be notified.
 
         Returns:
-            Whether somebody has to be given the state: the others wait for it in their first exchange.
+            Whether any member needs healing, which prolongs the first exchange.
+
+        Raises:
+            ResumableStop: The wait timed out, or this worker was asked to leave.
+            UsageError: This worker is new and does not match the fleet.
         """
         timing = self._timing
         if not self._entered:
@@ -133,7 +119,7 @@ class Rendezvous:
         started = monotonic()
         last_reason, is_awaited = "", False
         peers: dict[str, QuorumRequest] | None = None
-        # A meeting is worth a longer question: whoever is taken for dead there loses what it has trained.
+        # Probe for longer at a sync point, where a worker presumed dead loses its local steps.
         answer_seconds = timing.connect_seconds if note else _ANSWER_SECONDS
 
         def should_extend() -> bool:
@@ -157,7 +143,7 @@ class Rendezvous:
                 announce=request.last == "" or (is_called and self._wants_to_leave()),
             )
             if peers is not None:
-                # Whoever is there and left out, by all alike, is not waited for.
+                # Workers that are present but not admitted do not count as missing.
                 here, peers = peers, select_members(request, peers)
                 refused = rejection_reason(request.name, peers, self._min_workers)
                 is_awaited = False
@@ -170,31 +156,30 @@ class Rendezvous:
                         self._connectivity.check(peers)
                         healing = self.enter(pending, self.form(pending))
                     except (RendezvousError, TransferError) as error:
-                        _log.warning("membership not formed, asking again: %s", error)
+                        _log.warning("Rendezvous failed: %s. Retrying.", error)
                         self._connectivity.failed()
                         self.disconnect()
                         intact = False
                     else:
                         if note:
-                            # At a meeting all who knocked until now are members, or knock again.
+                            # Every joiner so far is now a member or will repeat its request.
                             self.joins_seen = self._link.joins()
                         self.notes = {name: peer.note for name, peer in peers.items()}
                         return healing
                 elif refused != last_reason:
-                    _log.warning("waiting: %s", refused)
+                    _log.warning("Waiting for a quorum: %s.", refused)
                 last_reason = refused or last_reason
             if deadline.expired():
                 raise ResumableStop(
-                    f"no membership for {timing.patience_seconds:g} s"
-                    f"{': ' + last_reason if last_reason else ''}; the run can be resumed"
+                    f"Rendezvous timed out after {timing.patience_seconds:g} "
+                    f"s{': ' + last_reason if last_reason else ''}. The run can be resumed."
                 )
             if last_reason:
                 sleep(_REFUSED_PAUSE_SECONDS)
-                # A member that lives comes: whoever is to leave tells it then, and loses nothing.
+                # A leaver keeps waiting for a live member, so that its local steps are not lost.
                 self._while_waiting(0.0, stays=intact and is_awaited)
 
     def _build_request(self, *, shrink_only: bool, intact: bool, note: str) -> QuorumRequest:
-        """What this worker says of itself in its next quorum request."""
         assert self.holder is not None, "attach() comes before start_step()"
         last = self.membership.token if self.membership is not None else ""
         return QuorumRequest(
@@ -205,7 +190,7 @@ class Rendezvous:
             state=self._address,
             active=last if intact else "",
             last=last,
-            # Who has no membership yet joins a fleet, whatever its loop does first.
+            # A new worker is a joiner even if its loop starts with an evaluation.
             shrink_only=shrink_only and last != "",
             trained=self._link.trained(),
             versions=self._versions,
@@ -213,71 +198,63 @@ class Rendezvous:
         )
 
     def _is_waited_for(self) -> bool:
-        """A blank worker beside a fleet that trains: sooner or later that lets it in."""
+        """Return whether this worker is uninitialized and a running fleet will eventually admit it."""
         assert self.holder is not None
         return self.holder.position().commits < 0 and self._link.trained()
 
     def _while_waiting(
         self, waited_seconds: float, *, stays: bool, is_expected: bool = False
     ) -> None:
-        """Knock on a request that stays unanswered; give up if this worker is to leave.
-
-        Not while its membership stands (``stays``): the others wait for it in the same quorum. Nor does it
-        knock where they come to a meeting by themselves (``is_expected``).
-        """
+        """Honor a leave unless peers need this worker (``stays``), and repeat the join request."""
         if self._wants_to_leave() and not stays:
-            raise ResumableStop("asked to leave while waiting for other workers")
+            raise ResumableStop("This worker was asked to leave while waiting for other workers.")
         if waited_seconds > 0 and not is_expected:
             self._link.announce()
 
     def _find_missing_peer(self, peers: Mapping[str, QuorumRequest], answer_seconds: float) -> str:
-        """Why this quorum looks too small, "" if it does not.
-
-        A coordinator that has just come back may not have heard of everybody. Should the members of
-        the quorum disagree, those that accept it find the others asking for another one.
-        """
+        """Describe a live member that the quorum omits, as can happen after a coordinator restart."""
         missing = [m for m in self.peers if m.name not in peers and m.name not in self.departed]
         alive = first_alive(missing, self._link.token, answer_seconds)
         return f"{alive} is alive but not in the quorum" if alive else ""
 
     def is_awaited(self) -> bool:
-        """Whether a peer that answers asks for another quorum than the last one."""
+        """Return whether a peer is requesting a new quorum."""
         return any(has_new_request(peer, self._link.token, _ANSWER_SECONDS) for peer in self.peers)
 
     def plan_without(self, leavers: Set[str]) -> PendingMembership:
-        """The membership that remains when some have left in order."""
+        """Plan the membership that remains after a graceful leave."""
         assert self.membership is not None
         return plan_shrink(self.membership, self._members, leavers, self.joins_seen)
 
     def shrink(self, leavers: Set[str]) -> bool:
-        """Go on without those that left in order.
-
-        Returns:
-            False if the others could not connect; then a quorum is needed after all.
-        """
+        """Reconnect without ``leavers``. Return False if that fails and a quorum is needed."""
         pending = self.plan_without(leavers)
-        # The same leave may have been prepared and given up, and have left its addresses under that token.
+        # A cancelled background attempt may have left keys under the plain token.
         pending = replace(pending, token=f"{pending.token}-now")
         try:
             self.enter(pending, self.form(pending))
         except RendezvousError as error:
-            _log.warning("going on without %s needs a quorum: %s", ", ".join(leavers), error)
+            _log.warning(
+                "Could not reconnect without %s: %s. Requesting a quorum.",
+                ", ".join(leavers),
+                error,
+            )
             self.disconnect()
             return False
         return True
 
     def build_background_request(self) -> QuorumRequest:
-        """What this worker says in a quorum that is asked for while its exchanges go on."""
+        """Build the argument of :meth:`request_in_background`, in the training thread."""
         request = self._build_request(shrink_only=False, intact=True, note="")
         self.server.set_status({"nonce": request.nonce})
         return request
 
     def request_in_background(self, request: QuorumRequest) -> PendingMembership:
-        """Ask for a quorum once, in any thread; whoever is a member goes on meanwhile.
+        """Request one quorum while training continues.
 
         Raises:
-            FormFailed: there is none, or not one that all members can come to without standing still.
-            ResumableStop: the coordinator does not answer.
+            RendezvousError: No quorum formed, or it requires pausing training.
+            ResumableStop: The coordinator is unreachable.
         """
         joins_seen = self._link.joins()
         deadline = WaitDeadline(self._timing.quorum_request_seconds, lambda: False)
@@ -297,15 +274,11 @@ class Rendezvous:
     def form(
         self, pending: PendingMembership, cancelled: Callable[[], bool] = lambda: False
     ) -> ElasticProcessGroup | None:
-        """Connect to the members of a membership to be; exchanges of the standing one may go on.
-
-        Raises:
-            FormFailed: the members did not all meet.
-        """
+        """Connect a pending membership, or raise ``RendezvousError``. May overlap with training."""
         if pending.unchanged:
             if self.group is None and len(pending.members) > 1:
-                # The quorum has answered a request made before they were cut.
-                raise RendezvousError("the standing membership has lost its connections")
+                # The quorum answered a request that predates the disconnect.
+                raise RendezvousError("the active membership has lost its connections")
             return self.group
         return form_group(
             resources=self._resources,
@@ -318,16 +291,13 @@ class Rendezvous:
         )
 
     def enter(self, pending: PendingMembership, group: ElasticProcessGroup | None) -> bool:
-        """Become a member, between two exchanges, and hand over or take the state.
-
-        Returns:
-            Whether somebody has to be given the state.
+        """Activate a membership between exchanges, and return whether any member needs healing.
 
         Raises:
-            FormFailed: the group cannot be used.
-            TransferError: the state could not be fetched.
+            RendezvousError: The group is unusable.
+            TransferError: The state could not be fetched.
         """
-        # Whoever was given the state last has it by now: it asks in this quorum, or is gone.
+        # Receivers of the previous snapshot are now either in this quorum or gone.
         self.server.withdraw()
         if not pending.unchanged:
             self._begin(pending, group)
@@ -351,15 +321,14 @@ class Rendezvous:
         return bool(pending.election.sources)
 
     def restore_status(self) -> None:
-        """The standing membership goes on; whoever waits for another one is to ask again."""
+        """Advertise the active membership again, so that waiting joiners retry."""
         if self._link.name in self._members:
             self.server.set_status({"nonce": self._members[self._link.name].nonce})
 
     def _begin(self, pending: PendingMembership, group: ElasticProcessGroup | None) -> None:
-        """Let the old group go and use the new one."""
         if self._retired is not None:
             self._retired.close()
-        # Others may still read the last bytes of the last exchange. When the next one is over, they have.
+        # Keep the old group for one more exchange, because peers may still be reading from it.
         self._retired, self.group = self.group, group
         old = self.membership.names if self.membership is not None else ()
         names = tuple(pending.members)
@@ -372,19 +341,14 @@ class Rendezvous:
         _log.info("membership %s: %s", pending.token, ", ".join(names))
 
     def disconnect(self) -> None:
-        """Tear the connections down, so that whoever waits for us sees it at once."""
+        """Close all groups, so that waiting peers fail immediately."""
         for group in (self.group, self._retired):
             if group is not None:
                 group.close()
         self.group = self._retired = None
 
     def settled(self, *, keep: bool = False) -> None:
-        """An exchange is over here, and peers may learn that it is.
-
-        Args:
-            keep: go on serving the snapshot until the next quorum: nothing has shown that whoever
-                needs it has it.
-        """
+        """Record the end of an exchange. ``keep`` serves the snapshot until the next quorum."""
         if not keep:
             self.server.withdraw()
         if self._retired is not None:
@@ -393,20 +357,19 @@ class Rendezvous:
         self.server.settle()
 
     def mark_left(self) -> None:
-        """Stop the heartbeats: this worker has left."""
+        """Tell peers that this worker has left, and stop its heartbeats."""
         self.server.set_status({"left": "yes"})
         self._coordinator.stop_heartbeats()
 
     def take_changes(self) -> list[Change]:
-        """Changes of membership since the last call."""
         taken, self._changes = self._changes, []
         return taken
 
     def linger(self) -> None:
-        """Wait, for a limited time, until the peers are done with the last exchange too.
+        """Wait briefly for the peers to finish the last exchange.
 
-        A worker that hangs up before its peers have read the last bytes of an exchange which it has
-        committed itself makes it fail for them, and they would repeat it without this worker.
+        Disconnecting earlier would fail it for them, and they would repeat a step that this worker
+        has committed.
         """
         if self.group is None or self.membership is None:
             return
@@ -418,7 +381,6 @@ class Rendezvous:
                 _log.info("%s did not end the last exchange in time", peer.name)
 
     def close(self) -> None:
-        """Free sockets, threads and connections. Harmless when called twice."""
         self._coordinator.close()
         self.disconnect()
         self.server.close()
@@ -434,20 +396,12 @@ def transfer_state(
     idle_seconds: float,
     interrupt: Callable[[], None],
 ) -> None:
-    """Start the run, serve the snapshot, or fetch it, as the verdict says.
+    """Bootstrap, serve or fetch the state, as the election requires.
 
-    Args:
-        prospect: the membership that begins.
-        me: this worker's name.
-        holder: has the state, or is given it.
-        server: this worker's.
-        secret: the run's token.
-        idle_seconds: a transfer may stand still for this long.
-        interrupt: called about every second while the source has not come to it yet: it may be in a long
-            step. What it raises is raised here.
+    ``interrupt`` is polled while the source is still in a step, and may raise to cancel.
 
     Raises:
-        TransferError: the state could not be fetched.
+        TransferError: The state could not be fetched.
     """
     election, token = pending.election, pending.token
     if election.starter == me:
@@ -471,7 +425,7 @@ def transfer_state(
             interrupt=interrupt,
         )
         holder.restore(tree)
-        _log.info("took the state of %s in %.3f s", source.name, monotonic() - started)
+        _log.info("Loaded the state of %s in %.3f s.", source.name, monotonic() - started)
 
 
 def _host(pending: PendingMembership, name: str) -> str:
@@ -479,13 +433,11 @@ def _host(pending: PendingMembership, name: str) -> str:
 
 
 class ConnectivityCheck:
-    """This worker's side of it. Workers of one address are not asked: they reach each other.
+    """Stops a worker that can reach the coordinator but not its peers.
 
-    Args:
-        me: this worker's name.
-        address: ``HOST:PORT`` of its state server.
-        secret: the run's token.
-        timing: a member goes when it was cut off for ``silent_peer_seconds``, a newcomer at once.
+    Such a worker would enter every quorum and block it. New workers therefore probe the members on
+    other hosts, as do existing members after a failed rendezvous. Of two workers that cannot reach
+    each other, the newer one exits.
     """
 
     def __init__(self, me: str, address: str, secret: str, timing: ElasticTimeouts):
@@ -494,40 +446,40 @@ class ConnectivityCheck:
         self._blocked, self._since = "", 0.0
 
     def failed(self) -> None:
-        """A quorum led to no membership: the next one's members are asked."""
+        """Record a failed rendezvous, which enables the next check."""
         self._needs_check = True
 
     def entered(self) -> None:
-        """All is well."""
+        """Record a successful rendezvous."""
         self._needs_check = self._is_new = False
         self._blocked = ""
 
     def check(self, peers: Mapping[str, QuorumRequest]) -> None:
-        """Ask the members of a quorum, if there is reason to.
+        """Probe the quorum's members if a check is due.
 
         Raises:
-            FormFailed: one of them is not reached; it may have died just now, so the next quorum tells.
-            UsageError: it was not reached in two quorums, and this worker is new.
-            ResumableStop: it was not reached for too long.
+            RendezvousError: A member is unreachable, but may just have died.
+            UsageError: That happened twice, and this worker is new.
+            ResumableStop: That lasted longer than ``silent_peer_seconds``.
         """
         blocked = self._find_unreachable(peers) if self._needs_check else ""
         if not blocked:
             return
         if blocked != self._blocked:
             self._blocked, self._since = blocked, monotonic()
-            # Long enough for the heartbeats of a dead one to expire.
+            # Let a dead peer's heartbeat expire.
             sleep(2 * self._timing.heartbeat_timeout_seconds)
         elif self._is_new:
             raise UsageError(
-                f"{blocked}; workers connect to each other on any port: open these machines' firewalls for "
-                "each other, or give with --advertise the address under which the others reach this one"
+                f"{blocked}. Workers connect on arbitrary ports. Open the firewalls between "
+                "these machines, or set --advertise to an address that the others can reach."
             )
         elif monotonic() - self._since > self._timing.silent_peer_seconds:
-            raise ResumableStop(f"{blocked}; the others go on without this worker")
+            raise ResumableStop(f"{blocked}. The others continue without this worker.")
         raise RendezvousError(blocked)
 
     def _find_unreachable(self, peers: Mapping[str, QuorumRequest]) -> str:
-        """The first member senior to this worker that it does not reach, or that does not reach it."""
+        """Describe the first older member for which either direction is blocked."""
         host = split_address(self._address)[0]
         mine = _seniority(peers[self._me])
         far = [
@@ -544,10 +496,10 @@ class ConnectivityCheck:
     def _probe(self, peer: QuorumRequest) -> str:
         answer = reaches(peer.state, self._address, self._secret, _REACH_SECONDS)
         if answer is None:
-            return f"worker {self._me} does not reach {peer.name} at {split_address(peer.state)[0]}"
+            return f"Worker {self._me} cannot reach {peer.name} at {split_address(peer.state)[0]}"
         if not answer:
             here = split_address(self._address)[0]
-            return f"worker {self._me} is not reached by {peer.name} at {here}"
+            return f"Worker {self._me} cannot be reached by {peer.name} at {here}"
         return ""
 
 

@@ -1,18 +1,12 @@
-"""A worker's small HTTP server: its snapshot for those that need it, and where it is.
+"""A worker's endpoint for healing and liveness checks, and its clients.
 
-``GET /state/KEY`` tells from where the snapshot published under KEY (the token of the membership it was taken
-for) can be fetched, waiting a little if it is not ready yet. It travels as leaders' weights do
-(:mod:`shoal.transfer`): in blocks with checksums, resumed after a broken connection, and through shared
-memory on one host.
+Every route needs the run's token::
 
-``GET /where`` tells which quorum request this worker made last; peers that wait for it in vain ask there.
-``GET /settled/TOKEN/N`` answers when this worker is done with the first N exchanges of the membership TOKEN: a
-peer that leaves asks it before it hangs up.
-``GET /opening/TOKEN/N`` tells with which reduction this worker begins the exchange after those.
-``GET /reach/HOST:PORT`` answers whether this worker reaches the one whose server that is.
-
-All need the run's token in the Authorization header and answer 403 without it. A connection that says nothing
-is closed, and there are only so many at a time.
+    GET /state/TOKEN      address of the weight server with the state for membership TOKEN
+    GET /where            status, including the nonce of the last quorum request
+    GET /settled/TOKEN/N  replies once this worker has ended N exchanges
+    GET /opening/TOKEN/N  the first reduction of the exchange after those N
+    GET /reach/HOST:PORT  whether this worker reaches that state server
 """
 
 from __future__ import annotations
@@ -42,26 +36,20 @@ from shoal.transfer.serialization import (
 from shoal.transfer.server import WeightServer
 from shoal.transfer.snapshot_store import Snapshot
 
-# A request waits so long for a snapshot; between two of them whoever needs it can turn to something else.
+# Long polls return this often, so that the client can cancel.
 _FIND_SECONDS = 1.0
 _REACH_SECONDS = 1.0
 _PAUSE_SECONDS = 0.001
 
 
 class StateServer:
-    """Serves one snapshot at a time.
-
-    Args:
-        host: the address to bind.
-        token: what a peer has to show.
-        patience_seconds: how long a transfer may stand still, and a peer waits for the end of an exchange.
-    """
+    """Serves a worker's status and one state snapshot at a time."""
 
     def __init__(self, host: str, token: str, idle_seconds: float):
         self._host, self.token = host, token
         self._timeout_seconds = idle_seconds
         self._changed = threading.Condition()
-        # Most workers never give their state to anybody.
+        # Created on demand, because most workers never send their state.
         self._weights: WeightServer | None = None
         self._key, self._is_ready = "", False
         self._closed = False
@@ -80,67 +68,61 @@ class StateServer:
         self._server.start()
 
     def publish(self, key: str, tree: Tree, *, shared: bool = False) -> None:
-        """Serve ``tree``, which must not change any more, under ``key`` until it is withdrawn.
-
-        Args:
-            key: names the snapshot.
-            tree: the state.
-            shared: offer it in shared memory too: whoever needs it is on this host.
-        """
+        """Serve ``tree``, which must stay unchanged. ``shared`` also offers it in shared memory."""
         self.withdraw()
         if self._weights is None:
             self._weights = WeightServer(self._host, self.token, self._timeout_seconds)
         snapshot = self._weights.publish(key, state_to_tensors(tree), keep=1, shared=shared)
         with self._changed:
             self._key = key
-        # Checksums of a large state take longer than a reader bears silence.
+        # Checksumming a large state can take longer than a reader's idle timeout.
         threads.start(partial(self._prepare, snapshot), "shoal-state-sums")
 
     def _prepare(self, snapshot: Snapshot) -> None:
         try:
             snapshot.prepare()
         finally:
-            # If it failed, whoever fetches it hears so.
+            # Mark it ready even after a failure, so that the reader gets an error.
             with self._changed:
                 self._is_ready |= self._key == snapshot.key
                 self._changed.notify_all()
 
     def withdraw(self) -> None:
-        """Serve no snapshot; a transfer under way goes on to its end."""
+        """Stop serving the snapshot. Transfers in progress finish."""
         with self._changed:
             key, self._key, self._is_ready = self._key, "", False
         if key and self._weights is not None:
             self._weights.withdraw(key)
 
     def set_status(self, where: Mapping[str, str]) -> None:
-        """Set what ``/where`` answers. Whoever waits for a snapshot asks there again."""
+        """Set the reply of ``/where``, and wake waiting readers so that they check it."""
         with self._changed:
             self._status = json.dumps(dict(where)).encode()
             self._changed.notify_all()
 
     def enter(self, membership: str) -> None:
-        """Count exchanges anew, those of ``membership``."""
+        """Reset the exchange count for a new membership."""
         with self._changed:
             self._membership, self._settled = membership, 0
             self._changed.notify_all()
 
     def settle(self) -> None:
-        """One more exchange is over here, in whatever way."""
+        """Count an exchange as ended, whether or not it succeeded."""
         with self._changed:
             self._settled += 1
             self._changed.notify_all()
 
     def set_first_reduction(self, reduction: object) -> None:
-        """The present exchange begins with this reduction, of which its text is told."""
+        """Publish a description of the current exchange's first reduction."""
         self._first_reduction = self._membership, self._settled, reduction
 
     @property
     def settled(self) -> int:
-        """Exchanges of the present membership that are over here."""
+        """Number of exchanges ended in this membership."""
         return self._settled
 
     def close(self) -> None:
-        """Stop serving. Harmless when called twice."""
+        """Stop serving. Idempotent."""
         with self._changed:
             if self._closed:
                 return
@@ -152,7 +134,7 @@ class StateServer:
         self._server.close()
 
     def find(self, key: str) -> str | None:
-        """Address at which the snapshot ``key`` is served; waits for it a little, None if it is not ready."""
+        """Wait briefly for a snapshot, and return its server's address or None."""
         with self._changed:
             where = self._status
 

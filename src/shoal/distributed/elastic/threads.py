@@ -1,4 +1,4 @@
-"""Threads beside the training that are inside torch's own code, which must not be there when Python ends."""
+"""Background threads that call native code and must finish before the interpreter exits."""
 
 from __future__ import annotations
 
@@ -14,11 +14,10 @@ _threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 
 
 def start(target: Callable[[], object], name: str) -> threading.Thread:
-    """Run ``target`` in a daemon thread that the end of the process waits for, for a short time.
+    """Run ``target`` in a daemon thread that is joined at exit for up to ``EXIT_SECONDS``.
 
-    A daemon thread that comes back from C++ once the interpreter ends is unwound, and C++ aborts the process
-    for that: a worker that has done all its work would count as crashed. One that is stuck there does not
-    come back, and holds nobody up for longer than ``EXIT_SECONDS``.
+    A daemon thread that returns from C++ during interpreter shutdown aborts the process, so a
+    finished worker would appear to have crashed.
     """
     thread = threading.Thread(target=target, name=name, daemon=True)
     thread.start()

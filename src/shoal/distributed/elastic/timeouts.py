@@ -1,4 +1,4 @@
-"""Every time constant of the elastic world, and the time limit that follows the measured steps."""
+"""Fixed and adaptive timeouts of the elastic world."""
 
 from __future__ import annotations
 
@@ -19,42 +19,33 @@ _MIN_STEPS = 4
 
 @dataclass(frozen=True, kw_only=True)
 class ElasticTimeouts:
-    """Time constants, in seconds.
+    """Timeouts and intervals. All must be positive.
 
-    The lighthouse has its own two, which whoever starts it sets: its heartbeat timeout must be
-    ``heartbeat_timeout_seconds``, and its join timeout must be longer than the longest time between
-    two steps of a worker, or slow workers are put out of the fleet.
+    The lighthouse must be started with the same heartbeat timeout. Its join timeout must exceed the
+    longest gap between a worker's steps, or slow workers are evicted.
 
     Args:
-        heartbeat_seconds: how often a worker shows the coordinator that it lives.
-        heartbeat_timeout_seconds: after this silence the coordinator takes a worker for dead. It is
-            the larger part of what a kill costs the others.
-        probe_seconds: how often a worker looks whether the coordinator still answers.
-        connect_seconds: limit for connecting to the coordinator.
-        ask_seconds: limit for one quorum request; then it is made again.
-        knock_seconds: a quorum request unanswered for this long is announced (again).
-        regather_seconds: after the coordinator came back, workers gather heartbeats for this long
-            before the first of them asks for a quorum, so that it holds all of them.
-        form_seconds: limit for the members of a quorum to meet and connect.
-        first_exchange_seconds: time limit of a reduction before any step time is known.
-        heal_seconds: time limit of a reduction in the first exchange after a quorum in which somebody
-            has to be given the state; the others wait for it there. A dead one is seen at once.
-        exchange_floor_seconds: least time limit of a reduction. It is long, because a peer may be busy
-            with something else than a step for once (a checkpoint, a first compilation), and because
-            dead peers are noticed otherwise.
-        exchange_factor: the limit is this times the longest recent time between two commits.
-        silent_peer_seconds: in an exchange that lasts, a peer whose process does not answer for this
-            long is given up (a lost host, a suspended process).
-        shrink_doubt_seconds: for this long a quorum is asked for again if a member of the last one is
-            not in it although its process answers.
-        transfer_idle_seconds: a transfer of the state that stands still this long has failed.
-        linger_seconds: a worker that ends in order waits for so long, at most, until its peers are done
-            with the last exchange too.
-        patience_seconds: how long to wait for the coordinator, or for enough workers, before the
-            run stops in an orderly way.
-        short_step_seconds: with shorter steps than this, a planned leave is announced and the others
-            connect without the leaver while it still trains; with longer ones it goes at once.
-        quorum_every: commits between two quorums that nobody asked for.
+        heartbeat_seconds: Interval between heartbeats.
+        heartbeat_timeout_seconds: Silence after which the coordinator presumes a worker dead. This
+            dominates the recovery time after a kill.
+        probe_seconds: Interval between checks of the coordinator.
+        connect_seconds: Timeout for connecting to the coordinator.
+        quorum_request_seconds: Time after which a quorum request is repeated.
+        announce_seconds: Interval between join requests while waiting for a quorum.
+        regather_seconds: Time for a restarted coordinator to collect all heartbeats.
+        form_seconds: Timeout for connecting a process group.
+        first_exchange_seconds: Reduction timeout until step times are known.
+        heal_seconds: Reduction timeout while a member is fetching the state.
+        exchange_floor_seconds: Minimum reduction timeout. It allows for checkpoints and
+            compilation, since dead peers are detected by other means.
+        exchange_factor: Reduction timeout as a multiple of the longest recent step.
+        silent_peer_seconds: Time after which an unresponsive peer fails an exchange.
+        missing_peer_seconds: How long to reject quorums that omit a responsive member.
+        transfer_idle_seconds: Idle timeout of a state transfer.
+        linger_seconds: How long a closing worker waits for peers to finish the last exchange.
+        patience_seconds: How long to wait for the coordinator or enough workers before stopping.
+        short_step_seconds: With shorter steps, a leaver keeps training while the others reconnect.
+        quorum_every: Number of commits between periodic quorums.
     """
 
     heartbeat_seconds: float = 0.05
@@ -82,23 +73,19 @@ class ElasticTimeouts:
             value = getattr(self, item.name)
             if not value > 0:
                 raise UsageError(
-                    f"{item.name} = {value}; a time constant is above 0; leave it out for the "
-                    f"default of {item.default:g}"
+                    f"{item.name} must be positive, got {value}. Omit it for the default of "
+                    f"{item.default:g}."
                 )
         if self.heartbeat_timeout_seconds < 2 * self.heartbeat_seconds:
             raise UsageError(
-                f"heartbeat_timeout_seconds = {self.heartbeat_timeout_seconds}; must be at least "
-                f"twice heartbeat_seconds = {self.heartbeat_seconds}, or one late heartbeat is a "
-                "death; raise it here and at the lighthouse"
+                f"heartbeat_timeout_seconds ({self.heartbeat_timeout_seconds}) must be at least "
+                f"twice heartbeat_seconds ({self.heartbeat_seconds}) to tolerate a late "
+                "heartbeat. Raise it here and at the lighthouse."
             )
 
 
 class AdaptiveTimeout:
-    """The time limit of a reduction, from the time between this worker's commits.
-
-    Args:
-        timing: the constants; the limit starts at ``first_exchange_seconds``.
-    """
+    """A reduction timeout that follows the time between commits."""
 
     def __init__(self, timing: ElasticTimeouts):
         self._timing = timing
@@ -109,11 +96,11 @@ class AdaptiveTimeout:
 
     @property
     def step_seconds(self) -> float:
-        """The median time between recent commits; infinite as long as there are none."""
+        """Median recent step time, or infinity if none is known."""
         return statistics.median(self._recent) if self._recent else math.inf
 
     def committed(self) -> None:
-        """An exchange was committed now."""
+        """Record a commit."""
         now = monotonic()
         if self._last is not None:
             self._recent.append(now - self._last)
@@ -122,7 +109,7 @@ class AdaptiveTimeout:
                 wanted = max(
                     self._timing.exchange_floor_seconds, self._timing.exchange_factor * longest
                 )
-                # Small movements are not worth a line, and a limit may lag a little behind.
+                # Ignore small changes to keep the log quiet.
                 near = 0.5 * self.limit_seconds <= wanted <= 1.25 * self.limit_seconds
                 if not near or not self._is_measured:
                     self._is_measured = True
@@ -130,35 +117,32 @@ class AdaptiveTimeout:
         self._last = now
 
     def interrupted(self) -> None:
-        """The time until the next commit says nothing of a step's length."""
+        """Exclude the current interval from the step times."""
         self._last = None
 
     def timed_out(self) -> None:
-        """A peer was slower than the limit: without a longer one it would be so for ever."""
+        """Double the timeout, so that a slow peer eventually fits within it."""
         self._recent.clear()
-        self._set(2 * self.limit_seconds, "an exchange ran out of time")
+        self._set(2 * self.limit_seconds, "an exchange timed out")
 
     def _set(self, limit: float, why: str) -> None:
         _log.info(
-            "time limit of an exchange: %.1f s, was %.1f s: %s", limit, self.limit_seconds, why
+            "The exchange timeout is now %.1f s instead of %.1f s, because %s.",
+            limit,
+            self.limit_seconds,
+            why,
         )
         self.limit_seconds = limit
 
 
 class WaitDeadline:
-    """How long to go on waiting.
-
-    Args:
-        seconds: the limit, from now on.
-        is_sure: whether waiting will end well; as long as it will, no time passes.
-    """
+    """A deadline that restarts whenever ``should_extend`` returns True."""
 
     def __init__(self, seconds: float, should_extend: Callable[[], bool]):
         self._seconds, self._should_extend = seconds, should_extend
         self._deadline = monotonic() + seconds
 
     def expired(self) -> bool:
-        """Whether the limit has passed."""
         now = monotonic()
         if self._should_extend():
             self._deadline = now + self._seconds

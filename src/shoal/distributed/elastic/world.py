@@ -1,16 +1,8 @@
-"""The elastic world: workers come, go and are killed while the others train on.
+"""A world in which workers join, leave and fail while the others keep training.
 
-In the order of a step:
-
-* ``start_step`` returns the standing membership without asking anybody, unless the last exchange
-  failed or there was none yet. A member that saw a failure alone tears its connections down, which makes
-  the others fail and ask as well.
-* A quorum (:mod:`.enrolment`, :mod:`.quorum`) names the members and where each stands;
-  :mod:`.election` says whose state counts; the members meet and connect (:mod:`.groups`); whoever
-  lags fetches the state from a peer (:mod:`.state_server`).
-* Planned changes cost no standstill: flags in the sum of an exchange say that somebody comes or wants
-  to leave (:mod:`.agreement`), the members ask and connect beside the next exchanges (:mod:`.ahead`), and
-  when the flags say that all are ready, all change over before the next one.
+``start_step`` normally returns the active membership without communicating. A worker that sees a
+failure closes its connections, so its peers fail too and all enter a :mod:`.rendezvous`. Joins and
+graceful leaves are prepared in the background by :mod:`.reconfiguration`.
 """
 
 from __future__ import annotations
@@ -50,13 +42,12 @@ _log = logging.getLogger(__name__)
 
 
 class ElasticWorld:
-    """A worker's place in a fleet whose members change; implements the contract's ``World``.
+    """A ``MeetingWorld`` with changing membership.
 
     Args:
-        link: this worker's side of the supervisor's control endpoint.
-        timing: time constants; the defaults if None.
-        device: where reduced tensors live: ``"cpu"`` (Gloo) or ``"cuda"``, ``"cuda:1"`` (NCCL).
-        min_workers: below this the world waits for more, up to ``timing.patience_seconds``.
+        link: The client of the supervisor.
+        device: Device of the reduced tensors. CUDA uses NCCL, and the CPU uses Gloo.
+        min_workers: With fewer workers, wait up to ``timing.patience_seconds`` for more.
     """
 
     def __init__(
@@ -74,10 +65,10 @@ class ElasticWorld:
         self._guard = EvaluationGuard(link.name, self._rendezvous.server)
         self._monitor = PeerMonitor(link.token, timing, self._on_silent_peer)
         self._protocol = ReconfigurationProtocol(link.name, self._rendezvous, timing)
-        # Equal on all members, or a failure has torn connections.
+        # Members disagree on this only after a failure, which the others then see too.
         self._needs_quorum = True
         self._leave = self._sync_requested = False
-        # The exchange under way.
+        # State of the current exchange.
         self._open = False
         self._metadata: dict[str, dict[str, object]] = {}
         self._failure: BaseException | None = None
@@ -86,84 +77,68 @@ class ElasticWorld:
         self._closed = False
 
     def attach(self, holder: StateHolder) -> None:
-        """Introduce the fleet; called once, before the first ``start_step``."""
         self._rendezvous.holder = holder
 
     @property
     def name(self) -> str:
-        """This worker's name."""
         return self._link.name
 
     @property
     def link(self) -> SupervisorClient:
-        """This worker's side of the supervisor's control endpoint."""
         return self._link
 
     @property
     def advertise(self) -> str:
-        """The address that other workers reach this one under."""
+        """The address at which peers reach this worker."""
         return self._link.advertise
 
     @property
     def secret(self) -> str:
-        """The run's token, which peers show to each other."""
+        """The token that authenticates peers."""
         return self._link.token
 
     @property
     def board(self) -> CoordinationClient:
-        """Where workers that do not meet count together; the supervisor's.
-
-        Raises:
-            ShoalError: there is no supervisor.
-        """
+        """The supervisor's coordination store. Raises ``ShoalError`` without a supervisor."""
         board = getattr(self._link, "board", None)
         if board is None:
             raise ShoalError(
-                "this fleet has no supervisor, and so no board; start it with `shoal run`"
+                "The coordination store needs a supervisor. Start the script with `shoal run`."
             )
         return board
 
     @property
     def timing(self) -> ElasticTimeouts:
-        """The time constants."""
         return self._timing
-
-    # --- one exchange
 
     @property
     def flag_slots(self) -> int:
-        """Some slots and one per worker."""
         return self._protocol.slots(self._membership.workers)
 
     @property
     def connections(self) -> frozenset[str]:
-        """Identities of the sockets over which this worker's present group talks (:mod:`.sockets`)."""
+        """The identities of the active group's sockets."""
         group = self._rendezvous.group
         return frozenset() if group is None else frozenset(group.identities)
 
     def start_step(self, *, shrink_only: bool = False) -> Membership:
-        """Make sure of the membership for the next exchange; see the contract's ``World``.
+        """Begin an exchange and return its membership.
 
         Raises:
-            ResumableStop: too few workers, or no coordinator, for longer than the patience; or this
-                worker was asked to leave while it waited for others.
-            UsageError: this worker is new, and runs other versions than the fleet.
+            ResumableStop: The rendezvous timed out, or this worker was asked to leave during it.
+            UsageError: This worker is new and does not match the fleet.
         """
         self._guard.evaluates = shrink_only
         return self._begin(shrink_only, "")
 
     def meet(self, note: Note, *, shrink_only: bool = False) -> Meeting:
-        """Come together with a note; one quorum, whoever has changed. See the contract.
-
-        Raises:
-            ResumableStop, UsageError: as :meth:`start_step`.
-        """
+        """Begin a sync point, which always takes a quorum. Raises as :meth:`start_step` does."""
         message = json.dumps({"note": dict(note), "leaving": self._wants_to_leave()})
         self._guard.evaluates = False
         was_open = self._open
         membership = self._begin(shrink_only, message)
         if not was_open:
-            # Whoever asked for a quorum without a note is in something else, and says nothing here.
+            # A member that entered the quorum through start_step() has no metadata.
             silent = {"note": {}, "leaving": False}
             self._metadata = {
                 name: json.loads(text) if text else silent
@@ -179,29 +154,28 @@ class ElasticWorld:
 
     @property
     def is_meeting_wanted(self) -> bool:
-        """Whether somebody knocks, or this worker was asked to leave; from memory."""
+        """Whether a join or this worker's leave is pending. Does not communicate."""
         rendezvous = self._rendezvous
         has_join_request = rendezvous.coordinator_reachable and rendezvous.has_join_request
         return has_join_request or self._wants_to_leave()
 
     def call_meeting(self) -> None:
-        """The others do not come to the next meeting by themselves: knock until they have."""
+        """Mark the next sync point as unscheduled, so that the peers are notified."""
         self._sync_requested = True
 
     def adjourn(self) -> None:
-        """End the meeting; who said in it that it leaves has left."""
         leaving = frozenset(
             name for name in self._membership.names if self._metadata[name]["leaving"]
         )
         self.settle(torch.tensor(self._protocol.leave_flags(self._membership, leaving)))
 
     def is_awaited(self) -> bool:
-        """Whether another member has come to the next meeting and waits for this one; in any thread."""
+        """Ask whether a peer is waiting at the next sync point. Thread-safe."""
         return self._rendezvous.is_awaited()
 
     def _begin(self, shrink_only: bool, message: str) -> Membership:
         if self.left or self._closed:
-            raise ShoalError("this worker has left the fleet; no step can start")
+            raise ShoalError("Cannot start a step: this worker has left the fleet.")
         if self._open:
             return self._membership
         self._limit_seconds = self._timeout.limit_seconds
@@ -217,17 +191,17 @@ class ElasticWorld:
         return self._membership
 
     def _find_membership(self, shrink_only: bool, message: str) -> bool:
-        """Change the membership as agreed, or ask for one; whether somebody has to be given the state."""
+        """Update the membership if needed, and return whether any member needs healing."""
         protocol, healing = self._protocol, None
         if message:
-            # A quorum comes anyhow, and those that have left are gone by then.
+            # The sync point's own quorum removes the leavers.
             protocol.drop()
             self._needs_quorum |= bool(protocol.leavers)
             protocol.leavers = frozenset()
         try:
             healing = protocol.apply_prepared(shrink_only)
         except RendezvousError as error:
-            _log.warning("the prepared membership cannot be used: %s", error)
+            _log.warning("Cannot use the prepared membership: %s", error)
             self._rendezvous.disconnect()
             self._needs_quorum = True
         if protocol.leavers:
@@ -254,11 +228,7 @@ class ElasticWorld:
         return bool(healing)
 
     def all_reduce(self, tensor: Tensor) -> Work:
-        """Sum ``tensor`` over the members, in place, in the background.
-
-        Raises:
-            UsageError: this worker begins an evaluation, and the next one in rank does not.
-        """
+        """Start an in-place sum. Raise ``UsageError`` if this worker evaluates while a peer trains."""
         if self._failure is not None:
             return _FailedWork(self._fail(self._failure))
         group, guard = self._rendezvous.group, self._guard
@@ -273,11 +243,9 @@ class ElasticWorld:
             return _FailedWork(self._fail(error))
 
     def send(self, tensor: Tensor, rank: int) -> Work:
-        """Send ``tensor`` to another member, in the background."""
         return send_from_host(lambda held: self._message("send", held, rank), tensor)
 
     def receive(self, tensor: Tensor, rank: int) -> Work:
-        """Fill ``tensor`` with what another member sends, in the background."""
         return receive_on_host(lambda held: self._message("receive", held, rank), tensor)
 
     def _message(self, what: Literal["send", "receive"], tensor: Tensor, rank: int) -> Work:
@@ -285,24 +253,22 @@ class ElasticWorld:
         if self._failure is not None:
             return _FailedWork(self._fail(self._failure))
         if group is None:
-            raise ShoalError(f"{what} with rank {rank}; a world of one has no other member")
+            raise ShoalError(f"Cannot {what} with rank {rank} in a single-worker world.")
         try:
             return _ElasticWork(group.message(what, tensor, rank, self._limit_seconds), self._fail)
         except RuntimeError as error:
             return _FailedWork(self._fail(error))
 
     def write_flags(self, slots: Tensor) -> None:
-        """Write what this worker wants the others to know."""
         self._protocol.write(
             slots,
             self._membership.ranks[0],
             leaving=self._wants_to_leave(),
-            # Whoever leaves by itself takes part in this exchange only to say so.
+            # A worker that requested its own leave runs no further step.
             step_seconds=0.0 if self._leave else self._timeout.step_seconds,
         )
 
     def settle(self, flags: Tensor | None) -> None:
-        """End the exchange: the summed flags on the CPU, or None if this worker saw it fail."""
         self._open = False
         self._guard.end_exchange()
         self._monitor.exchange_ends()
@@ -318,38 +284,30 @@ class ElasticWorld:
         self._protocol.settle(flags.tolist(), self._membership)
 
     def request_leave(self) -> None:
-        """Announce in the next exchange that this worker leaves after it."""
         self._leave = True
 
     @property
     def left(self) -> bool:
-        """Whether an exchange that carried this worker's leave has been settled."""
         return self._protocol.left
 
     @property
     def survivors(self) -> int:
-        """How many workers go on once this one has left; 0 when it is alone, or all have left together."""
         return self._membership.workers - max(1, len(self._protocol.leavers))
 
-    # --- what surrounds it
-
     def take_changes(self) -> list[Change]:
-        """Changes of membership since the last call, oldest first."""
         return self._rendezvous.take_changes()
 
     def report(self, progress: Mapping[str, float | int | str]) -> None:
-        """Tell the supervisor where this worker is."""
         self._link.report(progress)
 
     def event(self, row: Mapping[str, object]) -> None:
-        """Hand an event to the supervisor."""
         self._link.event(row)
 
     def close(self) -> None:
-        """Free sockets, threads and process groups. Harmless when called twice.
+        """Release all resources. Idempotent.
 
-        Between two exchanges it waits, for a limited time, until the peers are done with the last one;
-        within an exchange it cuts the connections at once, so that they see it.
+        Between exchanges, this waits briefly for the peers to finish the last one. During an
+        exchange, it disconnects immediately.
         """
         if self._closed:
             return
@@ -361,8 +319,6 @@ class ElasticWorld:
         self._rendezvous.close()
         self._link.close()
 
-    # --- parts
-
     @property
     def _membership(self) -> Membership:
         membership = self._rendezvous.membership
@@ -373,7 +329,7 @@ class ElasticWorld:
         return self._leave or self._link.leave_requested()
 
     def _fail(self, error: BaseException) -> ExchangeFailed:
-        """This worker saw the exchange fail: no reduction of it can succeed here any more."""
+        """Fail the rest of this exchange and return the error to raise."""
         if self._failure is None:
             self._failure = error
             _log.info("exchange failed: %s", error)
@@ -381,26 +337,26 @@ class ElasticWorld:
             ran_out = monotonic() - self._started_at >= self._limit_seconds
             if ran_out and self._limit_seconds == self._timeout.limit_seconds:
                 self._timeout.timed_out()
-        return ExchangeFailed(f"a peer was lost during an exchange: {error}")
+        return ExchangeFailed(f"The exchange failed because a peer was lost: {error}")
 
     def _on_silent_peer(self, name: str) -> None:
-        """A peer stays silent (called in the watching thread): end the exchange that waits for it."""
+        """Abort the exchange, from the monitor's thread."""
         group = self._rendezvous.group
-        _log.warning("worker %s does not answer; going on without it", name)
+        _log.warning("Worker %s is not responding. Continuing without it.", name)
         if group is not None:
             group.abort()
 
 
 class EvaluationGuard:
-    """One worker's side of it.
+    """Detects an evaluation that only some workers have called.
 
-    Args:
-        me: this worker's name.
-        server: tells the others how it begins.
+    Its scores would be reduced with the others' gradients, and Gloo aborts a process that receives
+    more data than it expects. An evaluating worker therefore compares its first reduction with the
+    next rank's. Consecutive evaluations are checked only once.
 
     Attributes:
-        evaluates: whether the present exchange is a round of an evaluation.
-        is_due: whether its first reduction is still to come.
+        evaluates: Whether the current exchange is part of an evaluation.
+        is_due: Whether its first reduction has yet to start.
     """
 
     def __init__(self, me: str, server: StateServer):
@@ -410,7 +366,6 @@ class EvaluationGuard:
         self.is_due = True
 
     def end_exchange(self) -> None:
-        """The exchange is."""
         self._evaluated, self.is_due = self.evaluates, True
 
     def begin(
@@ -422,19 +377,7 @@ class EvaluationGuard:
         rank: int,
         seconds: float,
     ) -> None:
-        """The exchange begins, with the reduction of ``tensor``.
-
-        Args:
-            tensor: what is reduced.
-            group: where.
-            token: the membership's.
-            peers: the other members, in rank order.
-            rank: this worker's.
-            seconds: the longest wait for the next one.
-
-        Raises:
-            UsageError: this is an evaluation's first round, and the next in rank has come for something else.
-        """
+        """Publish the first reduction, and raise ``UsageError`` if an evaluation does not match."""
         self.is_due = False
         mine = tensor.dtype, tensor.numel()
         self._server.set_first_reduction(mine)
@@ -450,9 +393,9 @@ class EvaluationGuard:
                 return
             if theirs:
                 raise UsageError(
-                    f"evaluate = called by {self._me}, while {peer.name} trains; all workers evaluate "
-                    "together; call fleet.evaluate and fleet.predict on every worker, and ask for "
-                    "fleet.is_primary afterwards, for what is done with the result"
+                    f"Worker {self._me} is evaluating while {peer.name} is training. Call "
+                    "fleet.evaluate() and fleet.predict() on every worker, and check "
+                    "fleet.is_primary only when using the result."
                 )
 
 
