@@ -1,0 +1,59 @@
+"""Every import, call and command line that the release accepted is still accepted."""
+
+import json
+import pkgutil
+
+import pytest
+
+from tests.release.interface import describe_commands, describe_signature
+from tests.release.scenarios import FIXTURES
+
+API = json.loads((FIXTURES / "api.json").read_text())
+
+
+def find_signature_breaks(released, current):
+    by_name = {name: (index, kind, default) for index, (name, kind, default) in enumerate(current)}
+    for index, (name, kind, default) in enumerate(released):
+        if kind.startswith("VAR_"):
+            if kind not in [parameter[1] for parameter in current]:
+                yield f"*{name} was removed"
+        elif name not in by_name:
+            yield f"{name} was removed"
+        else:
+            new_index, new_kind, new_default = by_name.pop(name)
+            if new_kind not in (kind, "POSITIONAL_OR_KEYWORD"):
+                yield f"{name} became {new_kind}"
+            if kind != "KEYWORD_ONLY" and new_index != index:
+                yield f"{name} moved"
+            if default not in (None, new_default):
+                yield f"the default of {name} changed from {default} to {new_default}"
+    for name, (_, kind, default) in by_name.items():
+        if default is None and not kind.startswith("VAR_"):
+            yield f"{name} is new and required"
+
+
+@pytest.mark.parametrize("module", sorted({name.partition(":")[0] for name in API}))
+def test_public_names_and_signatures(module):
+    if module.startswith("shoal.testing"):
+        pytest.importorskip("torchft")
+    breaks = []
+    for name, released in API.items():
+        if not name.startswith(f"{module}:"):
+            continue
+        try:
+            value = pkgutil.resolve_name(name)
+        except AttributeError:
+            breaks.append(f"{name} was removed")
+            continue
+        if released is not None:
+            found = find_signature_breaks(released, describe_signature(value))
+            breaks += [f"{name}: {text}" for text in found]
+    assert not breaks, "\n".join(breaks)
+
+
+def test_command_line_options_and_defaults():
+    released = json.loads((FIXTURES / "cli.json").read_text())
+    current = describe_commands()
+    assert not released.keys() - current.keys()
+    defaults = {name: default for name, default in released.items() if default is not None}
+    assert {name: current[name] for name in defaults} == defaults
