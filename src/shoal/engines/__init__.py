@@ -1,1 +1,1 @@
-"""Engines that train many trials of a search at once, all equal to the plain loop."""
+"""Engines that train many models at once and match eager PyTorch."""

@@ -1,4 +1,4 @@
-"""The memory of trials that are trained side by side: one row each in a handful of tensors."""
+"""Store many copies of a model as the rows of a few tensors."""
 
 from __future__ import annotations
 
@@ -8,19 +8,18 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-# Each parameter begins at a multiple of this many numbers and each row holds a multiple of them: matrix
-# kernels see the same alignment in every row, vectorised ones no remainder, so a row's bits do not
-# depend on which row it is.
+# With parameters padded to this many elements, kernels see the same alignment in every row and no
+# remainder loop. A trial's result is then bit-identical in any row.
 _ALIGNED = 32
 
 
 class NotStackable(Exception):
-    """The model cannot be trained by this engine; the text says why."""
+    """The engine cannot train this model. The message gives the reason as a clause."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Place:
-    """Where a parameter lies within a row: ``row[offset : offset + size].view(shape)``."""
+    """A parameter's position in a row: ``row[offset : offset + size].view(shape)``."""
 
     offset: int
     size: int
@@ -28,13 +27,10 @@ class Place:
 
 
 class Layout:
-    """Where each of a model's trained parameters lies within a row, and what else a trial has.
-
-    Args:
-        model: any instance of it.
+    """Packs a model's trainable parameters into one row, each padded to ``alignment`` elements.
 
     Raises:
-        NotStackable: trained parameters of several types, or none.
+        NotStackable: The trainable parameters do not have exactly one dtype.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -42,7 +38,9 @@ class Layout:
         trained = {name: p for name, p in named.items() if p.requires_grad}
         types = {p.dtype for p in trained.values()}
         if len(types) != 1:
-            raise NotStackable(f"its trained parameters have the types {sorted(map(str, types))}")
+            raise NotStackable(
+                f"its trainable parameters have the dtypes {sorted(map(str, types))}"
+            )
         self.dtype = types.pop()
         self.device = next(iter(trained.values())).device
         self.places: dict[str, Place] = {}
@@ -52,12 +50,12 @@ class Layout:
             self.places[name] = Place(offset=offset, size=parameter.numel(), shape=shape)
             offset += -(-parameter.numel() // _ALIGNED) * _ALIGNED
         self.numbers = offset
-        """In a row, gaps included."""
+        """Elements per row, including padding."""
         self.frozen = {n: p.detach() for n, p in named.items() if not p.requires_grad}
         self.buffers = dict(model.named_buffers())
 
     def views(self, rows: Tensor) -> dict[str, Tensor]:
-        """Each parameter's part of ``rows`` (..., numbers), of shape (..., *shape)."""
+        """Split ``rows`` of shape (..., numel) into a (..., *shape) view per parameter."""
         return {
             name: rows[..., at.offset : at.offset + at.size].view(*rows.shape[:-1], *at.shape)
             for name, at in self.places.items()
@@ -65,19 +63,16 @@ class Layout:
 
 
 def initial_tensors(model: nn.Module) -> dict[str, Tensor]:
-    """A model's parameters and buffers, named as ``SavedTrial`` does; not copied."""
+    """Return a model's parameters and buffers under their ``SavedTrial`` names, without copying."""
     parameters = {f"p/{n}": p.detach() for n, p in model.named_parameters()}
     return parameters | {f"b/{n}": b for n, b in model.named_buffers()}
 
 
 class Block:
-    """Rows for a fixed number of trials. A row that no trial has is all zeros.
+    """Parameters, gradients, optimizer state and buffers of ``rows`` models. Unused rows are zero.
 
-    Args:
-        layout: of a row.
-        rows: how many.
-        slots: names of what the optimizer keeps.
-        gradient_rows: 1 where trials take turns with one row of gradients, else ``rows``.
+    ``slots`` names the optimizer state. ``gradient_rows`` is 1 if all rows share one gradient
+    buffer.
     """
 
     def __init__(
@@ -101,14 +96,14 @@ class Block:
         self._state = [self.parameters, *self.slots.values(), *self.extra.values()]
 
     def load(self, row: int, tensors: Mapping[str, Tensor]) -> None:
-        """Put a trial into a row: tensors named as ``SavedTrial`` does; what is not given is zeros."""
+        """Fill a row from tensors with ``SavedTrial`` names. Missing ones become zero."""
         self.clear(row)
         for name, part in self.tensors(row).items():
             if name in tensors:
                 part.copy_(tensors[name])
 
     def tensors(self, row: int) -> dict[str, Tensor]:
-        """A trial's tensors as ``SavedTrial`` names them; views of the row."""
+        """Return views of a row under their ``SavedTrial`` names."""
         layout = self.layout
         named = {f"p/{n}": v[row] for n, v in self.parameter_views.items()}
         named |= {f"p/{n}": self.extra[n][row] for n in layout.frozen}
@@ -118,17 +113,17 @@ class Block:
         return named
 
     def weights(self, row: int) -> Mapping[str, Tensor]:
-        """Parameters and buffers by their names in the module; views of the row."""
+        """Return views of a row's parameters and buffers under their module names."""
         parts = {name: view[row] for name, view in self.parameter_views.items()}
         return parts | {name: rows[row] for name, rows in self.extra.items()}
 
     def clear(self, row: int) -> None:
-        """Make a row all zeros. Gradients are written anew by every step."""
+        """Zero a row, except for its gradients, which every step overwrites."""
         for tensor in self._state:
             tensor[row].zero_()
 
     def swap(self, row: int, other: Block, other_row: int) -> None:
-        """Exchange two trials' places."""
+        """Swap a row with a row of ``other``."""
         for mine, theirs in zip(self._state, other._state, strict=True):
             kept = mine[row].clone()
             mine[row].copy_(theirs[other_row])

@@ -1,4 +1,4 @@
-"""The engines by name."""
+"""Create engines by name."""
 
 from __future__ import annotations
 
@@ -21,15 +21,11 @@ EngineName = Literal["pool", "vmap", "layers"]
 
 @dataclass(frozen=True, kw_only=True)
 class Candidate:
-    """An engine and the size of its stacks.
+    """An engine and its stack size.
 
-    Args:
-        engine: by name.
-        slots: trials side by side, >= 1; 1 for ``pool``.
-        sizes: numbers of rows that a call may take, rising to ``slots``; only ``slots`` when empty.
-
-    Raises:
-        UsageError: no engine of that name.
+    Attributes:
+        slots: Trials per stack; 1 for ``pool``.
+        sizes: Allowed rows per call, ascending and ending with ``slots``. Default: only ``slots``.
     """
 
     engine: EngineName
@@ -39,7 +35,8 @@ class Candidate:
     def __post_init__(self) -> None:
         if self.engine not in get_args(EngineName):
             raise UsageError(
-                f"engine = {self.engine!r}; known are {', '.join(get_args(EngineName))}; choose one"
+                f"Unknown engine {self.engine!r}. Expected one of: "
+                f"{', '.join(get_args(EngineName))}."
             )
         object.__setattr__(self, "sizes", tuple(self.sizes))
 
@@ -48,16 +45,11 @@ class Candidate:
 
 
 def build_engine(task: Task, candidate: Candidate, *, recorder: Recorder | None = None) -> Engine:
-    """The engine itself, holding no trials.
-
-    Args:
-        task: what it trains.
-        candidate: which engine.
-        recorder: records a stack's steps; CUDA graphs on a GPU, none elsewhere.
+    """Create an empty engine. On a GPU, ``recorder`` defaults to CUDA graphs.
 
     Raises:
-        NotStackable: the model cannot be trained by it.
-        UsageError: slots or sizes out of range.
+        NotStackable: The engine cannot train this model.
+        UsageError: The slots or sizes are invalid.
     """
     if candidate.engine == "pool":
         return PoolEngine(task)

@@ -1,7 +1,4 @@
-"""A model read as a chain of plain layers, so that its gradients can be written out.
-
-Found by tracing: a ``Sequential``, nested or not, or a module of one's own whose ``forward`` amounts to one.
-"""
+"""Trace a model into a sequence of layers that have explicit gradient formulas."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ Pair: TypeAlias = tuple[int, int]
 
 @dataclass(frozen=True, kw_only=True)
 class Linear:
-    """A linear layer, and whether a ReLU follows; ``bias`` is None where it has none."""
+    """A linear layer with an optional ReLU. ``weight`` and ``bias`` are parameter names."""
 
     weight: str
     bias: str | None
@@ -30,7 +27,7 @@ class Linear:
 
 @dataclass(frozen=True, kw_only=True)
 class Convolution:
-    """A two-dimensional convolution with zero padding, and whether a ReLU follows."""
+    """A zero-padded 2D convolution with an optional ReLU."""
 
     weight: str
     bias: str | None
@@ -45,7 +42,7 @@ class Convolution:
 
 @dataclass(frozen=True, kw_only=True)
 class MaxPool:
-    """A maximum over windows, and whether a ReLU follows."""
+    """2D max pooling with an optional ReLU."""
 
     kernel: Pair
     stride: Pair
@@ -56,7 +53,7 @@ class MaxPool:
 
 @dataclass(frozen=True, kw_only=True)
 class Flatten:
-    """All but the samples becomes one axis."""
+    """Flattens all dimensions except the batch."""
 
 
 Layer: TypeAlias = Linear | Convolution | MaxPool | Flatten
@@ -68,20 +65,16 @@ _FLATTEN_CALLS: tuple[object, ...] = (torch.flatten, "flatten")
 
 
 def chain_of(model: nn.Module) -> list[Layer]:
-    """The model's layers in order, each with the ReLU behind it.
+    """Return the model's layers, with each ReLU fused into the layer before it.
 
-    A maximum over windows of what a ReLU gives is taken before the ReLU, which comes to the same and
-    leaves it less to do.
-
-    Args:
-        model: to be read.
+    A ReLU before max pooling is moved after it, which is equivalent and cheaper.
 
     Raises:
-        NotStackable: it holds anything else, branches, uses a layer twice, or cannot be traced.
+        NotStackable: The model has other layers, branches, reuses a layer, or cannot be traced.
     """
     try:
         graph = fx.Tracer().trace(model)
-    except Exception as error:  # a user's forward may fail in any way under a tracer
+    except Exception as error:  # tracing user code can raise anything
         reason = str(error).strip().splitlines() or [type(error).__name__]
         raise NotStackable(f"its forward cannot be traced: {reason[0]}") from error
     modules = dict(model.named_modules())
@@ -100,7 +93,7 @@ def chain_of(model: nn.Module) -> list[Layer]:
 
 
 def _check(chain: list[Layer]) -> None:
-    """Images first, then, behind one flattening, what is linear."""
+    """Require image layers first, then a flatten, then linear layers."""
     names = [layer.weight for layer in chain if isinstance(layer, Linear | Convolution)]
     if len(set(names)) != len(names):
         raise NotStackable("it uses a layer twice")
@@ -108,7 +101,7 @@ def _check(chain: list[Layer]) -> None:
         raise NotStackable("it does not end with a linear layer")
     is_flat = [isinstance(layer, Linear) for layer in chain if not isinstance(layer, Flatten)]
     if is_flat != sorted(is_flat):
-        raise NotStackable("it has an image layer behind a linear one")
+        raise NotStackable("it has an image layer after a linear one")
     images = is_flat.count(False)
     if images:
         if images >= len(chain) or not isinstance(chain[images], Flatten):
@@ -118,7 +111,7 @@ def _check(chain: list[Layer]) -> None:
 
 
 def _take(chain: list[Layer], node: fx.Node, module: nn.Module | None) -> None:
-    """Add what a node does to the chain."""
+    """Append a graph node to the chain."""
     prefix = str(node.target)
     if type(module) is nn.Linear:
         bias = None if module.bias is None else f"{prefix}.bias"
@@ -158,14 +151,17 @@ def _take(chain: list[Layer], node: fx.Node, module: nn.Module | None) -> None:
             else getattr(node.target, "__name__", prefix)
         )
         raise NotStackable(
-            f"it has {what}; only linear layers, plain convolutions, MaxPool2d, Flatten and ReLUs behind "
-            "them are written out"
+            f"it has {what}, but only Linear, Conv2d, MaxPool2d, Flatten and ReLU after a layer "
+            "are supported"
         )
 
 
 def _convolution(prefix: str, module: nn.Conv2d) -> Convolution:
     if module.groups != 1 or module.padding_mode != "zeros" or isinstance(module.padding, str):
-        raise NotStackable(f"it has {module}; only plain convolutions are written out")
+        raise NotStackable(
+            f"it has {module}, but only ungrouped convolutions with numeric zero padding are "
+            "supported"
+        )
     return Convolution(
         weight=f"{prefix}.weight",
         bias=None if module.bias is None else f"{prefix}.bias",
@@ -211,4 +207,4 @@ def _pair(value: object) -> Pair:
         return (value, value)
     if isinstance(value, tuple | list) and len(value) == 2 and all(type(v) is int for v in value):
         return (value[0], value[1])
-    raise NotStackable(f"it has a layer with the size {value}; only numbers and pairs are read")
+    raise NotStackable(f"it has a layer size {value} that is not an integer or a pair")

@@ -1,9 +1,8 @@
-"""Which engine trains a curve at a batch size: the quickest of those that were accepted, by measurement.
+"""Pick the fastest engine that passes verification for a task.
 
-The contest may take 2 seconds, or 2 % of the search it is for where that is more. The plain loop always
-takes part, and only a clear gain replaces it: timings on a busy machine are good to some ten per cent, and
-a stack loses a little where trials end. The result is stored with the study and kept when it goes on; on
-another machine, or with another torch, once the engine was held against the plain loop there.
+Tuning takes up to 2 seconds, or 2 % of the search if that is longer. Only a clear gain replaces the
+eager engine, because timings vary by about 10 % and stacks lose efficiency as trials end. The
+choice is stored with the study and verified again if the machine or the versions change.
 """
 
 from __future__ import annotations
@@ -28,10 +27,10 @@ from shoal.engines.task import Task
 LEAST_SECONDS = 2.0
 SHARE = 0.02
 CLEAR_GAIN = 1.15
-"""Times faster than the plain loop that an engine must be."""
+"""Speedup over the eager engine that a stacked engine must reach."""
 
 CLOSE = 1.3
-"""Times slower than the quickest, within which stacks are timed again."""
+"""Stacks within this factor of the fastest are timed again."""
 
 _ROUNDS = 3
 _ROUND_SECONDS = 0.02
@@ -42,15 +41,14 @@ _ENGINES: tuple[EngineName, ...] = ("layers", "vmap")
 
 @dataclass(frozen=True, kw_only=True)
 class Choice:
-    """What a contest came to.
+    """The result of autotuning.
 
-    Args:
-        candidate: the engine chosen.
-        speedup: plain loop's time for a step of one trial over the chosen engine's, all slots filled.
-        step_seconds: time for a step of one trial, of everything that was timed.
-        refusals: why the others were not.
-        seconds: that the contest took, the processor's where that trains.
-        made_with: what computed; see :func:`computing_with`.
+    Attributes:
+        speedup: Speed relative to the eager engine, with all slots filled.
+        step_seconds: Time per trial step of each timed engine.
+        refusals: Why other engines were rejected.
+        seconds: Tuning time (CPU time when training on the CPU).
+        made_with: See :func:`computing_with`.
     """
 
     candidate: Candidate
@@ -61,7 +59,6 @@ class Choice:
     made_with: str = ""
 
     def as_json(self) -> dict[str, Any]:
-        """Plain values; :meth:`from_json` takes them."""
         return {
             "candidate": {**asdict(self.candidate), "sizes": list(self.candidate.sizes)},
             "speedup": self.speedup,
@@ -73,11 +70,6 @@ class Choice:
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Choice:
-        """What :meth:`as_json` gave.
-
-        Raises:
-            UsageError: an engine that this version does not have.
-        """
         return cls(
             candidate=Candidate(**values["candidate"]),
             speedup=values["speedup"],
@@ -92,20 +84,12 @@ class Choice:
 
 
 def contest(task: Task, *, search_steps: float = 0.0, trials: int = 64) -> Choice:
-    """Find the engine for a task.
+    """Time the stacked engines and return the fastest that passes verification, or else ``pool``.
 
-    Stacks are timed first, and the quickest is held against the plain loop: only what is used need be
-    accepted. What is refused then makes room for the next engine.
-
-    Args:
-        task: the workload, curve and batch size.
-        search_steps: steps of single trials that one of its searches is expected to take.
-        trials: that a search holds at a time; no stack is made larger.
-
-    Returns:
-        The choice; ``pool`` where nothing else is accepted or clearly faster.
+    ``search_steps`` is the expected number of trial steps in a search and sets the time budget.
+    ``trials`` is how many trials a search runs at once and limits the stack size.
     """
-    # With what torch loads on its first step, which is no part of the contest.
+    # The budget starts after the first eager step, which pays for torch's lazy initialization.
     entrants = _Entrants(task, trials=trials)
     entrants.limit += max(LEAST_SECONDS, SHARE * search_steps * entrants.plain.seconds)
     winner = entrants.plain
@@ -113,12 +97,12 @@ def contest(task: Task, *, search_steps: float = 0.0, trials: int = 64) -> Choic
         entries = entrants.timed_stacks(engine)
         winner = entrants.accepted_of(entries)
         if entries and engine not in entrants.refusals:
-            break  # vmap computes the same products as layers, with more around them
+            break  # vmap runs the same kernels as layers with more overhead
     return entrants.choice(winner)
 
 
 def kept(task: Task, choice: Choice) -> Choice | None:
-    """A choice that was made elsewhere, if its engine trains as the plain loop does here too; else None."""
+    """Verify a stored choice on this machine. Return the updated choice, or None if it fails."""
     found = accepted(task, choice.candidate) if choice.candidate != _POOL else _POOL
     if not isinstance(found, Candidate):
         return None
@@ -126,7 +110,7 @@ def kept(task: Task, choice: Choice) -> Choice | None:
 
 
 def computing_with(device: torch.device) -> str:
-    """What decides the bits that engines compute, and whether they are equal: versions and processor."""
+    """Describe the versions and processor, which determine an engine's exact results."""
     if device.type == "cuda":
         processor = torch.cuda.get_device_name(device)
     else:
@@ -136,7 +120,6 @@ def computing_with(device: torch.device) -> str:
 
 @cache
 def _processor() -> str:
-    """Its model, as far as this system tells."""
     with contextlib.suppress(OSError):
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             if line.startswith("model name"):
@@ -145,12 +128,7 @@ def _processor() -> str:
 
 
 class _Entrants:
-    """Who takes part, what each was measured at, and how long the contest may go on.
-
-    Args:
-        task: what is trained.
-        trials: that a search holds at a time.
-    """
+    """Times and verifies engines within a time limit."""
 
     def __init__(self, task: Task, *, trials: int) -> None:
         self._task, self._trials = task, trials
@@ -164,7 +142,7 @@ class _Entrants:
         return _clock(self._task.device)
 
     def timed_stacks(self, engine: EngineName) -> list[_Timed]:
-        """Stacks of one engine, larger ones as long as they gain; smaller ones where those take too long."""
+        """Time growing stacks while they get faster. Try small ones if no large one fits the limit."""
         found: list[_Timed] = []
         for slots in _ladder(self._task, self._trials):
             candidate = Candidate(engine=engine, slots=slots)
@@ -176,15 +154,15 @@ class _Entrants:
                 > self.limit
             ):
                 self.refusals[str(candidate)] = (
-                    f"not tried: a step takes {guess:.2g} s, and trying it the rest of the time"
+                    f"not tried: at {guess:.2g} s per step it would exceed the time limit"
                 )
                 continue
             try:
                 found.append(_Timed(self._task, candidate, self._trying))
-            except torch.OutOfMemoryError:  # a GPU's; smaller ones are as good as they were
+            except torch.OutOfMemoryError:  # a smaller stack may still fit
                 self.refusals[str(candidate)] = "it does not fit into the device's memory"
                 continue
-            except Exception as error:  # whatever a user's model raises under another engine
+            except Exception as error:  # user models can raise anything under a stacked engine
                 self.refusals[engine] = reason_of(error)
                 return []
             if len(found) > 1 and found[-2].seconds < 0.95 * found[-1].seconds:
@@ -194,7 +172,7 @@ class _Entrants:
         return found
 
     def _time(self, entries: Sequence[_Timed]) -> None:
-        """A round for each, and more for those between which it does not decide."""
+        """Time each entry once, and repeat for those close to the fastest."""
         for number in range(_ROUNDS):
             best = min(entry.seconds for entry in entries)
             for entry in entries:
@@ -204,31 +182,32 @@ class _Entrants:
                     entry.round()
 
     def accepted_of(self, entries: Sequence[_Timed]) -> _Timed:
-        """The quickest stack that is clearly faster than the plain loop and equal to it, or the plain loop."""
+        """Return the fastest stack if it is a clear gain and passes verification, else the eager
+        engine.
+        """
         for entry in sorted(entries, key=lambda entry: entry.seconds):
             if self.plain.seconds < CLEAR_GAIN * entry.seconds:
                 break
             if self._now() + self._checking(entry.candidate, entry.seconds) > self.limit:
                 self.refusals[str(entry.candidate)] = (
-                    f"not checked: a step takes {entry.seconds:.2g} s, and the check the rest of the time"
+                    f"not checked: at {entry.seconds:.2g} s per step it would exceed the time limit"
                 )
                 continue
             verdict = accepted(self._task, entry.candidate, self._trying)
             if isinstance(verdict, Candidate):
                 entry.candidate = verdict
                 return entry
-            # Another size of stack would be refused for the same reason.
+            # Other stack sizes would fail for the same reason.
             self.refusals[entry.candidate.engine] = verdict.reason
             break
         return self.plain
 
     def _checking(self, candidate: Candidate, seconds: float) -> float:
-        """What the check takes, if smaller stacks take half as long again for a step of a trial."""
+        """Estimate verification time, assuming smaller stacks are 1.5 times slower per trial."""
         plain = self.plain.seconds
         return trial_steps(candidate) * min(plain, 1.5 * seconds) + COMPARED * STEPS * plain
 
     def choice(self, winner: _Timed) -> Choice:
-        """What it came to."""
         return Choice(
             candidate=winner.candidate,
             speedup=self.plain.seconds / winner.seconds,
@@ -240,25 +219,19 @@ class _Entrants:
 
 
 def _ladder(task: Task, trials: int) -> list[int]:
-    """Sizes of stacks in the order in which they are tried."""
+    """List the stack sizes to try, in order."""
     sizes = (8, 16, 32, 4, 2) if task.device.type == "cpu" else (64, 256, 8)
     return [slots for slots in sizes if slots <= max(trials, sizes[0])]
 
 
 def _timing(candidate: Candidate, seconds: float) -> float:
-    """What timing takes, if a step of a trial takes so long."""
+    """Estimate how long timing takes at ``seconds`` per trial step."""
     one = candidate.slots * seconds
     return 2 * one + max(one, _ROUND_SECONDS / 4) + _ROUNDS * max(one, _ROUND_SECONDS)
 
 
 class _Timed:
-    """An engine with all its slots filled, timed in short rounds.
-
-    Args:
-        task: what it trains.
-        candidate: the engine.
-        trying: the trials that fill them.
-    """
+    """Times a full engine in short rounds and keeps the fastest."""
 
     def __init__(self, task: Task, candidate: Candidate, trying: Trying) -> None:
         self.candidate = candidate
@@ -269,7 +242,7 @@ class _Timed:
         trying.admit(self._engine, self._trials)
         self._step = 0
         self.seconds = float("inf")
-        # What is made on first use; on a GPU the second step is recorded.
+        # Warm up. On a GPU the second step captures the graph.
         self._advance(1 if task.device.type == "cpu" else 2)
         taken = self._time(1, steps=1)
         if taken < _ROUND_SECONDS / 4:
@@ -277,11 +250,10 @@ class _Timed:
         self._calls = max(1, int(_ROUND_SECONDS / max(_CALL_STEPS * taken, 1e-6)))
 
     def round(self) -> None:
-        """Train for some hundredths of a second; the quickest round counts."""
         self._time(self._calls, steps=_CALL_STEPS if self._calls > 1 else 1)
 
     def _time(self, calls: int, *, steps: int) -> float:
-        """Seconds that a step of all trials took."""
+        """Return the seconds per step of the whole stack."""
         began = _clock(self._device)
         for _ in range(calls):
             self._advance(steps)
@@ -295,7 +267,7 @@ class _Timed:
 
 
 def _clock(device: torch.device) -> float:
-    """Seconds of this process on a processor, which its neighbours do not lengthen; of the wall elsewhere."""
+    """Use process time on the CPU, which other processes do not inflate, and wall time elsewhere."""
     if device.type == "cpu":
         return time.process_time()
     torch.accelerator.synchronize(device)

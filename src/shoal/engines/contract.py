@@ -1,10 +1,8 @@
-"""What a study asks of an engine: trials of one curve and global batch, advanced side by side.
+"""The interface between a study and the engines that train its trials.
 
-An engine holds trials in memory, each at its own step. It knows nothing of goals, grids and files: the
-search says how far each trial goes, the evaluator reads its weights. Whatever an engine does, one trial's
-weights are a function of that trial alone: not of its slot, of its neighbours, of how many there are, of
-how its steps were cut into calls of :meth:`Engine.advance`, or of whether it was saved and restored.
-``shoal.testing.engines`` checks all of it.
+An engine holds trials of one curve and global batch, each at its own step. A trial's weights must
+not depend on its slot, on other trials, on how its steps are split over :meth:`Engine.advance`
+calls, or on being saved and restored. ``shoal.testing.engines`` checks this.
 """
 
 from __future__ import annotations
@@ -20,14 +18,14 @@ from shoal.trials.records import Trial
 
 @dataclass(frozen=True, kw_only=True)
 class SavedTrial:
-    """Everything a paused trial needs to go on, bit for bit.
+    """The state needed to resume a trial bit for bit.
 
-    Args:
-        step: optimizer steps done.
-        tensors: parameters ``p/NAME``, buffers ``b/NAME``, optimizer slots ``o/SLOT/NAME``; contiguous
-            copies on the CPU, without the trial axis.
-        first_loss: training loss of step 0's batch at the initial weights; NaN before the first step.
-        recent_loss: mean training loss over the steps of the last call of ``advance``; NaN before it.
+    Attributes:
+        step: Completed optimizer steps.
+        tensors: Contiguous CPU copies of the parameters (``p/NAME``), buffers (``b/NAME``) and
+            optimizer state (``o/SLOT/NAME``), without a trial dimension.
+        first_loss: Training loss of step 0, or NaN before it.
+        recent_loss: Mean training loss of the last ``advance`` call, or NaN before it.
     """
 
     step: int
@@ -41,61 +39,59 @@ class Engine(Protocol):
 
     @property
     def name(self) -> str:
-        """``pool``, ``vmap``, ...: stored with every trial it trains."""
+        """The name stored with each trial, such as ``pool`` or ``vmap``."""
         ...
 
     def admit(self, trial: Trial, saved: SavedTrial | None = None) -> None:
-        """Take a trial in, at step 0 from its seed or where ``saved`` left it.
+        """Add a trial, initialized from its seed or restored from ``saved``.
 
         Raises:
-            ValueError: a trial of that id is in already.
+            ValueError: The engine already has a trial with this id.
         """
         ...
 
     def advance(self, targets: Mapping[int, int]) -> None:
-        """Train trials, by id, to the given steps; one already there is left alone.
+        """Train each trial id to its target step.
 
-        A trial whose loss is not finite may stay as it is: its ``recent_loss`` is then not finite either.
+        The engine may stop updating a trial with a non-finite loss, whose ``recent_loss`` must then
+        be non-finite too.
         """
         ...
 
     def portions(self, trials: Sequence[int]) -> Sequence[Sequence[int]]:
-        """Trials cut into groups that are best advanced by one call each: stacks, or one by one.
+        """Split trials into groups for one ``advance`` call each.
 
-        Between two calls the caller evaluates, puts aside, or stops; so a portion is no larger than
-        what pays.
+        Callers can evaluate, save or stop only between calls, so groups should be no larger than
+        efficiency requires.
         """
         ...
 
     def step(self, trial: int) -> int:
-        """Optimizer steps the trial has done."""
+        """Return the trial's completed optimizer steps."""
         ...
 
     def losses(self, trial: int) -> tuple[float, float]:
-        """(first_loss, recent_loss) as in :class:`SavedTrial`."""
+        """Return (first_loss, recent_loss), as defined in :class:`SavedTrial`."""
         ...
 
     def weights(self, trial: int) -> Mapping[str, Tensor]:
-        """Parameters and buffers by their names in the module; read only, valid until the next call."""
+        """Return parameters and buffers by name. They are read-only and valid until the next call."""
         ...
 
     def outputs(self, trials: Sequence[int], inputs: Tensor) -> Tensor | None:
-        """What the models give for the same inputs, without a trace on the trials.
-
-        Args:
-            trials: their ids.
-            inputs: samples along the first axis, on the engine's device.
+        """Run several trials' models on the same inputs (on the engine's device), without side
+        effects.
 
         Returns:
-            Shape (trials, samples, ...), valid until the next call; None where the engine has no quicker
-            way than one model after another, or not for these trials.
+            Shape (trials, samples, ...), valid until the next call. None if the engine has no
+                faster way than running the models one by one.
         """
         ...
 
     def save(self, trial: int) -> SavedTrial:
-        """A copy of everything, which later calls do not touch."""
+        """Return an independent copy of the trial's state."""
         ...
 
     def release(self, trial: int) -> None:
-        """Forget a trial; its slot becomes free."""
+        """Remove a trial and free its slot."""
         ...

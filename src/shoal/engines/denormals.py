@@ -1,4 +1,4 @@
-"""Numbers next to zero, which processors are slow with, taken as zero while trials are trained."""
+"""Avoid slow arithmetic on denormal floats."""
 
 from __future__ import annotations
 
@@ -12,12 +12,11 @@ _SMALL = 1e-40
 
 @contextmanager
 def flushed_denormals() -> Generator[None, None, None]:
-    """Within it, results below 1e-38 become 0 in this thread, if torch computes with this thread only.
+    """Flush denormal floats to zero inside the block, if torch uses one thread.
 
-    The momentum of a weight that gets no gradient any more (a unit that is dead, a pixel that is always
-    black) falls to such a number and stays there; a step of such trials then costs twice the time. No
-    weight of ordinary size moves by it. Where torch uses several threads it would hold in one of them,
-    and a trial's bits would depend on which of them trains it: there nothing is changed.
+    The momentum of a weight without gradient (a dead unit, a constant pixel) decays to a denormal
+    and stays there, which doubles the step time. Flushing does not affect weights of normal size.
+    The setting is per thread, so with several threads it would make results depend on scheduling.
     """
     if torch.get_num_threads() != 1 or _flushes():
         yield

@@ -1,10 +1,8 @@
-"""Whether an engine trains this model as the plain loop does, and each trial for itself.
+"""Verify a stacked engine against eager training on the current machine.
 
-An engine is accepted for a workload, an optimizer and a batch size only after it was held, on the machine
-it is to run on, against the plain loop over a few steps: parameters and buffers within 1e-5. Later steps say
-nothing: training is chaotic, and the smallest difference grows. And it is asked, bit for bit, whether a
-trial's weights or outputs depend on its row or on how many rows a call takes; only sizes of which they do
-not are used.
+Parameters and buffers must match within 1e-5 after a few steps. Longer comparisons are meaningless,
+because training amplifies rounding errors. A trial's weights and outputs must also be bit-identical
+in different rows, and only stack sizes that preserve this are used.
 """
 
 from __future__ import annotations
@@ -26,36 +24,28 @@ from shoal.engines.task import Task
 from shoal.trials.records import SearchKey, Trial
 
 TOLERANCE = 1e-5
-"""Largest relative difference from the plain loop's parameters and buffers."""
+"""Maximum relative difference from eager training."""
 STEPS = 3
-"""After which an engine is compared."""
+"""Steps before the comparison."""
 COMPARED = 3
-"""Trials that are."""
+"""Trials compared with eager training."""
 
-_PROBED = 256  # samples, as many as an evaluation always takes
+_PROBED = 256  # the batch size that evaluation uses
 _OUTPUTS = "outputs()"
-_REASON = 200  # characters; torch's own explanations run to paragraphs
+_REASON = 200  # maximum characters; torch's messages can be several paragraphs
 _GOLDEN, _SILVER = 0.7548776662466927, 0.5698402909980532
 """Steps of a low-discrepancy sequence in two dimensions."""
 
 
 @dataclass(frozen=True)
 class Refused:
-    """An engine that was not accepted.
-
-    Args:
-        reason: one line.
-    """
+    """The one-line reason why an engine failed verification."""
 
     reason: str
 
 
 class Trying:
-    """Trials to try engines on. What is drawn for one of them is drawn once, for all that are tried.
-
-    Args:
-        task: whose space and model they are of.
-    """
+    """Test trials whose initial weights are generated once and shared by all engines."""
 
     def __init__(self, task: Task) -> None:
         self._task = task
@@ -63,10 +53,10 @@ class Trying:
         self._starts: list[SavedTrial] = []
 
     def trials(self, count: int) -> list[Trial]:
-        """The first ``count`` of them, away from divergence."""
+        """Return ``count`` trials from the lower half of each range, to avoid divergence."""
         known = len(self._trials)
         for trial in trials_of(self._task, count - known, first=known, reach=0.5):
-            # Copies: a model's factory may give out the same tensors again.
+            # Copy, because a model factory may reuse its tensors.
             tensors = copied(initial_tensors(self._task.initial(trial.seed)))
             start = SavedTrial(step=0, tensors=tensors, first_loss=math.nan, recent_loss=math.nan)
             self._trials.append(trial)
@@ -74,19 +64,13 @@ class Trying:
         return self._trials[:count]
 
     def admit(self, engine: Engine, trials: Iterable[Trial]) -> None:
-        """Let an engine take some of them in, at step 0."""
+        """Add trials to an engine at step 0."""
         for trial in trials:
             engine.admit(trial, self._starts[trial.id])
 
 
 def accepted(task: Task, candidate: Candidate, trying: Trying | None = None) -> Candidate | Refused:
-    """The candidate with the sizes it may use, or why it was refused.
-
-    Args:
-        task: what is to be trained.
-        candidate: engine and slots; its sizes are found here.
-        trying: trials of ``task``; made here when None.
-    """
+    """Return the candidate with its verified stack sizes, or the reason for rejecting it."""
     trying = trying or Trying(task)
     sizes = tuple(sizes_of(candidate.slots))
     try:
@@ -96,27 +80,27 @@ def accepted(task: Task, candidate: Candidate, trying: Trying | None = None) -> 
         reason = _unlike_plain(task, trials[:COMPARED], full)
         if reason is not None:
             return Refused(reason)
-        # Each stack is filled from behind, so that every trial also changes its row.
+        # Reverse the order so that trials also change rows.
         backwards = list(reversed(trials))
         same = [
             size
             for size in sizes
             if _keep_bits(_tried(task, engine, trying, backwards[:size]), full)
         ]
-    except Exception as error:  # whatever a user's model raises under another engine
+    except Exception as error:  # user models can raise anything under a stacked engine
         return Refused(reason_of(error))
     if candidate.slots not in same:
-        return Refused("a trial's bits depend on its row")
+        return Refused("a trial's result depends on its row")
     return replace(candidate, sizes=tuple(same))
 
 
 def trial_steps(candidate: Candidate) -> int:
-    """Steps of single trials that :func:`accepted` takes with the candidate."""
+    """Count the trial steps that :func:`accepted` takes."""
     return STEPS * (sum(sizes_of(candidate.slots)) + candidate.slots)
 
 
 def reason_of(error: Exception) -> str:
-    """One line on why an engine cannot train a model."""
+    """Summarize an exception in one line."""
     if isinstance(error, NotStackable):
         return str(error)
     lines = str(error).strip().splitlines() or ["no text"]
@@ -124,7 +108,7 @@ def reason_of(error: Exception) -> str:
 
 
 def sizes_of(slots: int) -> list[int]:
-    """Numbers of rows worth a size of their own: all small ones, then a third apart, and ``slots``."""
+    """List the sizes to verify: every small one, then growing by a third up to ``slots``."""
     sizes = [1]
     while sizes[-1] < slots:
         sizes.append(max(sizes[-1] + 1, sizes[-1] * 4 // 3))
@@ -144,8 +128,8 @@ def _unlike_plain(
             parts = dict.fromkeys(dict(task.initial(0).named_buffers()), "buffer ")
             kind = parts.get(name, "" if name == _OUTPUTS else "parameter ")
             return (
-                f"{kind}{name} differs from the plain loop's by {difference:.1e} after {STEPS} steps; "
-                f"at most {TOLERANCE:g} is accepted"
+                f"{kind}{name} differs from the plain loop's by {difference:.1e} after {STEPS} "
+                f"steps (tolerance {TOLERANCE:g})"
             )
     return None
 
@@ -153,7 +137,7 @@ def _unlike_plain(
 def _tried(
     task: Task, engine: Engine, trying: Trying, trials: Sequence[Trial]
 ) -> dict[int, dict[str, Tensor]]:
-    """Each trial's weights after some steps, and its outputs; the engine is empty before and after."""
+    """Train trials briefly, return their weights and outputs, and release them."""
     trying.admit(engine, trials)
     numbers = [trial.id for trial in trials]
     engine.advance(dict.fromkeys(numbers, STEPS))
@@ -172,7 +156,7 @@ def _keep_bits(
 def _with_outputs(
     task: Task, engine: Engine, weights: dict[int, dict[str, Tensor]]
 ) -> dict[int, dict[str, Tensor]]:
-    """Each trial's weights, and its outputs on some samples where the engine gives them."""
+    """Add each trial's outputs to its weights, if the engine computes them."""
     found = engine.outputs(list(weights), task.inputs[:_PROBED])
     if found is not None:
         for (number, row), output in zip(weights.items(), found.unbind(0), strict=True):
@@ -187,17 +171,9 @@ def _module_outputs(task: Task, weights: Mapping[str, Tensor]) -> Tensor:
     return functional_call(task.initial(0).eval(), named, (inputs,))
 
 
-# -- trying trials ------------------------------------------------------------------------------------------
-
-
 def trials_of(task: Task, count: int, *, first: int = 0, reach: float = 1.0) -> list[Trial]:
-    """Trials spread over the task's search space, each with its own seed.
-
-    Args:
-        task: whose space it is.
-        count: how many.
-        first: id of the first.
-        reach: share of each range from its lower end, in (0, 1]; less keeps away from divergence.
+    """Spread trials over the lowest ``reach`` fraction of each search range, with ids from
+    ``first``.
     """
     space = task.curve.space_at(task.global_batch)
     shifts = [_GOLDEN, _SILVER] * len(space)
@@ -228,16 +204,15 @@ def trained(engine: Engine, trials: Iterable[Trial], steps: int) -> dict[int, di
 
 
 def copied(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Copies that later calls of the engine do not touch."""
     return {name: tensor.detach().clone() for name, tensor in weights.items()}
 
 
 def largest_difference(
     ours: Mapping[str, Tensor], theirs: Mapping[str, Tensor]
 ) -> tuple[float, str]:
-    """Over all tensors the norm of the difference relative to that of ``theirs``, and where it is largest.
+    """Return the largest relative L2 difference from ``theirs`` and the name of that tensor.
 
-    Infinite where one is missing; numbers that are not finite must be so in both.
+    The difference is infinite if names, shapes or the positions of non-finite values differ.
     """
     missing = ours.keys() ^ theirs.keys()
     if missing:
@@ -256,7 +231,7 @@ def largest_difference(
 
 
 def same_bits(ours: Mapping[str, Tensor], theirs: Mapping[str, Tensor]) -> bool:
-    """Whether all tensors are equal; NaN equals NaN."""
+    """Return whether all tensors are equal, treating NaNs as equal."""
     return ours.keys() == theirs.keys() and all(
         torch.equal(mine, theirs[name]) or _equal_with_nan(mine, theirs[name])
         for name, mine in ours.items()

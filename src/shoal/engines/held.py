@@ -1,4 +1,4 @@
-"""What every engine keeps of a trial besides its tensors."""
+"""Per-trial bookkeeping that all engines share."""
 
 from __future__ import annotations
 
@@ -16,21 +16,12 @@ from shoal.engines.update import Settings
 from shoal.trials.records import Trial
 
 DIVERGED_FACTOR = 10.0
-"""A loss beyond this many times its value at step 0 has diverged."""
+"""A loss above this multiple of the initial loss counts as diverged."""
 
 
 @dataclass(kw_only=True)
 class Held:
-    """A trial in memory.
-
-    Args:
-        trial: which one.
-        settings: its optimizer's numbers.
-        order: its batches.
-        step: optimizer steps done.
-        first_loss: of step 0; NaN before it.
-        recent_loss: mean over the steps of the last call of ``advance``; NaN before it.
-    """
+    """A trial's progress. The losses are defined in ``SavedTrial``."""
 
     trial: Trial
     settings: Settings
@@ -42,11 +33,10 @@ class Held:
     _steps: int = 0
 
     def begin(self) -> None:
-        """A call of ``advance`` begins."""
         self._sum, self._steps = 0.0, 0
 
     def record(self, losses: Sequence[float]) -> None:
-        """Note the losses of the steps just done. Added one by one: the sum does not depend on the portions."""
+        """Record step losses. They are added one by one, so chunking cannot change the sum."""
         if self.step == 0:
             self.first_loss = losses[0]
         for loss in losses:
@@ -56,7 +46,7 @@ class Held:
         self.recent_loss = self._sum / self._steps
 
     def saved(self, tensors: Mapping[str, Tensor]) -> SavedTrial:
-        """Everything about it; ``tensors`` are copied."""
+        """Return a ``SavedTrial`` with copies of ``tensors``."""
         return SavedTrial(
             step=self.step,
             tensors={name: _copy(tensor) for name, tensor in tensors.items()},
@@ -70,31 +60,23 @@ def _copy(tensor: Tensor) -> Tensor:
 
 
 def is_lost(weights: Iterable[Tensor], first_loss: float, recent_loss: float) -> bool:
-    """Whether a trial has diverged so far that its model may refuse to compute.
+    """Return whether an exception from the model should be attributed to divergence.
 
-    Many a model raises on values that are not finite, as ``torch.distributions`` do. In a trial that is
-    lost this is its divergence; in any other an error.
-
-    Args:
-        weights: parameters and buffers.
-        first_loss: of step 0; NaN before it.
-        recent_loss: of the last step or steps.
+    Some models, such as those using ``torch.distributions``, raise on non-finite values.
     """
     if not math.isnan(first_loss) and not recent_loss <= DIVERGED_FACTOR * first_loss:
         return True
-    # Squared, because what a layer computes from finite weights need not be finite.
+    # Square the weights, because large finite ones can already overflow a layer's output.
     return not all(bool(torch.isfinite(tensor.square()).all()) for tensor in weights)
 
 
 class HeldTrials:
-    """The trials an engine holds, by id."""
-
     def __init__(self) -> None:
         self._held: dict[int, Held] = {}
 
     def _hold(self, trial: Trial, saved: SavedTrial | None, task: Task) -> Held:
         if trial.id in self._held:
-            raise ValueError(f"trial {trial.id} is in already; release it first")
+            raise ValueError(f"Trial {trial.id} is already admitted. Release it first.")
         held = Held(trial=trial, settings=task.settings(trial), order=task.order(trial))
         if saved is not None:
             held.step = saved.step
@@ -103,14 +85,11 @@ class HeldTrials:
         return held
 
     def step(self, trial: int) -> int:
-        """Optimizer steps the trial has done."""
         return self._held[trial].step
 
     def losses(self, trial: int) -> tuple[float, float]:
-        """(first_loss, recent_loss) as in ``SavedTrial``."""
         held = self._held[trial]
         return held.first_loss, held.recent_loss
 
     def outputs(self, trials: Sequence[int], inputs: Tensor) -> Tensor | None:
-        """No quicker way than one model after another."""
         return None

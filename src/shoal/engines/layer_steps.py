@@ -1,5 +1,3 @@
-"""Single layers of all trials, forward and backward, on the first rows of a block."""
-
 from __future__ import annotations
 
 from typing import Protocol
@@ -14,37 +12,29 @@ _aten = torch.ops.aten
 
 
 class Step(Protocol):
-    """A layer of all trials: the first rows of one block."""
+    """One layer, batched over the first rows of a stack."""
 
     def forward(self, x: Tensor) -> Tensor:
-        """Its output, valid until the next call."""
+        """Return the output, valid until the next call."""
         ...
 
     def backward(self, d: Tensor) -> Tensor:
-        """The gradient at its input, garbage for the first layer; writes those of its parameters.
+        """Write the parameter gradients and return the input gradient (undefined for the first
+        layer).
 
-        Where trials take turns it only prepares the latter.
+        With a shared gradient buffer, writing is deferred to :meth:`write_row`.
         """
         ...
 
     def write_row(self, row: int) -> None:
-        """Where trials take turns: write the gradients of one trial's parameters."""
+        """Write one trial's parameter gradients to the shared buffer."""
         ...
 
 
 def step_of(
     layer: Layer, block: Block, rows: int, batch: int, *, is_first: bool, takes_turns: bool
 ) -> Step:
-    """A layer of the first rows of a block.
-
-    Args:
-        layer: what it is.
-        block: holds its parameters.
-        rows: how many.
-        batch: samples of each trial.
-        is_first: whether nobody asks for the gradient at its input.
-        takes_turns: whether the block has one row of gradients for all.
-    """
+    """Bind a layer to the first ``rows`` rows of a stack, with ``batch`` samples per row."""
     if isinstance(layer, Linear):
         step = _LinearStep(layer, block, rows, batch, is_first=is_first)
         return _TurnsLinearStep(step, layer, block) if takes_turns else step
@@ -87,19 +77,19 @@ class _LinearStep:
         return self.below(d)
 
     def delta(self, d: Tensor) -> Tensor:
-        """The gradient before the ReLU."""
+        """Backpropagate through the ReLU."""
         return _aten.threshold_backward(d, self._output, 0) if self._relu else d
 
     def below(self, d: Tensor) -> Tensor:
-        """The gradient at the input."""
+        """Return the input gradient."""
         return d if self._back is None else torch.bmm(d, self._weight, out=self._back)
 
     def write_row(self, row: int) -> None:
-        raise AssertionError("trials do not take turns here")
+        raise AssertionError("this layer has no shared gradient buffer")
 
 
 class _TurnsLinearStep:
-    """A linear layer whose parameters' gradients are written one trial at a time."""
+    """A linear layer that writes parameter gradients one trial at a time."""
 
     def __init__(self, step: _LinearStep, layer: Linear, block: Block) -> None:
         self._step = step
@@ -180,7 +170,7 @@ class _ConvolutionStep:
 
 
 class _PoolStep:
-    """Windows' maxima; ties go to the first, as in the plain loop."""
+    """Max pooling. Ties go to the first element, as in eager PyTorch."""
 
     def __init__(self, layer: MaxPool) -> None:
         self._how = [layer.kernel, layer.stride, layer.padding, layer.dilation, False]

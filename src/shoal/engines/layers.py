@@ -1,9 +1,9 @@
-"""Models of plain layers, all trials' layers as one: no autograd, nothing allocated that need not be.
+"""Train stacked MLPs and CNNs with explicit gradients and preallocated buffers.
 
-Behind the images, activations are (trials, samples, features), as in the plain loop, whose products
-libraries are made for; gradients are written straight to where the update reads them. Images are
-(samples, trials * channels, height, width) with the channels last in memory: one grouped convolution for
-all trials, in the layout in which processors do it two to three times faster.
+Linear activations have shape (trials, samples, features), and gradients are written directly into
+the optimizer's buffer. Images have shape (samples, trials * channels, height, width), so one
+grouped convolution serves all trials. They use channels-last memory, which is two to three times
+faster on CPUs.
 """
 
 from __future__ import annotations
@@ -24,16 +24,10 @@ from shoal.workloads.study_workload import cross_entropy
 
 
 class LayersProgram:
-    """Gradients of stacked chains of layers, written out.
-
-    Args:
-        task: what is trained.
-        layout: of a row.
-        rows: of a block.
+    """Trains up to ``rows`` copies of a sequential model without autograd.
 
     Raises:
-        NotStackable: the model is not such a chain, its layers do not fit the data, or a parameter is
-            not trained.
+        NotStackable: The model is unsupported, does not fit the data, or has frozen parameters.
     """
 
     def __init__(self, task: Task, layout: Layout, rows: int) -> None:
@@ -66,11 +60,11 @@ class LayersProgram:
         layers = [layer for layer in self._chain if isinstance(layer, Linear | Convolution)]
         used = {name for layer in layers for name in (layer.weight, layer.bias) if name}
         if used != set(layout.places) or layout.buffers or layout.frozen:
-            raise NotStackable("it has parameters or buffers beside its layers'")
+            raise NotStackable("it has buffers, frozen parameters or parameters outside its layers")
         if task.inputs.dtype != layout.dtype:
             raise NotStackable(f"its inputs are {task.inputs.dtype}, its weights {layout.dtype}")
         if isinstance(first, Linear) and task.inputs[0].numel() != first.inputs:
-            raise NotStackable("its first layer does not take all of a sample's numbers")
+            raise NotStackable("its first layer's input size differs from the sample size")
         if not isinstance(first, Linear) and task.inputs.dim() != 4:
             raise NotStackable("its first layer takes images, which the data does not have")
 
@@ -82,10 +76,8 @@ class LayersProgram:
         return inputs if self._has_images else inputs.flatten(1)
 
     def step(self, call: Call) -> None:
-        """Forward, backward, update; see ``Program``.
-
-        Long rows' weight gradients are computed one trial at a time and used at once: what a matrix
-        product has just written is then still in the cache when the update reads it.
+        """Run one step. Large rows are updated right after their gradient, while it is in the
+        cache.
         """
         block, rows, update = call.block, call.rows, call.update
         plan = self._plans.get((id(block), rows))
@@ -112,7 +104,7 @@ class LayersProgram:
 
     @torch.no_grad()
     def outputs(self, block: Block, rows: int, inputs: Tensor) -> Tensor | None:
-        """Linear models with short rows side by side; see ``Program``."""
+        """Batch the forward pass of small MLPs. Return None for other models."""
         if self.takes_turns or self._has_images:
             return None
         h = inputs.flatten(1).t().expand(rows, -1, -1)
@@ -138,7 +130,7 @@ class LayersProgram:
         return _Plan(steps=steps, x=x, first=first, y=self._y[: rows * batch])
 
     def _cross_entropy(self, plan: _Plan, logits: Tensor, losses: Tensor) -> Tensor:
-        """softmax - one-hot, over the batch: the gradient of the mean cross entropy."""
+        """Return the gradient of the mean cross entropy: (softmax - one_hot) / batch."""
         rows, batch, _ = logits.shape
         wanted = plan.y.view(rows, batch, 1)
         log = torch.log_softmax(logits, 2)
@@ -149,7 +141,7 @@ class LayersProgram:
         return d.div_(batch)
 
     def _any_loss(self, plan: _Plan, outputs: Tensor, losses: Tensor) -> Tensor:
-        """The workload's own loss, whose gradient autograd finds at the outputs alone."""
+        """Differentiate a custom loss with autograd, as far as the model's outputs."""
         rows, batch, features = outputs.shape
         with torch.enable_grad():
             leaf = outputs.detach().view(rows * batch, features).requires_grad_()
@@ -161,8 +153,6 @@ class LayersProgram:
 
 @dataclass(kw_only=True)
 class _Plan:
-    """Everything one call needs for a block and a number of rows."""
-
     steps: list[Step]
     x: Tensor
     first: Tensor

@@ -1,10 +1,3 @@
-"""Which samples a trial's steps train on: a function of its seed and the step alone.
-
-The batch of step t are positions [tB, (t + 1)B) of an endless row of shuffled passes over the training
-set. Pass e is ``shoal.data.Order`` of (samples, seed, e): counter-based, so any step can be trained
-again, and nothing depends on the engine, the slot or where a trial was interrupted.
-"""
-
 from __future__ import annotations
 
 import numpy as np
@@ -16,19 +9,14 @@ from shoal.errors import UsageError
 Indices = npt.NDArray[np.int64]
 
 _AHEAD = 8192
-"""Most positions computed ahead: numpy's calls then cost little, and the buffers stay in the cache."""
+"""Maximum positions to precompute: enough to amortize NumPy calls, few enough to stay in cache."""
 
 
 class TrialOrder:
-    """The batches of one trial.
+    """A trial's batches, as a function of its seed and the step only.
 
-    Args:
-        seed: of the trial, 0 <= seed < 2**64.
-        samples: in the training set, >= 1.
-        global_batch: samples per step, >= 1; beyond ``samples`` a batch spans several passes.
-
-    Raises:
-        UsageError: a number outside its range.
+    Step t uses positions [tB, (t + 1)B) of the concatenated epochs of ``shoal.data.Order``. A batch
+    may span epochs.
 
     Example:
         >>> order = TrialOrder(seed=1, samples=10, global_batch=4)
@@ -39,24 +27,19 @@ class TrialOrder:
     def __init__(self, *, seed: int, samples: int, global_batch: int) -> None:
         if samples < 1 or global_batch < 1:
             raise UsageError(
-                f"samples, global_batch = {samples}, {global_batch}; both are at least 1"
+                f"samples and global_batch must be at least 1, got {samples} and {global_batch}."
             )
         self._seed, self._samples, self._batch = seed, samples, global_batch
         self._start = 0
         self._ahead: Indices = np.empty(0, dtype=np.int64)
 
     def take(self, step: int, steps: int) -> Indices:
-        """The samples of steps ``step ... step + steps - 1``: shape (steps, global_batch), read only.
-
-        Args:
-            step: the first, >= 0.
-            steps: how many, >= 1.
-        """
+        """Return read-only indices of shape (steps, global_batch), starting at ``step``."""
         start, stop = step * self._batch, (step + steps) * self._batch
         if not (self._start <= start and stop <= self._start + len(self._ahead)):
-            # Twice as far each time: a trial that ends after a few steps has drawn few positions.
+            # Double the lookahead each time, so short trials compute few positions.
             self._start, end = start, max(stop, start + min(_AHEAD, 2 * len(self._ahead)))
-            if self._samples <= _AHEAD:  # whole passes: a part of one costs as many calls
+            if self._samples <= _AHEAD:  # a whole epoch takes no more calls than part of one
                 self._start -= start % self._samples
                 end += -end % self._samples
             self._ahead = _stream(self._seed, self._samples, self._start, end)
@@ -65,7 +48,7 @@ class TrialOrder:
 
 
 def _stream(seed: int, samples: int, start: int, stop: int) -> Indices:
-    """Positions ``start ... stop - 1`` of the passes, pass by pass."""
+    """Return positions ``start:stop`` of the concatenated epochs."""
     pieces: list[Indices] = []
     while start < stop:
         number, offset = divmod(start, samples)

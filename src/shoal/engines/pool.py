@@ -1,7 +1,6 @@
-"""The plain loop: one model and one ``torch.optim`` optimizer per trial, one trial after another.
+"""Eager training with one module and ``torch.optim`` optimizer per trial.
 
-The reference that every other engine is held to, and the fallback for what they cannot train. Several
-runner processes with one thread each make the pool; inside one process nothing runs side by side.
+This is the reference for the other engines and the fallback for models that they cannot train.
 """
 
 from __future__ import annotations
@@ -23,11 +22,7 @@ _PLANNED_STEPS = 256
 
 
 class PoolEngine(HeldTrials):
-    """Trains trials one by one with the plain eager loop.
-
-    Args:
-        task: what to train.
-    """
+    """Trains trials one after another."""
 
     name = "pool"
 
@@ -39,7 +34,6 @@ class PoolEngine(HeldTrials):
         self._draws: bool | None = None
 
     def admit(self, trial: Trial, saved: SavedTrial | None = None) -> None:
-        """Take a trial in; see the contract."""
         held = self._hold(trial, saved, self._task)
         model = self._task.initial(trial.seed)
         optimizer = torch_optimizer(self._task.kind, held.settings, model)
@@ -48,7 +42,6 @@ class PoolEngine(HeldTrials):
         self._models[trial.id], self._optimizers[trial.id] = model, optimizer
 
     def advance(self, targets: Mapping[int, int]) -> None:
-        """Train trials to the given steps; see the contract."""
         for number, target in targets.items():
             held = self._held[number]
             if held.step < target:
@@ -82,7 +75,7 @@ class PoolEngine(HeldTrials):
         held.record(torch.stack(losses).tolist())
 
     def _loss(self, model: nn.Module, x: Tensor, y: Tensor, seed: int, step: int) -> Tensor:
-        """The step's loss; a model that draws (dropout) draws from a generator set by seed and step."""
+        """Compute the loss. Models that use randomness are seeded from the trial's seed and step."""
         devices = [x.device] if x.device.type == "cuda" else []
         if self._draws is None:
             with torch.random.fork_rng(devices), torch.no_grad():
@@ -97,12 +90,10 @@ class PoolEngine(HeldTrials):
             return self._task.mean_loss(model(x), y)
 
     def weights(self, trial: int) -> Mapping[str, Tensor]:
-        """Parameters and buffers by name; see the contract."""
         model = self._models[trial]
         return {n: t.detach() for n, t in (*model.named_parameters(), *model.named_buffers())}
 
     def save(self, trial: int) -> SavedTrial:
-        """A copy of everything; see the contract."""
         model, optimizer = self._models[trial], self._optimizers[trial]
         tensors = {f"p/{n}": p.detach() for n, p in model.named_parameters()}
         tensors |= {f"b/{n}": b for n, b in model.named_buffers()}
@@ -114,23 +105,20 @@ class PoolEngine(HeldTrials):
         return self._held[trial].saved(tensors)
 
     def release(self, trial: int) -> None:
-        """Forget a trial."""
         del self._held[trial], self._models[trial], self._optimizers[trial]
 
     def portions(self, trials: Sequence[int]) -> Sequence[Sequence[int]]:
-        """Trials that are best advanced in one call: here each on its own."""
         return [[number] for number in trials]
 
 
 def _generators(devices: Sequence[torch.device]) -> list[Tensor]:
-    """The states of what random numbers come from: the processor's and those of GPUs."""
     return [torch.get_rng_state(), *map(torch.cuda.get_rng_state, devices)]
 
 
 def torch_optimizer(
     kind: OptimizerName, settings: Settings, model: nn.Module
 ) -> torch.optim.Optimizer:
-    """The optimizer a user's own script would have, with torch's fused kernels: its quickest on a CPU too."""
+    """Create the torch optimizer with fused kernels, which are also the fastest on CPUs."""
     parameters = [p for p in model.parameters() if p.requires_grad]
     fused = all(p.is_floating_point() for p in parameters)
     if kind == "adamw":

@@ -1,12 +1,11 @@
-"""A stack's step recorded once and launched as a whole from then on: CUDA graphs.
+"""Capture a stacked training step as a CUDA graph.
 
-On a GPU a step of small models is dozens of short kernels, and asking for them one by one takes longer than
-they do. A graph asks for all at once. It does what was recorded, on the memory it was recorded with, and runs
-no Python: whatever changes from step to step (which samples, learning rates) lies in tensors that are written
-before; trials come and go in the block's rows, in place. Another block or number of rows is another graph.
+Kernel launches dominate the step time of small models. A graph replays on fixed memory without
+running Python, so sample indices and hyperparameters are copied into static tensors first. Each
+stack and row count has its own graph.
 
-Never run on a GPU by this project: its tests replay recorded steps on a processor. An engine that differs
-from the plain loop, or raises, is not taken.
+This has not been run on a GPU; the tests replay recorded steps on the CPU. Autotuning rejects an
+engine that raises or differs from eager training.
 """
 
 from __future__ import annotations
@@ -33,24 +32,20 @@ class Recorder(Protocol):
     """Records work on a device."""
 
     def run(self, work: Work) -> None:
-        """Do the work as it is, for what libraries make on first use must not be recorded.
+        """Run the work eagerly, so that lazy initialization is not captured.
 
         Raises:
-            RuntimeError: it waits for the device, so it cannot be recorded.
+            RuntimeError: The work synchronizes with the device and cannot be captured.
         """
         ...
 
     def record(self, work: Work) -> Work:
-        """Record the work without doing it; what is returned does it, on the same memory."""
+        """Capture the work without running it, and return a function that replays it."""
         ...
 
 
 class CudaGraphs:
-    """Records into CUDA graphs that share their scratch memory: they run one after another.
-
-    Args:
-        device: the GPU.
-    """
+    """Captures CUDA graphs. They never run concurrently, so they share one memory pool."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -58,12 +53,11 @@ class CudaGraphs:
         self._pool = torch.cuda.graph_pool_handle()
 
     def run(self, work: Work) -> None:
-        """Do the work on the stream that records; see :class:`Recorder`."""
         others = torch.cuda.current_stream(self._device)
         self._stream.wait_stream(others)
         mode = torch.cuda.get_sync_debug_mode()
         with warnings.catch_warnings():
-            # That it does not notice everything; recording refuses the rest.
+            # torch warns that this check is incomplete. Capture rejects what it misses.
             warnings.simplefilter("ignore")
             torch.cuda.set_sync_debug_mode("error")
         try:
@@ -74,9 +68,8 @@ class CudaGraphs:
         others.wait_stream(self._stream)
 
     def record(self, work: Work) -> Work:
-        """Record the work; see :class:`Recorder`."""
         graph = torch.cuda.CUDAGraph()
-        # The outer one puts the stream back where recording fails, which torch's own does not.
+        # The outer context restores the stream if capture fails; torch.cuda.graph does not.
         with (
             torch.cuda.stream(torch.cuda.current_stream(self._device)),
             torch.cuda.graph(graph, pool=self._pool, stream=self._stream),
@@ -86,12 +79,7 @@ class CudaGraphs:
 
 
 class RecordedProgram:
-    """A program whose steps are recorded.
-
-    Args:
-        program: what is recorded; its trials do not take turns.
-        recorder: of its device.
-    """
+    """Captures and replays the steps of a program that has one gradient row per trial."""
 
     takes_turns = False
 
@@ -101,7 +89,6 @@ class RecordedProgram:
         self._made: dict[tuple[int, int], _Recorded] = {}
 
     def step(self, call: Call) -> None:
-        """Forward, backward, update; see ``Program``."""
         numbers = call.update.numbers(call.number)
         made = self._made.get((id(call.block), call.rows))
         if made is None:
@@ -124,23 +111,16 @@ class RecordedProgram:
         call.losses.copy_(made.call.losses)
 
     def outputs(self, block: Block, rows: int, inputs: Tensor) -> Tensor | None:
-        """What the first rows' models give for the same inputs; see ``Program``."""
         return self._program.outputs(block, rows, inputs)
 
 
 class _FixedUpdate:
-    """An update whose numbers always lie in the same tensors.
-
-    Args:
-        update: of the block.
-        values: the numbers of the step that comes next.
-    """
+    """An update that reads its hyperparameters from static tensors."""
 
     def __init__(self, update: RowUpdate, values: Sequence[Tensor]) -> None:
         self._update, self.values = update, list(values)
 
     def apply(self, step: int, rows: int) -> None:
-        """Update the first ``rows`` rows, whichever step it is."""
         self._update.apply_numbers(self.values, rows)
 
     def apply_row(self, step: int, row: int) -> None:
@@ -149,7 +129,7 @@ class _FixedUpdate:
 
 @dataclass(kw_only=True)
 class _Recorded:
-    """A step of so many rows of a block, on memory of its own; ``values`` are the numbers of its update."""
+    """A captured step with its static inputs."""
 
     call: Call
     values: list[Tensor]

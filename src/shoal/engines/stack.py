@@ -1,11 +1,8 @@
-"""Many trials trained by one tensor program: which trial is in which row, and for how many steps.
+"""Schedule trials onto the rows of parameter stacks.
 
-Rows come in blocks, and one call of the program takes the first rows of one block through a step. A
-trial keeps its row from call to call; rows are exchanged only to bring those that have steps to do
-together: where some have ended, where a caller advances a part, or where one that reaches its target makes
-room for one that waits. How many rows a call takes is one of a few allowed sizes, those for which the
-program was seen to give each row the same bits; between the trials' number and the next size, rows of
-zeros are trained along.
+A program call trains the first rows of one stack. Trials are swapped only to bring those with
+remaining steps together. The row count is rounded up, with zero rows as padding, to a size that was
+verified to give bit-identical results.
 """
 
 from __future__ import annotations
@@ -26,20 +23,17 @@ from shoal.errors import UsageError
 from shoal.trials.records import Trial
 
 _PLANNED_INDICES = 2**17
-"""Sample indices held for one plan: 1 MiB."""
+"""Maximum sample indices prepared at once (1 MiB)."""
 _PLANNED_STEPS = 512
 
 
 class Call(NamedTuple):
-    """One step of the first rows of a block.
+    """The inputs of one step on the first ``rows`` rows of a stack.
 
-    Args:
-        block: whose parameters and buffers are moved on.
-        rows: how many of its rows take part.
-        samples: indices into the training set, (rows * global_batch,), row after row.
-        losses: to be written: each row's mean loss, (rows,).
-        update: of this block.
-        number: of the step in the update's plan.
+    Attributes:
+        samples: Training set indices, shape (rows * global_batch,), grouped by row.
+        losses: Output buffer for each row's mean loss, shape (rows,).
+        number: The step's index in the update's plan.
     """
 
     block: Block
@@ -51,19 +45,19 @@ class Call(NamedTuple):
 
 
 class Program(Protocol):
-    """Trains the first rows of a block."""
+    """Trains the first rows of a stack."""
 
     @property
     def takes_turns(self) -> bool:
-        """Whether gradients are computed and used row by row, so that a block needs one row of them."""
+        """Whether rows are updated one at a time through a single gradient row."""
         ...
 
     def step(self, call: Call) -> None:
-        """Forward, backward, update."""
+        """Run the forward pass, backward pass and update."""
         ...
 
     def outputs(self, block: Block, rows: int, inputs: Tensor) -> Tensor | None:
-        """What the first rows' models give for the same inputs, (rows, samples, ...), or None."""
+        """Return outputs of shape (rows, samples, ...) for shared inputs, or None if unsupported."""
         ...
 
 
@@ -73,18 +67,9 @@ class _At(NamedTuple):
 
 
 class StackEngine(HeldTrials):
-    """Trains trials side by side.
+    """Trains trials in stacks of ``slots`` rows.
 
-    Args:
-        name: of the engine.
-        task: what to train.
-        layout: of a row.
-        program: computes gradients.
-        slots: rows of a block, >= 1.
-        sizes: allowed numbers of rows in a call, rising; the last is ``slots``. Only ``slots`` when None.
-
-    Raises:
-        UsageError: ``slots`` below 1, or ``sizes`` not as above.
+    ``sizes`` lists the allowed rows per call, ascending and ending with ``slots``.
     """
 
     def __init__(
@@ -101,7 +86,7 @@ class StackEngine(HeldTrials):
         sizes = tuple(sizes or (slots,))
         if slots < 1 or sizes[-1] != slots or list(sizes) != sorted(set(sizes)) or sizes[0] < 1:
             raise UsageError(
-                f"slots = {slots}, sizes = {sizes}; sizes rise and end with slots, which is at least 1"
+                f"sizes must be positive, ascending and end with slots ({slots}), got {sizes}."
             )
         self.name = name
         self.slots, self.sizes = slots, sizes
@@ -112,10 +97,7 @@ class StackEngine(HeldTrials):
         self._at: dict[int, _At] = {}
         self._idle = Settings(lr=_no_rates)
 
-    # -- coming and going ---------------------------------------------------------------------------
-
     def admit(self, trial: Trial, saved: SavedTrial | None = None) -> None:
-        """Take a trial in; see the contract."""
         self._hold(trial, saved, self._task)
         at = self._free_row()
         start = initial_tensors(self._task.initial(trial.seed)) if saved is None else saved.tensors
@@ -124,14 +106,13 @@ class StackEngine(HeldTrials):
         self._at[trial.id] = at
 
     def release(self, trial: int) -> None:
-        """Forget a trial."""
         del self._held[trial]
         at = self._at.pop(trial)
         self._rows[at.block][at.row] = None
         self._blocks[at.block].clear(at.row)
 
     def _free_row(self, *, beyond: int = 0, block: int | None = None) -> _At:
-        """A row that no trial has, in a new block if need be; in ``block`` only from row ``beyond`` on."""
+        """Find a free row, adding a stack if needed. In ``block``, skip rows before ``beyond``."""
         for number, rows in enumerate(self._rows):
             first = beyond if number == block else 0
             for row in range(first, self.slots):
@@ -157,12 +138,10 @@ class StackEngine(HeldTrials):
         return _At(len(self._blocks) - 1, 0)
 
     def weights(self, trial: int) -> Mapping[str, Tensor]:
-        """Parameters and buffers by name; see the contract."""
         at = self._at[trial]
         return self._blocks[at.block].weights(at.row)
 
     def outputs(self, trials: Sequence[int], inputs: Tensor) -> Tensor | None:
-        """What the models give for the same inputs; see the contract."""
         blocks = {self._at[number].block for number in trials}
         if len(blocks) != 1:
             return None
@@ -174,20 +153,16 @@ class StackEngine(HeldTrials):
         return found[: len(rows)] if rows == list(range(len(rows))) else found[rows]
 
     def save(self, trial: int) -> SavedTrial:
-        """A copy of everything; see the contract."""
         at = self._at[trial]
         return self._held[trial].saved(self._blocks[at.block].tensors(at.row))
 
     def portions(self, trials: Sequence[int]) -> Sequence[Sequence[int]]:
-        """Stacks: trials that share a block come together, and no more of them than rows."""
+        """Group trials by stack, at most ``slots`` per group."""
         together = sorted(trials, key=lambda number: self._at[number])
         return [together[i : i + self.slots] for i in range(0, len(together), self.slots)]
 
-    # -- training -----------------------------------------------------------------------------------
-
     @torch.no_grad()
     def advance(self, targets: Mapping[int, int]) -> None:
-        """Train trials to the given steps; see the contract."""
         left = {n: t - self._held[n].step for n, t in targets.items() if self._held[n].step < t}
         for number in left:
             self._held[number].begin()
@@ -203,14 +178,14 @@ class StackEngine(HeldTrials):
         return [n for n in self._rows[block] if n is not None and n in left]
 
     def _gather(self, block: int, left: Mapping[int, int]) -> list[int | None]:
-        """Bring as many of ``left`` as fit to the first rows of a block; who is in these rows."""
+        """Move pending trials into the first rows of a stack and return those rows' trial ids."""
         chosen = self._in_block(block, left)
         waiting = sorted((n for n in left if n not in chosen), key=lambda n: (-left[n], n))
         chosen += waiting[: self.slots - len(chosen)]
         size = next(size for size in self.sizes if size >= len(chosen))
         wanted = set(chosen)
         rows = self._rows[block]
-        # Others leave the first rows, into the holes that the chosen leave or anywhere else.
+        # Swap other trials out, preferably into the rows that the chosen ones vacate.
         outside = [n for n in chosen if not (self._at[n].block == block and self._at[n].row < size)]
         for row in range(size):
             occupant = rows[row]
@@ -233,7 +208,7 @@ class StackEngine(HeldTrials):
                 self._at[occupant] = at
 
     def _run(self, block: int, rows: Sequence[int | None], left: Mapping[int, int]) -> int:
-        """Train the first rows of a block until the first of them is where it is to be."""
+        """Train rows until one reaches its target or the plan ends. Return the steps taken."""
         task, batch, size = self._task, self._task.global_batch, len(rows)
         held = {row: self._held[n] for row, n in enumerate(rows) if n is not None}
         steps = min(left[entry.trial.id] for entry in held.values())
@@ -259,5 +234,4 @@ class StackEngine(HeldTrials):
 
 
 def _no_rates(start: int, steps: int) -> Floats:
-    """Rows of zeros stay rows of zeros."""
     return np.zeros(steps)

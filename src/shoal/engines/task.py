@@ -1,4 +1,4 @@
-"""What an engine trains: a workload at one global batch, and the optimizer's numbers of each trial."""
+"""The workload, optimizer settings and sample order that an engine trains with."""
 
 from __future__ import annotations
 
@@ -19,13 +19,7 @@ from shoal.workloads.study_workload import Workload
 
 @dataclass(frozen=True, kw_only=True)
 class Task:
-    """One workload, optimizer and global batch.
-
-    Args:
-        workload: model, loss and training data.
-        curve: the optimizer and its schedule.
-        global_batch: samples per step, >= 1.
-        device: that trains; the training data is moved there.
+    """A workload and optimizer at one global batch. The training data is moved to ``device``.
 
     Raises:
         UsageError: ``global_batch`` below 1.
@@ -41,14 +35,13 @@ class Task:
 
     def __post_init__(self) -> None:
         if self.global_batch < 1:
-            raise UsageError(f"global_batch = {self.global_batch}; a step has at least 1 sample")
+            raise UsageError(f"global_batch must be at least 1, got {self.global_batch}.")
         x, y = self.workload.split("train")
         object.__setattr__(self, "inputs", x.to(self.device).contiguous())
         object.__setattr__(self, "targets", y.to(self.device).contiguous())
 
     @property
     def kind(self) -> OptimizerName:
-        """The optimizer."""
         return self.curve.optimizer
 
     @property
@@ -59,7 +52,7 @@ class Task:
         return "weight_decay" in space or given != 0
 
     def settings(self, trial: Trial) -> Settings:
-        """The optimizer's numbers of a trial."""
+        """Return a trial's optimizer hyperparameters."""
         p = trial.parameters
         return Settings(
             lr=_Rates(self.curve.schedule, dict(p)),
@@ -70,15 +63,13 @@ class Task:
         )
 
     def initial(self, seed: int) -> nn.Module:
-        """The model with a trial's initial weights, in training mode; global generators stay as they were."""
+        """Build the model in training mode, leaving the global RNG state unchanged."""
         return self.workload.build(seed).to(self.device).train()
 
     def order(self, trial: Trial) -> TrialOrder:
-        """The trial's batches."""
         return TrialOrder(seed=trial.seed, samples=len(self.inputs), global_batch=self.global_batch)
 
     def mean_loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """The loss that is trained: the mean over a batch."""
         return self.workload.loss(outputs, targets).mean()
 
 

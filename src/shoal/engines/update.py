@@ -1,14 +1,14 @@
-"""The optimizers' arithmetic over rows of parameters, each row a trial with its own numbers.
+"""SGD and AdamW over stacked parameters, with separate hyperparameters per row.
 
-Per row it is that of ``torch.optim`` (SGD and AdamW, not ``maximize``, ``dampening`` 0):
+Each row follows ``torch.optim`` (without ``maximize`` or ``dampening``):
 
     sgd, heavy_ball, nesterov          adamw
     g <- g + wd p                      p <- p - lr wd p
     m <- mu m + g                      m <- m + (1 - b1) (g - m);   v <- b2 v + (1 - b2) g^2
     p <- p - lr (g + mu m | m)         p <- p - lr / (1 - b1^t) m / (sqrt(v) / sqrt(1 - b2^t) + eps)
 
-Long rows are updated one by one with torch's fused kernels, which read and write each number once, while
-it is in the cache; short ones all together, where the calls themselves would cost more.
+Large rows are updated one at a time with torch's fused kernels, which make one pass over memory.
+Small rows are updated together, because call overhead would dominate.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from shoal.trials.curve_spec import OptimizerName
 
 Floats = npt.NDArray[np.float64]
 
-# What torch.optim calls with fused=True; it has no other name.
+# The kernels behind fused=True have no public name.
 _fused_sgd = torch._fused_sgd_  # pyright: ignore[reportPrivateImportUsage]
 _fused_adamw = torch._fused_adamw_  # pyright: ignore[reportPrivateImportUsage]
 
 LONG_ROW = 16384
-"""Numbers from which a row is updated on its own."""
+"""Row size from which rows are updated one at a time."""
 
 SLOTS: Mapping[OptimizerName, tuple[str, ...]] = {
     "sgd": (),
@@ -38,20 +38,12 @@ SLOTS: Mapping[OptimizerName, tuple[str, ...]] = {
     "nesterov": ("momentum",),
     "adamw": ("mean", "square"),
 }
-"""What each optimizer keeps per parameter."""
+"""The per-parameter state of each optimizer."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """One trial's optimizer.
-
-    Args:
-        lr: learning rates of steps [start, start + steps): called with (start, steps).
-        momentum: mu; 0 for sgd.
-        weight_decay: wd, >= 0.
-        betas: (b1, b2) of adamw.
-        eps: of adamw.
-    """
+    """One row's hyperparameters. ``lr(start, steps)`` returns the learning rate of each step."""
 
     lr: Callable[[int, int], Floats]
     momentum: float = 0.0
@@ -61,20 +53,18 @@ class Settings:
 
 
 def is_long(numbers: int, device: torch.device) -> bool:
-    """Whether rows of so many numbers are updated one by one."""
+    """Return whether rows of this size are updated one at a time."""
     return numbers >= LONG_ROW and device.type == "cpu"
 
 
 class RowUpdate:
-    """Updates the first rows of (rows, numbers) tensors in place.
+    """Updates the first rows of contiguous (rows, numel) tensors in place.
 
     Args:
-        kind: the optimizer.
-        decays: whether any trial may have a weight decay other than 0. Decided once for a curve: a row's
-            arithmetic does not depend on its neighbours'.
-        parameters: p, shape (rows, numbers), contiguous.
-        gradients: g, the same, or one row of which trials take turns; overwritten.
-        slots: m, or m and v, the same, in the order of ``SLOTS``.
+        decays: Whether any trial may use weight decay. It is fixed per curve so that a row's
+            arithmetic does not depend on other rows.
+        gradients: One row per trial, or a single shared row. Updates overwrite it.
+        slots: The optimizer state, in the order of ``SLOTS``.
     """
 
     def __init__(
@@ -101,12 +91,8 @@ class RowUpdate:
         self._counts: list[list[Tensor]] = []
 
     def plan(self, settings: Sequence[Settings], first: Sequence[int], steps: int) -> None:
-        """Prepare the next ``steps`` steps of rows 0, 1, ...: their numbers become tensors.
-
-        Args:
-            settings: of each row.
-            first: each row's optimizer steps done so far.
-            steps: how many to prepare.
+        """Precompute the coefficients of the next ``steps`` steps. Row i has taken ``first[i]``
+        steps.
         """
         lr = np.stack([s.lr(t, steps) for s, t in zip(settings, first, strict=True)], axis=1)
         if self._is_long:
@@ -122,12 +108,12 @@ class RowUpdate:
         self._steps = list(zip(*(self._by_step(c, steps) for c in columns), strict=True))
 
     def _by_step(self, values: Floats, steps: int) -> Sequence[Tensor]:
-        """(steps, rows), or (rows,) for all steps, as a tensor (rows, 1) for each step."""
+        """Convert a (steps, rows) or (rows,) array to one (rows, 1) tensor per step."""
         columns = torch.from_numpy(values).to(self._p.device, self._p.dtype).unsqueeze(-1)
         return columns.unbind(0) if values.ndim == 2 else [columns] * steps
 
     def apply(self, step: int, rows: int) -> None:
-        """Update the first ``rows`` rows with the numbers of the ``step``-th step of the plan."""
+        """Apply step ``step`` of the plan to the first ``rows`` rows."""
         if self._is_long:
             for row in range(rows):
                 self.apply_row(step, row)
@@ -135,16 +121,16 @@ class RowUpdate:
             self.apply_numbers(self._steps[step], rows)
 
     def numbers(self, step: int) -> tuple[Tensor, ...]:
-        """What :meth:`apply_numbers` takes for a step of the plan: of short rows, (rows, 1) each."""
+        """Return the (rows, 1) coefficients of a planned step. Small rows only."""
         return self._steps[step]
 
     def apply_numbers(self, numbers: Sequence[Tensor], rows: int) -> None:
-        """Update the first ``rows`` rows, which are short, with these numbers."""
+        """Update small rows with explicit coefficients."""
         update = self._adamw if self._kind == "adamw" else self._sgd
         update(numbers, rows)
 
     def apply_row(self, step: int, row: int) -> None:
-        """Update one long row."""
+        """Update one large row."""
         update = self._fused_adamw if self._kind == "adamw" else self._fused_sgd
         update(row, self._rates[step][row])
 
@@ -173,9 +159,7 @@ class RowUpdate:
     def _fused_sgd(self, row: int, lr: float) -> None:
         p, g, slots = self._rows[row]
         momentum, decay, *_ = self._numbers[row]
-        keeps = (
-            self._kind != "sgd" and momentum > 0
-        )  # the kernel refuses a buffer it has no use for
+        keeps = self._kind != "sgd" and momentum > 0  # the kernel rejects an unused momentum buffer
         _fused_sgd(
             p,
             g,
@@ -213,7 +197,7 @@ class RowUpdate:
 def _adamw_columns(
     settings: Sequence[Settings], first: Sequence[int], lr: Floats
 ) -> tuple[Floats, ...]:
-    """The numbers of each step and row; powers in double precision, as torch.optim takes them."""
+    """Compute the coefficients per step and row in double precision, like ``torch.optim``."""
     beta1 = np.array([s.betas[0] for s in settings])
     beta2 = np.array([s.betas[1] for s in settings])
     decay = np.array([s.weight_decay for s in settings])

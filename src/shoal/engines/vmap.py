@@ -1,9 +1,8 @@
-"""``torch.func`` over stacked parameters: the engine for any model that ``vmap`` can batch.
+"""Train stacked models with ``vmap(grad(functional_call))``.
 
-One call of ``vmap(grad(functional_call))`` computes the gradients of every row of a block. Buffers that a
-forward pass changes in place (running statistics) are changed in the stack. What ``vmap`` cannot do, among
-it dropout and branches on a tensor's values, raises; what it does differently, such as a buffer assigned
-anew in ``forward``, is found when the engine is held against the plain loop.
+In-place buffer updates, such as running statistics, are applied to the stack. Dropout and
+data-dependent branches raise. Silent differences, such as a buffer reassigned in ``forward``, are
+caught by verification against eager training.
 """
 
 from __future__ import annotations
@@ -22,12 +21,7 @@ _copy_all = torch._foreach_copy_  # pyright: ignore[reportPrivateImportUsage]
 
 
 class VmapProgram:
-    """Gradients of stacked trials by ``torch.func``.
-
-    Args:
-        task: what is trained.
-        layout: of a row.
-    """
+    """Computes the gradients of all rows with ``torch.func``."""
 
     takes_turns = False
 
@@ -44,7 +38,6 @@ class VmapProgram:
         self._names = list(layout.places)
 
     def step(self, call: Call) -> None:
-        """Forward, backward, update; see ``Program``."""
         task, block, rows = self._task, call.block, call.rows
         x = task.inputs.index_select(0, call.samples)
         y = task.targets.index_select(0, call.samples)
@@ -60,5 +53,5 @@ class VmapProgram:
         call.update.apply(call.number, rows)
 
     def outputs(self, block: Block, rows: int, inputs: Tensor) -> Tensor | None:
-        """One model after another is quicker; see ``Program``."""
+        """Return None, because evaluating one model at a time is faster."""
         return None

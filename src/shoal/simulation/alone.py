@@ -1,8 +1,7 @@
-"""Runs whose workers never meet: each comes to its own rounds, in the order of virtual time.
+"""Simulate background rounds, in which workers never wait for each other.
 
-Arithmetic follows the clock lazily. What a worker computes between two of its stops depends on nothing that
-others do meanwhile, so it may be computed at any time before the worker's next stop is dealt with; when one
-worker's steps are needed, those of all workers that are under way are computed with them, as one program.
+Steps are computed lazily. A worker's steps between two sync points do not depend on other workers,
+so when one worker's steps are needed, all pending steps are computed in one batch.
 """
 
 from __future__ import annotations
@@ -29,15 +28,13 @@ from shoal.sync.traffic import TransferRecord
 
 @dataclass(kw_only=True)
 class Way:
-    """What a worker is doing until its next stop.
+    """A worker's steps until its next sync point.
 
-    Args:
-        work: of all its steps until then.
-        silent: how many of them, from the first, need nobody's attention.
-        first: its own number of the first of them.
-        start: when it began.
-        ends: when each of them ends.
-        is_computed: whether the silent ones have been.
+    Attributes:
+        silent: How many leading steps the rule only observes.
+        first: The worker's step count at the start.
+        ends: The virtual end time of each step.
+        is_computed: Whether the leading steps have been computed.
     """
 
     work: Work
@@ -48,16 +45,12 @@ class Way:
     is_computed: bool = False
 
     def done_by(self, time: float) -> int:
-        """Steps of its life that the worker has ended by then."""
+        """Return the worker's total step count at ``time``."""
         return self.first + int((self.ends <= time).sum())
 
 
 class Alone(ABC):
-    """One simulated run in which every worker keeps its own time.
-
-    Args:
-        crew: the fleet.
-    """
+    """Event loop that handles each worker's sync points in order of virtual time."""
 
     def __init__(self, crew: Crew) -> None:
         self.crew, self.rule = crew, crew.setup.rule
@@ -77,22 +70,21 @@ class Alone(ABC):
 
     @abstractmethod
     def _begin(self, member: Member) -> None:
-        """Send a worker on its way to its next stop."""
+        """Schedule a worker's steps until its next sync point."""
 
     @abstractmethod
     def _stop(self, row: int) -> None:
-        """A worker has come to its stop; its steps are computed."""
+        """Run the rule for a worker that has reached its sync point."""
 
     def _leader(self) -> int | None:
-        """Row of the present leader, where there is one."""
+        """Return the leader's row, if there is a leader."""
         return None
 
     def _center(self) -> Tensor | None:
-        """The rule's own average."""
         return None
 
     def run(self) -> SimulatedRun:
-        """Until the samples are used up, nobody is left, or no worker is sound."""
+        """Run until the sample budget is used, no workers remain, or all have diverged."""
         crew = self.crew
         for member in crew.members:
             self._begin(member)
@@ -111,12 +103,10 @@ class Alone(ABC):
         self.crew.record.take_payload(self.exchange.traffic)
         return crew.closed()
 
-    # -- on the way ---------------------------------------------------------------------------------
-
     def _send(self, member: Member, steps: int, silent: int) -> None:
-        """Send a worker on a way of so many steps."""
+        """Draw a worker's samples and queue the end of its steps."""
         row = self.crew.rank(member.number)
-        assert row is not None, "only workers that are there are sent"
+        assert row is not None, "the worker must be a member"
         ends = member.clock.ends(member.ready, first=member.done, steps=steps)
         work = self.crew.work(row, steps)
         way = Way(work=work, silent=silent, first=member.done, start=member.ready, ends=ends)
@@ -138,7 +128,7 @@ class Alone(ABC):
         self._evaluate()
 
     def _compute(self, number: int) -> None:
-        """A worker's steps until its stop; with them the silent ones of all that are under way."""
+        """Compute a worker's steps, batched with the pending steps of the others."""
         crew = self.crew
         if not self.ways[number].is_computed:
             pending = [
@@ -153,7 +143,7 @@ class Alone(ABC):
                 if part.steps:
                     self._observe(part, losses[part.row])
         way, row = self.ways[number], crew.rank(number)
-        assert row is not None, "only workers that are there compute"
+        assert row is not None, "the worker must be a member"
         for step in range(way.silent, way.work.steps):
             one = replace(way.work.part(step, step + 1), row=row)
             self._audible(one, is_last=step + 1 == way.work.steps)
@@ -168,7 +158,7 @@ class Alone(ABC):
         self.states[number] = state
 
     def _audible(self, work: Work, *, is_last: bool) -> None:
-        """One step around which the rule acts."""
+        """Run one step with the rule's before and after hooks."""
         crew, rule, number = self.crew, self.rule, self.crew.members[work.row].number
         mine = crew.x[work.row : work.row + 1]
         moved, self.states[number] = rule.before_step(self.states[number], mine)
@@ -182,10 +172,8 @@ class Alone(ABC):
                 mine.copy_(outcome.x)
             self.states[number] = outcome.state
 
-    # -- membership ---------------------------------------------------------------------------------
-
     def _come_and_go(self, member: Member) -> bool:
-        """What is due, at the stop of a worker; whether it is itself gone."""
+        """Apply due membership events at a worker's sync point. Return whether it was removed."""
         crew = self.crew
         for event in crew.due_events(self.time):
             if event.kind == "join":
@@ -195,7 +183,7 @@ class Alone(ABC):
             if row is None:
                 continue
             if crew.members[row] is not member:
-                crew.put_back(event)  # it goes at a stop of its own
+                crew.put_back(event)  # that worker leaves at its own sync point
                 continue
             if event.kind == "kill":
                 member.until = member.ready
@@ -204,7 +192,7 @@ class Alone(ABC):
         return False
 
     def _join(self, event: Happening, donor: Member) -> None:
-        """Newcomers get everything from the worker that has just come from its round."""
+        """Add workers that copy their state from ``donor``."""
         crew = self.crew
         row = crew.rank(donor.number)
         assert row is not None
@@ -237,7 +225,7 @@ class Alone(ABC):
             self._renew_exchange()
 
     def _finish_ways(self, *, but: int) -> None:
-        """Compute what is under way: rows are about to change places."""
+        """Compute pending steps before rows are reordered."""
         for member in self.crew.members:
             way = self.ways.get(member.number)
             if member.number != but and way is not None and not way.is_computed:
@@ -256,7 +244,7 @@ class Alone(ABC):
         self.exchange.adopt(old)
 
     def _evaluate(self, *, force: bool = False) -> None:
-        """Of the weights that workers had at their last stops: those are the ones others can see."""
+        """Evaluate the weights that workers last published."""
         crew = self.crew
         if crew.members:
             x = torch.stack([self.published[member.number] for member in crew.members])
@@ -265,7 +253,7 @@ class Alone(ABC):
             )
 
     def _carry(self, transfers: Sequence[TransferRecord], member: Member) -> None:
-        """Transfers that a worker waits for."""
+        """Block a worker until its transfers finish."""
         carried = carry(
             self.crew.links,
             transfers,

@@ -1,12 +1,3 @@
-"""Background rounds of the leader rule: nobody ever waits.
-
-A worker's round is its own opportunity to be pulled, every ``sync_every`` of its own steps: it publishes its
-weights and its score, and begins to fetch the snapshot of whoever then has the best score. It goes on
-training meanwhile, and applies the pull between two of its steps once the snapshot has arrived. The leader
-is thus one or more rounds old when it pulls; its age is counted. A round at which the last snapshot is
-still under way only publishes.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
@@ -28,15 +19,7 @@ from shoal.sync.traffic import SCORE_BYTES, TransferRecord
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Snapshot:
-    """What a worker has published.
-
-    Args:
-        weights: ``[1, d]``.
-        buffers: of its model, by name.
-        score: it claims.
-        time: when.
-        done: steps it had done.
-    """
+    """A worker's published weights ``[1, d]``, buffers and reported score, after ``done`` steps."""
 
     weights: Tensor
     buffers: Mapping[str, Tensor]
@@ -46,15 +29,7 @@ class Snapshot:
 
 
 class Behind(AsyncExchange):
-    """One worker's view of what the others have published: an ``Exchange`` of one local row.
-
-    Args:
-        rank: the worker's.
-        members: the number of each rank's worker.
-        group_of: the group of each rank.
-        board: what each worker published last, by number; a copy taken at the round.
-        score: the worker's own at the round; None until it is told.
-    """
+    """An ``Exchange`` for one worker, backed by the snapshots that existed at its round."""
 
     def __init__(
         self,
@@ -69,7 +44,7 @@ class Behind(AsyncExchange):
         self.wanted: list[int] = []
 
     def scores(self, own: Sequence[float]) -> list[float]:
-        """The last score of each worker; not a number for those that have published nothing."""
+        """Return each worker's latest score, or NaN if it has not published."""
         if self.score is None:
             self.score = own[0]
         known = {number: shot.score for number, shot in self.board.items()}
@@ -77,7 +52,7 @@ class Behind(AsyncExchange):
         return [known.get(number, float("nan")) for number in self.members]
 
     def from_workers(self, x: Tensor, sources: Sequence[int]) -> Tensor:
-        """The snapshot of the worker that the local row names."""
+        """Return the source's snapshot and record that it must be fetched."""
         source = sources[self.ranks[0]]
         if source == self.ranks[0]:
             return x
@@ -88,14 +63,7 @@ class Behind(AsyncExchange):
 
 @dataclass(frozen=True, kw_only=True)
 class Fetch:
-    """A snapshot on its way to a worker.
-
-    Args:
-        view: what the worker saw at its round, the choice that it made.
-        sources: numbers of the workers whose snapshots come.
-        arrival: when the last of them is there.
-        signals: the worker's at the round.
-    """
+    """Snapshots in transit, with the view and signals of the round that requested them."""
 
     view: Behind
     sources: tuple[int, ...]
@@ -104,29 +72,31 @@ class Fetch:
 
 
 def check_background(rule: SyncRule[Any]) -> None:
-    """Refuse rules and policies that background rounds cannot have here.
-
-    Raises:
-        UsageError: the rule's rounds take all workers together, or a policy needs more than a snapshot.
-    """
+    """Raise ``UsageError`` if the rule cannot be simulated with background rounds."""
     check_supports_async(rule)
     if not rule.capabilities.follows_leader:
         return
     if rule.momentum_policy == "interpolate" or rule.statistics_policy == "mean":
         raise UsageError(
-            f"trigger = 'background' with momentum_policy = {rule.momentum_policy!r}, statistics_policy = "
-            f"{rule.statistics_policy!r}; snapshots hold weights and a leader's statistics; use 'keep' or "
-            "'reset', and 'own', 'leader' or 'recompute'"
+            f"trigger = 'background' does not support momentum_policy = {rule.momentum_policy!r} "
+            f"with statistics_policy = {rule.statistics_policy!r}, because snapshots hold only "
+            "the leader's weights and buffers. Use 'keep' or 'reset' for momentum, and 'own', "
+            "'leader' or 'recompute' for statistics."
         )
     if rule.capabilities.anchored:
         raise UsageError(
-            f"trigger = 'background' with {rule!r}; an anchor is kept between rounds that all "
-            "hold together; use anchor = 0, or trigger = 'fixed'"
+            f"trigger = 'background' does not support the anchor of {rule!r}, which needs "
+            "synchronous rounds. Use anchor = 0 or trigger = 'fixed'."
         )
 
 
 class BackgroundRun(Alone):
-    """A simulated run of the leader rule with background rounds."""
+    """Background rounds of a rule that follows a leader.
+
+    Every ``sync_every`` steps, a worker publishes its weights and score and starts fetching the
+    best snapshot. It keeps training and applies the pull between two steps once the snapshot
+    arrives. If the previous fetch is still running, the round only publishes.
+    """
 
     def __init__(self, crew: Crew) -> None:
         check_background(crew.setup.rule)
@@ -136,14 +106,14 @@ class BackgroundRun(Alone):
         self._next_round: dict[int, int] = {}
 
     def _leader(self) -> int | None:
-        """Row of the best that has published; the first row before anybody has."""
+        """Return the row with the best published score, or 0 if there is none."""
         known = {n: shot.score for n, shot in self.board.items() if shot.score == shot.score}
         if not known:
             return 0
         return self.crew.rank(min(known, key=lambda number: (known[number], number)))
 
     def _begin(self, member: Member) -> None:
-        """On the way to the next round, or to the step by which a snapshot has come."""
+        """Schedule steps until the next round or until a fetch completes."""
         period = self.rule.period or 1
         due = self._next_round.setdefault(member.number, member.done + period)
         steps = due - member.done
@@ -164,7 +134,7 @@ class BackgroundRun(Alone):
             self._round(row)
 
     def _round(self, row: int) -> None:
-        """Publish, and begin to fetch the best snapshot there is."""
+        """Publish a snapshot and start fetching the best one."""
         crew, member = self.crew, self.crew.members[row]
         crew.leases.commit_round([member.number])
         signals = self._signals(row)
@@ -196,7 +166,7 @@ class BackgroundRun(Alone):
             self._fetch(row, view, signals)
 
     def _fetch(self, row: int, view: Behind, signals: Signals) -> None:
-        """Snapshots begin their way; the worker does not wait for them."""
+        """Start snapshot transfers without blocking the worker."""
         crew, member = self.crew, self.crew.members[row]
         size = self._snapshot_bytes()
         arrival = member.ready
@@ -224,7 +194,7 @@ class BackgroundRun(Alone):
         return size
 
     def _send_scores(self, member: Member) -> None:
-        """The score to everybody else: over a round of all, the bytes of an all-gather."""
+        """Count a score message to each peer. Over all workers this equals one all-gather."""
         crew = self.crew
         others = [m.number for m in crew.members if m is not member]
         for other in others:
@@ -237,9 +207,9 @@ class BackgroundRun(Alone):
         crew.record.formula_bytes += price.formula_bytes
 
     def _apply(self, row: int, fetch: Fetch) -> None:
-        """The pull, between two steps, by the choice made at the round."""
+        """Apply the pull that was chosen when the fetch started."""
         crew, member = self.crew, self.crew.members[row]
-        view = fetch.view  # ranks in it are those of the round, whoever has come or gone since
+        view = fetch.view  # uses the ranks from that round, even if membership has changed
         mine = crew.x[row : row + 1]
         signals = replace(fetch.signals, judge=self._judge(row))
         outcome = self.rule.exchange_round(self.states[member.number], mine, view, signals)
@@ -257,7 +227,7 @@ class BackgroundRun(Alone):
                 crew.happened(event.kind, member.ready, step=event.step, **event.values)
 
     def _follow(self, row: int, outcome: Outcome[Any], view: Behind) -> None:
-        """Momentum and statistics after a pull; what is fetched is a leader's snapshot."""
+        """Apply the momentum and statistics policies after a pull."""
         stack = self.crew.stack
         policy, statistics = self.rule.momentum_policy, self.rule.statistics_policy
         for pull in outcome.pulls:
@@ -297,7 +267,7 @@ class BackgroundRun(Alone):
         return judge
 
     def _remove(self, row: int, how: str) -> None:
-        """With a worker its snapshot is gone, and whatever was still on its way from it."""
+        """Also drop the worker's snapshot and any unfinished fetches of it."""
         number, time = self.crew.members[row].number, self.time
         self.board.pop(number, None)
         self._fetches.pop(number, None)

@@ -1,5 +1,3 @@
-"""A round's transfers in virtual time: who waits for whom, and for which link."""
-
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
@@ -12,14 +10,7 @@ from shoal.sync.traffic import TransferRecord
 
 @dataclass(frozen=True, kw_only=True)
 class Carried:
-    """What transfers did to those who took part.
-
-    Args:
-        ends: when each worker may go on.
-        waiting: seconds each one stood still for others or for a link.
-        exchanging: seconds each one stood still for bytes under way.
-        formula_bytes: payload by the formulas of the prices.
-    """
+    """Per worker: the end time, seconds waiting for peers or links, and seconds transferring."""
 
     ends: Mapping[int, float]
     waiting: Mapping[int, float]
@@ -34,19 +25,10 @@ def carry(
     *,
     broadcast: BroadcastName = "chain",
 ) -> Carried:
-    """Let transfers happen, each as soon as all who take part, and its links, are free.
+    """Start each transfer as soon as its participants and links are free, and update ``links``.
 
-    A transfer holds up those who take part in it and nobody else: groups whose members talk only among
-    themselves do so side by side. A run of ``send``s is one exchange in which all send at once.
-
-    Args:
-        links: that carry them; their times and counts move on.
-        transfers: in the order in which the rule asked for them.
-        ready: when each worker has come to the round.
-        broadcast: how weights go from one worker to others.
-
-    Returns:
-        For every worker of ``ready``, taking part or not.
+    A transfer blocks only its participants, and consecutive sends run concurrently. ``ready`` gives
+    the time at which each worker reached the round. The result covers all workers in it.
     """
     ends = dict(ready)
     waiting, exchanging = dict.fromkeys(ready, 0.0), dict.fromkeys(ready, 0.0)
@@ -67,7 +49,7 @@ def carry(
 def _priced(
     links: Links, transfers: Sequence[TransferRecord], broadcast: BroadcastName
 ) -> list[tuple[tuple[int, ...], Price]]:
-    """Who takes part in each transfer, and its price; neighbouring sends as one."""
+    """Return the participants and cost of each transfer, merging consecutive sends."""
     found: list[tuple[tuple[int, ...], Price]] = []
     sends: list[TransferRecord] = []
     for place, transfer in enumerate(transfers):
@@ -85,5 +67,5 @@ def _priced(
 
 
 def _sends_again(sends: Sequence[TransferRecord], other: TransferRecord) -> bool:
-    """Whether a worker of ``other`` has sent already: then it belongs to the next exchange."""
+    """Return whether ``other`` repeats a sender, which starts a new exchange."""
     return other.workers[0] in {one.workers[0] for one in sends}

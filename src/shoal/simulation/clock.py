@@ -1,12 +1,11 @@
-"""Virtual time: when each step of each virtual worker ends. Nothing here reads the wall clock.
+"""Virtual step times and the event queue.
 
-The seconds of step t of worker i are a function of (seed, worker, t) alone:
+The duration of step t on worker i depends only on (seed, i, t):
 
     seconds(i, t) = step_seconds * slowdown_i * max(0.2, N(1, jitter))
 
-so two rules, or two triggers, that are compared with the same seed meet the same hardware: the worker's
-100th step takes as long in both. A stall freezes a worker for a while; a step that runs through it ends
-that much later.
+Runs with the same seed therefore compare rules on identical simulated hardware. A stall delays the
+step that it interrupts.
 """
 
 from __future__ import annotations
@@ -26,13 +25,13 @@ Floats = npt.NDArray[np.float64]
 T = TypeVar("T")
 
 LEAST_FACTOR = 0.2
-"""No step takes less than this share of its mean, however wide the jitter."""
+"""Minimum step time as a fraction of the mean."""
 
 _AHEAD = 1024
 
 
 class EventQueue(Generic[T]):
-    """Events in the order of their virtual time; those of one time in the order in which they were put.
+    """Priority queue by virtual time. Ties keep their insertion order.
 
     Example:
         >>> queue = EventQueue()
@@ -50,31 +49,18 @@ class EventQueue(Generic[T]):
         return len(self._heap)
 
     def put(self, time: float, event: T) -> None:
-        """Let ``event`` happen at ``time``."""
         heapq.heappush(self._heap, (time, self._put, event))
         self._put += 1
 
     def take(self) -> tuple[float, T]:
-        """The next event and its time; it is no longer in the queue.
-
-        Raises:
-            IndexError: the queue is empty.
-        """
+        """Remove and return the earliest (time, event)."""
         time, _, event = heapq.heappop(self._heap)
         return time, event
 
 
 @dataclass(frozen=True, kw_only=True)
 class Stall:
-    """A worker that stands still for a while.
-
-    Args:
-        at_seconds: virtual time at which it begins, >= 0.
-        seconds: how long, > 0.
-
-    Raises:
-        UsageError: a number outside its range.
-    """
+    """A worker freezes for ``seconds`` > 0, starting at virtual time ``at_seconds`` >= 0."""
 
     at_seconds: float
     seconds: float
@@ -82,25 +68,14 @@ class Stall:
     def __post_init__(self) -> None:
         if not (0 <= self.at_seconds < math.inf and 0 < self.seconds < math.inf):
             raise UsageError(
-                f"stall at_seconds = {self.at_seconds:g}, seconds = {self.seconds:g}; it begins at 0 or later "
-                "and lasts for more than nothing; give both in virtual seconds"
+                "A stall needs at_seconds >= 0 and seconds > 0, got at_seconds = "
+                f"{self.at_seconds:g}, seconds = {self.seconds:g}."
             )
 
 
 @dataclass(frozen=True, kw_only=True)
 class Pace:
-    """How long a step of an ordinary worker takes.
-
-    Args:
-        step_seconds: mean of an ordinary worker's step, > 0.
-        jitter: standard deviation of a step, as a share of its mean, >= 0.
-        seed: of the jitter, 0 <= seed < 2**63.
-
-    Raises:
-        UsageError: a number outside its range.
-
-    Source: Teng et al. 2019 as simulated in section 6.3 of the notes: base * speed * max(.2, N(1, .1)).
-    """
+    """The mean step time in seconds, its relative standard deviation, and the seed of the jitter."""
 
     step_seconds: float = 0.05
     jitter: float = 0.1
@@ -109,27 +84,16 @@ class Pace:
     def __post_init__(self) -> None:
         if not 0 < self.step_seconds < math.inf:
             raise UsageError(
-                f"step_seconds = {self.step_seconds:g}; a step takes time; give virtual seconds above 0"
+                f"step_seconds must be positive and finite, got {self.step_seconds:g}."
             )
         if not 0 <= self.jitter < math.inf:
-            raise UsageError(
-                f"jitter = {self.jitter:g}; it is a standard deviation relative to the mean; use 0 or more"
-            )
+            raise UsageError(f"jitter must be non-negative and finite, got {self.jitter:g}.")
         if not 0 <= self.seed < 2**63:
-            raise UsageError(f"seed = {self.seed}; use 0 to 2**63 - 1")
+            raise UsageError(f"seed must be in [0, 2**63), got {self.seed}.")
 
 
 class WorkerClock:
-    """One worker's steps in time.
-
-    Args:
-        pace: of the fleet.
-        worker: number of the worker in the run, >= 0; never given to another one.
-        slowdown: its steps take this many times as long, > 0.
-        stalls: in any order.
-
-    Raises:
-        UsageError: ``slowdown`` not above 0.
+    """The step times of one worker. ``slowdown`` > 0 multiplies them.
 
     Example:
         >>> clock = WorkerClock(Pace(step_seconds=0.5, jitter=0.0), worker=3, slowdown=2.0)
@@ -141,9 +105,7 @@ class WorkerClock:
         self, pace: Pace, *, worker: int, slowdown: float = 1.0, stalls: Sequence[Stall] = ()
     ) -> None:
         if not 0 < slowdown < math.inf:
-            raise UsageError(
-                f"slowdown = {slowdown:g}; a step takes slowdown times as long; use a number above 0"
-            )
+            raise UsageError(f"slowdown must be positive and finite, got {slowdown:g}.")
         self._scale = pace.step_seconds * slowdown
         self._jitter = pace.jitter
         self._stalls = sorted(stalls, key=lambda stall: stall.at_seconds)
@@ -151,7 +113,7 @@ class WorkerClock:
         self._known: Floats = np.empty(0)
 
     def durations(self, first: int, steps: int) -> Floats:
-        """Seconds of the worker's own steps ``first ... first + steps - 1``, without stalls."""
+        """Return the durations of ``steps`` steps from step ``first``, without stalls."""
         while len(self._known) < first + steps:
             more = max(_AHEAD, first + steps - len(self._known))
             factors = np.ones(more)
@@ -162,15 +124,8 @@ class WorkerClock:
         return self._known[first : first + steps]
 
     def ends(self, start: float, *, first: int, steps: int) -> Floats:
-        """When the steps ``first ... first + steps - 1`` end that are begun at ``start`` without a pause.
-
-        Args:
-            start: virtual time.
-            first: number of the step, counted over the worker's life from 0.
-            steps: how many, >= 0.
-
-        Returns:
-            Rising times, shape (steps,).
+        """Return the end times of ``steps`` consecutive steps if step ``first`` begins at
+        ``start``.
         """
         ends = start + np.cumsum(self.durations(first, steps))
         for stall in self._stalls:

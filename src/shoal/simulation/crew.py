@@ -1,4 +1,4 @@
-"""The workers of a simulated run, what they hold, and what happens to any of them, whatever the rule."""
+"""The state of a simulated cluster that all schedulers share."""
 
 from __future__ import annotations
 
@@ -37,18 +37,14 @@ _RECENT_STEPS = 4
 
 @dataclass(kw_only=True)
 class Member:
-    """A worker that is there.
+    """An active worker.
 
-    Args:
-        number: in the run.
-        clock: of its steps.
-        faults: it has.
-        group: it is in.
-        ready: virtual time up to which its life is decided.
-        done: optimizer steps it has ended.
-        until: when it will be killed.
-        record: its account.
-        recent: the samples of its last steps.
+    Attributes:
+        number: Its id, which is never reused.
+        ready: The virtual time up to which it has been simulated.
+        done: Completed optimizer steps.
+        until: The virtual time at which it will be killed.
+        recent: The samples of its last few steps.
     """
 
     number: int
@@ -63,11 +59,7 @@ class Member:
 
 
 class Crew:
-    """Everything a simulated fleet consists of. Row i of the stack is member i's.
-
-    Args:
-        setup: what is simulated.
-    """
+    """Workers, their models, the network and the sampler. Member i owns row i of the stack."""
 
     def __init__(self, setup: Setup) -> None:
         self.setup = setup
@@ -120,39 +112,36 @@ class Crew:
             if setup.mode == "auto":
                 return plain
             raise UsageError(
-                f"mode = 'vectorised' with {setup.workload.name}, but {error}; use mode = 'loop'"
+                f"Cannot vectorize {setup.workload.name}: {error}. Use mode = 'loop'."
             ) from error
         return found if setup.mode == "vectorised" or found.pays else plain
 
-    # -- who is there -------------------------------------------------------------------------------
-
     @property
     def count(self) -> int:
-        """Workers that are there, p."""
         return len(self.members)
 
     @property
     def x(self) -> Tensor:
-        """Their parameters, (p, numbers); a view."""
+        """A view of the active workers' parameters, ``[workers, d]``."""
         return self.stack.parameters[: self.count]
 
     @property
     def ready(self) -> dict[int, float]:
-        """When each may go on."""
+        """The time at which each worker can continue."""
         return {member.number: member.ready for member in self.members}
 
     @property
     def now(self) -> float:
-        """Virtual time that every worker's life has come to, or gone beyond."""
+        """The latest virtual time that any worker has reached."""
         return max((member.ready for member in self.members), default=self.record.virtual_seconds)
 
     @property
     def is_over(self) -> bool:
-        """Whether the samples are used up, or nobody is left."""
+        """Whether the sample budget is used or no workers remain."""
         return not self.members or self.leases.used >= self.setup.samples
 
     def exchange(self) -> Stacked:
-        """The present workers as the sync rules see them."""
+        """Create the ``Exchange`` through which a rule sees the active workers."""
         network = self.links.network
         return Stacked(
             self.count,
@@ -163,7 +152,7 @@ class Crew:
         )
 
     def rank(self, worker: int) -> int | None:
-        """A worker's row; None if it is not there."""
+        """Return a worker's row, or None if it is not active."""
         for place, member in enumerate(self.members):
             if member.number == worker:
                 return place
@@ -203,10 +192,8 @@ class Crew:
         self.members.append(member)
         return member
 
-    # -- coming and going ---------------------------------------------------------------------------
-
     def due_events(self, now: float) -> list[Happening]:
-        """Events whose mark is reached by then, oldest mark first; each is given once."""
+        """Remove and return the membership events that are due, earliest first."""
         used = self.leases.used
         due = [
             event
@@ -217,15 +204,15 @@ class Crew:
         return sorted(due, key=lambda event: (event.at_seconds or 0.0, event.at_samples or 0))
 
     def put_back(self, event: Happening) -> None:
-        """An event that could not happen yet."""
+        """Requeue an event that cannot be applied yet."""
         self._events.append(event)
 
     def _strikes_by_itself(self, event: Happening) -> bool:
-        """A kill of a named worker at a time; its member knows when."""
+        """Timed kills of a named worker are handled through its ``until``."""
         return event.kind == "kill" and event.at_seconds is not None and event.worker is not None
 
     def whom(self, event: Happening) -> int | None:
-        """The row of the worker that an event sends away; None if it is not there."""
+        """Return the row that a leave or kill applies to, or None if that worker is not active."""
         if event.worker is not None:
             return self.rank(event.worker)
         if not self.members:
@@ -233,7 +220,7 @@ class Crew:
         return max(range(self.count), key=lambda place: self.members[place].number)
 
     def remove(self, rows: Iterable[int], how: str) -> list[int]:
-        """Let workers go, ``left`` or ``killed``; the rows that stay, in order."""
+        """Remove workers as ``"left"`` or ``"killed"``. Return the old rows of the survivors."""
         gone = sorted(set(rows))
         stay = [place for place in range(self.count) if place not in gone]
         before = self.count
@@ -241,7 +228,7 @@ class Crew:
         for place in gone:
             member = self.members[place]
             self.leases.drop(member.number)
-            if how == "killed" and member.until > member.ready:  # while it stood still
+            if how == "killed" and member.until > member.ready:  # killed while idle
                 member.record.waiting += member.until - member.ready
                 member.ready = member.until
             member.record.left = member.ready
@@ -256,7 +243,7 @@ class Crew:
         return stay
 
     def add(self, event: Happening, donor: int, time: float) -> list[int]:
-        """Let workers in as copies of ``donor``'s row; their rows."""
+        """Add workers as copies of row ``donor`` and return their rows."""
         before = self.count
         new: list[int] = []
         for _ in range(event.workers):
@@ -280,7 +267,7 @@ class Crew:
         self.links.network = replace(network, nodes={**network.nodes, worker: node})
 
     def _rebalance(self, time: float) -> None:
-        """Groups as even as can be once somebody has gone."""
+        """Even out the group sizes after a worker is removed."""
         if self.setup.group_count == 1 or not self.members:
             return
         present = [member.group for member in self.members]
@@ -293,19 +280,16 @@ class Crew:
             self.happened("rebalanced", time, groups=list(groups))
 
     def happened(self, kind: str, time: float, **values: object) -> None:
-        """Note an event."""
         self.record.events.append({"kind": kind, "virtual_seconds": time, **values})
-
-    # -- training -----------------------------------------------------------------------------------
 
     @property
     def lr(self) -> float:
-        """The learning rate at the fleet's present progress."""
+        """The scheduled learning rate at the current sample count."""
         factor = 1.0 if self.factor is None else self.factor(self.leases.used)
         return self.setup.optimizer.lr * factor
 
     def work(self, row: int, steps: int) -> Work:
-        """The next steps of a member: its samples are drawn, its learning rates set."""
+        """Draw the samples and learning rates for a worker's next steps."""
         member, batch = self.members[row], self.setup.local_batch
         samples = self.leases.sample(member.number, steps * batch).reshape(steps, batch)
         if steps:
@@ -317,7 +301,7 @@ class Crew:
         return Work(row=row, samples=samples, lr=lr, first=first, faults=member.faults)
 
     def stepped(self, row: int, steps: int, stop: float) -> None:
-        """A member has computed ``steps`` steps, from when it was ready until ``stop``."""
+        """Record that a worker computed ``steps`` steps, ending at time ``stop``."""
         member = self.members[row]
         member.record.computing += stop - member.ready
         member.record.steps += steps
@@ -325,21 +309,16 @@ class Crew:
         member.ready = stop
 
     def reported(self, row: int, losses: Floats, first: int) -> Floats:
-        """What a member says its losses are."""
+        """Return what the worker reports as its loss."""
         faults = self.members[row].faults
         if not faults.listed:
             return losses
         return np.array([faults.reported(loss, first + k) for k, loss in enumerate(losses)])
 
     def scores(self, asked: ScoreName, row: int | None = None) -> Tensor | None:
-        """What workers say that their weights lose on a set that is common to all.
+        """Return the reported losses on the probe or validation set, for all rows or one.
 
-        Args:
-            asked: the rule's choice.
-            row: one worker's only.
-
-        Returns:
-            ``[rows]``; None where the rule goes by training losses.
+        Returns None if the rule scores workers by their training loss.
         """
         score = resolve_score(asked, shards=self.setup.shards)
         if score not in ("probe", "held_out"):
@@ -353,8 +332,6 @@ class Crew:
             told.append(member.faults.reported(loss, member.done))
         return torch.tensor(told, dtype=torch.float64)
 
-    # -- measuring ----------------------------------------------------------------------------------
-
     def evaluate(
         self,
         x: Tensor,
@@ -364,15 +341,7 @@ class Crew:
         force: bool = False,
         now: float | None = None,
     ) -> None:
-        """Measure the models if an evaluation falls due.
-
-        Args:
-            x: every member's weights, ``[p, d]``.
-            leader: row of the present leader.
-            center: the rule's own average, ``[1, d]``.
-            force: measure in any case.
-            now: virtual time; that of :attr:`now` where workers have met.
-        """
+        """Evaluate the weights ``x`` if an evaluation is due or forced. ``leader`` is a row."""
         samples = self.leases.used
         last = self.record.evaluations[-1].samples if self.record.evaluations else -1
         if not self.members or samples == last or (samples < self._next_evaluation and not force):
@@ -390,7 +359,7 @@ class Crew:
         )
 
     def closed(self) -> SimulatedRun:
-        """The record, with what is only known at the end."""
+        """Add the final totals to the record and return it."""
         record = self.record
         record.virtual_seconds = max(record.virtual_seconds, self.now)
         record.counted_bytes = {name: self.links.counted_bytes[name] for name in LINKS}

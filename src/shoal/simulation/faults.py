@@ -1,15 +1,11 @@
-"""Bad workers, as a script has them: what a fault does to a gradient, a learning rate or a reported loss.
+"""Scripted worker faults. A worker can have several.
 
-    flip     g -> -g                         climbs where it should descend
-    noise    g -> scale * N(0, 1)            learns nothing
-    nan      g -> NaN from ``from_step`` on  diverged
-    frozen   lr -> 0                         computes, and never moves
-    lr       lr -> scale * lr                a wrongly tuned worker
-    lie      reported loss -> scale          nothing else
-
-A lie goes with any of the others: its worker may have several faults.
-
-Source: section 6.2 L3 and experiment E10 of the notes on Teng et al. 2019.
+flip: Negate the gradient.
+noise: Replace the gradient with ``scale * N(0, 1)``.
+nan: Replace the gradient with NaN.
+frozen: Set the learning rate to 0.
+lr: Multiply the learning rate by ``scale``.
+lie: Report ``scale`` as the loss.
 """
 
 from __future__ import annotations
@@ -31,16 +27,7 @@ _MIX = 0x9E3779B97F4A7C15
 
 @dataclass(frozen=True, kw_only=True)
 class Fault:
-    """One fault of one worker.
-
-    Args:
-        kind: as listed above.
-        scale: of ``noise``, ``lr`` and ``lie``; no meaning for the others.
-        from_step: the worker's own step at which it begins, >= 0.
-
-    Raises:
-        UsageError: an unknown kind, or a number outside its range.
-    """
+    """A fault that starts at the worker's own step ``from_step``."""
 
     kind: FaultName
     scale: float = 1.0
@@ -49,26 +36,21 @@ class Fault:
     def __post_init__(self) -> None:
         if self.kind not in get_args(FaultName):
             raise UsageError(
-                f"fault kind = {self.kind!r}; known are {', '.join(get_args(FaultName))}; choose one"
+                f"Unknown fault kind {self.kind!r}. Expected one of: "
+                f"{', '.join(get_args(FaultName))}."
             )
         if not math.isfinite(self.scale) or (self.kind != "lie" and self.scale < 0):
             raise UsageError(
-                f"fault scale = {self.scale:g}; it multiplies, so it is finite and not negative; only the "
-                "reported loss of a lie may be any number"
+                "A fault's scale must be finite, and non-negative unless its kind is 'lie', got "
+                f"{self.scale:g}."
             )
         if self.from_step < 0:
-            raise UsageError(f"fault from_step = {self.from_step}; a worker's steps count from 0")
+            raise UsageError(f"A fault's from_step must be at least 0, got {self.from_step}.")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Faults:
-    """All faults of one worker; empty for a healthy one.
-
-    Args:
-        worker: its number; noise is drawn by it.
-        seed: of the run.
-        listed: the faults.
-    """
+    """Applies one worker's faults. Noise depends only on (seed, worker, step)."""
 
     worker: int
     seed: int = 0
@@ -76,16 +58,11 @@ class Faults:
 
     @property
     def touch_gradients(self) -> bool:
-        """Whether any of them changes a gradient, now or later."""
+        """Whether any fault modifies gradients at some step."""
         return any(fault.kind in ("flip", "noise", "nan") for fault in self.listed)
 
     def spoil(self, gradients: Sequence[Tensor], step: int) -> None:
-        """Change a step's gradients in place.
-
-        Args:
-            gradients: of the parameters in the model's order; the same numbers whatever memory they are in.
-            step: the worker's own, from 0.
-        """
+        """Apply gradient faults in place. ``gradients`` must be in the model's parameter order."""
         for fault in self.listed:
             if step < fault.from_step:
                 continue
@@ -99,7 +76,7 @@ class Faults:
                     gradient.fill_(math.nan)
 
     def lr_factor(self, step: int) -> float:
-        """What multiplies the worker's learning rate at one of its steps."""
+        """Return the learning-rate multiplier at ``step``."""
         factor = 1.0
         for fault in self.listed:
             if fault.kind in ("frozen", "lr") and step >= fault.from_step:
@@ -107,7 +84,7 @@ class Faults:
         return factor
 
     def reported(self, loss: float, step: int) -> float:
-        """The loss the worker claims to have."""
+        """Return what the worker reports as its loss."""
         for fault in self.listed:
             if fault.kind == "lie" and step >= fault.from_step:
                 loss = fault.scale

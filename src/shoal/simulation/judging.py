@@ -1,4 +1,4 @@
-"""What virtual workers' models are worth: losses for choosing, metrics for the record; nothing is trained."""
+"""Evaluate simulated workers' models without changing the training state."""
 
 from __future__ import annotations
 
@@ -18,12 +18,7 @@ _STATISTICS_BATCH = 64
 
 
 class Judge:
-    """Evaluates rows of weights.
-
-    Args:
-        workload: model, loss, metrics and data.
-        stack: whose layout the rows have.
-    """
+    """Computes losses and metrics for flat parameter vectors."""
 
     def __init__(self, workload: Workload, stack: Stack) -> None:
         self._workload, self._stack = workload, stack
@@ -33,13 +28,7 @@ class Judge:
     def metrics(
         self, vector: Tensor, buffers: Mapping[str, Tensor], split: str
     ) -> dict[str, float]:
-        """The mean of every metric over a split.
-
-        Args:
-            vector: parameters ``[d]``.
-            buffers: by name.
-            split: ``"val"`` or ``"test"``.
-        """
+        """Return the mean of each metric over ``split``."""
         x, y = self._workload.split(split)
         names = list(self._workload.metrics)
         sums = dict.fromkeys(names, 0.0)
@@ -55,7 +44,7 @@ class Judge:
         buffers: Mapping[str, Tensor],
         samples: Indices | None = None,
     ) -> float:
-        """The mean loss on training samples, or on the validation set where ``samples`` is None."""
+        """Return the mean loss on the given training samples, or on the validation set if None."""
         if samples is None:
             x, y = self._workload.split("val")
         else:
@@ -70,14 +59,14 @@ class Judge:
     def recomputed(
         self, vector: Tensor, buffers: Mapping[str, Tensor], samples: Indices
     ) -> dict[str, Tensor]:
-        """A model's buffers with BatchNorm's statistics measured anew on training samples."""
+        """Return the buffers with BatchNorm statistics recomputed on training samples."""
         model = self._workload.build(0)
         model.load_state_dict(dict(self._stack.named(vector, buffers)))
         x = self._x.index_select(0, torch.from_numpy(samples))
         return {**buffers, **recompute_statistics(model, x.split(_STATISTICS_BATCH))}
 
     def losses(self, vectors: Tensor, samples: Sequence[Indices | None]) -> list[float]:
-        """Each row's loss of the weights ``[rows, d]``, on its own samples, with its own buffers."""
+        """Return the loss of each row of ``vectors``, using that row's samples and buffers."""
         return [
             self.loss(vector, self._row_buffers(row), chosen)
             for row, (vector, chosen) in enumerate(zip(vectors, samples, strict=True))

@@ -1,5 +1,3 @@
-"""The plain loop over workers: a module and a ``torch.optim`` optimizer each, one worker after another."""
-
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
@@ -18,13 +16,7 @@ _TORCH_SLOTS = {"momentum": "momentum_buffer", "mean": "exp_avg", "square": "exp
 
 
 class LoopTraining:
-    """The plain loop over workers.
-
-    Args:
-        stack: whose rows are trained; modules and optimizers use its memory.
-        workload: model, loss and training data.
-        optimizer: of all workers.
-    """
+    """Reference trainer. Each worker has a module and a torch optimizer that alias its row."""
 
     name = "loop"
 
@@ -35,11 +27,9 @@ class LoopTraining:
         self._at: dict[int, tuple[nn.Module, torch.optim.Optimizer]] = {}
 
     def advance(self, work: Sequence[Work]) -> Mapping[int, Floats]:
-        """See :class:`Training`."""
         return {one.row: self._run(one) for one in work}
 
     def gradients(self, work: Sequence[Work]) -> tuple[Tensor, Mapping[int, Floats]]:
-        """See :class:`Training`."""
         layout = self._stack.layout
         found = torch.zeros((len(work), layout.numbers), dtype=layout.dtype)
         losses: dict[int, Floats] = {}
@@ -57,7 +47,6 @@ class LoopTraining:
         return found, losses
 
     def update(self, work: Sequence[Work], gradients: Tensor) -> None:
-        """See :class:`Training`."""
         for one, row in zip(work, gradients, strict=True):
             model, optimizer = self._in_row(one.row)
             for group in optimizer.param_groups:
@@ -92,7 +81,7 @@ class LoopTraining:
         return torch.stack(losses).double().numpy() if losses else np.zeros(0)
 
     def _in_row(self, row: int) -> tuple[nn.Module, torch.optim.Optimizer]:
-        """The row's module and optimizer; their tensors are the row itself."""
+        """Return the module and optimizer of a row."""
         if row not in self._at:
             self._at[row] = self._made(row)
         model, optimizer = self._at[row]

@@ -1,5 +1,3 @@
-"""The models of a simulated run, measured: the leader, the mean, those near the best, the best, the center."""
-
 from __future__ import annotations
 
 import math
@@ -16,14 +14,7 @@ from shoal.simulation.stack import Stack
 
 
 class Measures:
-    """Measures models without touching the training state.
-
-    Args:
-        setup: which models, which split.
-        stack: whose buffers go with the weights.
-        judge: evaluates.
-        probe: training samples common to all workers.
-    """
+    """Evaluates the output models: leader, mean, near_best, best and center."""
 
     def __init__(self, setup: Setup, stack: Stack, judge: Judge, probe: Indices) -> None:
         self._setup, self._stack, self._judge, self._probe = setup, stack, judge, probe
@@ -31,15 +22,8 @@ class Measures:
     def scores(
         self, x: Tensor, leader: int | None, center: Tensor | None
     ) -> dict[str, dict[str, float]]:
-        """The models that are wanted, each by every metric.
-
-        Args:
-            x: every worker's weights, ``[p, d]``.
-            leader: row of the present leader; None where there is none.
-            center: the rule's own average, ``[1, d]``.
-
-        Returns:
-            By model, by metric.
+        """Return ``{model: {metric: value}}`` for weights ``[p, d]``, a leader row and center ``[1,
+        d]``.
         """
         wanted, everyone = self._setup.models, list(range(len(x)))
         found: dict[str, dict[str, float]] = {}
@@ -61,13 +45,13 @@ class Measures:
         return found
 
     def _near_best(self, x: Tensor) -> list[int]:
-        """Rows whose loss on the probe is within the margin of the lowest; none if none is finite."""
+        """Return the rows whose probe loss is within the margin of the lowest finite one."""
         losses = self._judge.losses(x, [self._probe] * len(x))
         lowest = min((loss for loss in losses if math.isfinite(loss)), default=-math.inf)
         return [row for row, loss in enumerate(losses) if loss <= lowest + self._setup.margin]
 
     def _metrics(self, vector: Tensor, rows: Sequence[int]) -> dict[str, float]:
-        """Of one model, with the statistics of these rows, or measured anew if the rule wants that."""
+        """Evaluate with the buffers of ``rows``, or recomputed ones if the rule asks for that."""
         split = self._setup.split
         if self._stack.buffers and self._setup.rule.statistics_policy == "recompute":
             again = self._judge.recomputed(vector, self._buffers(rows), self._probe)
@@ -75,7 +59,7 @@ class Measures:
         return self._judge.metrics(vector, self._buffers(rows), split)
 
     def _buffers(self, rows: Sequence[int]) -> Mapping[str, Tensor]:
-        """The mean of these rows' buffers; of those that are whole numbers the first row's."""
+        """Average floating-point buffers over rows. Integer buffers come from the first row."""
         found: dict[str, Tensor] = {}
         for name, buffers in self._stack.buffers.items():
             chosen = buffers[list(rows)]

@@ -1,5 +1,3 @@
-"""How far workers may train by themselves before their sync rule has anything to say."""
-
 from __future__ import annotations
 
 from dataclasses import dataclass
@@ -13,21 +11,21 @@ from shoal.sync.stacked import Stacked
 from shoal.sync.states import Counters
 
 ACCOUNT_STEPS = 64
-"""Steps after which the account of a rule without rounds is settled."""
+"""Steps between sample commits for a rule without rounds."""
 
 _MOST_STEPS = 1_000_000
 
 
 @dataclass(frozen=True, kw_only=True)
 class Outlook:
-    """What a rule does between now and its next round.
+    """What a rule will do until its next round.
 
-    Args:
-        steps: until the round falls due.
-        silent: of them, those at the beginning around which the rule changes nothing.
-        reduces: whether it exchanges gradients in the next step; ``steps`` is then 1.
-        moves_before: whether ``before_step`` moves the weights.
-        keeps_books: whether ``rest`` changes the state.
+    Attributes:
+        steps: Steps until the round.
+        silent: How many leading steps the rule only observes.
+        reduces: The next step exchanges gradients. ``steps`` is then 1.
+        moves_before: ``before_step`` changes the weights.
+        keeps_books: ``rest`` changes the state.
     """
 
     steps: int
@@ -38,17 +36,7 @@ class Outlook:
 
 
 def outlook(rule: SyncRule[Any], state: Counters, x: Tensor, exchange: Stacked) -> Outlook:
-    """What comes until the next round, found by asking the rule; nothing is sent or changed.
-
-    Args:
-        rule: of the run.
-        state: its present state.
-        x: present weights.
-        exchange: the present workers.
-
-    Raises:
-        UsageError: no round ever falls due.
-    """
+    """Dry-run the rule until its next round, without side effects."""
     if reduces(rule, state, x, exchange):
         return Outlook(steps=1, silent=0, reduces=True)
     silent, moves_before, keeps_books = 0, False, False
@@ -69,16 +57,16 @@ def outlook(rule: SyncRule[Any], state: Counters, x: Tensor, exchange: Stacked) 
                 steps=step, silent=silent, moves_before=moves_before, keeps_books=keeps_books
             )
     raise UsageError(
-        f"sync rule {rule.name}: no round falls due within {_MOST_STEPS} steps; lower sync_every"
+        f"Sync rule {rule.name} has no round within {_MOST_STEPS} steps. Lower sync_every."
     )
 
 
 def reduces(rule: SyncRule[Any], state: Counters, x: Tensor, exchange: Stacked) -> bool:
-    """Whether the rule exchanges gradients in the next step."""
+    """Return whether the rule exchanges gradients in the next step."""
     if not rule.reduces_gradients:
         return False
     if rule.period is None:
         return True
-    # A rule with rounds may exchange gradients at first only: later it gives back what it is given.
+    # A periodic rule may reduce gradients during warmup. Afterwards it returns its input.
     aside = Stacked(exchange.workers)
     return rule.reduce_gradients(state, x, aside, Signals())[0] is not x

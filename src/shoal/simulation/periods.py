@@ -1,5 +1,3 @@
-"""How long each worker trains by itself before the next round, by the trigger and the virtual clock."""
-
 from __future__ import annotations
 
 from collections.abc import Mapping
@@ -12,14 +10,11 @@ from shoal.simulation.triggers import Running, Stretch, fixed, total_count
 
 
 class Periods:
-    """The stretches between one round and the next.
-
-    Args:
-        crew: the fleet.
+    """Decides how many steps each worker takes before the next round.
 
     Attributes:
-        delay: steps after a round until its result is needed; workers train on meanwhile.
-        arrivals: when the last round's result is with each worker, where it is needed only then.
+        delay: Steps that workers take before they need a round's result.
+        arrivals: When the last delayed result reaches each worker.
     """
 
     def __init__(self, crew: Crew) -> None:
@@ -29,14 +24,7 @@ class Periods:
         self._carried_over = 0
 
     def next(self, ahead: Outlook) -> Mapping[int, Stretch]:
-        """What every worker does until the next round, by its number.
-
-        Args:
-            ahead: what the rule does until then.
-
-        Raises:
-            UsageError: a trigger that the rule cannot have.
-        """
+        """Return each worker's steps until the next round, keyed by worker id."""
         crew = self._crew
         self._check(ahead)
         running = {
@@ -54,7 +42,7 @@ class Periods:
         return found
 
     def _meet_late(self, running: Mapping[int, Running], steps: int) -> Mapping[int, Stretch]:
-        """A period into which the last round's result arrives: needed only some steps later."""
+        """Schedule a period in which workers wait for the previous round after ``delay`` steps."""
         arrivals, self.arrivals = self.arrivals, {}
         found = dict(fixed(running, self.delay))
         for member in self._crew.members:
@@ -70,13 +58,13 @@ class Periods:
         return found
 
     def _check(self, ahead: Outlook) -> None:
-        """Under total-count rows make unequal numbers of steps: no rule can then keep count for all."""
+        """Reject total-count for rules that need equal step counts."""
         setup = self._crew.setup
         if setup.trigger != "total-count":
             return
         if ahead.reduces or ahead.moves_before or ahead.keeps_books:
             what = "exchanges gradients in" if ahead.reduces else "acts on"
             raise UsageError(
-                f"trigger = 'total-count' with the sync rule {setup.rule.name}, which {what} every step "
-                "of all workers, while here they make unequal numbers of steps; use trigger = 'fixed'"
+                "trigger = 'total-count' gives workers unequal step counts, but the sync rule "
+                f"{setup.rule.name} {what} every step of all workers. Use trigger = 'fixed'."
             )

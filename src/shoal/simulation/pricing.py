@@ -1,6 +1,6 @@
-"""What a collective costs on given links: seconds, messages, and the bytes its formula says.
+"""The latency-bandwidth cost model of collectives, and their scheduling on shared links.
 
-With p workers, messages of N bytes, latency a and bandwidth B of one class of links:
+Seconds and total bytes for p workers, N-byte messages, latency a and bandwidth B:
 
     tree              ceil(log2 p) (a + N/B)         (p - 1) N
     chain             (p - 1) a + N/B                (p - 1) N          pipelined
@@ -8,11 +8,8 @@ With p workers, messages of N bytes, latency a and bandwidth B of one class of l
     parameter server  2 p (a + N/B)                  2 p N              one worker after another
     score all-gather  ceil(log2 p) a                 p (p - 1) m        m bytes of each worker
 
-Where the workers are on several nodes, a line or ring goes node by node, so that it crosses each border
-once; its latency is that of its own hops and its bandwidth that of the slowest of them. Bytes are counted
-from the messages themselves, which are listed one by one; the formula stands beside them.
-
-Source: section 5 of the notes on Teng et al. 2019.
+Across nodes, chains and rings visit one node after another and run at the bandwidth of their
+slowest link. Bytes are counted per message, and the formula's total is reported for comparison.
 """
 
 from __future__ import annotations
@@ -29,14 +26,7 @@ from shoal.sync.traffic import SERVER, TransferRecord
 
 @dataclass(frozen=True, kw_only=True)
 class Price:
-    """One collective or transfer.
-
-    Args:
-        seconds: from its start to its end on free links.
-        hops: its messages.
-        ports: what it takes while it lasts.
-        formula_bytes: its payload by the table above, all links together.
-    """
+    """A transfer's duration on idle links, its messages, its ports and its theoretical bytes."""
 
     seconds: float
     hops: tuple[Hop, ...]
@@ -44,24 +34,16 @@ class Price:
     formula_bytes: int
 
     def counted_bytes(self, network: Network, name: LinkName | None = None) -> int:
-        """The bytes of its messages, of one class of links or of both."""
+        """Sum the message sizes on one link class, or on both."""
         chosen = (h for h in self.hops if name in (None, network.name(h.source, h.target)))
         return sum(hop.size for hop in chosen)
 
 
 NOTHING = Price(seconds=0.0, hops=(), ports=(), formula_bytes=0)
-"""What one worker alone pays."""
 
 
 def chain(network: Network, source: int, workers: Sequence[int], size: int) -> Price:
-    """A broadcast of ``size`` bytes from ``source`` along a pipelined line through ``workers``.
-
-    Args:
-        network: the links.
-        source: who has the bytes; one of ``workers`` or not.
-        workers: who has them afterwards.
-        size: N, bytes.
-    """
+    """Cost a pipelined broadcast of ``size`` bytes. ``source`` need not be in ``workers``."""
     line = network.in_order({*workers, source}, first=source)
     hops = tuple(Hop(a, b, size) for a, b in itertools.pairwise(line))
     if not hops:
@@ -77,10 +59,7 @@ def chain(network: Network, source: int, workers: Sequence[int], size: int) -> P
 
 
 def tree(network: Network, source: int, workers: Sequence[int], size: int) -> Price:
-    """A broadcast of ``size`` bytes by a binomial tree: in each round all who have them send them on.
-
-    Args: as :func:`chain`.
-    """
+    """Cost a binomial-tree broadcast of ``size`` bytes."""
     line = network.in_order({*workers, source}, first=source)
     hops: list[Hop] = []
     seconds, have = 0.0, 1
@@ -99,15 +78,10 @@ def tree(network: Network, source: int, workers: Sequence[int], size: int) -> Pr
 
 
 def ring(network: Network, workers: Sequence[int], size: int) -> Price:
-    """An all-reduce of ``size`` bytes by reduce-scatter and all-gather around a ring.
+    """Cost a ring all-reduce of ``size`` bytes.
 
-    The bytes are cut into p pieces, equal but for a remainder. Worker i sends all pieces but one in each
-    half; which one differs, so that over the ring each piece is sent 2 (p - 1) times.
-
-    Args:
-        network: the links.
-        workers: who takes part.
-        size: N, bytes.
+    The data is split into p chunks. Each worker sends all but one chunk in the reduce-scatter and
+    again in the all-gather, so each chunk is sent 2 (p - 1) times.
     """
     line = network.in_order(workers)
     count = len(line)
@@ -135,10 +109,7 @@ def ring(network: Network, workers: Sequence[int], size: int) -> Price:
 
 
 def parameter_server(network: Network, workers: Sequence[int], size: int) -> Price:
-    """``size`` bytes from each worker to a server and back, one worker after the other.
-
-    Args: as :func:`ring`.
-    """
+    """Cost sending ``size`` bytes to a server and back, one worker at a time."""
     hops = tuple(hop for w in workers for hop in (Hop(w, SERVER, size), Hop(SERVER, w, size)))
     return Price(
         seconds=sum(network.seconds(hop) for hop in hops),
@@ -149,14 +120,8 @@ def parameter_server(network: Network, workers: Sequence[int], size: int) -> Pri
 
 
 def score_all_gather(network: Network, workers: Sequence[int], size: int) -> Price:
-    """Every worker's score message to every other one.
-
-    The messages are so short that only latency counts.
-
-    Args:
-        network: the links.
-        workers: who takes part.
-        size: m, bytes of one worker's message.
+    """Cost an all-gather of ``size`` bytes per worker. Scores are so small that only latency
+    counts.
     """
     hops = tuple(Hop(a, b, size) for a in workers for b in workers if a != b)
     if not hops:
@@ -171,12 +136,7 @@ def score_all_gather(network: Network, workers: Sequence[int], size: int) -> Pri
 
 
 def messages(network: Network, sent: Sequence[tuple[int, int, int]]) -> Price:
-    """Messages that are all sent at once (gossip, one pull): the busiest port decides.
-
-    Args:
-        network: the links.
-        sent: (source, target, bytes) of each.
-    """
+    """Cost concurrent (source, target, bytes) messages. The busiest port sets the duration."""
     hops = tuple(Hop(*one) for one in sent if one[0] != one[1])
     if not hops:
         return NOTHING
@@ -200,13 +160,7 @@ BroadcastName = Literal["chain", "tree"]
 def price_of(
     network: Network, transfer: TransferRecord, *, broadcast: BroadcastName = "chain"
 ) -> Price:
-    """What a transfer costs that a sync rule asked for.
-
-    Args:
-        network: the links.
-        transfer: as the rule's exchange recorded it, its size that of the real message.
-        broadcast: how weights go from one worker to others.
-    """
+    """Cost a transfer that a sync rule recorded."""
     workers, size = transfer.workers, transfer.size
     if transfer.kind == "scores":
         return score_all_gather(network, workers, size)

@@ -1,4 +1,4 @@
-"""A simulation's recipe: one TOML file, one fleet, one or several rules on it."""
+"""Read simulation recipes from TOML files."""
 
 from __future__ import annotations
 
@@ -63,13 +63,7 @@ _OPTIMIZER = {"name": "kind"}
 
 @dataclass(frozen=True, kw_only=True)
 class Recipe:
-    """What ``shoal simulate`` runs.
-
-    Args:
-        name: of the recipe.
-        setups: by name of the run, in order; at least one.
-        settings: of each run, as the file has them.
-    """
+    """A recipe's runs by name, both parsed and as written in the file."""
 
     name: str
     setups: Mapping[str, Setup]
@@ -77,19 +71,15 @@ class Recipe:
 
 
 def read_recipe(path: Path | str) -> Recipe:
-    """Read a recipe from a TOML file.
+    """Read a recipe. A relative ``workload`` path is resolved against the file's directory.
 
-    The keys are the fields of :class:`~shoal.simulation.setup.Setup`; ``rule``, ``optimizer`` and
-    ``schedule`` are tables with a ``name`` and settings; ``network`` has ``intra`` and ``inter``;
-    ``slowdowns`` has worker numbers as keys; ``stalls`` and ``faults`` are lists with a ``worker`` each (or
-    ``workers``, a list). ``runs`` lists runs to compare: each has a ``name`` and replaces what it sets.
-
-    Args:
-        path: the file; a relative path in ``workload`` starts at its folder.
+    Keys are the fields of ``SimulationConfig``. ``rule``, ``optimizer`` and ``schedule`` are tables
+    with a ``name`` and settings. ``slowdowns`` is keyed by worker id. Each entry of ``stalls`` and
+    ``faults`` has a ``worker`` or a list of ``workers``. Each entry of ``runs`` has a ``name`` and
+    overrides top-level keys.
 
     Raises:
-        UsageError: it cannot be read, a key is unknown or missing, or a value does not fit; the line
-            begins with the file.
+        UsageError: The file is unreadable or invalid. The message starts with the path.
     """
     path = Path(path)
     table = read_toml(path, "the recipe's TOML file")

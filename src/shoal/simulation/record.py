@@ -1,4 +1,4 @@
-"""What a simulated run is told by: its workers, rounds, evaluations, events and bytes. All simulated."""
+"""The results of a simulated run. Field names are the keys of ``result.json``."""
 
 from __future__ import annotations
 
@@ -9,24 +9,18 @@ from dataclasses import asdict, dataclass, field
 from shoal.simulation.links import LINKS
 from shoal.sync.traffic import TrafficLog
 
-SIMULATED = "simulated: virtual workers in one process, on a clock that no hardware drives"
-"""Put on every output."""
+SIMULATED = "simulated: virtual workers ran in one process on a virtual clock"
 
 
 @dataclass(kw_only=True)
 class WorkerRecord:
-    """One worker's life, in virtual seconds.
+    """One worker's history. Times are virtual seconds.
 
-    Args:
-        worker: its number.
-        joined, left: when; ``left`` is None while it is there.
+    Attributes:
+        left: None while the worker is active.
         how: ``there``, ``left`` or ``killed``.
-        group: at last.
-        slowdown: of its steps.
-        faults: kinds, in words.
-        steps: optimizer steps it ended.
-        computing, waiting, exchanging: seconds of each: of steps, of standing still for others or for
-            links, of standing still for bytes under way.
+        waiting: Time blocked on peers or busy links.
+        exchanging: Time blocked on its own transfers.
     """
 
     worker: int
@@ -43,22 +37,14 @@ class WorkerRecord:
 
     @property
     def idle_share(self) -> float:
-        """Share of its time in which it computed nothing; NaN before it did anything."""
+        """Fraction of time not spent computing, or NaN if no time has passed."""
         total = self.computing + self.waiting + self.exchanging
         return (self.waiting + self.exchanging) / total if total else math.nan
 
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluation:
-    """Models measured at one moment.
-
-    Args:
-        samples: used by the fleet, or drawn where rounds are not common.
-        virtual_seconds: when.
-        bytes: on all links so far.
-        steps: optimizer steps of all workers together.
-        scores: by model, by metric.
-    """
+    """Scores by model and metric, with the cluster's totals at the time."""
 
     samples: int
     virtual_seconds: float
@@ -69,7 +55,7 @@ class Evaluation:
 
 @dataclass(frozen=True, kw_only=True)
 class Reached:
-    """When a model first came to the target; all None where it did not."""
+    """The totals at which a model first met the target, or None if it did not."""
 
     samples: int | None = None
     virtual_seconds: float | None = None
@@ -78,30 +64,23 @@ class Reached:
 
 @dataclass(kw_only=True)
 class SimulatedRun:
-    """Everything a simulated run has to tell.
+    """The result of a simulation.
 
-    Args:
-        settings: what was run, in plain values.
+    Attributes:
         engine: ``loop``, ``layers`` or ``vmap``.
-        workers: everyone who was ever there.
-        evaluations: in order.
-        events: membership, rounds' leaders and alarms; plain values, each with ``kind`` and
-            ``virtual_seconds``.
-        rounds: exchanges that were completed.
-        lost_rounds: exchanges that a kill undid.
-        payload_bytes: by class of link, as the rule's own record has them.
-        counted_bytes: by class of link, message by message on the links.
-        formula_bytes: by the formulas of section 5, all links together.
-        messages: by class of link.
-        drawn, used, discarded, pending: samples.
-        virtual_seconds: when the last worker ended.
+        workers: All workers, including those that left.
+        events: JSON objects with ``kind`` and ``virtual_seconds``.
+        lost_rounds: Rounds aborted by a kill.
+        payload_bytes: Bytes per link class, as recorded by the rule.
+        counted_bytes: Bytes per link class, summed over simulated messages.
+        formula_bytes: Total bytes according to the cost model's formulas.
+        drawn, used, discarded, pending: Sample counts.
         target: (metric, value), or None.
-        reached: by model.
         ended: ``finished``, ``diverged`` or ``nobody left``.
-        snapshot_ages: of pulls in the background: virtual seconds between publication and use.
-        snapshot_lags: of the same pulls, how many steps the leader had gone on.
-        late_pulls: rounds at which the last pull had not arrived.
-        notes: sentences about what makes the result weaker.
+        snapshot_ages: Seconds between publishing and applying each background snapshot.
+        snapshot_lags: Steps that the leader took in that time.
+        late_pulls: Rounds at which the previous fetch was still running.
+        notes: Warnings about the result.
     """
 
     settings: Mapping[str, object]
@@ -129,33 +108,33 @@ class SimulatedRun:
     notes: list[str] = field(default_factory=list[str])
 
     def take_payload(self, traffic: TrafficLog) -> None:
-        """Move an exchange's bytes into the record, once."""
+        """Add the payload counters of ``traffic`` to the record and reset them."""
         for name, size in traffic.payload_bytes.items():
             self.payload_bytes[name] += size
             traffic.payload_bytes[name] = 0
 
     @property
     def steps(self) -> int:
-        """Optimizer steps of all workers together."""
+        """Optimizer steps summed over workers."""
         return sum(worker.steps for worker in self.workers)
 
     @property
     def waiting_share(self) -> float:
-        """Share of all worker time spent standing still for others or for links."""
+        """Fraction of worker time blocked on peers or busy links."""
         return self._share("waiting")
 
     @property
     def exchange_share(self) -> float:
-        """Share of all worker time spent standing still for bytes under way."""
+        """Fraction of worker time blocked on transfers."""
         return self._share("exchanging")
 
     @property
     def idle_share(self) -> float:
-        """Share of all worker time in which nothing was computed."""
+        """Fraction of worker time not spent computing."""
         return self.waiting_share + self.exchange_share
 
     def evaluated(self, evaluation: Evaluation) -> None:
-        """Note an evaluation, and whether the target was reached by it."""
+        """Record an evaluation and the models that first met the target in it."""
         self.evaluations.append(evaluation)
         if self.target is None:
             return
@@ -170,7 +149,7 @@ class SimulatedRun:
                 )
 
     def to_dict(self) -> dict[str, object]:
-        """Plain values for JSON; numbers that are not finite become None."""
+        """Convert to JSON values. Non-finite numbers become None."""
         found = asdict(self) | {
             "simulated": SIMULATED,
             "steps": self.steps,

@@ -1,4 +1,4 @@
-"""Runs whose workers meet: from one round to the next, with either trigger, whatever the rule."""
+"""Simulate synchronous rounds under the fixed or total-count trigger."""
 
 from __future__ import annotations
 
@@ -26,20 +26,13 @@ from shoal.sync.traffic import TransferRecord
 
 
 class Rounds:
-    """One simulated run in rounds.
-
-    Args:
-        crew: the fleet.
-
-    Raises:
-        UsageError: a trigger that the rule cannot have.
-    """
+    """Alternates local training with a round among all workers."""
 
     def __init__(self, crew: Crew) -> None:
         self.crew, self.rule = crew, crew.setup.rule
         self.exchange = crew.exchange()
         self.state: Any = self.rule.init(crew.x, self.exchange, crew.stack.shapes)
-        # Where a rule's own variables start is known to all: it is how the run begins, not a transfer.
+        # All workers know the initial state, so initialization costs no traffic.
         self._renew_exchange(count=False)
         self._periods = Periods(crew)
         self._last: Tensor | None = None
@@ -49,11 +42,11 @@ class Rounds:
 
     @property
     def center(self) -> Tensor | None:
-        """The rule's own average, in its state or at the server."""
+        """The rule's center variable, if it has one."""
         return self.exchange.server if self.exchange.has_server else self.rule.center(self.state)
 
     def run(self) -> SimulatedRun:
-        """Until the samples are used up, nobody is left, or no worker is sound."""
+        """Run until the sample budget is used, no workers remain, or all have diverged."""
         crew = self.crew
         try:
             while not crew.is_over:
@@ -68,8 +61,6 @@ class Rounds:
         self._evaluate(force=True)
         self.crew.record.take_payload(self.exchange.traffic)
         return crew.closed()
-
-    # -- one period ---------------------------------------------------------------------------------
 
     def _period(self) -> None:
         crew = self.crew
@@ -95,7 +86,7 @@ class Rounds:
         self._evaluate()
 
     def _wait_until(self, time: float) -> None:
-        """Those who would wait for the dead do so until the death is noticed."""
+        """Block the survivors until a failure is detected, unless the rule never communicates."""
         if self.rule.period is None and not self._is_gradient_rule:
             return
         for member in self.crew.members:
@@ -107,16 +98,14 @@ class Rounds:
     def _is_gradient_rule(self) -> bool:
         return self.rule.reduces_gradients
 
-    # -- arithmetic ---------------------------------------------------------------------------------
-
     def _train(self, work: Sequence[Work], ahead: Outlook) -> None:
-        """All local steps of a period: together as far as the rule is silent, then step by step."""
+        """Run a period's steps: in bulk while the rule only observes, then one at a time."""
         if ahead.reduces:
             self._reduce(work)
             return
         steps = max(one.steps for one in work)
         if self.crew.setup.trigger == "total-count":
-            # The last step is a different one for each row, so what a rule keeps before it is left out.
+            # Workers end on different steps, so skip the rule's hook before the last step.
             silent = steps if ahead.silent >= ahead.steps - 1 else 0
         else:
             silent = ahead.silent
@@ -126,7 +115,7 @@ class Rounds:
             self._audible(work, step)
 
     def _silent(self, work: Sequence[Work]) -> None:
-        """Steps around which the rule does nothing but count them."""
+        """Run steps that the rule only observes."""
         crew, rule = self.crew, self.rule
         losses = crew.training.advance([one for one in work if one.steps])
         steps = max(one.steps for one in work)
@@ -142,7 +131,7 @@ class Rounds:
             self.state = rule.observe(self.state, signals)
 
     def _audible(self, work: Sequence[Work], step: int) -> None:
-        """One step around which the rule acts. Rows that have ended (total-count) are left alone."""
+        """Run one step with the rule's hooks, skipping workers that have finished the period."""
         crew, rule = self.crew, self.rule
         rows = [one.row for one in work if one.steps > step]
         if len(rows) == crew.count:
@@ -166,7 +155,7 @@ class Rounds:
             crew.x[resting] = outcome.x
 
     def _reduce(self, work: Sequence[Work]) -> None:
-        """One step whose gradients are exchanged."""
+        """Run one step that exchanges gradients."""
         crew, rule = self.crew, self.rule
         x = crew.x
         moved, self.state = rule.before_step(self.state, x)
@@ -174,7 +163,7 @@ class Rounds:
         gradients, losses = crew.training.gradients(work)
         told = [crew.reported(one.row, losses[one.row], one.first)[0] for one in work]
         self._last = torch.tensor(told, dtype=torch.float64)
-        self._counts = None  # all the same
+        self._counts = None  # equal for all workers
         signals = Signals(lr=crew.lr, losses=self._last, counts=self._counts)
         reduced, self.state = rule.reduce_gradients(self.state, gradients, self.exchange, signals)
         crew.training.update(work, reduced)
@@ -197,7 +186,7 @@ class Rounds:
             mine.copy_(x)
 
     def _exchange_of(self, rows: Sequence[int]) -> Stacked:
-        """Some of the workers, as a rule sees them between rounds, when it sends nothing."""
+        """Create an ``Exchange`` over some rows, for hooks that send nothing."""
         members = self.crew.members
         return Stacked(
             len(rows),
@@ -205,10 +194,8 @@ class Rounds:
             members=[members[row].number for row in rows],
         )
 
-    # -- exchanging ---------------------------------------------------------------------------------
-
     def _exchange(self, ahead: Outlook) -> None:
-        """The round, and again without those who are killed in it."""
+        """Run the round, retrying without any worker that is killed during it."""
         crew = self.crew
         outcome: Outcome[Any] | None = None
         held: Held | None = None
@@ -247,7 +234,7 @@ class Rounds:
             if blocks:
                 self._wait_until(noticed + crew.setup.detection_seconds)
             if kept and crew.members:
-                # The gradients are there already; only their way is priced again.
+                # The gradients are already applied. Only their transfer is charged again.
                 again = tuple(m.number for m in crew.members)
                 self.exchange.traffic.transfers = [replace(one, workers=again) for one in kept]
 
@@ -277,7 +264,7 @@ class Rounds:
                 self.leader = int(str(event.values["leader"]))
 
     def _hold(self, held: Held | None) -> None:
-        """Momentum and statistics, as the rule's policies left them."""
+        """Store the momentum and statistics that the rule's policies produced."""
         if held is not None:
             self._slow = held.slow_momentum
             self.crew.stack.take(held, self.crew.count)
@@ -295,10 +282,8 @@ class Rounds:
         )
 
     def _own_judge(self, x: Tensor) -> list[float]:
-        """Each worker's loss of given weights, on the samples of its own last steps."""
+        """Evaluate each row of ``x`` on that worker's recent samples."""
         return self.crew.judge.losses(x, [member.recent for member in self.crew.members])
-
-    # -- membership ---------------------------------------------------------------------------------
 
     def _come_and_go(self) -> None:
         crew = self.crew
@@ -315,13 +300,13 @@ class Rounds:
                 return
 
     def _join(self, event: Any) -> None:
-        """Newcomers get everything from the leader: its weights, optimizer state and buffers."""
+        """Add workers that copy the leader's weights, optimizer state and buffers."""
         crew = self.crew
         found = crew.rank(self.leader)
         donor = 0 if found is None else found
         source = crew.members[donor].number
         old = crew.count
-        self._last = self._counts = None  # of other rows; the next period tells them anew
+        self._last = self._counts = None  # stale once the rows change
         rows = crew.add(event, donor, crew.now)
         size = crew.stack.snapshot_bytes
         places = [*range(old), *([donor] * len(rows))]
@@ -368,7 +353,7 @@ class Rounds:
 
 
 def _blocks(transfer: TransferRecord, dead: set[int]) -> bool:
-    """Whether these deaths break a transfer for the others: a sum lacks a part, a broadcast its source."""
+    """Return whether a reduction lost a participant or a broadcast lost its source."""
     if transfer.kind == "mean":
         return not dead.isdisjoint(transfer.workers)
     return transfer.kind == "broadcast" and transfer.source in dead

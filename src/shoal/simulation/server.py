@@ -1,5 +1,3 @@
-"""Rules with a server variable in the background: each worker visits it alone, by its own steps."""
-
 from __future__ import annotations
 
 from torch import Tensor
@@ -12,9 +10,9 @@ from shoal.sync.policies import apply_policies
 
 
 class ServerRun(Alone):
-    """A simulated run of asynchronous EASGD, EAMSGD or DOWNPOUR.
+    """Asynchronous EASGD, EAMSGD or Downpour.
 
-    A visit is a fetch and a push. The server has one port each way, so visits wait for each other.
+    Each worker pulls from and pushes to the server. Workers queue for the server's two ports.
     """
 
     def _center(self) -> Tensor | None:

@@ -1,4 +1,4 @@
-"""What is simulated: a fleet, its hardware, its misfortunes, and what it trains with which rule."""
+"""The configuration of a simulated run."""
 
 from __future__ import annotations
 
@@ -28,21 +28,14 @@ HappeningName = Literal["join", "leave", "kill"]
 
 @dataclass(frozen=True, kw_only=True)
 class Happening:
-    """Workers that come or go.
+    """A scripted join, leave or kill. Set exactly one of ``at_seconds`` and ``at_samples``.
 
-    Args:
-        kind: ``join`` and ``leave`` take effect at the first round at or past the mark. ``kill`` takes
-            effect at the mark itself if that is a time, wherever the worker then is; at the first round
-            past it if it is a number of samples.
-        at_seconds: virtual time, >= 0; or
-        at_samples: samples used by the fleet, >= 0. Exactly one of the two.
-        worker: who leaves or is killed; the one that came last when None.
-        workers: how many join, >= 1; one leaves or is killed at a time.
-        slowdown: of those that join.
-        faults: of those that join.
+    Events apply at the first round once they are due. A kill of a named worker with ``at_seconds``
+    applies at exactly that time.
 
-    Raises:
-        UsageError: a value outside its range.
+    Attributes:
+        worker: The worker to remove. Default: the newest.
+        workers, slowdown, faults: The number and properties of joining workers.
     """
 
     kind: HappeningName
@@ -56,27 +49,28 @@ class Happening:
     def __post_init__(self) -> None:
         if self.kind not in get_args(HappeningName):
             raise UsageError(
-                f"event kind = {self.kind!r}; known are {', '.join(get_args(HappeningName))}; choose one"
+                f"Unknown event kind {self.kind!r}. Expected one of: "
+                f"{', '.join(get_args(HappeningName))}."
             )
         marks = [mark for mark in (self.at_seconds, self.at_samples) if mark is not None]
         if len(marks) != 1 or not 0 <= marks[0] < math.inf:
             raise UsageError(
-                f"event at_seconds = {self.at_seconds}, at_samples = {self.at_samples}; exactly one of "
-                "them, 0 or more, says when it happens"
+                "An event needs exactly one of at_seconds and at_samples, at least 0, got "
+                f"{self.at_seconds} and {self.at_samples}."
             )
         if self.workers < 1 or (self.kind != "join" and self.workers != 1):
             raise UsageError(
-                f"event workers = {self.workers}; at least 1 joins, and exactly 1 leaves or is killed by an "
-                "event; list one event for each"
+                "An event's workers must be at least 1 for a join and exactly 1 otherwise, got "
+                f"{self.workers}. List one event per leave or kill."
             )
         if self.kind == "join" and self.worker is not None:
             raise UsageError(
-                f"event worker = {self.worker}; a worker that joins gets the next number; leave it out"
+                f"A joining worker gets the next number. Remove worker = {self.worker} from the "
+                "event."
             )
         object.__setattr__(self, "faults", tuple(self.faults))
 
     def due(self, seconds: float, samples: int) -> bool:
-        """Whether the mark is reached."""
         if self.at_seconds is not None:
             return seconds >= self.at_seconds
         return samples >= (self.at_samples or 0)
@@ -84,44 +78,32 @@ class Happening:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Setup:
-    """One simulated run.
+    """The settings of one simulated run.
 
-    Args:
-        workload: model, loss, metrics and data.
-        rule: how replicas exchange.
-        samples: the run ends with the first round by which the fleet has used so many, >= 1.
-        workers: at the start, >= 1.
-        local_batch: samples per worker and step, >= 1.
-        optimizer: of every worker.
-        schedule: factor of the learning rate by samples used; 1 throughout when None.
-        trigger: ``fixed``, ``total-count`` or ``background``.
-        pace: how long an ordinary worker's step takes.
-        network: the links. With groups and no places given, a group is a node.
-        slowdowns: factors of some workers' step times, by worker.
-        stalls: by worker.
-        faults: by worker.
-        events: joins, leaves and kills.
-        groups: of neighbouring workers; must divide ``workers``; the rule's own number when None.
-        seed: of the weights, the order of the data and all else but the pace.
-        mode: ``vectorised``; ``loop``: worker after worker, the reference; ``auto``: whichever costs less,
-            by the model and the local batch alone, so that a setup always gives the same run.
-        together: rows that are trained as one; None: as many as suit the model.
-        shards: ``shared``: leased from one order; ``fixed``: each worker its own part.
-        lost: what becomes of samples that a dead worker drew since its last round.
-        lease_steps: steps' worth of samples leased at a time, >= 1.
-        probe_samples: of the training set, common to all, where a rule chooses by a probe.
-        broadcast: how weights go from one worker to others: ``chain`` or ``tree``.
-        wire: ``full`` or ``bf16``.
-        detection_seconds: until a death is noticed by those who wait for the dead, >= 0.
-        evaluate_every_samples: how often models are measured; ten times in the run when None.
-        models: which.
-        split: on which they are measured: ``val`` or ``test``.
-        target: (metric, value): the run tells when each model first came as low.
-        margin: a worker whose loss on the probe is within it of the lowest counts for ``near_best``.
-        different_starts: workers start from weights of their own, not from the same.
+    Attributes:
+        samples: The run ends at the first round by which this many samples are used.
+        workers: The initial number of workers.
+        schedule: Learning-rate factor as a function of samples used. Default: constant.
+        network: Default: one node per group, or per worker if there are no groups.
+        slowdowns, stalls, faults: Keyed by worker id.
+        groups: Must divide ``workers``. Default: the rule's setting.
+        seed: Seeds everything except step times.
+        mode: ``auto`` picks ``vectorised`` or ``loop`` from the model and local batch, without
+            timing them, so results are reproducible.
+        together: Workers per vectorized call. Default: chosen from the model size.
+        shards: ``shared`` leases samples from one order; ``fixed`` gives each worker a shard.
+        lost: What happens to samples that a killed worker drew since its last round.
+        lease_steps: Lease size in steps.
+        probe_samples: Size of the common training subset used to score workers.
+        detection_seconds: Time until survivors notice a kill.
+        evaluate_every_samples: Default: a tenth of ``samples``.
+        models, split: What to evaluate, and on which data.
+        target: (metric, value). The result records when each model first reaches it.
+        margin: ``near_best`` averages workers whose probe loss is this close to the lowest.
+        different_starts: Initialize each worker with its own seed.
 
     Raises:
-        UsageError: a value outside its range, or values that do not go together.
+        UsageError: A value is out of range or conflicts with another.
     """
 
     workload: Workload
@@ -161,7 +143,7 @@ class Setup:
             object.__setattr__(self, name, tuple(getattr(self, name)))
         for name in ("workers", "samples", "local_batch", "lease_steps", "probe_samples"):
             if getattr(self, name) < 1:
-                raise UsageError(f"{name} = {getattr(self, name)}; at least 1 is needed")
+                raise UsageError(f"{name} must be at least 1, got {getattr(self, name)}.")
         choices = {
             "trigger": TRIGGERS,
             "mode": get_args(ModeName),
@@ -172,34 +154,35 @@ class Setup:
         for name, known in choices.items():
             if getattr(self, name) not in known:
                 raise UsageError(
-                    f"{name} = {getattr(self, name)!r}; known are {', '.join(known)}; choose one"
+                    f"Unknown {name} {getattr(self, name)!r}. Expected one of: {', '.join(known)}."
                 )
         for model in self.models:
             if model not in get_args(ModelName):
                 raise UsageError(
-                    f"models = {model!r}; known are {', '.join(get_args(ModelName))}; choose among them"
+                    f"Unknown entry {model!r} in models. Expected one of: "
+                    f"{', '.join(get_args(ModelName))}."
                 )
         self._check_numbers()
         even_groups(self.workers, self.group_count)
         if self.target is not None and self.target[0] not in self.workload.metrics:
             raise UsageError(
-                f"target metric = {self.target[0]!r}; {self.workload.name} measures "
-                f"{', '.join(sorted(self.workload.metrics))}; use one of these"
+                f"Unknown target metric {self.target[0]!r}. {self.workload.name} measures "
+                f"{', '.join(sorted(self.workload.metrics))}."
             )
         if self.split == "test" and self.workload.test is None:
-            raise UsageError(f"split = 'test'; {self.workload.name} has none; use 'val'")
+            raise UsageError(f"{self.workload.name} has no test split. Use split = 'val'.")
 
     def _check_numbers(self) -> None:
         if not (0 <= self.detection_seconds < math.inf and 0 <= self.margin < math.inf):
             raise UsageError(
-                f"detection_seconds = {self.detection_seconds:g}, margin = {self.margin:g}; both are 0 or more"
+                "detection_seconds and margin must be non-negative and finite, got "
+                f"{self.detection_seconds:g} and {self.margin:g}."
             )
         if not 0 <= self.seed < 2**32:
-            raise UsageError(f"seed = {self.seed}; use 0 to 2**32 - 1")
+            raise UsageError(f"seed must be in [0, 2**32), got {self.seed}.")
         if self.evaluate_every_samples is not None and self.evaluate_every_samples < 1:
             raise UsageError(
-                f"evaluate_every_samples = {self.evaluate_every_samples}; at least 1; leave it out for ten "
-                "evaluations in the run"
+                f"evaluate_every_samples must be at least 1, got {self.evaluate_every_samples}."
             )
         joining = sum(event.workers for event in self.events if event.kind == "join")
         named = {name: tuple(getattr(self, name)) for name in ("slowdowns", "stalls", "faults")}
@@ -208,23 +191,22 @@ class Setup:
             for worker in workers:
                 if not 0 <= worker < self.workers + joining:
                     raise UsageError(
-                        f"{name} of worker {worker}; workers are 0 to {self.workers + joining - 1}, in the "
-                        "order in which they come"
+                        f"{name} refers to worker {worker}, but workers are numbered 0 to "
+                        f"{self.workers + joining - 1} in order of joining."
                     )
 
     @property
     def group_count(self) -> int:
-        """Groups the workers form."""
         return self.rule.capabilities.groups if self.groups is None else self.groups
 
     @property
     def capacity(self) -> int:
-        """Workers that are ever there, all together."""
+        """Initial workers plus all that join."""
         return self.workers + sum(e.workers for e in self.events if e.kind == "join")
 
     @property
     def resolved_network(self) -> Network:
-        """The links; a group is a node where nothing else is said."""
+        """The configured network or its default."""
         if self.network is not None:
             return self.network
         each = self.workers // self.group_count if self.group_count > 1 else None
@@ -232,5 +214,5 @@ class Setup:
 
     @property
     def evaluation_samples(self) -> int:
-        """Samples from one evaluation to the next."""
+        """Samples between evaluations."""
         return self.evaluate_every_samples or max(1, self.samples // 10)

@@ -1,4 +1,4 @@
-"""One simulated run, by whichever loop its rule and trigger need."""
+"""Run a simulation with the scheduler that its rule and trigger need."""
 
 from __future__ import annotations
 
@@ -11,35 +11,16 @@ from shoal.simulation.setup import Setup
 
 
 def simulate(setup: Setup) -> SimulatedRun:
-    """Train virtual workers on a virtual clock.
-
-    Everything is a function of ``setup``: the same setup gives the same run, bit for bit on one machine.
-    The wall clock is never read.
-
-    Args:
-        setup: what is simulated.
-
-    Returns:
-        What happened. All times in it are virtual; label whatever is made of it as simulated.
+    """Run a simulation. On one machine, the same configuration gives bit-identical results.
 
     Raises:
-        UsageError: a rule that cannot have this trigger, or a model that cannot be laid out in rows.
+        UsageError: The rule does not support the trigger, or the model cannot be stacked.
     """
     return run_crew(Crew(setup))
 
 
 def run_crew(crew: Crew) -> SimulatedRun:
-    """The same for a fleet that has been made already; it can be looked at afterwards.
-
-    Args:
-        crew: fresh.
-
-    Returns:
-        As :func:`simulate`.
-
-    Raises:
-        UsageError: as :func:`simulate`.
-    """
+    """Like :func:`simulate`, for a new cluster that the caller wants to inspect afterwards."""
     setup = crew.setup
     rule, trigger = setup.rule, setup.trigger
     if trigger != "background":

@@ -23,18 +23,10 @@ from shoal.trials.curve_spec import OptimizerName
 
 @dataclass(frozen=True, kw_only=True)
 class Optimizer:
-    """The workers' optimizer, torch's own arithmetic.
+    """The optimizer of all workers, with the semantics of ``torch.optim``.
 
-    Args:
-        kind: ``sgd``, ``heavy_ball``, ``nesterov`` or ``adamw``.
-        lr: base learning rate, >= 0.
-        momentum: in [0, 1); no meaning for ``sgd`` and ``adamw``.
-        weight_decay: >= 0; decoupled for ``adamw``.
-        betas: of ``adamw``.
-        eps: of ``adamw``.
-
-    Raises:
-        UsageError: an unknown kind, or a number outside its range.
+    ``momentum`` applies to ``heavy_ball`` and ``nesterov``. ``betas`` and ``eps`` apply to
+    ``adamw``.
     """
 
     kind: OptimizerName = "heavy_ball"
@@ -47,18 +39,17 @@ class Optimizer:
     def __post_init__(self) -> None:
         if self.kind not in SLOTS:
             raise UsageError(
-                f"optimizer kind = {self.kind!r}; known are {', '.join(SLOTS)}; choose one"
+                f"Unknown optimizer {self.kind!r}. Expected one of: {', '.join(SLOTS)}."
             )
         if not (self.lr >= 0 and 0 <= self.momentum < 1 and self.weight_decay >= 0):
             raise UsageError(
-                f"optimizer lr = {self.lr:g}, momentum = {self.momentum:g}, weight_decay = "
-                f"{self.weight_decay:g}; lr and weight_decay are 0 or more, momentum is in [0, 1)"
+                "The optimizer needs lr >= 0, 0 <= momentum < 1 and weight_decay >= 0, got "
+                f"{self.lr:g}, {self.momentum:g} and {self.weight_decay:g}."
             )
         object.__setattr__(self, "betas", tuple(self.betas))
 
     @property
     def slots(self) -> tuple[str, ...]:
-        """What it keeps per parameter."""
         return SLOTS[self.kind]
 
 
@@ -118,12 +109,10 @@ class Stack:
 
     @property
     def capacity(self) -> int:
-        """Rows there are."""
         return len(self.parameters)
 
     @property
     def shapes(self) -> list[Size]:
-        """Shapes of the parameters in order."""
         return [Size(place.shape) for place in self.layout.places.values()]
 
     @property
@@ -186,12 +175,8 @@ class Stack:
         self.steps[target] = self.steps[source]
 
     def carried(self, rows: int, slow: Mapping[str, Tensor], *, first: int = 0) -> AuxiliaryState:
-        """What some rows hold beside their weights, for a rule's policies.
-
-        Args:
-            rows: how many.
-            slow: momentum after the last look back, as the policies gave it.
-            first: of them.
+        """Return the optimizer state and buffers of ``rows`` rows from ``first``, for a rule's
+        policies.
         """
         part = slice(first, first + rows)
         momentum = {name: slot[part] for name, slot in self.slots.items()}
@@ -203,7 +188,7 @@ class Stack:
 
     @torch.no_grad()
     def take(self, carried: AuxiliaryState, rows: int, *, first: int = 0) -> None:
-        """The inverse of :meth:`carried`: what the policies made of it."""
+        """Write back the state that the policies returned."""
         part = slice(first, first + rows)
         for name, value in carried.momentum.items():
             if name == "step":
@@ -227,6 +212,6 @@ class Stack:
 
 
 def _put(rows: Tensor, value: Tensor) -> None:
-    """Copy a value that is not these rows themselves."""
+    """Copy ``value`` unless it already aliases ``rows``."""
     if value.data_ptr() != rows.data_ptr():
         rows.copy_(value)

@@ -1,9 +1,7 @@
-"""Local steps of virtual workers: what is to be done, and by whom.
+"""The state of all simulated replicas and the interface for training them.
 
-Between two rounds workers do not touch each other, so their steps may be computed in any order. The plain
-loop (:mod:`shoal.simulation.loop`) takes one worker after another and is the reference;
-:mod:`shoal.simulation.vectorised` takes neighbouring rows through a step together. Both work on the same
-rows; they agree to rounding.
+Workers are independent between rounds, so their steps can be computed in any order. The eager and
+vectorized trainers work on the same rows and agree up to rounding.
 """
 
 from __future__ import annotations
@@ -22,14 +20,9 @@ from shoal.simulation.stack import Optimizer
 
 @dataclass(frozen=True, kw_only=True)
 class Work:
-    """Steps of one worker.
+    """Consecutive steps of one worker, starting at its step ``first``.
 
-    Args:
-        row: its row.
-        samples: of each step, shape (steps, local_batch).
-        lr: of each step, shape (steps,).
-        first: the worker's own number of the first of them; where its faults begin counts by it.
-        faults: of the worker.
+    ``samples`` has shape (steps, local_batch) and ``lr`` has shape (steps,).
     """
 
     row: int
@@ -40,11 +33,10 @@ class Work:
 
     @property
     def steps(self) -> int:
-        """How many."""
         return len(self.samples)
 
     def part(self, first: int, last: int) -> Work:
-        """Some of its steps."""
+        """Return the steps ``first:last``."""
         return replace(
             self,
             samples=self.samples[first:last],
@@ -54,7 +46,7 @@ class Work:
 
 
 class Training(Protocol):
-    """Advances rows of a stack."""
+    """Trains the rows of a stack."""
 
     @property
     def name(self) -> str:
@@ -62,41 +54,25 @@ class Training(Protocol):
         ...
 
     def advance(self, work: Sequence[Work]) -> Mapping[int, Floats]:
-        """Do steps of several workers, at most one entry per row.
-
-        Returns:
-            By row, the loss of each step's batch before its update.
-        """
+        """Run the steps, at most one entry per row. Return each row's losses before each update."""
         ...
 
     def gradients(self, work: Sequence[Work]) -> tuple[Tensor, Mapping[int, Floats]]:
-        """Gradients of one step of rows 0, 1, ..., each at its own weights; nothing is updated.
+        """Compute one step's gradients for rows 0, 1, ... without updating.
 
-        Args:
-            work: one step of every row, in order.
-
-        Returns:
-            ``[rows, numbers]``, valid until the next call, and by row the loss, shape (1,).
+        Returns gradients ``[rows, d]``, valid until the next call, and each row's loss, shape (1,).
         """
         ...
 
     def update(self, work: Sequence[Work], gradients: Tensor) -> None:
-        """The optimizer step of rows 0, 1, ... with given gradients.
-
-        Args:
-            work: as :meth:`gradients` was given.
-            gradients: ``[rows, numbers]`` or an expanded row.
+        """Take an optimizer step with ``gradients``, which may be one row expanded to ``[rows,
+        d]``.
         """
         ...
 
 
 def settings_of(optimizer: Optimizer, lr: Floats) -> Settings:
-    """The optimizer's numbers for an update of one row.
-
-    Args:
-        optimizer: of all workers.
-        lr: of each step.
-    """
+    """Combine the optimizer settings with per-step learning rates."""
     return Settings(
         lr=lambda start, steps: lr,
         momentum=0.0 if optimizer.kind in ("sgd", "adamw") else optimizer.momentum,

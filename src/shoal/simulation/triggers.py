@@ -1,11 +1,11 @@
-"""When a round begins, and how many steps each worker has done by then: pure functions of step times.
+"""Compute when a round starts and how many steps each worker has taken by then.
 
-*fixed*: a worker stops after ``sync_every`` of its own steps, and the round begins when the last one has.
-*total-count*: the fleet's steps are counted together; when they reach their target, each worker finishes
-the batch that is running and no more, so nobody is waited for longer than one batch.
+Under ``fixed``, the round starts when every worker has taken ``sync_every`` steps. Under
+``total-count``, steps are summed over workers. When the sum reaches its target, each worker
+finishes its current step, so no worker waits longer than one step.
 
-Source: Teng et al. 2019, Algorithm 1: the round of a fleet of p workers falls due whenever p times the
-period divides the total count.
+Source: Teng et al. 2019, Algorithm 1: p workers sync whenever p times the period divides the total
+step count.
 """
 
 from __future__ import annotations
@@ -28,14 +28,7 @@ _FIRST_GUESS_STEPS = 8
 
 @dataclass(frozen=True, kw_only=True)
 class Running:
-    """A worker between two rounds.
-
-    Args:
-        clock: of the worker.
-        start: when its first step of the period begins.
-        done: steps it has done in its life.
-        until: when it is killed; infinite if it is not. Steps that end later do not happen.
-    """
+    """A worker at time ``start`` with ``done`` steps completed, to be killed at time ``until``."""
 
     clock: WorkerClock
     start: float
@@ -45,13 +38,7 @@ class Running:
 
 @dataclass(frozen=True, kw_only=True)
 class Stretch:
-    """What a worker did between two rounds.
-
-    Args:
-        steps: it ended, >= 0.
-        stop: when the last of them ended; its start if there is none. A killed worker stops when it is.
-        killed: whether it was killed before its last step of the period ended.
-    """
+    """The steps a worker completed in a period, and the time at which it stopped or was killed."""
 
     steps: int
     stop: float
@@ -59,12 +46,7 @@ class Stretch:
 
 
 def fixed(workers: Mapping[int, Running], sync_every: int) -> dict[int, Stretch]:
-    """Each worker after ``sync_every`` of its own steps.
-
-    Args:
-        workers: by number.
-        sync_every: steps, >= 1.
-    """
+    """Run each worker for ``sync_every`` steps."""
     found: dict[int, Stretch] = {}
     for number, worker in workers.items():
         ends = worker.clock.ends(worker.start, first=worker.done, steps=sync_every)
@@ -73,18 +55,9 @@ def fixed(workers: Mapping[int, Running], sync_every: int) -> dict[int, Stretch]
 
 
 def total_count(workers: Mapping[int, Running], target: int) -> dict[int, Stretch]:
-    """All workers together after ``target`` steps, and whatever batch is then running.
+    """Run workers until their steps sum to ``target``, then let each finish its current step.
 
-    What a killed worker had ended before stays counted. If the rest are to reach a target that is no
-    longer theirs, the period is so much longer.
-
-    Args:
-        workers: by number.
-        target: steps of all of them, >= 1.
-
-    Returns:
-        For each worker the steps it ended by the moment at which the total was reached, and one more if
-        one was running at that moment.
+    A killed worker's completed steps still count, and the target does not shrink.
 
     Raises:
         UsageError: every worker is killed before the target is reached.
@@ -102,14 +75,14 @@ def total_count(workers: Mapping[int, Running], target: int) -> dict[int, Stretc
 
 
 def _until_total(workers: Mapping[int, Running], target: int) -> tuple[dict[int, Floats], float]:
-    """Step ends of each worker at least as far as the ``target``-th of all, and when that one is."""
+    """Return enough step end times to include the ``target``-th overall, and its time."""
     steps = {n: max(_FIRST_GUESS_STEPS, 2 * target // len(workers) // 3) for n in workers}
     while True:
         ends = {
             n: worker.clock.ends(worker.start, first=worker.done, steps=steps[n])
             for n, worker in workers.items()
         }
-        # All steps that end by ``known`` are among these; a killed worker has no more to come.
+        # These include every step that ends by ``known``. Killed workers take no more steps.
         growing = {n: float(e[-1]) for n, e in ends.items() if e[-1] <= workers[n].until}
         known = min(growing.values(), default=math.inf)
         counted = np.sort(
@@ -119,8 +92,8 @@ def _until_total(workers: Mapping[int, Running], target: int) -> tuple[dict[int,
             return ends, float(counted[target - 1])
         if not growing:
             raise UsageError(
-                f"total-count target = {target} steps; every worker was killed after {len(counted)}; "
-                "let some of them live, or shorten sync_every"
+                f"All workers were killed after {len(counted)} of the {target} steps needed for "
+                "a total-count round. Remove a kill or lower sync_every."
             )
         for n, last in growing.items():
             if last <= known:

@@ -1,7 +1,7 @@
-"""Rows trained side by side by one tensor program.
+"""Train several simulated workers per tensor operation.
 
-Neighbours are taken where they lie. Where they have unequal numbers of steps to do, those that have more
-are copied together and taken further, as long as it pays; what is left goes row by row.
+Adjacent rows are trained in place. Rows with steps left over are copied into a scratch stack while
+that is faster, and the remainder is trained one row at a time.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from shoal.simulation.training import Work, settings_of
 from shoal.workloads.study_workload import Workload
 
 _COSTLY_ROW = 65536
-"""Numbers from which copying a row there and back costs more than a step side by side saves."""
+"""Row size from which copying costs more than one batched step saves."""
 _LEAST_STEPS = 4
-"""Steps for which such rows are copied together all the same."""
+"""Steps from which copying such rows is still worthwhile."""
 _CACHED_NUMBERS = 131072
-"""Numbers of a row from which few samples leave most of a step's time to reading and writing them."""
+"""Row size from which a small-batch step is limited by memory bandwidth."""
 _FEW_SAMPLES = 16
 _MOST_SAMPLES = 2048
-"""Of all rows together."""
+"""Samples per call, summed over rows."""
 _VMAP_SAMPLES = 32
-"""Samples of a step from which ``torch.func`` gains nothing over the plain loop, or loses."""
+"""Local batch from which ``torch.func`` is no faster than the eager loop."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class _StackTask:
-    """What the engines' programs ask of a study's task."""
+    """A ``BatchTask`` for one worker's batch."""
 
     workload: Workload
     global_batch: int
@@ -69,27 +69,19 @@ class _Chunk:
 
 
 class _SpoiledUpdate:
-    """An update before which faults change the gradients of their workers' rows.
-
-    Args:
-        update: what is then done.
-        chunk: the rows.
-        work: of the rows, in their order; its first step is the plan's.
-    """
+    """Applies gradient faults before each update. ``work`` has one entry per row."""
 
     def __init__(self, update: RowUpdate, chunk: _Chunk, work: Sequence[Work]) -> None:
         self._update, self._chunk = update, chunk
         self._bad = {row: w for row, w in enumerate(work) if w.faults.touch_gradients}
 
     def apply(self, step: int, rows: int) -> None:
-        """As ``RowUpdate.apply``."""
         for row in self._bad:
             if row < rows:
                 self._spoil(step, row, row)
         self._update.apply(step, rows)
 
     def apply_row(self, step: int, row: int) -> None:
-        """As ``RowUpdate.apply_row``."""
         if row in self._bad:
             self._spoil(step, row, 0 if len(self._chunk.gradients) == 1 else row)
         self._update.apply_row(step, row)
@@ -101,24 +93,16 @@ class _SpoiledUpdate:
 
 
 class _KeptGradients:
-    """In place of an update: gradients are kept, after faults have changed them.
-
-    Args:
-        chunk: the rows.
-        work: one step of each.
-        kept: ``[rows, numbers]`` of the chunk's rows, written.
-    """
+    """Copies gradients into ``kept`` and applies faults, instead of updating."""
 
     def __init__(self, chunk: _Chunk, work: Sequence[Work], kept: Tensor) -> None:
         self._chunk, self._work, self._kept = chunk, work, kept
 
     def apply(self, step: int, rows: int) -> None:
-        """As ``RowUpdate.apply``."""
         for row in range(rows):
             self.apply_row(step, row)
 
     def apply_row(self, step: int, row: int) -> None:
-        """As ``RowUpdate.apply_row``."""
         at = 0 if len(self._chunk.gradients) == 1 else row
         self._kept[row].copy_(self._chunk.gradients[at])
         work = self._work[row]
@@ -128,18 +112,7 @@ class _KeptGradients:
 
 
 class VectorisedTraining:
-    """Neighbouring rows trained by one tensor program.
-
-    Args:
-        stack: whose rows are trained.
-        workload: model, loss and training data.
-        optimizer: of all workers.
-        local_batch: samples of every step.
-        together: rows of a full chunk, >= 1; None: as many as suit the model.
-
-    Raises:
-        NotStackable: neither the written-out layers nor ``torch.func`` can train this model.
-    """
+    """Trains up to ``together`` rows per call. Raises ``NotStackable`` for unsupported models."""
 
     def __init__(
         self,
@@ -172,12 +145,11 @@ class VectorisedTraining:
 
     @property
     def pays(self) -> bool:
-        """Whether it costs less than the plain loop, by the measurements that the numbers above are from."""
+        """Whether this is expected to be faster than the eager trainer."""
         return self.name == "layers" or self._local_batch < _VMAP_SAMPLES
 
     @torch.no_grad()
     def advance(self, work: Sequence[Work]) -> Mapping[int, Floats]:
-        """See :class:`Training`."""
         losses = {one.row: np.zeros(one.steps) for one in work}
         left = {one.row: one for one in work if one.steps}
         for first in range(0, self._stack.capacity, self._together):
@@ -191,7 +163,7 @@ class VectorisedTraining:
         return losses
 
     def _worth_copying(self, left: Mapping[int, Work]) -> list[int]:
-        """Rows with most steps to do, none with fewer than half as many as the first."""
+        """Pick the rows with the most steps left, down to half of the maximum."""
         least = _LEAST_STEPS if self._stack.layout.numbers >= _COSTLY_ROW else 1
         rows = sorted((r for r in left if left[r].steps >= least), key=lambda r: -left[r].steps)
         half = left[rows[0]].steps / 2 if rows else 0
@@ -213,7 +185,7 @@ class VectorisedTraining:
         losses: Mapping[int, Floats],
         chunk: tuple[_Chunk, RowUpdate],
     ) -> None:
-        """Rows side by side, as far as the one with fewest steps goes; ``left`` keeps the rest."""
+        """Train rows together until one finishes, leaving the remaining steps in ``left``."""
         parts, (memory, update) = [left[row] for row in rows], chunk
         steps = min(one.steps for one in parts)
         chosen = np.stack([one.samples[:steps] for one in parts], axis=1)
@@ -241,7 +213,6 @@ class VectorisedTraining:
 
     @torch.no_grad()
     def gradients(self, work: Sequence[Work]) -> tuple[Tensor, Mapping[int, Floats]]:
-        """See :class:`Training`."""
         kept = self._all_gradients()[: len(work)]
         losses: dict[int, Floats] = {}
         for first in range(0, len(work), self._together):
@@ -257,7 +228,6 @@ class VectorisedTraining:
 
     @torch.no_grad()
     def update(self, work: Sequence[Work], gradients: Tensor) -> None:
-        """See :class:`Training`."""
         mine = self._all_gradients()
         if gradients.data_ptr() != mine.data_ptr() or not gradients.is_contiguous():
             mine[: len(work)].copy_(gradients)
@@ -272,7 +242,6 @@ class VectorisedTraining:
             self._stack.steps[one.row] += 1
 
     def _all_gradients(self) -> Tensor:
-        """Memory for the gradients of all rows, made on first use."""
         if self._kept is None:
             stack = self._stack
             self._kept = torch.zeros_like(stack.parameters)
@@ -286,7 +255,6 @@ class VectorisedTraining:
         return self._kept
 
     def _chunk(self, rows: Sequence[int], stack: Stack | None = None) -> tuple[_Chunk, RowUpdate]:
-        """Neighbouring rows and their update, made on first use."""
         stack = stack or self._stack
         key = (stack is self._stack, rows[0], rows[-1] + 1)
         if key not in self._chunks:
@@ -305,7 +273,7 @@ class VectorisedTraining:
 
 
 def _program(task: Task, stack: Stack, together: int | None) -> tuple[Program, str, int]:
-    """Written-out layers where the model is a chain of them, else ``torch.func``; and the rows of a chunk."""
+    """Return the program, its name and the rows per call. Prefer explicit layers to ``torch.func``."""
     numbers = stack.layout.numbers
     rows = min(together or rows_together(numbers, task.global_batch), stack.capacity)
     try:
@@ -316,14 +284,8 @@ def _program(task: Task, stack: Stack, together: int | None) -> tuple[Program, s
 
 
 def rows_together(numbers: int, local_batch: int) -> int:
-    """Rows that are best trained together, as measured.
-
-    What a call of torch costs is shared by them. But rows that fill the processor's cache are read from
-    memory in every step, and so are the activations of many samples.
-
-    Args:
-        numbers: in a row.
-        local_batch: samples of each row's step.
+    """Choose rows per call from measured thresholds. More amortize call overhead but overflow the
+    cache.
     """
     if numbers >= _CACHED_NUMBERS and local_batch <= _FEW_SAMPLES:
         return 2
@@ -331,5 +293,5 @@ def rows_together(numbers: int, local_batch: int) -> int:
 
 
 def _shared(numbers: int) -> int:
-    """Rows among which what a call costs is little."""
+    """Return enough rows to amortize the call overhead."""
     return 8 if numbers >= LONG_ROW else 16
