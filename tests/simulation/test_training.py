@@ -56,7 +56,7 @@ def trained(name, optimizer, mode, *, faults=None, rounds=2):
     task = workload(name)
     stack = Stack(task.build(0), optimizer, WORKERS)
     for row in range(WORKERS):
-        stack.load(row, task.build(row))
+        stack.load_model(row, task.build(row))
     if mode == "loop":
         training = LoopTraining(stack, task, optimizer)
     else:
@@ -130,8 +130,8 @@ def test_a_plain_loop_of_its_own_gives_the_same_bits():
     optimizer = Optimizer(kind="nesterov", lr=0.05, weight_decay=0.01)
     task = workload("layers")
     stack = Stack(task.build(0), optimizer, 2)
-    stack.load(0, task.build(0))
-    stack.load(1, task.build(1))
+    stack.load_model(0, task.build(0))
+    stack.load_model(1, task.build(1))
     rng = np.random.default_rng(0)
     samples = rng.integers(0, 50, (6, BATCH))
     LoopTraining(stack, task, optimizer).advance(

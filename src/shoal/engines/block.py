@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
+
+from shoal.engines.update import RowUpdate
+from shoal.trials.curve_spec import OptimizerName
 
 # With parameters padded to this many elements, kernels see the same alignment in every row and no
 # remainder loop. A trial's result is then bit-identical in any row.
@@ -33,7 +37,7 @@ class Layout:
         NotStackable: The trainable parameters do not have exactly one dtype.
     """
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, *, alignment: int = _ALIGNED) -> None:
         named = dict(model.named_parameters())
         trained = {name: p for name, p in named.items() if p.requires_grad}
         types = {p.dtype for p in trained.values()}
@@ -48,7 +52,7 @@ class Layout:
         for name, parameter in trained.items():
             shape = tuple(parameter.shape)
             self.places[name] = Place(offset=offset, size=parameter.numel(), shape=shape)
-            offset += -(-parameter.numel() // _ALIGNED) * _ALIGNED
+            offset += -(-parameter.numel() // alignment) * alignment
         self.numbers = offset
         """Elements per row, including padding."""
         self.frozen = {n: p.detach() for n, p in named.items() if not p.requires_grad}
@@ -76,10 +80,9 @@ class Block:
     """
 
     def __init__(
-        self, layout: Layout, rows: int, slots: tuple[str, ...], *, gradient_rows: int
+        self, layout: Layout, rows: int, slots: tuple[str, ...], *, gradient_rows: int = 0
     ) -> None:
         self.layout = layout
-        self.rows = rows
 
         def zeros(count: int) -> Tensor:
             shape = (count, layout.numbers)
@@ -87,13 +90,43 @@ class Block:
 
         self.parameters, self.gradients = zeros(rows), zeros(gradient_rows)
         self.slots = {name: zeros(rows) for name in slots}
-        self.extra = {
+        self.buffers = {
             name: torch.zeros((rows, *t.shape), dtype=t.dtype, device=layout.device)
             for name, t in (layout.frozen | layout.buffers).items()
         }
-        self.parameter_views = layout.views(self.parameters)
-        self.gradient_views = layout.views(self.gradients)
-        self._state = [self.parameters, *self.slots.values(), *self.extra.values()]
+        self._bind_views()
+
+    def _bind_views(self) -> None:
+        self.parameter_views = self.layout.views(self.parameters)
+        self.gradient_views = self.layout.views(self.gradients)
+        self._state = [self.parameters, *self.slots.values(), *self.buffers.values()]
+
+    def view(self, start: int, stop: int, gradients: Tensor) -> Block:
+        """Return a stack that aliases rows ``start:stop`` and uses the given gradient buffer."""
+        view = copy.copy(self)
+        view.parameters, view.gradients = self.parameters[start:stop], gradients[: stop - start]
+        view.slots = {name: rows[start:stop] for name, rows in self.slots.items()}
+        view.buffers = {name: rows[start:stop] for name, rows in self.buffers.items()}
+        view._bind_views()
+        return view
+
+    def create_optimizer(self, kind: OptimizerName, *, decays: bool) -> RowUpdate:
+        """Create an optimizer that updates this stack in place."""
+        return RowUpdate(
+            kind,
+            decays=decays,
+            parameters=self.parameters,
+            gradients=self.gradients,
+            slots=list(self.slots.values()),
+        )
+
+    def row_buffers(self, row: int) -> dict[str, Tensor]:
+        return {name: rows[row] for name, rows in self.buffers.items()}
+
+    def copy_from(self, row: int, other: Block, other_row: int) -> None:
+        """Overwrite a row with a row of ``other``."""
+        for target, source in zip(self._state, other._state, strict=True):
+            target[row].copy_(source[other_row])
 
     def load(self, row: int, tensors: Mapping[str, Tensor]) -> None:
         """Fill a row from tensors with ``SavedTrial`` names. Missing ones become zero."""
@@ -106,8 +139,8 @@ class Block:
         """Return views of a row under their ``SavedTrial`` names."""
         layout = self.layout
         named = {f"p/{n}": v[row] for n, v in self.parameter_views.items()}
-        named |= {f"p/{n}": self.extra[n][row] for n in layout.frozen}
-        named |= {f"b/{n}": self.extra[n][row] for n in layout.buffers}
+        named |= {f"p/{n}": self.buffers[n][row] for n in layout.frozen}
+        named |= {f"b/{n}": self.buffers[n][row] for n in layout.buffers}
         for slot, rows in self.slots.items():
             named |= {f"o/{slot}/{n}": v for n, v in layout.views(rows[row]).items()}
         return named
@@ -115,7 +148,7 @@ class Block:
     def weights(self, row: int) -> Mapping[str, Tensor]:
         """Return views of a row's parameters and buffers under their module names."""
         parts = {name: view[row] for name, view in self.parameter_views.items()}
-        return parts | {name: rows[row] for name, rows in self.extra.items()}
+        return parts | self.row_buffers(row)
 
     def clear(self, row: int) -> None:
         """Zero a row, except for its gradients, which every step overwrites."""

@@ -18,7 +18,7 @@ from shoal.engines.block import Block, Layout, NotStackable
 from shoal.engines.chain import Convolution, Flatten, Linear, chain_of
 from shoal.engines.layer_steps import Step, step_of
 from shoal.engines.stack import Call
-from shoal.engines.task import Task
+from shoal.engines.task import BatchTask
 from shoal.engines.update import is_long
 from shoal.workloads.study_workload import cross_entropy
 
@@ -30,7 +30,7 @@ class LayersProgram:
         NotStackable: The model is unsupported, does not fit the data, or has frozen parameters.
     """
 
-    def __init__(self, task: Task, layout: Layout, rows: int) -> None:
+    def __init__(self, task: BatchTask, layout: Layout, rows: int) -> None:
         self._task, self._layout = task, layout
         self.takes_turns = is_long(layout.numbers, layout.device)
         chain = chain_of(task.initial(0))

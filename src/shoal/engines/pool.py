@@ -5,7 +5,8 @@ This is the reference for the other engines and the fallback for models that the
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -17,7 +18,7 @@ from shoal.engines.update import SLOTS, Settings
 from shoal.trials.curve_spec import OptimizerName
 from shoal.trials.records import Trial
 
-_TORCH_SLOTS = {"momentum": "momentum_buffer", "mean": "exp_avg", "square": "exp_avg_sq"}
+TORCH_SLOTS = {"momentum": "momentum_buffer", "mean": "exp_avg", "square": "exp_avg_sq"}
 _PLANNED_STEPS = 256
 
 
@@ -56,13 +57,10 @@ class PoolEngine(HeldTrials):
         rates = held.settings.lr(held.step, steps).tolist()
         losses: list[Tensor] = []
         for step, (rows, rate) in enumerate(zip(samples.unbind(0), rates, strict=True), held.step):
-            for group in optimizer.param_groups:
-                group["lr"] = rate
-            optimizer.zero_grad(set_to_none=True)
             x, y = task.inputs.index_select(0, rows), task.targets.index_select(0, rows)
             try:
-                loss = self._loss(model, x, y, held.trial.seed, step)
-                loss.backward()
+                forward = partial(self._loss, model, x, y, held.trial.seed, step)
+                losses.append(train_step(optimizer, rate, forward))
             except Exception:
                 last = float(losses[-1]) if losses else held.recent_loss
                 first = float(losses[0]) if losses and held.step == 0 else held.first_loss
@@ -70,8 +68,6 @@ class PoolEngine(HeldTrials):
                     raise
                 losses += [torch.tensor(torch.nan, device=x.device)] * (steps - len(losses))
                 break
-            optimizer.step()
-            losses.append(loss.detach())
         held.record(torch.stack(losses).tolist())
 
     def _loss(self, model: nn.Module, x: Tensor, y: Tensor, seed: int, step: int) -> Tensor:
@@ -99,7 +95,7 @@ class PoolEngine(HeldTrials):
         tensors |= {f"b/{n}": b for n, b in model.named_buffers()}
         for name, parameter in model.named_parameters():
             for slot in SLOTS[self._task.kind]:
-                kept = optimizer.state[parameter].get(_TORCH_SLOTS[slot])
+                kept = optimizer.state[parameter].get(TORCH_SLOTS[slot])
                 kept = torch.zeros_like(parameter) if kept is None else kept
                 tensors[f"o/{slot}/{name}"] = kept
         return self._held[trial].saved(tensors)
@@ -109,6 +105,24 @@ class PoolEngine(HeldTrials):
 
     def portions(self, trials: Sequence[int]) -> Sequence[Sequence[int]]:
         return [[number] for number in trials]
+
+
+def train_step(
+    optimizer: torch.optim.Optimizer,
+    lr: float,
+    forward: Callable[[], Tensor],
+    edit_gradients: Callable[[], None] | None = None,
+) -> Tensor:
+    """Take one optimizer step on the loss that ``forward`` returns, and return that loss."""
+    for group in optimizer.param_groups:
+        group["lr"] = lr
+    optimizer.zero_grad(set_to_none=True)
+    loss = forward()
+    loss.backward()
+    if edit_gradients is not None:
+        edit_gradients()
+    optimizer.step()
+    return loss.detach()
 
 
 def _generators(devices: Sequence[torch.device]) -> list[Tensor]:
@@ -151,7 +165,7 @@ def _restore(
             continue
         state = optimizer.state[parameter]
         for slot in SLOTS[kind]:
-            state[_TORCH_SLOTS[slot]] = saved.tensors[f"o/{slot}/{name}"].to(
+            state[TORCH_SLOTS[slot]] = saved.tensors[f"o/{slot}/{name}"].to(
                 parameter.device, copy=True
             )
         if kind == "adamw":

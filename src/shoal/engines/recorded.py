@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol, cast
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -89,6 +89,7 @@ class RecordedProgram:
         self._made: dict[tuple[int, int], _Recorded] = {}
 
     def step(self, call: Call) -> None:
+        assert isinstance(call.update, RowUpdate), "only optimizer steps can be captured"
         numbers = call.update.numbers(call.number)
         made = self._made.get((id(call.block), call.rows))
         if made is None:
@@ -96,7 +97,7 @@ class RecordedProgram:
             fixed = call._replace(
                 samples=call.samples.clone(),
                 losses=torch.empty_like(call.losses),
-                update=cast(RowUpdate, update),
+                update=update,
                 number=0,
             )
             made = _Recorded(call=fixed, values=update.values)

@@ -18,7 +18,7 @@ from shoal.engines.block import Block, Layout, initial_tensors
 from shoal.engines.contract import SavedTrial
 from shoal.engines.held import HeldTrials
 from shoal.engines.task import Task
-from shoal.engines.update import SLOTS, Floats, RowUpdate, Settings
+from shoal.engines.update import SLOTS, Floats, GradientConsumer, RowUpdate, Settings
 from shoal.errors import UsageError
 from shoal.trials.records import Trial
 
@@ -40,7 +40,7 @@ class Call(NamedTuple):
     rows: int
     samples: Tensor
     losses: Tensor
-    update: RowUpdate
+    update: GradientConsumer
     number: int
 
 
@@ -126,15 +126,7 @@ class StackEngine(HeldTrials):
         )
         self._blocks.append(made)
         self._rows.append([None] * self.slots)
-        self._updates.append(
-            RowUpdate(
-                self._task.kind,
-                decays=self._task.decays,
-                parameters=made.parameters,
-                gradients=made.gradients,
-                slots=list(made.slots.values()),
-            )
-        )
+        self._updates.append(made.create_optimizer(self._task.kind, decays=self._task.decays))
         return _At(len(self._blocks) - 1, 0)
 
     def weights(self, trial: int) -> Mapping[str, Tensor]:

@@ -18,15 +18,10 @@ from shoal.workloads.study_workload import Workload
 
 
 @dataclass(frozen=True, kw_only=True)
-class Task:
-    """A workload and optimizer at one global batch. The training data is moved to ``device``.
-
-    Raises:
-        UsageError: ``global_batch`` below 1.
-    """
+class BatchTask:
+    """A workload trained at one batch size, independent of the optimizer."""
 
     workload: Workload
-    curve: CurveSpec
     global_batch: int
     device: torch.device = field(default_factory=lambda: torch.device("cpu"))
 
@@ -39,6 +34,24 @@ class Task:
         x, y = self.workload.split("train")
         object.__setattr__(self, "inputs", x.to(self.device).contiguous())
         object.__setattr__(self, "targets", y.to(self.device).contiguous())
+
+    def initial(self, seed: int) -> nn.Module:
+        """Build the model in training mode, leaving the global RNG state unchanged."""
+        return self.workload.build(seed).to(self.device).train()
+
+    def mean_loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return self.workload.loss(outputs, targets).mean()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Task(BatchTask):
+    """A workload and optimizer at one global batch. The training data is moved to ``device``.
+
+    Raises:
+        UsageError: ``global_batch`` below 1.
+    """
+
+    curve: CurveSpec
 
     @property
     def kind(self) -> OptimizerName:
@@ -62,15 +75,8 @@ class Task:
             eps=p.get("eps", 0.0),
         )
 
-    def initial(self, seed: int) -> nn.Module:
-        """Build the model in training mode, leaving the global RNG state unchanged."""
-        return self.workload.build(seed).to(self.device).train()
-
     def order(self, trial: Trial) -> TrialOrder:
         return TrialOrder(seed=trial.seed, samples=len(self.inputs), global_batch=self.global_batch)
-
-    def mean_loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        return self.workload.loss(outputs, targets).mean()
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -55,6 +56,14 @@ class Settings:
 def is_long(numbers: int, device: torch.device) -> bool:
     """Return whether rows of this size are updated one at a time."""
     return numbers >= LONG_ROW and device.type == "cpu"
+
+
+class GradientConsumer(Protocol):
+    """Is called once a stack's gradients are ready. :class:`RowUpdate` is the usual one."""
+
+    def apply(self, step: int, rows: int) -> None: ...
+
+    def apply_row(self, step: int, row: int) -> None: ...
 
 
 class RowUpdate:

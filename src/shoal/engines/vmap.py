@@ -15,7 +15,7 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from shoal.engines.block import Block, Layout
 from shoal.engines.stack import Call
-from shoal.engines.task import Task
+from shoal.engines.task import BatchTask
 
 _copy_all = torch._foreach_copy_  # pyright: ignore[reportPrivateImportUsage]
 
@@ -25,7 +25,7 @@ class VmapProgram:
 
     takes_turns = False
 
-    def __init__(self, task: Task, layout: Layout) -> None:
+    def __init__(self, task: BatchTask, layout: Layout) -> None:
         self._task = task
         model = task.initial(0)
 
@@ -43,7 +43,7 @@ class VmapProgram:
         y = task.targets.index_select(0, call.samples)
         gradients, values = self._each(
             {n: v[:rows] for n, v in block.parameter_views.items()},
-            {n: v[:rows] for n, v in block.extra.items()},
+            {n: v[:rows] for n, v in block.buffers.items()},
             x.view(rows, task.global_batch, *x.shape[1:]),
             y.view(rows, task.global_batch, *y.shape[1:]),
         )

@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
+from shoal._support.names import safe_id
+
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
@@ -192,7 +194,7 @@ def show_placeholder(axes: Axes, text: str) -> None:
 def escape_label(name: str) -> str:
     """Make matplotlib draw a user's name literally. Long names are shortened to fit."""
     if len(name) > _MAX_LABEL_CHARS:
-        name = f"{name[: _MAX_LABEL_CHARS // 2]}…{name[-_MAX_LABEL_CHARS // 2 :]}"
+        name = f"{name[: _MAX_LABEL_CHARS // 2]}…{safe_id(name)[-8:]}"  # the hash keeps names apart
     label = "".join(char if char.isprintable() else " " for char in name).replace("$", r"\$")
     # Legends hide labels that start with an underscore.
     return "\N{ZERO WIDTH SPACE}" + label if label.startswith("_") else label

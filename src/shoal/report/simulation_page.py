@@ -57,7 +57,7 @@ def write_simulation(name: str, runs: Mapping[str, SimulatedRun], out_dir: Path)
         lead=_lead(runs),
         findings=summarize_simulation(runs) if len(runs) > 1 else [],
         notes=[
-            f"{SIMULATED[0].upper()}{SIMULATED[1:]}.",
+            "These results are simulated: all workers ran in one process on a virtual clock.",
             *(f"{key}: {note}" for key, run in runs.items() for note in run.notes),
         ],
         figures=[_plot_error(runs), _plot_idle_time(runs), _plot_membership(runs)],

@@ -261,7 +261,7 @@ class BackgroundRun(Alone):
         crew, member = self.crew, self.crew.members[row]
 
         def judge(x: Tensor) -> list[float]:
-            buffers = {name: rows[row] for name, rows in crew.stack.buffers.items()}
+            buffers = crew.stack.row_buffers(row)
             return [crew.judge.loss(vector, buffers, member.recent) for vector in x]
 
         return judge

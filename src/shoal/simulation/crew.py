@@ -92,7 +92,7 @@ class Crew:
         groups = even_groups(setup.workers, setup.group_count)
         for rank in range(setup.workers):
             seed = setup.seed + rank if setup.different_starts else setup.seed
-            self.stack.load(rank, workload.build(seed))
+            self.stack.load_model(rank, workload.build(seed))
             self._enter(groups[rank], 0.0)
 
     def _training(self) -> Training:
@@ -253,7 +253,7 @@ class Crew:
             group = min(sizes, key=lambda g: (sizes[g], g))
             mates = [m.number for m in self.members if m.group == group]
             row = self.count
-            self.stack.copy(donor, row)
+            self.stack.clone_row(donor, row)
             member = self._enter(group, time, event)
             if self.setup.group_count > 1 and mates:
                 self._settle_on(self.links.network.node(mates[0]), member.number)
@@ -327,7 +327,7 @@ class Crew:
         told: list[float] = []
         for place in range(self.count) if row is None else [row]:
             member = self.members[place]
-            buffers = {name: rows[place] for name, rows in self.stack.buffers.items()}
+            buffers = self.stack.row_buffers(place)
             loss = self.judge.loss(self.x[place], buffers, samples)
             told.append(member.faults.reported(loss, member.done))
         return torch.tensor(told, dtype=torch.float64)

@@ -68,12 +68,9 @@ class Judge:
     def losses(self, vectors: Tensor, samples: Sequence[Indices | None]) -> list[float]:
         """Return the loss of each row of ``vectors``, using that row's samples and buffers."""
         return [
-            self.loss(vector, self._row_buffers(row), chosen)
+            self.loss(vector, self._stack.row_buffers(row), chosen)
             for row, (vector, chosen) in enumerate(zip(vectors, samples, strict=True))
         ]
-
-    def _row_buffers(self, row: int) -> dict[str, Tensor]:
-        return {name: rows[row] for name, rows in self._stack.buffers.items()}
 
     @torch.no_grad()
     def _outputs(self, vector: Tensor, buffers: Mapping[str, Tensor], x: Tensor) -> Tensor:

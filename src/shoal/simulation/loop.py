@@ -1,18 +1,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from shoal.engines.pool import torch_optimizer
+from shoal.engines.pool import TORCH_SLOTS, torch_optimizer, train_step
 from shoal.engines.update import Floats
 from shoal.simulation.stack import Optimizer, Stack
 from shoal.simulation.training import Work, settings_of
 from shoal.workloads.study_workload import Workload
-
-_TORCH_SLOTS = {"momentum": "momentum_buffer", "mean": "exp_avg", "square": "exp_avg_sq"}
 
 
 class LoopTraining:
@@ -36,9 +35,9 @@ class LoopTraining:
         for one in work:
             model, optimizer = self._in_row(one.row)
             optimizer.zero_grad(set_to_none=True)
-            losses[one.row] = np.array(
-                [float(self._backward(model, torch.from_numpy(one.samples[0])))]
-            )
+            loss = self._forward(model, torch.from_numpy(one.samples[0]))
+            loss.backward()
+            losses[one.row] = np.array([loss.item()])
             views = list(layout.views(found[one.row]).values())
             for view, parameter in zip(views, model.parameters(), strict=True):
                 if parameter.grad is not None:
@@ -57,26 +56,22 @@ class LoopTraining:
             optimizer.step()
             self._stack.steps[one.row] += 1
 
-    def _backward(self, model: nn.Module, rows: Tensor) -> Tensor:
+    def _forward(self, model: nn.Module, rows: Tensor) -> Tensor:
         x, y = self._inputs.index_select(0, rows), self._targets.index_select(0, rows)
-        loss = self._workload.loss(model(x), y).mean()
-        loss.backward()
-        return loss.detach()
+        return self._workload.loss(model(x), y).mean()
 
     def _run(self, work: Work) -> Floats:
         model, optimizer = self._in_row(work.row)
-        gradients = work.faults.touch_gradients
+
+        def corrupt(step: int) -> None:
+            work.faults.spoil([p.grad for p in model.parameters() if p.grad is not None], step)
+
+        is_faulty = work.faults.touch_gradients
         losses: list[Tensor] = []
         samples = torch.from_numpy(work.samples)
         for step, (rows, rate) in enumerate(zip(samples.unbind(0), work.lr.tolist(), strict=True)):
-            for group in optimizer.param_groups:
-                group["lr"] = rate
-            optimizer.zero_grad(set_to_none=True)
-            losses.append(self._backward(model, rows))
-            if gradients:
-                found = [p.grad for p in model.parameters() if p.grad is not None]
-                work.faults.spoil(found, work.first + step)
-            optimizer.step()
+            edit = partial(corrupt, work.first + step) if is_faulty else None
+            losses.append(train_step(optimizer, rate, partial(self._forward, model, rows), edit))
         self._stack.steps[work.row] += work.steps
         return torch.stack(losses).double().numpy() if losses else np.zeros(0)
 
@@ -103,7 +98,7 @@ class LoopTraining:
         for name, parameter in model.named_parameters():
             state = optimizer.state[parameter]
             for slot, rows in stack.slots.items():
-                state[_TORCH_SLOTS[slot]] = stack.layout.views(rows[row])[name]
+                state[TORCH_SLOTS[slot]] = stack.layout.views(rows[row])[name]
             if self._optimizer.kind == "adamw":
                 state["step"] = torch.zeros(())
         return model, optimizer

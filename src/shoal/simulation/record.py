@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field
 from shoal.simulation.links import LINKS
 from shoal.sync.traffic import TrafficLog
 
-SIMULATED = "simulated: virtual workers ran in one process on a virtual clock"
+SIMULATED = "simulated: virtual workers in one process, on a clock that no hardware drives"
 
 
 @dataclass(kw_only=True)

@@ -16,10 +16,10 @@ from shoal.simulation.crew import Crew
 from shoal.simulation.outlook import Outlook, outlook
 from shoal.simulation.periods import Periods
 from shoal.simulation.record import SimulatedRun
+from shoal.simulation.setup import Happening
 from shoal.simulation.training import Work
 from shoal.sync.base import Outcome, ScoreName, Signals
-from shoal.sync.policies import AuxiliaryState as Held
-from shoal.sync.policies import apply_policies as follow
+from shoal.sync.policies import AuxiliaryState, apply_policies
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import reseat
 from shoal.sync.traffic import TransferRecord
@@ -87,16 +87,12 @@ class Rounds:
 
     def _wait_until(self, time: float) -> None:
         """Block the survivors until a failure is detected, unless the rule never communicates."""
-        if self.rule.period is None and not self._is_gradient_rule:
+        if self.rule.period is None and not self.rule.reduces_gradients:
             return
         for member in self.crew.members:
             if member.ready < time:
                 member.record.waiting += time - member.ready
                 member.ready = time
-
-    @property
-    def _is_gradient_rule(self) -> bool:
-        return self.rule.reduces_gradients
 
     def _train(self, work: Sequence[Work], ahead: Outlook) -> None:
         """Run a period's steps: in bulk while the rule only observes, then one at a time."""
@@ -176,7 +172,7 @@ class Rounds:
         outcome = self.rule.rest(self.state, crew.x, self.exchange)
         if outcome.pulls:
             held = crew.stack.carried(crew.count, self._slow)
-            self._hold(follow(self.rule, outcome, held, self.exchange))
+            self._hold(apply_policies(self.rule, outcome, held, self.exchange))
         self._write(outcome.x)
         self.state = outcome.state
 
@@ -198,7 +194,7 @@ class Rounds:
         """Run the round, retrying without any worker that is killed during it."""
         crew = self.crew
         outcome: Outcome[Any] | None = None
-        held: Held | None = None
+        held: AuxiliaryState | None = None
         while crew.members:
             kept = self.exchange.traffic.transfers if ahead.reduces else []
             before = dict(self.exchange.traffic.payload_bytes)
@@ -209,7 +205,7 @@ class Rounds:
                 outcome = self.rule.exchange_round(
                     self.state, crew.x, self.exchange, self._signals()
                 )
-                held = follow(
+                held = apply_policies(
                     self.rule, outcome, crew.stack.carried(crew.count, self._slow), self.exchange
                 )
             transfers = self.exchange.traffic.take()
@@ -242,7 +238,7 @@ class Rounds:
         self,
         outcome: Outcome[Any] | None,
         carried: Carried,
-        held: Held | None,
+        held: AuxiliaryState | None,
     ) -> None:
         crew = self.crew
         if self._periods.delay:
@@ -263,7 +259,7 @@ class Rounds:
             if event.kind == "round" and isinstance(event.values.get("leader"), int):
                 self.leader = int(str(event.values["leader"]))
 
-    def _hold(self, held: Held | None) -> None:
+    def _hold(self, held: AuxiliaryState | None) -> None:
         """Store the momentum and statistics that the rule's policies produced."""
         if held is not None:
             self._slow = held.slow_momentum
@@ -299,7 +295,7 @@ class Rounds:
             if not crew.members:
                 return
 
-    def _join(self, event: Any) -> None:
+    def _join(self, event: Happening) -> None:
         """Add workers that copy the leader's weights, optimizer state and buffers."""
         crew = self.crew
         found = crew.rank(self.leader)

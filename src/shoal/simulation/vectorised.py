@@ -7,17 +7,15 @@ that is faster, and the remainder is trained one row at a time.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import cast
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from shoal.engines.block import Block, NotStackable
 from shoal.engines.layers import LayersProgram
 from shoal.engines.stack import Call, Program
-from shoal.engines.task import Task
+from shoal.engines.task import BatchTask
 from shoal.engines.update import LONG_ROW, Floats, RowUpdate
 from shoal.engines.vmap import VmapProgram
 from shoal.simulation.stack import Optimizer, Stack
@@ -37,41 +35,10 @@ _VMAP_SAMPLES = 32
 """Local batch from which ``torch.func`` is no faster than the eager loop."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class _StackTask:
-    """A ``BatchTask`` for one worker's batch."""
-
-    workload: Workload
-    global_batch: int
-    inputs: Tensor
-    targets: Tensor
-    device: torch.device
-
-    def initial(self, seed: int) -> nn.Module:
-        return self.workload.build(seed).train()
-
-    def mean_loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        return self.workload.loss(outputs, targets).mean()
-
-
-class _Chunk:
-    """Neighbouring rows of a stack, as the engines' programs see a block of them."""
-
-    def __init__(self, stack: Stack, first: int, last: int, gradients: Tensor) -> None:
-        layout = stack.layout
-        self.layout, self.rows, self.first = layout, last - first, first
-        self.parameters = stack.parameters[first:last]
-        self.gradients = gradients if len(gradients) == 1 else gradients[: last - first]
-        self.slots = {name: rows[first:last] for name, rows in stack.slots.items()}
-        self.extra = {name: rows[first:last] for name, rows in stack.buffers.items()}
-        self.parameter_views = layout.views(self.parameters)
-        self.gradient_views = layout.views(self.gradients)
-
-
 class _SpoiledUpdate:
     """Applies gradient faults before each update. ``work`` has one entry per row."""
 
-    def __init__(self, update: RowUpdate, chunk: _Chunk, work: Sequence[Work]) -> None:
+    def __init__(self, update: RowUpdate, chunk: Block, work: Sequence[Work]) -> None:
         self._update, self._chunk = update, chunk
         self._bad = {row: w for row, w in enumerate(work) if w.faults.touch_gradients}
 
@@ -95,7 +62,7 @@ class _SpoiledUpdate:
 class _KeptGradients:
     """Copies gradients into ``kept`` and applies faults, instead of updating."""
 
-    def __init__(self, chunk: _Chunk, work: Sequence[Work], kept: Tensor) -> None:
+    def __init__(self, chunk: Block, work: Sequence[Work], kept: Tensor) -> None:
         self._chunk, self._work, self._kept = chunk, work, kept
 
     def apply(self, step: int, rows: int) -> None:
@@ -124,22 +91,12 @@ class VectorisedTraining:
         together: int | None = None,
     ) -> None:
         self._stack, self._optimizer, self._local_batch = stack, optimizer, local_batch
-        inputs, targets = workload.split("train")
-        task = cast(
-            Task,
-            _StackTask(
-                workload=workload,
-                global_batch=local_batch,
-                inputs=inputs.contiguous(),
-                targets=targets.contiguous(),
-                device=stack.layout.device,
-            ),
-        )
+        task = BatchTask(workload=workload, global_batch=local_batch, device=stack.layout.device)
         self._program, self.name, self._together = _program(task, stack, together)
         turns = 1 if self._program.takes_turns else self._together
         self._gradients = torch.zeros((turns, stack.layout.numbers), dtype=stack.layout.dtype)
-        self._chunks: dict[tuple[bool, int, int], tuple[_Chunk, RowUpdate]] = {}
-        self._spare: Stack | None = None
+        self._chunks: dict[tuple[bool, int, int], tuple[Block, RowUpdate]] = {}
+        self._spare: Block | None = None
         self._kept: Tensor | None = None
         self._whole: RowUpdate | None = None
 
@@ -173,17 +130,19 @@ class VectorisedTraining:
         self, rows: Sequence[int], left: dict[int, Work], losses: Mapping[int, Floats]
     ) -> None:
         if self._spare is None:
-            self._spare = self._stack.spare(self._together)
-        self._spare.gather(self._stack, rows)
+            self._spare = Block(self._stack.layout, self._together, self._optimizer.slots)
+        for index, row in enumerate(rows):
+            self._spare.copy_from(index, self._stack, row)
         self._run(rows, left, losses, self._chunk(range(len(rows)), self._spare))
-        self._spare.scatter(self._stack, rows)
+        for index, row in enumerate(rows):
+            self._stack.copy_from(row, self._spare, index)
 
     def _run(
         self,
         rows: Sequence[int],
         left: dict[int, Work],
         losses: Mapping[int, Floats],
-        chunk: tuple[_Chunk, RowUpdate],
+        chunk: tuple[Block, RowUpdate],
     ) -> None:
         """Train rows together until one finishes, leaving the remaining steps in ``left``."""
         parts, (memory, update) = [left[row] for row in rows], chunk
@@ -197,9 +156,9 @@ class VectorisedTraining:
         )
         applied = update
         if any(one.faults.touch_gradients for one in parts):
-            applied = cast(RowUpdate, _SpoiledUpdate(update, memory, parts))
+            applied = _SpoiledUpdate(update, memory, parts)
         found = torch.empty((steps, len(rows)), dtype=self._stack.layout.dtype)
-        step, block = self._program.step, cast(Block, memory)
+        step, block = self._program.step, memory
         for number, (part, out) in enumerate(zip(samples.unbind(0), found.unbind(0), strict=True)):
             step(Call(block, len(rows), part, out, applied, number))
         for one, column in zip(parts, found.double().numpy().T, strict=True):
@@ -221,8 +180,8 @@ class VectorisedTraining:
             chunk, _ = self._chunk(rows)
             samples = torch.from_numpy(np.concatenate([one.samples[0] for one in parts]))
             out = torch.empty(len(rows), dtype=self._stack.layout.dtype)
-            keep = cast(RowUpdate, _KeptGradients(chunk, parts, kept[first:]))
-            self._program.step(Call(cast(Block, chunk), len(rows), samples, out, keep, 0))
+            keep = _KeptGradients(chunk, parts, kept[first:])
+            self._program.step(Call(chunk, len(rows), samples, out, keep, 0))
             losses |= {row: out[row - first : row - first + 1].double().numpy() for row in rows}
         return kept, losses
 
@@ -245,34 +204,22 @@ class VectorisedTraining:
         if self._kept is None:
             stack = self._stack
             self._kept = torch.zeros_like(stack.parameters)
-            self._whole = RowUpdate(
-                self._optimizer.kind,
-                decays=self._optimizer.weight_decay > 0,
-                parameters=stack.parameters,
-                gradients=self._kept,
-                slots=list(stack.slots.values()),
-            )
+            self._whole = self._create_optimizer(stack.view(0, stack.capacity, self._kept))
         return self._kept
 
-    def _chunk(self, rows: Sequence[int], stack: Stack | None = None) -> tuple[_Chunk, RowUpdate]:
+    def _chunk(self, rows: Sequence[int], stack: Block | None = None) -> tuple[Block, RowUpdate]:
         stack = stack or self._stack
         key = (stack is self._stack, rows[0], rows[-1] + 1)
         if key not in self._chunks:
-            chunk = _Chunk(stack, rows[0], rows[-1] + 1, self._gradients)
-            self._chunks[key] = (
-                chunk,
-                RowUpdate(
-                    self._optimizer.kind,
-                    decays=self._optimizer.weight_decay > 0,
-                    parameters=chunk.parameters,
-                    gradients=chunk.gradients,
-                    slots=list(chunk.slots.values()),
-                ),
-            )
+            chunk = stack.view(rows[0], rows[-1] + 1, self._gradients)
+            self._chunks[key] = chunk, self._create_optimizer(chunk)
         return self._chunks[key]
 
+    def _create_optimizer(self, stack: Block) -> RowUpdate:
+        return stack.create_optimizer(self._optimizer.kind, decays=self._optimizer.weight_decay > 0)
 
-def _program(task: Task, stack: Stack, together: int | None) -> tuple[Program, str, int]:
+
+def _program(task: BatchTask, stack: Stack, together: int | None) -> tuple[Program, str, int]:
     """Return the program, its name and the rows per call. Prefer explicit layers to ``torch.func``."""
     numbers = stack.layout.numbers
     rows = min(together or rows_together(numbers, task.global_batch), stack.capacity)
