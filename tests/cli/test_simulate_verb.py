@@ -122,35 +122,41 @@ def test_examples_are_recipes(example):
 
 
 BAD = [
-    ({"workers": 4}, "workload = None"),
-    ({"workload": "digits_tiny"}, "rule = missing"),
-    ({"workload": "digits_tiny", "rule": {"name": "independent"}}, "samples = missing"),
-    ({"workers": "four"}, "workers = 'four'; it is a whole number"),
-    ({"worker": 4}, "did you mean workers?"),
+    ({"slowdowns": {"0": "slow"}}, "slowdowns.0 must be a number"),
+    ({"optimizer": {"betas": [0.9]}}, "two numbers"),
+    ({"events": [{"kind": "join", "at_samples": 1e3, "workers": 1.5}]}, "events[0].workers"),
+    ({"workers": 4}, "Missing required key 'workload'"),
+    ({"workload": "digits_tiny"}, "Missing required key 'rule'"),
+    (
+        {"workload": "digits_tiny", "rule": {"name": "independent"}},
+        "Missing required key 'samples'",
+    ),
+    ({"workers": "four"}, "workers must be an integer"),
+    ({"worker": 4}, "Did you mean workers?"),
     ({"rule": {"name": "lead"}}, "there is no such rule"),
     ({"rule": {"name": "leader", "sync": 4}}, "no such setting"),
     ({"rule": {"name": "leader", "pull": 1.5}}, "pull = 1.5"),
-    ({"rule": "leader"}, "it is a table"),
-    ({"optimizer": {"name": "lars"}}, "kind = 'lars'"),
-    ({"optimizer": {"rate": 0.1}}, "unknown key of optimizer"),
+    ({"rule": "leader"}, "must be a table"),
+    ({"optimizer": {"name": "lars"}}, "'lars'"),
+    ({"optimizer": {"rate": 0.1}}, "optimizer.rate"),
     ({"schedule": {"name": "cosine", "floor": 3}}, "floor"),
     ({"network": {"inter": {"latency_seconds": -1.0, "bytes_per_second": 1.0}}}, "latency_seconds"),
-    ({"slowdowns": {"x": 2.0}}, "slowdowns of worker 'x'"),
-    ({"slowdowns": {"9": 2.0}}, "slowdowns of worker 9"),
-    ({"faults": [{"kind": "flip"}]}, "give its worker"),
-    ({"faults": [{"worker": 0, "kind": "sleep"}]}, "kind = 'sleep'"),
-    ({"events": {"kind": "join"}}, "it is a list"),
-    ({"target": {"metric": "accuracy", "value": 0.1}}, "target metric = 'accuracy'"),
-    ({"target": {"metric": "accuracy"}}, "it has a metric and a value"),
-    ({"runs": []}, "runs = []"),
-    ({"runs": [{"name": "a"}, {"name": "a"}]}, "two of the name"),
+    ({"slowdowns": {"x": 2.0}}, "slowdowns refers to worker 'x'"),
+    ({"slowdowns": {"9": 2.0}}, "slowdowns refers to worker 9"),
+    ({"faults": [{"kind": "flip"}]}, "needs either worker"),
+    ({"faults": [{"worker": 0, "kind": "sleep"}]}, "'sleep'"),
+    ({"events": {"kind": "join"}}, "must be a list"),
+    ({"target": {"metric": "accuracy", "value": 0.1}}, "target metric 'accuracy'"),
+    ({"target": {"metric": "accuracy"}}, "target.value"),
+    ({"runs": []}, "runs is empty"),
+    ({"runs": [{"name": "a"}, {"name": "a"}]}, "Two runs"),
     ({"groups": 2}, "groups = 2 with 3 workers"),
 ]
 
 
 @pytest.mark.parametrize(("changes", "message"), BAD, ids=[message for _, message in BAD])
 def test_a_mistake_in_a_recipe_is_one_clear_line(changes, message):
-    if "workload" in changes or "missing" in message or "workload" in message:
+    if "workload" in changes or "workload" in message:
         table = changes
     else:
         common = {"workload": "digits_tiny", "workers": 3, "samples": 100}

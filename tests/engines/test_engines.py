@@ -368,7 +368,7 @@ class _Twice(nn.Module):
         (nn.Sequential(nn.Flatten()), "not end with a linear layer"),
         (nn.Sequential(nn.Conv2d(1, 2, 3), nn.Linear(3, 4)), "not flattened"),
         (nn.Sequential(nn.Flatten(), nn.Conv2d(1, 2, 3), nn.Linear(3, 4)), "not flattened"),
-        (nn.Sequential(nn.Linear(3, 4), nn.Conv2d(1, 2, 3), nn.Linear(3, 4)), "behind a linear"),
+        (nn.Sequential(nn.Linear(3, 4), nn.Conv2d(1, 2, 3), nn.Linear(3, 4)), "after a linear"),
         (nn.Sequential(nn.Conv2d(2, 2, 3, groups=2), nn.Flatten(), nn.Linear(2, 4)), "groups=2"),
         (nn.Sequential(nn.MaxPool2d(2, ceil_mode=True), nn.Linear(2, 4)), "MaxPool2d"),
         (nn.Sequential(nn.Linear(12, 4), nn.Flatten(0, -1)), "Flatten"),

@@ -276,5 +276,5 @@ def test_differences_are_found_where_they_are() -> None:
 
 
 def test_unknown_engines_are_refused() -> None:
-    with pytest.raises(UsageError, match="known are pool, vmap, layers"):
+    with pytest.raises(UsageError, match="pool, vmap, layers"):
         Candidate(engine="jax")  # pyright: ignore[reportArgumentType]

@@ -52,12 +52,12 @@ def test_stalls_add_up():
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: Pace(step_seconds=0.0), "step_seconds = 0"),
-        (lambda: Pace(jitter=-0.1), "jitter = -0.1"),
-        (lambda: Pace(seed=-1), "seed = -1"),
-        (lambda: even(slowdown=0.0), "slowdown = 0"),
-        (lambda: Stall(at_seconds=-1.0, seconds=1.0), "stall at_seconds = -1"),
-        (lambda: Stall(at_seconds=0.0, seconds=0.0), "seconds = 0"),
+        (lambda: Pace(step_seconds=0.0), "step_seconds.*0"),
+        (lambda: Pace(jitter=-0.1), "jitter.*-0.1"),
+        (lambda: Pace(seed=-1), "seed.*-1"),
+        (lambda: even(slowdown=0.0), "slowdown.*0"),
+        (lambda: Stall(at_seconds=-1.0, seconds=1.0), "at_seconds.*-1"),
+        (lambda: Stall(at_seconds=0.0, seconds=0.0), "seconds.*0"),
     ],
 )
 def test_a_number_out_of_range_is_named(make, message):

@@ -141,9 +141,9 @@ def test_links_may_be_tried():
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: LinkClass(latency_seconds=-1.0, bytes_per_second=1.0), "latency_seconds = -1"),
-        (lambda: LinkClass(latency_seconds=0.0, bytes_per_second=0.0), "bytes_per_second = 0"),
-        (lambda: Network(workers_per_node=0), "workers_per_node = 0"),
+        (lambda: LinkClass(latency_seconds=-1.0, bytes_per_second=1.0), "latency_seconds.*-1"),
+        (lambda: LinkClass(latency_seconds=0.0, bytes_per_second=0.0), "bytes_per_second.*0"),
+        (lambda: Network(workers_per_node=0), "workers_per_node.*0"),
     ],
 )
 def test_a_number_out_of_range_is_named(make, message):

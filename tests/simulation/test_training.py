@@ -171,11 +171,11 @@ def test_reordered_rows_carry_everything_with_them():
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: Optimizer(kind="lars"), "kind = 'lars'"),
-        (lambda: Optimizer(momentum=1.0), "momentum = 1"),
-        (lambda: Fault(kind="sleep"), "kind = 'sleep'"),
-        (lambda: Fault(kind="noise", scale=-1.0), "scale = -1"),
-        (lambda: Fault(kind="flip", from_step=-1), "from_step = -1"),
+        (lambda: Optimizer(kind="lars"), "'lars'"),
+        (lambda: Optimizer(momentum=1.0), "momentum.*1"),
+        (lambda: Fault(kind="sleep"), "'sleep'"),
+        (lambda: Fault(kind="noise", scale=-1.0), "scale.*-1"),
+        (lambda: Fault(kind="flip", from_step=-1), "from_step.*-1"),
     ],
 )
 def test_a_setting_out_of_range_is_named(make, message):

@@ -381,7 +381,7 @@ def test_weights_that_are_not_finite_never_reach_the_server(rule):
         (SGP(), {"trigger": "background"}, "take all workers together"),
         (LocalSGD(), {"trigger": "background"}, "only Leader, EAMSGD"),
         (Leader(momentum_policy="interpolate"), {"trigger": "background"}, "snapshots hold"),
-        (Leader(anchor=0.1), {"trigger": "background"}, "anchor = 0.1"),
+        (Leader(anchor=0.1), {"trigger": "background"}, "anchor.*0.1"),
     ],
 )
 def test_a_rule_that_cannot_have_a_trigger_is_named(rule, changes, message):
@@ -392,15 +392,18 @@ def test_a_rule_that_cannot_have_a_trigger_is_named(rule, changes, message):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"workers": 0}, "workers = 0"),
-        ({"trigger": "random"}, "trigger = 'random'"),
-        ({"groups": 3}, "groups = 3"),
-        ({"models": ("teacher",)}, "models = 'teacher'"),
-        ({"target": ("accuracy", 0.1)}, "target metric = 'accuracy'"),
-        ({"split": "test"}, "split = 'test'"),
-        ({"slowdowns": {9: 2.0}}, "slowdowns of worker 9"),
-        ({"events": (Happening(kind="leave", at_samples=1, worker=9),)}, "events of worker 9"),
-        ({"seed": -1}, "seed = -1"),
+        ({"workers": 0}, "workers.*0"),
+        ({"trigger": "random"}, "'random'"),
+        ({"groups": 3}, "groups.*3"),
+        ({"models": ("teacher",)}, "'teacher'"),
+        ({"target": ("accuracy", 0.1)}, "'accuracy'"),
+        ({"split": "test"}, "no test split"),
+        ({"slowdowns": {9: 2.0}}, "slowdowns refers to worker 9"),
+        (
+            {"events": (Happening(kind="leave", at_samples=1, worker=9),)},
+            "events refers to worker 9",
+        ),
+        ({"seed": -1}, "seed.*-1"),
     ],
 )
 def test_a_setting_out_of_range_is_named(changes, message):
@@ -411,10 +414,10 @@ def test_a_setting_out_of_range_is_named(changes, message):
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({"kind": "pause", "at_seconds": 1.0}, "kind = 'pause'"),
+        ({"kind": "pause", "at_seconds": 1.0}, "'pause'"),
         ({"kind": "join"}, "exactly one of"),
-        ({"kind": "kill", "at_seconds": 1.0, "workers": 2}, "workers = 2"),
-        ({"kind": "join", "at_seconds": 1.0, "worker": 1}, "worker = 1"),
+        ({"kind": "kill", "at_seconds": 1.0, "workers": 2}, "workers.*2"),
+        ({"kind": "join", "at_seconds": 1.0, "worker": 1}, "worker.*1"),
     ],
 )
 def test_an_event_out_of_range_is_named(values, message):
