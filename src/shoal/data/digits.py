@@ -1,7 +1,4 @@
-"""The handwritten digits that scikit-learn brings along: 1,797 pictures of 8x8, ten classes.
-
-Small enough for tests that finish in a second, and at hand without a network.
-"""
+"""scikit-learn's bundled digits: 1,797 8x8 images in ten classes, for fast offline tests."""
 
 from __future__ import annotations
 
@@ -41,8 +38,8 @@ def load_digits() -> Digits:
         from sklearn import datasets  # pyright: ignore
     except ImportError as error:
         raise UsageError(
-            "the digits come with scikit-learn, which is not installed; "
-            "pip install scikit-learn, or pip install 'shoal[examples]'"
+            "The digits dataset requires scikit-learn. Run pip install scikit-learn, or pip "
+            "install 'shoal[examples]'."
         ) from error
     bunch: dict[str, npt.NDArray[np.float64]] = datasets.load_digits()  # pyright: ignore
     images = bunch["images"].astype(np.uint8)

@@ -1,8 +1,7 @@
-"""Fashion-MNIST: 60,000 + 10,000 pictures of clothes, 28x28, ten classes.
+"""Fashion-MNIST: 60,000 training and 10,000 test images, 28x28, in ten classes.
 
-Read from ``$SHOAL_DATA``, where Debian's package ``dataset-fashion-mnist`` puts it, or the user's
-cache folder; fetched into that cache when it is nowhere. Debian's files are compressed differently
-from the published ones, so it is always the decompressed bytes whose sums are checked.
+Files are read from ``$SHOAL_DATA``, the Debian package ``dataset-fashion-mnist``, or the user's cache.
+Checksums cover the decompressed bytes, because Debian compresses the files differently.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ _LARGEST_BYTES = 64 * 2**20
 
 
 class DataMissing(ShoalError):
-    """Fashion-MNIST is nowhere and could not be had; the text says what was tried."""
+    """Fashion-MNIST could not be found or downloaded. The message lists the attempts."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,19 +73,17 @@ class FashionMnist:
 
 
 def load_fashion_mnist(folder: str | os.PathLike[str] | None = None) -> FashionMnist:
-    """Read Fashion-MNIST and check its sums; nothing is fetched.
+    """Load Fashion-MNIST from disk and verify its checksums.
 
     Args:
-        folder: where the four files are, compressed or not, in it or in ``fashion-mnist`` below it.
-            None: the first of ``$SHOAL_DATA``, Debian's folder and the cache that has them.
+        folder: Holds the four files, gzipped or not, directly or under ``fashion-mnist``. By default,
+            ``$SHOAL_DATA``, Debian's folder and the cache are searched in that order.
 
     Raises:
-        DataMissing: none of the places has them.
-        UsageError: ``folder`` lacks them, a place has only some of them, or a file is damaged; the
-            file is named.
+        DataMissing: No default location has the files.
+        UsageError: ``folder`` lacks the files, a location has only some, or a file is damaged.
 
-    Source:
-        Xiao, Rasul, Vollgraf 2017, "Fashion-MNIST", MIT licence.
+    Source: Xiao, Rasul and Vollgraf 2017, "Fashion-MNIST", MIT license.
     """
     found = find_fashion_mnist(folder)
     arrays = {name: _array(path, name) for name, path in found.items()}
@@ -105,8 +102,8 @@ def find_fashion_mnist(folder: str | os.PathLike[str] | None = None) -> dict[str
         files = _complete(Path(folder), f"folder = {folder}")
         if files is None:
             raise UsageError(
-                f"folder = {folder}; the four Fashion-MNIST files ({', '.join(SUMS)}, each also as "
-                ".gz) are neither there nor in fashion-mnist below it"
+                f"The Fashion-MNIST files ({', '.join(SUMS)}, optionally .gz) are not in {folder} or "
+                "its fashion-mnist subfolder."
             )
         return files
     told = os.environ.get("SHOAL_DATA")
@@ -129,8 +126,8 @@ def _complete(place: Path, named: str) -> dict[str, Path] | None:
             return files
         if files:
             raise UsageError(
-                f"{named} has some of the Fashion-MNIST files but not {missing[0]} (or .gz); put "
-                "all four there, or none"
+                f"{named} has some of the Fashion-MNIST files but not {missing[0]} (or .gz). Add the "
+                "missing files or remove the others."
             )
     return None
 
@@ -148,23 +145,16 @@ def fetch_fashion_mnist(
     use_apt: bool = True,
     limit_seconds: float = 120.0,
 ) -> Path:
-    """Fetch the four files into a folder of the user's, never into a system folder.
-
-    First Debian's package, downloaded and unpacked without installing it (no root needed), then
-    each mirror over the network. Nothing is left behind in ``dest`` unless all four files are
-    whole.
+    """Download Fashion-MNIST and return its folder. Nothing is kept unless all four files verify.
 
     Args:
-        dest: folder to put the files in; None for the cache.
-        mirrors: addresses to which the files' names (with .gz) are appended.
-        use_apt: whether to try Debian's package first.
-        limit_seconds: for each of the ways tried.
-
-    Returns:
-        The folder that now has the files.
+        dest: Target folder. Defaults to the user's cache.
+        mirrors: Base URLs of the ``.gz`` files, tried in order.
+        use_apt: First try to download and unpack Debian's package, which needs no root access.
+        limit_seconds: Timeout for each source.
 
     Raises:
-        DataMissing: every way failed; the text has the reason of each.
+        DataMissing: Every source failed.
     """
     folder = Path(dest) if dest is not None else cache_folder()
     if not _files_in(folder)[1]:
@@ -194,7 +184,7 @@ def _from_debian(scratch: Path, limit_seconds: float) -> Path:
     """Download and unpack the package in ``scratch``; it is not installed."""
     for tool in ("apt-get", "dpkg-deb"):
         if shutil.which(tool) is None:
-            raise DataMissing(f"there is no {tool} here")
+            raise DataMissing(f"{tool} is not installed")
     _run(["apt-get", "download", DEBIAN_PACKAGE], scratch, limit_seconds)
     packages = sorted(scratch.glob("*.deb"))
     if not packages:
@@ -221,7 +211,7 @@ def _run(command: list[str], folder: Path, limit_seconds: float) -> None:
 
 
 def _from_mirror(scratch: Path, mirror: str, limit_seconds: float) -> Path:
-    # A connection that trickles is cut by the total, one that stands still by the timeout.
+    # The deadline stops a slow download, and the socket timeout stops a stalled one.
     until = time.monotonic() + limit_seconds
     for name in SUMS:
         address = f"{mirror}{name}.gz"
@@ -235,8 +225,7 @@ def _from_mirror(scratch: Path, mirror: str, limit_seconds: float) -> Path:
                 file.write(block)
                 if time.monotonic() > until or file.tell() > _LARGEST_BYTES:
                     raise DataMissing(
-                        f"{name}.gz is no file of {_LARGEST_BYTES} bytes or less within "
-                        f"{limit_seconds:g} s"
+                        f"{name}.gz exceeded the limit of {_LARGEST_BYTES} bytes or {limit_seconds:g} s"
                     )
     return scratch
 
@@ -250,7 +239,7 @@ def _scratch_beside(folder: Path) -> Generator[Path, None, None]:
 
 
 def _files_in(folder: Path) -> tuple[dict[str, Path], list[str]]:
-    """Of the four files, those in ``folder`` and the names of those that are not."""
+    """Return the files found and the names of the missing ones."""
     files: dict[str, Path] = {}
     for name in SUMS:
         for path in (folder / name, folder / f"{name}.gz"):
@@ -261,15 +250,15 @@ def _files_in(folder: Path) -> tuple[dict[str, Path], list[str]]:
 
 
 def _array(path: Path, name: str) -> np.ndarray[tuple[int, ...], np.dtype[np.uint8]]:
-    """The array in an idx file, after its sum was checked."""
+    """Verify and parse an IDX file."""
     try:
         data = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
     except (OSError, EOFError, zlib.error) as error:
-        raise UsageError(f"{path} cannot be read ({_one_line(error)}); {_REMEDY}") from error
+        raise UsageError(f"{path} cannot be read ({_one_line(error)}). {_REMEDY}") from error
     found = hashlib.md5(data, usedforsecurity=False).hexdigest()
     if found != SUMS[name]:
         raise UsageError(
-            f"{path} is damaged: its decompressed MD5 is {found}, not {SUMS[name]}; {_REMEDY}"
+            f"{path} is damaged: its decompressed MD5 is {found}, not {SUMS[name]}. {_REMEDY}"
         )
     dimensions = data[3]
     shape = struct.unpack(f">{dimensions}I", data[4 : 4 + 4 * dimensions])
@@ -278,7 +267,7 @@ def _array(path: Path, name: str) -> np.ndarray[tuple[int, ...], np.dtype[np.uin
     return values.reshape(shape).copy()
 
 
-_REMEDY = "remove it and fetch it anew, or set SHOAL_DATA to a folder with whole files"
+_REMEDY = "Delete it and download it again, or set SHOAL_DATA to a folder with intact files."
 
 
 def _one_line(error: BaseException) -> str:

@@ -1,8 +1,8 @@
-"""A picture-classification task that is always at hand: Fashion-MNIST, else the digits."""
+"""An image classification task for examples: Fashion-MNIST, with the digits as a fallback."""
 
 from __future__ import annotations
 
-import sys
+import logging
 from dataclasses import dataclass
 
 import numpy as np
@@ -23,16 +23,14 @@ _DIGITS_TEST_SAMPLES = 360
 
 @dataclass(frozen=True, kw_only=True)
 class ImageTask:
-    """Pictures and labels in three parts, ready to train on.
+    """Normalized images and labels, in three splits.
 
-    Args:
+    Attributes:
         name: ``"fashion-mnist"`` or ``"digits"``.
-        train: float32 [n, 1, height, width], normalised by the training part's mean and deviation,
-            and int64 labels [n].
-        validation: the same, for choosing.
-        test: the same, for the figure that is reported.
-        classes: number of classes.
-        note: where the data came from and, for a stand-in, why.
+        train, validation, test: float32 ``[n, 1, height, width]`` images and int64 ``[n]`` labels. Images
+            are normalized by the training split's mean and standard deviation.
+        classes: Number of classes.
+        note: The source of the data, and the reason for any fallback.
     """
 
     name: str
@@ -44,34 +42,34 @@ class ImageTask:
 
 
 def image_task(name: str = "auto", *, may_fetch: bool = True) -> ImageTask:
-    """The task, from wherever its data can be had.
+    """Load an image classification task with fixed train, validation and test splits.
 
-    Fashion-MNIST: 55,000 / 5,000 / 10,000, the validation part a fixed subset of the published
-    60,000 training samples. Digits: 1,257 / 180 / 360, a fixed split.
+    Fashion-MNIST has 55,000 / 5,000 / 10,000 samples, with the validation split taken from the published
+    training set. The digits have 1,257 / 180 / 360.
 
     Args:
-        name: ``"fashion-mnist"``, ``"digits"``, or ``"auto"`` for the first of the two that can be
-            had, with one line on stderr if it is not the first.
-        may_fetch: whether Fashion-MNIST may be fetched into the user's cache when it is nowhere.
+        name: ``"fashion-mnist"``, ``"digits"``, or ``"auto"``, which logs a warning and uses the digits
+            if Fashion-MNIST is unavailable.
+        may_fetch: Allow downloading Fashion-MNIST into the user's cache.
 
     Raises:
-        UsageError: another name; a damaged file; a ``$SHOAL_DATA`` without the files.
-        DataMissing: ``"fashion-mnist"`` was asked for and cannot be had.
+        UsageError: The name is unknown, or the files are damaged or incomplete.
+        DataMissing: ``"fashion-mnist"`` was requested and is unavailable.
     """
     if name == "digits":
         return _digits("bundled with scikit-learn")
     if name not in ("auto", "fashion-mnist"):
-        raise UsageError(f"name = {name!r}; use 'auto', 'fashion-mnist' or 'digits'")
+        raise UsageError(f"name must be 'auto', 'fashion-mnist' or 'digits', got {name!r}.")
     try:
         return _fashion(may_fetch)
     except DataMissing as error:
         if name != "auto":
             raise
         task = _digits(f"instead of Fashion-MNIST: {error}")
-    print(
-        f"shoal: training on scikit-learn's digits {task.note}. To train on Fashion-MNIST, "
-        "apt-get install dataset-fashion-mnist, or set SHOAL_DATA to a folder with its four files",
-        file=sys.stderr,
+    logging.getLogger(__name__).warning(
+        "Training on scikit-learn's digits %s. To train on Fashion-MNIST, run "
+        "apt-get install dataset-fashion-mnist, or set SHOAL_DATA to a folder with its four files.",
+        task.note,
     )
     return task
 

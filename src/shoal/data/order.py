@@ -1,4 +1,4 @@
-"""Which sample is the i-th of epoch e: a keyed bijection computed on demand.
+"""Shuffle each epoch with a keyed permutation that is computed on demand.
 
 An epoch's order is never stored. ``order(i)`` is computed for just the positions asked for, so a
 worker that joins, or a run that resumes, needs the seed and the epoch and nothing else, and a data
@@ -47,19 +47,13 @@ _FOLD, _TOP, _SCALE = np.uint64(32), np.uint64(24), np.uint64(40)
 
 @dataclass(frozen=True, kw_only=True)
 class Order:
-    """The order of one epoch: a bijection on [0, n), its keys derived once.
+    """The permutation of [0, n) for one epoch, computed on demand.
 
-    ``order[i]`` is the sample at position i, ``order.take(start, stop)`` the samples at a range of
-    positions, ``order.positions(samples)`` the way back. The answer for a position does not depend
-    on what else is asked with it. Compared and hashed by (n, seed, epoch) alone.
-
-    Args:
-        n: samples in an epoch, 1 to 2**40.
-        seed: of the run, 0 to 2**64 - 1.
-        epoch: 0 to 2**64 - 1.
+    ``order[i]`` is the sample at position i, regardless of which other positions are requested. Equality
+    and hashing use (n, seed, epoch).
 
     Raises:
-        ValueError: n, seed or epoch outside its range.
+        ValueError: ``n`` is outside [1, 2**40], or ``seed`` or ``epoch`` is outside [0, 2**64).
 
     Example:
         >>> order = Order(n=10, seed=0, epoch=0)
@@ -117,53 +111,37 @@ class Order:
             yield from self.take(start, min(start + _CHUNK, self.n)).tolist()
 
     def take(self, start: int, stop: int) -> Indices:
-        """The samples at positions start <= i < stop.
-
-        Args:
-            start: first position, 0 <= start <= stop.
-            stop: one past the last, <= n.
-
-        Returns:
-            A new int64 array of length stop - start.
+        """Return the samples at positions start <= i < stop, as a new int64 array.
 
         Raises:
-            IndexError: the range does not lie within [0, n].
+            IndexError: The range does not lie within [0, n].
         """
         if not 0 <= start <= stop <= self.n:
             raise IndexError(
-                f"positions [{start}, {stop}) of an epoch of {self.n} samples; "
-                "0 <= start <= stop <= n must hold"
+                f"Invalid positions [{start}, {stop}) for an epoch of {self.n} samples."
             )
         return self._map(np.arange(start, stop, dtype=np.int64), backwards=False)
 
     def positions(self, samples: Indices) -> Indices:
-        """The positions at which these samples come: the inverse of indexing.
-
-        Args:
-            samples: int64 array of samples in [0, n).
-
-        Returns:
-            A new int64 array of the same shape.
+        """Invert the permutation for an array of samples.
 
         Raises:
-            IndexError: a sample outside [0, n).
+            IndexError: A sample is outside [0, n).
         """
         return self._map(self._checked(samples, "sample"), backwards=True)
 
     def _checked(self, index: Indices, what: str) -> Indices:
         """A fresh contiguous int64 copy of ``index``, every value within [0, n)."""
         if index.dtype.kind not in "iu":
-            raise TypeError(f"{what}s of type {index.dtype}; use an array of int64")
+            raise TypeError(f"Expected integer {what}s, got {index.dtype}. Use an int64 array.")
         low, high = (int(index.min()), int(index.max())) if index.size else (0, 0)
         if low < 0 or high >= self.n:
             bad = low if low < 0 else high
-            raise IndexError(
-                f"{what} = {bad} of an epoch of {self.n} samples; 0 <= i < n must hold"
-            )
+            raise IndexError(f"The {what} {bad} is out of range for an epoch of {self.n} samples.")
         return np.array(index, dtype=np.int64, order="C", copy=True)
 
     def _map(self, index: Indices, *, backwards: bool) -> Indices:
-        """Replace ``index`` (owned by the caller's answer) by its image, in place."""
+        """Permute ``index``, overwriting it where possible."""
         if self._table is not None:
             return (np.argsort(self._table) if backwards else self._table)[index]
         words = index.reshape(-1).view(np.uint64)
@@ -173,7 +151,7 @@ class Order:
         return index
 
     def _walk(self, words: _Words, buffers: _Words, *, backwards: bool) -> None:
-        """One pass of the network over a chunk in place; whatever left [0, n) goes again."""
+        """Permute a chunk in place, cycle-walking the values that leave [0, n)."""
         self._pass(words, buffers, backwards=backwards)
         n = np.uint64(self.n)
         if not words.size or words.max() < n:
@@ -222,24 +200,9 @@ def order(index: int, *, n: int, seed: int, epoch: int) -> int: ...
 @overload
 def order(index: Indices, *, n: int, seed: int, epoch: int) -> Indices: ...
 def order(index: int | Indices, *, n: int, seed: int, epoch: int) -> int | Indices:
-    """The sample at a position of an epoch, or the samples at an array of positions.
+    """Return the sample at a position, or an int64 array of samples for an array of positions.
 
-    A bijection on [0, n) for every (n, seed, epoch), in memory that does not grow with n. For many
-    calls with the same epoch keep an :class:`Order`.
-
-    Args:
-        index: position in [0, n), an int or an int64 array.
-        n: samples in an epoch, 1 to 2**40.
-        seed: of the run, 0 to 2**64 - 1.
-        epoch: 0 to 2**64 - 1.
-
-    Returns:
-        An int for an int, a new int64 array of the same shape for an array.
-
-    Raises:
-        IndexError: a position outside [0, n).
-        TypeError: a position that is not an integer.
-        ValueError: n, seed or epoch outside its range.
+    This is shorthand for ``Order(n=n, seed=seed, epoch=epoch)[index]`` and raises the same errors.
 
     Example:
         >>> sorted(order(i, n=5, seed=7, epoch=1) for i in range(5))
@@ -255,7 +218,7 @@ def _recent(n: int, seed: int, epoch: int) -> Order:
 
 def _check(n: int, seed: int, epoch: int) -> None:
     if not 1 <= n <= MAX_SAMPLES:
-        raise ValueError(f"n = {n}; an epoch has 1 to 2**40 samples")
+        raise ValueError(f"n must be between 1 and 2**40, got {n}.")
     for name, value in (("seed", seed), ("epoch", epoch)):
         if not 0 <= value < 2**64:
-            raise ValueError(f"{name} = {value}; use an integer from 0 to 2**64 - 1")
+            raise ValueError(f"{name} must be between 0 and 2**64 - 1, got {value}.")

@@ -1,7 +1,7 @@
-"""Each worker its own part of the data: the same samples in every epoch, in a new order each time.
+"""Fixed shards: each worker keeps the same samples and reshuffles them every epoch.
 
-Of P parts, part k has the samples k, k + P, k + 2P, ... Where positions are counted for all workers together,
-those of part k follow those of part k - 1 within every epoch.
+Of P shards, shard k holds samples k, k + P, k + 2P, ... An epoch's positions run through the shards in
+turn.
 """
 
 from __future__ import annotations
@@ -17,22 +17,15 @@ _MIX = 0x9E3779B97F4A7C15
 
 
 def part_order(*, size: int, seed: int, worker: int, epoch: int) -> Order:
-    """The order in which a worker goes through the ``size`` samples of its part.
-
-    Args:
-        size: samples in the part, >= 1.
-        seed: of the run.
-        worker: its number; workers 0 to P - 1 have the parts of these numbers.
-        epoch: >= 0.
-    """
+    """Return a worker's permutation of its shard for one epoch."""
     return Order(n=size, seed=(seed + (worker + 1) * _MIX) % 2**64, epoch=epoch)
 
 
 def part_span(part: int, *, n: int, parts: int) -> tuple[int, int]:
-    """The positions of a part within an epoch of ``n`` samples.
+    """Return a shard's positions within an epoch of ``n`` samples.
 
     Raises:
-        UsageError: more parts than samples.
+        UsageError: There are more shards than samples.
 
     Example:
         >>> [part_span(part, n=10, parts=3) for part in range(3)]
@@ -40,8 +33,7 @@ def part_span(part: int, *, n: int, parts: int) -> tuple[int, int]:
     """
     if parts > n:
         raise UsageError(
-            f"shards = 'fixed' of {n} samples for {parts} workers; each has a part of at least one; start "
-            "fewer workers"
+            f"Cannot make fixed shards of {n} samples for {parts} workers. Start fewer workers."
         )
     size, longer = divmod(n, parts)
     start = part * size + min(part, longer)
@@ -50,13 +42,7 @@ def part_span(part: int, *, n: int, parts: int) -> tuple[int, int]:
 
 @dataclass(frozen=True, kw_only=True)
 class PartedOrder:
-    """The order of one epoch of ``n`` samples in ``parts``, one behind the other.
-
-    Args:
-        n: samples in an epoch.
-        seed: of the run.
-        epoch: >= 0.
-        parts: 1 to ``n``.
+    """One epoch's order as a concatenation of shuffled shards.
 
     Example:
         >>> sorted(PartedOrder(n=10, seed=0, epoch=0, parts=3).take(4, 7).tolist())
@@ -69,7 +55,7 @@ class PartedOrder:
     parts: int
 
     def take(self, start: int, stop: int) -> Indices:
-        """The samples at positions start <= i < stop; as :meth:`Order.take`."""
+        """Return the samples at positions start <= i < stop."""
         found = [np.empty(0, dtype=np.int64)]
         for part in range(self.parts):
             first, last = part_span(part, n=self.n, parts=self.parts)

@@ -1,7 +1,7 @@
-"""Reading a micro-batch, in the training process or in a loader process.
+"""Read micro-batches, in the training process or a loader process.
 
-A *span* is a pair of positions (start, stop) within one epoch. It is all that travels to a loader
-process, which works out the samples from the order by itself.
+A loader process receives only a span of positions within one epoch, and computes the sample indices
+itself.
 """
 
 from __future__ import annotations
@@ -15,31 +15,26 @@ from dataclasses import dataclass
 import numpy as np
 
 from shoal._support.processes import die_with_parent, internet_sockets, release_descriptors
+from shoal.data.allocator import Span
 from shoal.data.order import Indices, Order
 from shoal.data.parts import PartedOrder
 from shoal.data.sources import Source
 
-Span = tuple[int, int]
-
 _WINDOW = 4096
 
-# Positions are counted from 0, so no micro-batch is ever this one: it asks a loader process for
-# nothing.
+# An empty span is a no-op request to a loader process.
 NOTHING: Span = (0, 0)
 
 
 class SpanReader:
-    """Reads the micro-batch of a span; the whole of what a loader process knows of the run.
+    """Reads the micro-batch at a span of positions.
 
     Args:
-        source: the data set.
-        n: samples in an epoch.
-        seed: of the run.
-        shuffled: whether positions go through the epoch's order, or are the samples themselves.
-        restores: whether the global random generators are put back after a read.
+        shuffled: Map positions through the epoch's permutation.
+        restores: Restore the global random generators after each read.
 
     Attributes:
-        parts: of the data, where each worker has its own; 0: all share one order.
+        parts: Number of fixed shards, or 0 if all workers share one order.
     """
 
     def __init__(
@@ -54,12 +49,7 @@ class SpanReader:
         self._window = _Window(-1, 0, np.empty(0, dtype=np.int64))
 
     def read(self, span: Span) -> object:
-        """The batch of the samples at these positions.
-
-        Raises:
-            Exception: whatever the data set or the collate function raises, with a note on the
-            sample.
-        """
+        """Return the collated batch. Dataset errors propagate, annotated with the sample index."""
         start, stop = span
         epoch, offset = divmod(start, self._n)
         if self._shuffled:
@@ -69,10 +59,7 @@ class SpanReader:
         return self._source.batch(samples, seed=self._seed, epoch=epoch, restores=self._restores)
 
     def _ordered(self, epoch: int, start: int, stop: int) -> Indices:
-        """A piece of the epoch's order, cut from a window that is worked out at once.
-
-        The order of 64 positions takes hardly less time than that of some thousands.
-        """
+        """Slice a cached window of the order, since thousands of positions cost little more than 64."""
         window = self._window
         first = start - start % _WINDOW
         if window.epoch != epoch or window.first > start or window.last < stop:
@@ -89,8 +76,6 @@ class SpanReader:
 
 @dataclass(frozen=True)
 class _Window:
-    """The samples at the positions of an epoch from ``first`` on."""
-
     epoch: int
     first: int
     samples: Indices
@@ -101,10 +86,9 @@ class _Window:
 
 
 class RemoteReader:
-    """A :class:`SpanReader` as the data set of loader processes: answers (span, batch or failure).
+    """Wraps a :class:`SpanReader` as the dataset of a DataLoader, yielding (span, batch).
 
-    A failure is an answer like any other, so that one in a batch that was read ahead, and is no
-    longer wanted, disturbs nobody.
+    Errors are returned as values, so that one in a discarded prefetched batch does no harm.
     """
 
     def __init__(self, reader: SpanReader) -> None:
@@ -121,12 +105,7 @@ class RemoteReader:
 
 @dataclass(frozen=True)
 class Failure:
-    """An exception on its way from a loader process to the training process.
-
-    Args:
-        error: the exception pickled, or None where it cannot be.
-        text: its traceback as the loader process saw it.
-    """
+    """A loader process's exception, pickled if possible, with its formatted traceback."""
 
     error: bytes | None
     text: str
@@ -143,11 +122,12 @@ class Failure:
         return cls(packed, text)
 
     def reraise(self) -> None:
-        """Raise the data set's own exception, the traceback of the loader process as its cause."""
+        """Raise the original exception, with the loader's traceback as its cause."""
         cause = _InLoaderProcess(self.text)
         if self.error is None:
             raise RuntimeError(
-                "the data set failed in a loader process, with an exception that cannot be sent"
+                "The dataset raised an exception in a loader process that cannot be sent to the "
+                "training process."
             ) from cause
         error: Exception = pickle.loads(self.error)
         raise error from cause
@@ -162,13 +142,13 @@ class _InLoaderProcess(Exception):
 
 @dataclass(frozen=True)
 class LoaderProcessSetup:
-    """What a loader process does before it reads anything.
+    """The ``worker_init_fn`` of loader processes.
 
-    Args:
-        parent: process that started it.
-        dies_with_parent: whether the kernel ends it when the thread that started it ends.
-        inherits: whether it was forked, and so holds the training process's sockets.
-        user: the user's own set-up, called with the number of the loader process.
+    Attributes:
+        parent: PID of the training process.
+        dies_with_parent: Have the kernel kill the loader when the thread that started it exits.
+        inherits: The loader was forked and holds copies of its parent's sockets.
+        user: The user's own ``worker_init_fn``.
     """
 
     parent: int
@@ -182,8 +162,7 @@ class LoaderProcessSetup:
         if self.dies_with_parent:
             die_with_parent(self.parent)
         if self.inherits:
-            # With copies here, the other workers would not notice that this one closed its
-            # connections, or was killed.
+            # Open copies would hide from peers that this worker has disconnected or died.
             release_descriptors(internet_sockets())
         if self.user is not None:
             self.user(number)

@@ -1,8 +1,7 @@
-"""How a step's samples are dealt to the workers: whole micro-batches, in order.
+"""Split a step into micro-batches and assign them to ranks.
 
-The step is cut into micro-batches first, without looking at the number of workers, and these are
-dealt afterwards. So with a constant global batch the micro-batches of a step are the same whoever
-computes them, and only the sums over them are grouped otherwise.
+The split ignores the number of workers. With a constant global batch, a step therefore has the same
+micro-batches in a fleet of any size, and only the order of summation differs.
 """
 
 from __future__ import annotations
@@ -25,41 +24,27 @@ class MicroBatch:
 
 
 def shares(samples: int, micro_batch: int, workers: int) -> list[list[MicroBatch]]:
-    """Cut a step into micro-batches and deal them to the workers in contiguous blocks.
+    """Return each rank's contiguous block of micro-batches for a step of ``samples`` samples.
 
-    Numbers of micro-batches differ by at most one between workers; the lower ranks have the more.
-    Only the last micro-batch of the step can be short; a rank beyond their number gets none.
-
-    Args:
-        samples: of the step, >= 0.
-        micro_batch: samples per forward pass, >= 1.
-        workers: of the step, >= 1.
-
-    Returns:
-        For each rank its micro-batches in order, counted from the step's first sample.
+    Block lengths differ by at most one, with lower ranks getting more. A rank may get none. Only the
+    step's last micro-batch can be short.
 
     Raises:
-        ValueError: an argument below its least value.
+        ValueError: ``samples`` is negative, or another argument is below 1.
 
     Example:
         >>> [[len(m) for m in share] for share in shares(16, 4, 3)]
         [[4, 4], [4], [4]]
     """
     _check(samples, micro_batch, workers)
-    return [_dealt(samples, micro_batch, workers, rank) for rank in range(workers)]
+    return [_assign(samples, micro_batch, workers, rank) for rank in range(workers)]
 
 
 def share(samples: int, micro_batch: int, workers: int, rank: int) -> list[MicroBatch]:
-    """One worker's part of :func:`shares`, without the others'.
-
-    Args:
-        samples: of the step, >= 0.
-        micro_batch: samples per forward pass, >= 1.
-        workers: of the step, >= 1.
-        rank: 0 to workers - 1.
+    """Return one rank's entry of :func:`shares` without computing the others.
 
     Raises:
-        ValueError: an argument outside its range.
+        ValueError: An argument is out of range.
 
     Example:
         >>> share(10, 4, 2, 0)
@@ -67,11 +52,11 @@ def share(samples: int, micro_batch: int, workers: int, rank: int) -> list[Micro
     """
     _check(samples, micro_batch, workers)
     if not 0 <= rank < workers:
-        raise ValueError(f"rank = {rank}; with workers = {workers} it is 0 to {workers - 1}")
-    return _dealt(samples, micro_batch, workers, rank)
+        raise ValueError(f"rank must be between 0 and {workers - 1}, got {rank}.")
+    return _assign(samples, micro_batch, workers, rank)
 
 
-def _dealt(samples: int, micro_batch: int, workers: int, rank: int) -> list[MicroBatch]:
+def _assign(samples: int, micro_batch: int, workers: int, rank: int) -> list[MicroBatch]:
     pieces = -(-samples // micro_batch)
     each, extra = divmod(pieces, workers)
     first = rank * each + min(rank, extra)
@@ -83,8 +68,8 @@ def _dealt(samples: int, micro_batch: int, workers: int, rank: int) -> list[Micr
 
 def _check(samples: int, micro_batch: int, workers: int) -> None:
     if samples < 0:
-        raise ValueError(f"samples = {samples}; a step has none or more")
+        raise ValueError(f"samples must be at least 0, got {samples}.")
     if micro_batch < 1:
-        raise ValueError(f"micro_batch = {micro_batch}; a forward pass takes at least one sample")
+        raise ValueError(f"micro_batch must be at least 1, got {micro_batch}.")
     if workers < 1:
-        raise ValueError(f"workers = {workers}; a step has at least one worker")
+        raise ValueError(f"workers must be at least 1, got {workers}.")

@@ -1,8 +1,7 @@
-"""What a data set may be, and how samples are taken from it.
+"""Adapt the user's dataset for reading by index.
 
-Three kinds: *columns* (tensors or numpy arrays with one row per sample, read by one gather without
-a Python loop), *map-style* (anything with ``__getitem__`` and ``__len__``, read sample by sample,
-each from its own random state), and what is refused by name.
+*Columns* are tensors or arrays with one row per sample, and are read with one gather. Other map-style
+datasets are read sample by sample, each with its own random state.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ from shoal.errors import UsageError
 Collate: TypeAlias = Callable[[list[object]], object]
 _Column: TypeAlias = Tensor | npt.NDArray[np.generic]
 
-# A list this short, of longer tensors of one shape, is hardly a training set: most likely columns.
+# A list of at most this many long tensors is more likely columns than samples.
 _FEW = 4
 
 
 class Source(Protocol):
-    """A data set as the loader sees it."""
+    """A dataset that can be read in batches of indices."""
 
     def __len__(self) -> int:
         """Samples in it now."""
@@ -37,17 +36,14 @@ class Source(Protocol):
 
     @property
     def in_memory(self) -> bool:
-        """Whether a batch is one gather, which a loader process could only slow down."""
+        """Whether a batch is a single gather, which a loader process would only slow down."""
         ...
 
     def batch(self, samples: Indices, *, seed: int, epoch: int, restores: bool) -> object:
-        """The batch of these samples, in this order.
+        """Read and collate these samples in order.
 
-        Args:
-            samples: indices into the data set.
-            seed: of the run, for the samples' randomness.
-            epoch: of the samples, for their randomness.
-            restores: whether to leave the global random generators as they were.
+        ``seed`` and ``epoch`` determine each sample's randomness. ``restores`` preserves the global
+        generators.
         """
         ...
 
@@ -59,25 +55,19 @@ class _Indexed(Protocol):
 
 
 def source_of(dataset: object, collate: Collate | None = None) -> Source:
-    """The way to read a data set.
+    """Choose how to read a dataset.
 
-    Columns are: a tensor; a numpy array of numbers; a tuple, named tuple or dict of these; a
-    ``TensorDataset``; a ``Subset`` of any of these; and a list of these that could not be a batch
-    of samples, since they differ in dtype or dimensions. A batch of columns has the structure that
-    torch's ``default_collate`` gives for the same samples (a list for a tuple). With a collate
-    function of the user's own they too are read sample by sample.
-
-    Args:
-        dataset: what the user gave.
-        collate: makes a batch of a list of samples; None for torch's default.
+    Columns can be a tensor, a numeric array, a tuple or dict of these, a ``TensorDataset``, or a
+    ``Subset`` of any of them. A list counts as columns if its members differ in dtype or rank. Batches
+    have the structure that ``default_collate`` would give. With a custom ``collate``, columns are read
+    sample by sample.
 
     Raises:
-        TypeError: an iterable data set, a loader, something without ``__getitem__`` or
-            ``__len__``, or a tuple or dict of tensors and other things.
-        UsageError: no samples at all, columns of different lengths, or a short list of tensors of
-            one kind, which could be columns as well as samples.
+        TypeError: The dataset is not map-style, or mixes columns with other values.
+        UsageError: It is empty, has columns of unequal length, or is a short list that could be either
+            columns or samples.
     """
-    _refuse_by_name(dataset)
+    _reject_iterables(dataset)
     if isinstance(dataset, list):
         dataset = _tuple_of_columns(cast("list[object]", dataset))
     source = _columns_of(dataset) if collate is None else None
@@ -85,15 +75,12 @@ def source_of(dataset: object, collate: Collate | None = None) -> Source:
         source = _Samples(_indexed(dataset), collate)
     if len(source) == 0:
         raise UsageError(
-            f"the data set ({_type_name(dataset)}) has no samples; training needs at least one. "
-            "Check the path or the filter it was made with"
+            f"The dataset ({_type_name(dataset)}) has no samples. Check its path and any filters."
         )
     return source
 
 
 class _Samples:
-    """A map-style data set, read sample by sample."""
-
     in_memory = False
 
     def __init__(self, dataset: _Indexed, collate: Collate | None) -> None:
@@ -117,16 +104,14 @@ class _Samples:
 
 
 class _Columns:
-    """Equally long tensors or arrays; row i of each makes sample i."""
-
     in_memory = True
 
     def __init__(self, columns: Sequence[_Column], build: Callable[[list[Tensor]], object]) -> None:
         lengths = [len(column) for column in columns]
         if len(set(lengths)) > 1:
             raise UsageError(
-                f"tensors of {', '.join(map(str, lengths))} rows as one data set; row i of each "
-                "makes sample i, so their first dimensions must be equal"
+                f"The dataset has tensors of {', '.join(map(str, lengths))} rows. Their first "
+                "dimensions must be equal."
             )
         self._columns = tuple(columns)
         self._build = build
@@ -157,7 +142,7 @@ class _Selected:
 
 
 class _Rows:
-    """A tuple or dict of columns as a map-style data set, for a collate function of the user's."""
+    """Presents columns as a map-style dataset, for a custom collate function."""
 
     def __init__(self, columns: tuple[_Column, ...] | Mapping[object, _Column]) -> None:
         self._columns = columns
@@ -189,18 +174,16 @@ def _is_column(value: object) -> bool:
 
 
 def _tuple_maker(like: object) -> Callable[[Sequence[object]], object]:
-    """Makes tuples of the type of ``like``, named tuples included."""
     return cast("Callable[[Sequence[object]], object]", getattr(type(like), "_make", tuple))
 
 
 def _columns_of(dataset: object) -> Source | None:
-    """The data set as columns, or None where it must be read sample by sample."""
     if type(dataset) is Subset:
         subset = cast("Subset[object]", dataset)
         inner = _columns_of(subset.dataset)
         return None if inner is None else _Selected(inner, subset)
     if isinstance(dataset, TensorDataset):
-        # A subclass that reads in its own way, to augment for instance, must be asked.
+        # Respect an overridden __getitem__, which may apply augmentation.
         if type(dataset).__getitem__ is not TensorDataset.__getitem__:  # pyright: ignore
             return None
         dataset = cast("tuple[object, ...]", dataset.tensors)
@@ -219,20 +202,17 @@ def _columns_of(dataset: object) -> Source | None:
 
 
 def _all_columns(members: Mapping[object, object]) -> dict[object, _Column] | None:
-    """The members if all are columns, None if none is."""
     columns = {name: cast("_Column", x) for name, x in members.items() if _is_column(x)}
     if columns and len(columns) < len(members):
         other = next(x for x in members.values() if not _is_column(x))
         raise TypeError(
-            f"tensors and a {_type_name(other)} in one tuple or dict as a data set; all its "
-            "members must be tensors or arrays of numbers with one row per sample. "
-            "Convert it (torch.as_tensor), or give a Dataset with __getitem__ and __len__"
+            f"The dataset mixes tensors and a {_type_name(other)}. Convert every member with "
+            "torch.as_tensor, or pass a Dataset with __getitem__ and __len__."
         )
     return columns or None
 
 
 def _tuple_of_columns(members: list[object]) -> object:
-    """A list as a tuple where its members can only be columns, else the list as it is."""
     if not members or not all(_is_column(member) for member in members):
         return members
     columns = cast("list[_Column]", members)
@@ -242,16 +222,14 @@ def _tuple_of_columns(members: list[object]) -> object:
         return tuple(columns)
     if len(columns) <= _FEW and len(columns[0]) > len(columns):
         raise UsageError(
-            f"a list of {len(columns)} tensors of {len(columns[0])} rows as a data set; it may "
-            f"mean {len(columns)} samples or {len(columns)} columns. Give a tuple for columns, "
-            "torch.stack(list) for samples"
+            f"The dataset is a list of {len(columns)} tensors of {len(columns[0])} rows, which "
+            "could be samples or columns. Pass a tuple for columns, or torch.stack(list) for "
+            "samples."
         )
     return members
 
 
 class _Named:
-    """Puts gathered columns back under their names."""
-
     def __init__(self, names: tuple[object, ...]) -> None:
         self._names = names
 
@@ -264,7 +242,6 @@ def _only(columns: list[Tensor]) -> object:
 
 
 def _indexed(dataset: object) -> _Indexed:
-    """The data set as a map-style one."""
     if isinstance(dataset, Mapping):
         columns = _all_columns(cast("Mapping[object, object]", dataset))
         if columns is not None:
@@ -277,8 +254,8 @@ def _indexed(dataset: object) -> _Indexed:
     elif not isinstance(dataset, (str, bytes)) and _has_length(dataset):
         return cast("_Indexed", dataset)
     raise TypeError(
-        f"the data set is a {_type_name(cast('object', dataset))}; it must have __getitem__ by "
-        "position and __len__, or be a tensor, or a tuple or dict of tensors"
+        f"The dataset is a {_type_name(cast('object', dataset))}. Pass an object with "
+        "__getitem__ and __len__, a tensor, or a tuple or dict of tensors."
     )
 
 
@@ -294,16 +271,15 @@ def _has_length(dataset: object) -> bool:
     return hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
 
 
-def _refuse_by_name(dataset: object) -> None:
+def _reject_iterables(dataset: object) -> None:
     if isinstance(dataset, IterableDataset):
         raise TypeError(
-            f"the data set is an IterableDataset ({_type_name(cast('object', dataset))}); shoal "
-            "draws samples by index, so that each is used exactly once whoever joins or leaves. "
-            "Give a map-style Dataset with __getitem__ and __len__: list(dataset) where it fits in "
-            "memory"
+            f"The dataset is an IterableDataset ({_type_name(cast('object', dataset))}), but shoal "
+            "reads by index to train each sample exactly once. Pass a map-style Dataset, or "
+            "list(dataset) if it fits in memory."
         )
     if isinstance(dataset, DataLoader):
         raise TypeError(
-            "the data set is a DataLoader; shoal draws, shards and batches the samples itself. "
-            "Give its data set: loader.dataset"
+            "Expected a dataset, got a DataLoader. shoal shards and batches samples itself. Pass "
+            "loader.dataset."
         )

@@ -1,14 +1,13 @@
-"""A conformance suite for sync rules: hand it your own rule before you train with it.
+"""A conformance suite for sync rules.
 
-    from shoal.testing.sync import check_rule
+Check a custom rule before training with it::
 
     @pytest.mark.parametrize("workers", [1, 2, 3, 8])
-    def test_my_rule(workers: int) -> None:
+    def test_my_rule(workers):
         check_rule(MyRule(sync_every=4), workers=workers)
 
-It trains small quadratics under the rule, with plain SGD, and holds the rule to the contract in
-``shoal.sync.base``. Each check is also callable on its own. A rule is checked at a period of a few steps:
-give it a short one.
+The suite trains small quadratics with plain SGD and checks the interface described in
+:mod:`shoal.sync.base`. Give the rule a short period. Each check can also be called separately.
 """
 
 from __future__ import annotations
@@ -44,12 +43,12 @@ from shoal.testing.sync_task import (
 
 
 def span(rule: SyncRule[Any]) -> int:
-    """Steps that hold three rounds of the rule, or eight steps of a rule without."""
+    """Return enough steps for three rounds, or eight steps for a rule without rounds."""
     return 3 * (rule.period or 1) + 5
 
 
 def same_values(left: Any, right: Any) -> bool:
-    """Whether two states hold the same numbers, bit for bit."""
+    """Return whether two states are bitwise equal."""
     return all(
         _same(getattr(left, entry.name), getattr(right, entry.name)) for entry in fields(left)
     )
@@ -67,16 +66,16 @@ def _require(holds: bool, rule: SyncRule[Any], message: str) -> None:
 
 
 def check_declarations(rule: SyncRule[Any]) -> None:
-    """Name, what it comes to alone, period and state are what the contract says."""
-    _require(bool(rule.name), rule, "name is empty; it names the rule in events and errors")
+    """Check ``name``, ``alone``, ``period`` and ``center_at``."""
+    _require(bool(rule.name), rule, "name is empty. Events and errors need it.")
     _require(
-        bool(rule.alone), rule, "alone is empty; it says what the rule comes to with one worker"
+        bool(rule.alone), rule, "alone is empty. Describe what the rule reduces to with one worker."
     )
     period = rule.period
     _require(
         period is None or (isinstance(period, int) and period >= 1),
         rule,
-        f"period = {period!r}; it must be None or a whole number >= 1",
+        f"period must be None or an integer >= 1, got {period!r}",
     )
     exchange = Stacked(1)
     state = rule.init(torch.zeros((1, NUMBERS)), exchange, LAYOUT)
@@ -84,19 +83,21 @@ def check_declarations(rule: SyncRule[Any]) -> None:
     _require(
         found[rule.center_at] and exchange.has_server == (rule.center_at == "server"),
         rule,
-        f"center_at = {rule.center_at!r}; it says where the average is that init places or the state holds",
+        f"center_at = {rule.center_at!r} does not match where init puts the center",
     )
     event = rule.degenerates(1, step=3)
     _require(
         event is not None and event.values.get("comes_to") == rule.alone,
         rule,
-        "with one worker degenerates() must give an event that says what the rule comes to",
+        "degenerates() must return an event with comes_to=alone for one worker",
     )
-    _require(rule.degenerates(2, step=3) is None, rule, "degenerates() speaks with two workers")
+    _require(
+        rule.degenerates(2, step=3) is None, rule, "degenerates() must return None for two workers"
+    )
 
 
 def check_alone(rule: SyncRule[Any]) -> None:
-    """With one worker it is plain SGD bit for bit, if it says so; it works in any case."""
+    """Check that one worker stays finite, and matches plain SGD if ``is_plain_alone``."""
     task, exchange = Task(), Stacked(1)
     rows, _, _ = run(rule, workers=1, steps=span(rule))
     x = task.start(1)
@@ -110,7 +111,7 @@ def check_alone(rule: SyncRule[Any]) -> None:
 
 
 def check_purity(rule: SyncRule[StateT], workers: int) -> None:
-    """Asking twice gives the same answer, and nothing that was given is written to."""
+    """Check that steps are deterministic and do not modify their inputs."""
     task, exchange = Task(), Stacked(workers)
     place = begin(rule, task, exchange)
     for _ in range(span(rule)):
@@ -132,7 +133,7 @@ def check_purity(rule: SyncRule[StateT], workers: int) -> None:
 
 
 def check_resume(rule: SyncRule[StateT], workers: int) -> None:
-    """A state saved after any step, also in mid-period, and loaded goes on bit for bit alike."""
+    """Check that saving and loading the state after any step changes nothing."""
     task, exchange = Task(), Stacked(workers)
     expected, _, _ = run(rule, workers=workers, steps=span(rule))
     place = begin(rule, task, exchange)
@@ -158,7 +159,7 @@ def check_resume(rule: SyncRule[StateT], workers: int) -> None:
 
 
 def check_foreign_state(rule: SyncRule[Any]) -> None:
-    """The state of another rule, or of another version, is refused with a ValueError."""
+    """Check that the state of another rule or version raises ValueError."""
     exchange = Stacked(1)
     values = rule.state_dict(begin(rule, Task(), exchange).state)
     for changed in ({"rule": "another"}, {"format": -1}, {"no_rule_has_this_field": 1}):
@@ -170,7 +171,7 @@ def check_foreign_state(rule: SyncRule[Any]) -> None:
 
 
 def check_counter(rule: SyncRule[Any], workers: int) -> None:
-    """One count per optimizer step: rounds come at multiples of the period and nowhere else."""
+    """Check that rounds happen exactly at multiples of the period."""
     rows, place, _ = run(rule, workers=workers, steps=span(rule))
     _require(
         place.state.steps == len(rows), rule, f"{len(rows)} steps counted as {place.state.steps}"
@@ -186,7 +187,7 @@ def check_counter(rule: SyncRule[Any], workers: int) -> None:
 
 
 def check_early_round(rule: SyncRule[StateT], workers: int) -> None:
-    """A driver may hold a round whenever it likes, as the total-count trigger does; the count begins anew."""
+    """Check that an early round, as under the total-count trigger, restarts the period."""
     task, exchange = Task(), Stacked(workers)
     _, place = walk(rule, task, exchange, begin(rule, task, exchange), (rule.period or 1) + 1)
     for _ in range(3):
@@ -200,19 +201,17 @@ def check_early_round(rule: SyncRule[StateT], workers: int) -> None:
         _require(
             rule.period is None or outcome.state.since == 0,
             rule,
-            f"since = {outcome.state.since} after an early round; it begins anew",
+            f"since must be 0 after an early round, got {outcome.state.since}",
         )
         _require(outcome.state.steps == place.step + 1, rule, "an early round lost count of steps")
         place = Place(x=outcome.x, state=outcome.state, step=place.step + 1)
 
 
 def check_one_row_each(rule: SyncRule[Any], workers: int, *, tolerance: float = 0.0) -> None:
-    """Workers that hold their own row only come to the same weights as stacked ones.
+    """Check that separate workers match stacked rows.
 
-    Args:
-        rule: the rule.
-        workers: how many.
-        tolerance: relative; above 0 for rules with matrix products, which round by their shape.
+    Rules with matrix products need a positive relative ``tolerance``, because rounding depends on the
+    shape.
     """
     expected, _, _ = run(rule, workers=workers, steps=span(rule))
     task = Task()
@@ -227,13 +226,13 @@ def check_one_row_each(rule: SyncRule[Any], workers: int, *, tolerance: float = 
         _require(
             torch.allclose(together, row.x, rtol=tolerance, atol=tolerance),
             rule,
-            f"step {number}: workers with one row each get other weights than stacked ones; the rule "
-            "looks at rows that are not its own",
+            f"step {number}: separate workers differ from stacked ones, so the rule reads rows "
+            "that are not its own",
         )
 
 
 def check_bad_scores(rule: SyncRule[Any], workers: int) -> None:
-    """A worker whose loss is not a number does not spoil the weights of others."""
+    """Check that one worker's NaN loss leaves all weights finite."""
     if workers < 2:
         return
     rows, _, _ = run(rule, workers=workers, steps=span(rule), task=Task(bad_losses=frozenset({0})))
@@ -245,7 +244,7 @@ def check_bad_scores(rule: SyncRule[Any], workers: int) -> None:
 
 
 def check_no_samples(rule: SyncRule[Any], workers: int) -> None:
-    """A worker that never has samples hangs nobody, spoils nothing, and never leads."""
+    """Check that a worker without samples does no harm and never leads."""
     if workers < 2:
         return
     idle = workers - 1
@@ -258,7 +257,7 @@ def check_no_samples(rule: SyncRule[Any], workers: int) -> None:
 
 
 def check_unused_branch(rule: SyncRule[Any], workers: int) -> None:
-    """A worker that never uses one parameter is afterwards equal to the others where it is so otherwise."""
+    """Check that an unused parameter on one worker does not make equal replicas differ."""
     if workers < 2:
         return
     usual, _, _ = run(rule, workers=workers, steps=span(rule))
@@ -273,10 +272,7 @@ def check_unused_branch(rule: SyncRule[Any], workers: int) -> None:
 
 
 def check_joins(rule: SyncRule[StateT], workers: int) -> None:
-    """Workers come and go in mid-period: counts go on, weights stay finite, nothing else changes.
-
-    Newcomers begin with rank 0's weights. The server keeps its variable.
-    """
+    """Check that mid-period membership changes preserve counters and the remaining workers."""
     task, exchange = Task(), Stacked(workers)
     place = begin(rule, task, exchange)
     _, place = walk(rule, task, exchange, place, (rule.period or 1) + 1)
@@ -295,9 +291,7 @@ def check_joins(rule: SyncRule[StateT], workers: int) -> None:
         exchange = following
         x, state = rule.welcome(state, place.x[rows], joined, exchange)
         stayed = min(before, now)
-        _require(
-            torch.equal(x[:stayed], place.x[:stayed]), rule, "a join moved workers that were there"
-        )
+        _require(torch.equal(x[:stayed], place.x[:stayed]), rule, "a join moved existing workers")
         place = replace(place, x=x, state=state)
         done = place.step
         _, place = walk(rule, task, exchange, place, span(rule))
@@ -311,13 +305,9 @@ def check_bytes(
     workers: int,
     formula: Callable[[Any, int, int, int], int | None] | None = None,
 ) -> None:
-    """What travels is what the formula says, to the byte.
+    """Check the payload against a formula; by default, the rule's entry in ``FORMULAS``, if any.
 
-    Args:
-        rule: the rule.
-        workers: p.
-        formula: (rule, p, N in bytes, steps) to bytes, or to None where they depend on the data; None: that
-            of ``FORMULAS``, if there is one.
+    ``formula(rule, workers, model_bytes, steps)`` returns bytes, or None if they depend on the data.
     """
     formula = formula or FORMULAS.get(rule.name)
     if formula is None:
@@ -338,15 +328,10 @@ def check_bytes(
 
 
 def check_rule(rule: SyncRule[Any], *, workers: int, tolerance: float = 0.0) -> None:
-    """Hold a sync rule to the contract.
-
-    Args:
-        rule: the rule, ready to use, with a short period.
-        workers: number of stacked workers, >= 1.
-        tolerance: of :func:`check_one_row_each`.
+    """Run all conformance checks. ``tolerance`` is passed to :func:`check_one_row_each`.
 
     Raises:
-        AssertionError: the first point that does not hold, with the values.
+        AssertionError: A check failed.
     """
     check_declarations(rule)
     check_foreign_state(rule)
@@ -372,16 +357,14 @@ def check_trace(
     golden: Mapping[str, list[list[float]]],
     key: str,
 ) -> None:
-    """The integer trace is the stored one, bit for bit.
+    """Compare the rule's integer trace with ``golden[key]`` exactly.
 
     Raises:
-        AssertionError: the first step that differs.
-        UsageError: no trace is stored under ``key``.
+        AssertionError: A step differs.
+        UsageError: ``key`` is not in ``golden``.
     """
     if key not in golden:
-        raise UsageError(
-            f"golden trace {key!r}; none is stored under this name; rewrite the traces"
-        )
+        raise UsageError(f"There is no golden trace {key!r}. Record one with integer_trace().")
     found = integer_trace(rule, workers=workers, steps=steps)
     for number, (row, expected) in enumerate(zip(found, golden[key], strict=True)):
         _require(row == expected, rule, f"{key}: step {number} gives {row}; stored is {expected}")

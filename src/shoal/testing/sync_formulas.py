@@ -1,4 +1,4 @@
-"""What each shipped sync rule sends, as a formula: the other side of the bytes that are counted."""
+"""Closed-form payloads of the built-in sync rules, as an independent check of the byte counts."""
 
 from __future__ import annotations
 
@@ -41,12 +41,11 @@ FORMULAS: dict[str, Callable[[Any, int, int, int], int | None]] = {
         + max(0, steps - rule.warmup_steps) * 2 * (p - 1) * _thin(rule) * (size // NUMBERS)
     ),
 }
-"""Payload bytes of ``steps`` steps with p workers and N bytes of weights, by the name of the rule; steps a
-multiple of the period, one group."""
+"""Payload for (rule, workers, model bytes, steps), assuming one group and whole periods."""
 
 
 def _thin(rule: Any) -> int:
-    """Numbers that PowerSGD sends for ``LAYOUT``: the factors of what it compresses, the rest as it is."""
+    """Count the elements that PowerSGD sends for ``LAYOUT``."""
     total = 0
     for shape in LAYOUT:
         a, b = shape[0], shape.numel() // shape[0]

@@ -1,4 +1,4 @@
-"""What each process does in turn when rules are checked in real ones: a rule, and a task for it."""
+"""Pairs of a rule and a task, for the multi-process conformance suites."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TRACE_STEPS = 10
 
 
 class Trains(Protocol):
-    """What a task of the conformance suites gives."""
+    """The interface of a conformance task."""
 
     def start(self, workers: int) -> Tensor:
         """Starting weights of all ranks."""
@@ -27,17 +27,13 @@ class Trains(Protocol):
         ...
 
     def signals(self, x: Tensor, ranks: tuple[int, ...], lr: float) -> Signals:
-        """What the workers know about a step that began at ``x``."""
+        """Return the signals of a step that started at ``x``."""
         ...
 
 
 @dataclass
 class Integers:
-    """The task behind the integer traces (:func:`shoal.testing.sync_task.integer_trace`), row by row.
-
-    Args:
-        workers: how many.
-    """
+    """The per-row form of the task in :func:`shoal.testing.sync_task.integer_trace`."""
 
     workers: int
     _step: int = 0
@@ -61,13 +57,10 @@ class Integers:
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
-    """One rule on one task.
+    """A rule and a task.
 
-    Args:
-        label: of the rule.
-        rule: the rule.
-        kind: ``"plain"``, ``"ill"`` (a bad loss, an idle worker, one that does not use a parameter) or
-            ``"trace"``.
+    ``kind`` is ``"plain"``, ``"trace"``, or ``"ill"``, which adds a NaN loss, an idle worker and an
+    unused parameter.
     """
 
     label: str
@@ -76,12 +69,12 @@ class Job:
 
     @property
     def key(self) -> str:
-        """Names it."""
+        """A unique name for the job."""
         return f"{self.label} / {self.kind}"
 
     @property
     def steps(self) -> int:
-        """How many it takes."""
+        """Number of optimizer steps."""
         return TRACE_STEPS if self.kind == "trace" else span(self.rule)
 
     @property
@@ -90,7 +83,7 @@ class Job:
         return 1.0 if self.kind == "trace" else LR
 
     def task(self, workers: int) -> Trains:
-        """What is trained."""
+        """Create the task."""
         if self.kind == "trace":
             return Integers(workers)
         if self.kind == "ill":

@@ -1,15 +1,11 @@
-"""Sync rules in real processes, each with its own row, over sockets: held to the same rules on stacked rows.
+"""Check that sync rules give the same results in real processes as on stacked rows.
 
-    from shoal.testing.sync_processes import check_in_processes
+For example::
 
-    def test_my_rule(tmp_path: Path) -> None:
-        check_in_processes({"mine": MyRule(sync_every=4)}, tmp_path, workers=3)
+    check_in_processes({"mine": MyRule(sync_every=4)}, tmp_path, workers=3)
 
-One launch of processes checks all rules given, one after the other in one elastic fleet: the task of
-:mod:`shoal.testing.sync`, the same with a worker whose loss is not a number, one without samples and one that
-does not use a parameter, and the integer trace. The state goes through a file after every step. Rules that only
-copy must give the stacked rows' bits; means are summed around a ring in the weights' own type, so those agree
-to rounding.
+One elastic fleet runs every rule on every task, saving and reloading the state after each step. Rules
+that only copy weights must match exactly. Rules that average must match up to rounding.
 """
 
 from __future__ import annotations
@@ -44,40 +40,38 @@ from shoal.testing.sync_jobs import Job, Trains
 from shoal.testing.sync_task import LAYOUT, Place, Task, run
 
 SUM_TOLERANCE = 1e-5
-"""Relative, of float32 sums around a ring."""
+"""Relative tolerance for a float32 ring all-reduce."""
 TRACE_TOLERANCE = 1e-12
-"""The same of float64; two workers' sums have one order only, and are exact."""
+"""Relative tolerance for a float64 all-reduce of more than two workers."""
 RESULT_SECONDS = 300.0
 
 
 class Holder:
-    """A state of nothing but a count of meetings, equal on all workers."""
+    """A minimal replica whose only state is the number of sync points."""
 
     def __init__(self) -> None:
         self.meetings = -1
 
     def position(self) -> Position:
-        """As many commits as meetings."""
+        """Count each sync point as a commit."""
         return Position(self.meetings, str(self.meetings) if self.meetings >= 0 else "")
 
     def bootstrap(self) -> None:
-        """Begin."""
+        """Start at zero."""
         self.meetings = 0
 
     def snapshot(self) -> dict[str, Tree]:
-        """The count."""
+        """Save the count."""
         return {"meetings": self.meetings}
 
     def restore(self, tree: dict[str, Tree]) -> None:
-        """Take over the count."""
+        """Load the count."""
         meetings = tree["meetings"]
         assert isinstance(meetings, int)
         self.meetings = meetings
 
 
 class _Worker:
-    """One process's way through the jobs."""
-
     def __init__(self, world: ElasticWorld, carrier: Carrier) -> None:
         self._world, self._carrier = world, carrier
         self._holder = Holder()
@@ -85,58 +79,55 @@ class _Worker:
         self._seat, self._traffic = ServerSeat(), TrafficLog(nodes={})
 
     def begin(self) -> None:
-        """Come together for the first time: nobody goes on before all have the common state."""
         while True:
             try:
-                exchange = self._meet(None)
+                exchange = self._begin_sync(None)
                 exchange.has_talked = True
-                self._part(exchange)
+                self._end_sync(exchange)
             except ExchangeFailed:
                 self._world.settle(None)
                 continue
             return
 
     def run(self, job: Job) -> dict[str, Any]:
-        """The weights after every step, and what has travelled."""
         self._seat, self._traffic = ServerSeat(), TrafficLog(nodes={})
-        exchange = self._meet(None)
+        exchange = self._begin_sync(None)
         task = job.task(exchange.workers)
         x = task.start(exchange.workers)[list(exchange.ranks)]
         layout = None if job.kind == "trace" else LAYOUT
         place: Place[Any] = Place(x=x, state=job.rule.init(x, exchange, layout))
-        self._part(exchange)
+        self._end_sync(exchange)
         rows: list[Tensor] = []
         for _ in range(job.steps):
             place, exchange = self._step(job, task, place, exchange)
             rows.append(place.x[0])
-            place = replace(place, state=_through_a_file(job.rule, place.state))
+            place = replace(place, state=_save_and_load(job.rule, place.state))
         return {"x": torch.stack(rows), "sent": dict(self._traffic.sent_bytes)}
 
     def _step(
         self, job: Job, task: Trains, place: Place[Any], quiet: Exchange
     ) -> tuple[Place[Any], Exchange]:
-        """One step as a driver makes it: workers meet only for what the rule exchanges in it."""
         rule, ranks = job.rule, quiet.ranks
         met: FleetExchange | None = None
         at, state = rule.before_step(place.state, place.x)
         gradients = task.gradients(at, ranks, place.step)
         signals = task.signals(at, ranks, job.lr)
         if rule.reduces_gradients:
-            met = self._meet(None)
+            met = self._begin_sync(None)
             gradients, state = rule.reduce_gradients(state, gradients, met, signals)
         state = rule.observe(state, signals)
         x = at - gradients * job.lr
         outcome: Outcome[Any]
         if rule.is_due(state):
-            met = met or self._meet(rule.own_scores(state, x, signals))
+            met = met or self._begin_sync(rule.own_scores(state, x, signals))
             outcome = rule.exchange_round(state, x, met, signals)
         else:
             outcome = rule.rest(state, x, quiet)
         if met is not None:
-            self._part(met)
+            self._end_sync(met)
         return Place(x=outcome.x, state=outcome.state, step=place.step + 1), met or quiet
 
-    def _meet(self, scores: Sequence[float] | None) -> FleetExchange:
+    def _begin_sync(self, scores: Sequence[float] | None) -> FleetExchange:
         note: dict[str, object] = {
             "score": None if scores is None else float(scores[0]),
             "visits": self._seat.visits if self._seat.value is not None else -1,
@@ -154,15 +145,14 @@ class _Worker:
             key=str(self._holder.meetings),
         )
 
-    def _part(self, exchange: FleetExchange) -> None:
+    def _end_sync(self, exchange: FleetExchange) -> None:
         exchange.confirm()
         exchange.commit()
         self._holder.meetings += 1
         self._world.adjourn()
 
 
-def _through_a_file(rule: SyncRule[Any], state: Any) -> Any:
-    """The state as a checkpoint gives it back."""
+def _save_and_load(rule: SyncRule[Any], state: Any) -> Any:
     file = io.BytesIO()
     torch.save(rule.state_dict(state), file)
     file.seek(0)
@@ -170,11 +160,10 @@ def _through_a_file(rule: SyncRule[Any], state: Any) -> Any:
 
 
 def coordinate(ports: Sequence[int], join_seconds: Sequence[float] | None = None) -> None:
-    """The body of a coordinator's process: torchft's lighthouses, one for each fleet; tells their addresses.
+    """Run one torchft lighthouse per port, and send their addresses to the parent process.
 
-    Args:
-        ports: of each; 0 for any free one.
-        join_seconds: how long each waits for a healthy worker that has not asked; None for 3.0.
+    Port 0 picks a free port. ``join_seconds`` sets how long each waits for a healthy straggler (default
+    3).
     """
     from torchft.coordination import LighthouseServer
 
@@ -188,14 +177,14 @@ def coordinate(ports: Sequence[int], join_seconds: Sequence[float] | None = None
         )
         for port, patience in zip(ports, join_seconds or [3.0] * len(ports), strict=True)
     ]
-    # By number: the name of a machine, which is what they tell, need not lead to it.
+    # The reported hostname may not resolve, so use the loopback address.
     found = [server.address().rpartition(":")[2] for server in servers]
     processes.tell([f"http://127.0.0.1:{port}" for port in found])
     threading.Event().wait()
 
 
 def work(board: str, slot: int, workers: int, jobs: Sequence[Job], result: str) -> None:
-    """The body of a worker's process: all jobs in turn; what came of them goes to the file ``result``."""
+    """Run all jobs in a worker process and save the results to the file ``result``."""
     torch.set_num_threads(1)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     link = BoardLink(board, slot=slot)
@@ -219,18 +208,18 @@ def check_in_processes(
     golden: Mapping[str, list[list[float]]] | None = None,
     kinds: Sequence[str] = ("plain", "ill", "trace"),
 ) -> None:
-    """Hold rules in real processes to the same rules on stacked rows.
+    """Compare rules in real processes with the same rules on stacked rows.
 
     Args:
-        rules: by label, ready to use, with short periods.
-        directory: for logs and results; empty.
-        workers: processes, >= 1.
-        golden: stored integer traces, by ``"{label} x {workers}"``; None: those of stacked rows.
-        kinds: of tasks: ``"plain"``, ``"ill"``, ``"trace"``. With one worker none is ill.
+        rules: Rules with short periods, by label.
+        directory: An empty directory for logs and results.
+        workers: Number of processes, >= 1.
+        golden: Integer traces keyed by ``"{label} x {workers}"``. Defaults to the stacked result.
+        kinds: Tasks to run. ``"ill"`` is skipped with one worker.
 
     Raises:
-        AssertionError: the first rule and step that differ.
-        ChildFailed: a process failed; its log is in the text.
+        AssertionError: A step differs.
+        ChildFailed: A process failed. The message includes its log.
     """
     chosen = [kind for kind in kinds if workers > 1 or kind != "ill"]
     jobs = [
@@ -248,14 +237,7 @@ def check_in_processes(
 def launch(
     body: Callable[..., None], jobs: Sequence[Job], directory: Path, workers: int
 ) -> list[dict[str, Any]]:
-    """What the workers of one fleet find, by rank.
-
-    Args:
-        body: of each one's process, as :func:`work`.
-        jobs: that all go through.
-        directory: for logs and results.
-        workers: how many.
-    """
+    """Run ``body``, a function like :func:`work`, on a fleet and return the results by rank."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     board = directory / "board"
@@ -273,7 +255,7 @@ def launch(
 
 
 def _await(children: Sequence[Child]) -> None:
-    """Wait for all; of several failures the one that the others are not a consequence of."""
+    """Wait for all children, and prefer the root cause if several fail."""
     failures: list[ChildFailed] = []
     for child in children:
         try:
@@ -327,7 +309,6 @@ def _check_trace(
 
 
 def _stacked_trace(job: Job, workers: int) -> tuple[list[list[float]], bool]:
-    """The trace on stacked rows, and whether the rule sums."""
     exchange, task = Stacked(workers), job.task(workers)
     x = task.start(workers)
     state: Any = job.rule.init(x, exchange)

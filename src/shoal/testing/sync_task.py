@@ -1,4 +1,4 @@
-"""Small tasks on which the conformance suite trains under a sync rule, and the loop that does."""
+"""The tasks and training loop of the sync conformance suite."""
 
 from __future__ import annotations
 
@@ -24,16 +24,14 @@ LR = 0.125
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Task:
-    """What the workers train: a noisy quadratic each, loss h (x - c)^2 / 2 with its gradient's noise.
+    """A noisy quadratic with loss h (x - c)^2 / 2. The noise depends only on the rank and step.
 
-    A worker's noise depends on its rank and the step alone, never on who else is there.
-
-    Args:
-        dtype: of the weights.
-        bad_losses: ranks whose reported loss is not a number.
-        idle: ranks that never have samples.
-        branchless: ranks that never use the last parameter: it gets no gradient from them.
-        judged: whether followers can score what they receive.
+    Attributes:
+        dtype: Type of the weights.
+        bad_losses: Ranks that report a NaN loss.
+        idle: Ranks that never have samples.
+        branchless: Ranks that produce no gradient for the last parameter.
+        judged: Whether to provide ``Signals.judge``.
     """
 
     dtype: torch.dtype = torch.float32
@@ -64,7 +62,7 @@ class Task:
         return found
 
     def signals(self, x: Tensor, ranks: tuple[int, ...], lr: float) -> Signals:
-        """What the workers know about a step that began at ``x``."""
+        """Return the signals of a step that started at ``x``."""
         losses = self.losses(x, ranks)
         losses[[place for place, rank in enumerate(ranks) if rank in self.bad_losses]] = nan
         counts = torch.tensor([0 if rank in self.idle else 8 for rank in ranks])
@@ -94,7 +92,7 @@ class Task:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Place(Generic[StateT]):
-    """Where a run stands."""
+    """The weights, rule state and step count of a run."""
 
     x: Tensor
     state: StateT
@@ -111,7 +109,7 @@ class Row:
 
 
 def begin(rule: SyncRule[StateT], task: Task, exchange: Exchange) -> Place[StateT]:
-    """The place at which a run begins: the local rows of the starting weights."""
+    """Initialize the local rows and the rule."""
     x = task.start(exchange.workers)[list(exchange.ranks)]
     return Place(x=x, state=rule.init(x, exchange, LAYOUT))
 
@@ -119,7 +117,7 @@ def begin(rule: SyncRule[StateT], task: Task, exchange: Exchange) -> Place[State
 def step(
     rule: SyncRule[StateT], task: Task, exchange: Exchange, place: Place[StateT], lr: float = LR
 ) -> tuple[Place[StateT], Outcome[StateT]]:
-    """One step of plain SGD under the rule, as a driver makes it."""
+    """Take one plain SGD step under the rule."""
     at, state = rule.before_step(place.state, place.x)
     gradients = task.gradients(at, exchange.ranks, place.step)
     signals = task.signals(at, exchange.ranks, lr)
@@ -131,11 +129,7 @@ def step(
 def walk(
     rule: SyncRule[StateT], task: Task, exchange: Exchange, place: Place[StateT], steps: int
 ) -> tuple[list[Row], Place[StateT]]:
-    """Several steps.
-
-    Returns:
-        (one row per step, the place after the last).
-    """
+    """Take several steps. Return a record of each, and the final position."""
     rows: list[Row] = []
     for _ in range(steps):
         place, outcome = step(rule, task, exchange, place)
@@ -146,11 +140,7 @@ def walk(
 def run(
     rule: SyncRule[StateT], *, workers: int, steps: int, task: Task | None = None
 ) -> tuple[list[Row], Place[StateT], Stacked]:
-    """A whole run on stacked workers.
-
-    Returns:
-        (one row per step, the place after the last, the exchange).
-    """
+    """Train stacked workers from the start. Return the step records, final position and exchange."""
     task = task or Task()
     exchange = Stacked(workers)
     rows, place = walk(rule, task, exchange, begin(rule, task, exchange), steps)
@@ -158,18 +148,10 @@ def run(
 
 
 def integer_trace(rule: SyncRule[Any], *, workers: int, steps: int) -> list[list[float]]:
-    """Weights of a model of three numbers whose gradients are small whole numbers.
+    """Return all workers' flattened weights after each step of an integer-valued problem.
 
     At learning rate 1, worker r's gradient in step t is (r + 1, (t + r) mod 3 - 1, x_2 - r), and its loss
-    |x_2 - r| + (t + r) mod workers. With powers of two as the rule's fractions, every number is exact.
-
-    Args:
-        rule: the rule.
-        workers: how many.
-        steps: how many.
-
-    Returns:
-        After each step the weights of all workers, row after row.
+    is |x_2 - r| + (t + r) mod workers. The arithmetic is exact if the rule's fractions are powers of two.
     """
     exchange = Stacked(workers)
     ranks = torch.arange(workers, dtype=torch.float64)

@@ -1,14 +1,11 @@
-"""Rules with a server in real processes that never wait for each other, held to the same rules on stacked rows.
+"""Check asynchronous parameter server rules in real processes against a replay of the pure rule.
 
-    from shoal.testing.sync_visits import check_visits
+For example::
 
-    def test_my_rule(tmp_path: Path) -> None:
-        check_visits({"mine": MyRule(sync_every=4)}, tmp_path, workers=3)
+    check_visits({"mine": MyRule(sync_every=4)}, tmp_path, workers=3)
 
-Each process trains the task of :mod:`shoal.testing.sync` at its own pace, with the driver, the server and the
-network of ``trigger="background"``, and notes which push of all each of its own was, and after which one it has
-fetched. The pure rule is then trained again with its visits in that order, and must give the same bits in every
-step.
+Each process trains at its own pace, as under ``trigger="background"``, and records the server version of
+each pull and push. Replaying the rule in that order must give identical weights in every step.
 """
 
 from __future__ import annotations
@@ -42,8 +39,6 @@ PATIENCE_SECONDS = 30.0
 
 
 class _Row(nn.Module):
-    """A model that is one row of the task's weights."""
-
     def __init__(self, row: Tensor) -> None:
         super().__init__()
         pieces = row.split([shape.numel() for shape in LAYOUT])
@@ -53,27 +48,23 @@ class _Row(nn.Module):
         )
 
 
-class _Silent:
-    """A board on which nobody else writes: no worker is replaced here."""
+class _EmptyStore:
+    """A coordination store with no other writers."""
 
     def post(self, row: Mapping[str, object]) -> None:
-        """Nobody reads it."""
+        """Discard the row."""
 
     def rows(self) -> Mapping[str, Any]:
-        """None."""
         return {}
 
 
 class _Worker:
-    """One process's way through the jobs."""
-
     def __init__(self, world: ElasticWorld, carrier: HttpCarrier) -> None:
         self._world, self._carrier = world, carrier
         self._holder = Holder()
         world.attach(self._holder)
 
     def run(self, job: Job, workers: int) -> dict[str, Any]:
-        """The weights after every step, the visits, and the variable in the end."""
         task, name = Task(), self._world.name
         rank = int(name[1:])
         model = _Row(task.start(workers)[rank])
@@ -87,13 +78,13 @@ class _Worker:
             wire="full",
         )
         visitor = Visitor(
-            rounds, self._carrier, _Silent(), name, self._world.secret, idle_seconds=10.0
+            rounds, self._carrier, _EmptyStore(), name, self._world.secret, idle_seconds=10.0
         )
-        exchange = self._meet(rounds, visitor)
+        exchange = self._begin_sync(rounds, visitor)
         rounds.settle_in(exchange, exchange.newcomers, is_new=True)
         visitor.meet(exchange)
         first = rounds.seat.value
-        self._part(exchange)
+        self._end_sync(exchange)
         rows: list[Tensor] = []
         visits: list[tuple[int, int]] = []
         for step in range(job.steps):
@@ -107,19 +98,19 @@ class _Worker:
             else:
                 rounds.rest()
             rows.append(flat.flat.clone())
-        exchange = self._meet(rounds, visitor)
+        exchange = self._begin_sync(rounds, visitor)
         visitor.meet(exchange)
         center = visitor.center(exchange)
-        self._part(exchange)
+        self._end_sync(exchange)
         return {"x": torch.stack(rows), "visits": visits, "first": first, "center": center}
 
-    def _meet(self, rounds: Rounds, visitor: Visitor) -> FleetExchange:
+    def _begin_sync(self, rounds: Rounds, visitor: Visitor) -> FleetExchange:
         meeting = self._world.meet({**rounds.note(), **visitor.note()})
         is_first = rounds.seat.value is None
         newcomers = frozenset(meeting.membership.names if is_first else ())
         return rounds.exchange(meeting, newcomers, str(self._holder.meetings))
 
-    def _part(self, exchange: FleetExchange) -> None:
+    def _end_sync(self, exchange: FleetExchange) -> None:
         exchange.has_talked = True
         exchange.confirm()
         self._holder.meetings += 1
@@ -127,7 +118,7 @@ class _Worker:
 
 
 def work(board: str, slot: int, workers: int, jobs: Sequence[Job], result: str) -> None:
-    """The body of a worker's process: all jobs in turn; what came of them goes to the file ``result``."""
+    """Run all jobs in a worker process and save the results to the file ``result``."""
     torch.set_num_threads(1)
     link = BoardLink(board, slot=slot)
     world = ElasticWorld(link, timing=ElasticTimeouts(patience_seconds=60.0), min_workers=workers)
@@ -140,22 +131,20 @@ def work(board: str, slot: int, workers: int, jobs: Sequence[Job], result: str) 
         carrier.close()
 
 
-class _Past:
-    """The server variable after each push, as far as the workers have come again."""
+class _ServerHistory:
+    """The server's value after each replayed push."""
 
     def __init__(self, first: Tensor) -> None:
         self.values = [first]
         self._grown = threading.Condition()
 
     def at(self, pushes: int) -> Tensor:
-        """After so many."""
         with self._grown:
             if not self._grown.wait_for(lambda: len(self.values) > pushes, PATIENCE_SECONDS):
-                raise AssertionError(f"push {pushes} was counted, and nobody has made it")
+                raise AssertionError(f"The server counted push {pushes}, but no worker made it")
             return self.values[pushes]
 
     def add(self, number: int, change: Tensor) -> None:
-        """The push of that number."""
         before = self.at(number - 1)
         with self._grown:
             assert len(self.values) == number, f"two pushes were counted as {number}"
@@ -163,33 +152,30 @@ class _Past:
             self._grown.notify_all()
 
 
-class _Again(AsyncExchange):
-    """The exchange of one worker whose visits come when they came before."""
+class _ReplayExchange(AsyncExchange):
+    """Replays one pull and push at their recorded server versions."""
 
-    def __init__(self, rank: int, workers: int, past: _Past, times: tuple[int, int]) -> None:
+    def __init__(
+        self, rank: int, workers: int, past: _ServerHistory, times: tuple[int, int]
+    ) -> None:
         super().__init__(rank, range(workers))
         self._past, self._times = past, times
 
     def fetch(self, row: int) -> Tensor:
-        """As it was then."""
         return self._past.at(self._times[0])
 
     def push(self, row: int, change: Tensor) -> None:
-        """In its turn."""
         self._past.add(self._times[1], change)
 
 
 def check_visits(rules: Mapping[str, SyncRule[Any]], directory: Path, *, workers: int) -> None:
-    """Hold the visits of real processes to the pure rules.
+    """Run parameter server rules in ``workers`` processes and compare them with a replay.
 
-    Args:
-        rules: by label, ready to use, with short periods and a server.
-        directory: for logs and results; empty.
-        workers: processes, >= 1.
+    Give the rules short periods, and an empty ``directory`` for logs and results.
 
     Raises:
-        AssertionError: the first rule, worker and step that differ.
-        ChildFailed: a process failed; its log is in the text.
+        AssertionError: A step differs.
+        ChildFailed: A process failed. The message includes its log.
     """
     jobs = [Job(label=label, rule=rule, kind="plain") for label, rule in rules.items()]
     found = launch(work, jobs, directory, workers)
@@ -201,16 +187,16 @@ def _check(job: Job, parts: Sequence[Mapping[str, Any]]) -> None:
     workers, task = len(parts), Task()
     exchange, x = Stacked(workers), task.start(len(parts))
     state: Any = job.rule.init(x, exchange, LAYOUT)
-    # A mean of all workers, which is a sum around a ring.
+    # The initial value is an all-reduce, so it matches only up to rounding.
     first = parts[0]["first"]
     torch.testing.assert_close(first, exchange.server, rtol=SUM_TOLERANCE, atol=SUM_TOLERANCE)
-    past = _Past(first)
+    past = _ServerHistory(first)
     failures: list[Exception] = []
 
     def live(rank: int) -> None:
         try:
             own = reseat(state, [rank])
-            _live_again(job, task, own, x[rank : rank + 1], rank, past, parts)
+            _replay_worker(job, task, own, x[rank : rank + 1], rank, past, parts)
         except Exception as error:
             failures.append(error)
 
@@ -223,19 +209,18 @@ def _check(job: Job, parts: Sequence[Mapping[str, Any]]) -> None:
         raise failures[0]
     for part in parts:
         if not torch.equal(part["center"], past.values[-1]):
-            raise AssertionError(f"{job.key}: the variable is not what the visits made of it")
+            raise AssertionError(f"{job.key}: the server's value differs from the replay")
 
 
-def _live_again(
+def _replay_worker(
     job: Job,
     task: Task,
     state: Any,
     x: Tensor,
     rank: int,
-    past: _Past,
+    past: _ServerHistory,
     parts: Sequence[Mapping[str, Any]],
 ) -> None:
-    """One worker's steps under the pure rule."""
     rule, part = job.rule, parts[rank]
     visits = iter(part["visits"])
     for step, seen in enumerate(part["x"]):
@@ -244,7 +229,7 @@ def _live_again(
         x = at - task.gradients(at, (rank,), step) * LR
         state = rule.observe(state, signals)
         if rule.is_due(state):
-            exchange = _Again(rank, len(parts), past, next(visits))
+            exchange = _ReplayExchange(rank, len(parts), past, next(visits))
             outcome = sync_with_server(rule, state, x, exchange, signals)
         else:
             outcome = rule.rest(state, x, Stacked(1))

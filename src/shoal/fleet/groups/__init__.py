@@ -1,1 +1,1 @@
-"""Groups of workers: gradients are averaged inside each, and a sync rule acts between them."""
+"""Hierarchical training: all-reduce within each group, and a sync rule between groups."""

@@ -10,16 +10,12 @@ from shoal.fleet.groups.link import group_number
 
 
 def told(position: Position) -> list[object]:
-    """Where a group stands, as its note says it."""
+    """Encode a position for sync metadata."""
     return [position.commits, position.lineage]
 
 
 class Agenda:
-    """What a meeting is for: the same conclusions on all who are there.
-
-    Args:
-        meeting: who has come, and what each said.
-    """
+    """What an inter-group sync will do. All representatives derive the same plan from the metadata."""
 
     def __init__(self, meeting: Meeting) -> None:
         self.meeting = meeting
@@ -46,7 +42,7 @@ class Agenda:
 
     @property
     def waits_for_more(self) -> bool:
-        """Whether a run begins, and groups that are on the way have not come."""
+        """Whether to retry because groups are missing at the start, or after an early stop."""
         starting = all(note["starting"] for note in self._notes)
         patient = all(note["patient"] for note in self._notes)
         wanted = max(int(note["expected"]) for note in self._notes)
@@ -56,6 +52,6 @@ class Agenda:
 
     @property
     def key(self) -> str:
-        """Names the meeting; never used before."""
+        """A unique name for this sync."""
         count = sum(int(note["meetings"]) for note in self._notes)
         return f"{self.meeting.membership.token}.{count}"

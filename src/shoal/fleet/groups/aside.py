@@ -15,14 +15,7 @@ from shoal.sync.policies import AuxiliaryState
 
 
 class HeldWeights(FlatWeights):
-    """A model's weights; what is written stays here.
-
-    Args:
-        flat: the model's.
-
-    Attributes:
-        is_written: whether something was.
-    """
+    """Reads the model's weights, but stages writes."""
 
     is_given = False
 
@@ -33,24 +26,17 @@ class HeldWeights(FlatWeights):
 
     @property
     def x(self) -> Tensor:
-        """``[1, d]``, as they are now or as they were written."""
+        """The staged weights if any, otherwise the model's."""
         return self.flat.unsqueeze(0)
 
     def write(self, x: Tensor) -> None:
-        """Put ``[1, d]`` aside."""
+        """Stage ``[1, d]`` weights."""
         if x.data_ptr() != self.flat.data_ptr():
             self.flat, self.is_written = x[0], True
 
 
 class HeldBeside(AuxiliaryStateView):
-    """Momentum and statistics; what a round makes of them stays here.
-
-    Args:
-        beside: the worker's own.
-
-    Attributes:
-        after: what a round has made of them; None: nothing.
-    """
+    """Reads the worker's momentum and buffers, but stages writes in ``after``."""
 
     def __init__(self, beside: AuxiliaryStateView) -> None:
         self._real = beside
@@ -58,19 +44,19 @@ class HeldBeside(AuxiliaryStateView):
 
     @property
     def has_norm(self) -> bool:
-        """As the worker's own."""
+        """Whether the model has BatchNorm statistics."""
         return self._real.has_norm
 
     def carried(self) -> AuxiliaryState:
-        """What there is, or what a round has made of it."""
+        """Return the staged state if any, otherwise the worker's."""
         return self._real.carried() if self.after is None else self.after
 
     def take(self, carried: AuxiliaryState) -> None:
-        """Put it aside."""
+        """Stage a new state."""
         self.after = carried
 
     def buffer_names(self) -> list[str]:
-        """Those of the worker's optimizer."""
+        """Return the names of the optimizer's buffers."""
         return self._real.buffer_names()
 
     def expect(self, names: Iterable[str]) -> None:
@@ -78,8 +64,8 @@ class HeldBeside(AuxiliaryStateView):
         self._real.expect(names)
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Slow momentum."""
+        """Return the slow momentum."""
         return dict(self.carried().slow_momentum)
 
     def load_state_dict(self, values: Mapping[str, Tensor]) -> None:
-        """Slow momentum is the worker's own already."""
+        """Do nothing, because the worker already holds the slow momentum."""

@@ -1,4 +1,4 @@
-"""What a worker of a group needs to be told, and the link by which its group meets the others."""
+"""Supervisor links for workers in groups and for their representatives."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from shoal.distributed.base import World
 
 
 class GroupLink(SupervisorClient, Protocol):
-    """A worker's link in a run with groups; ``coordinator`` and what it hears of others are its group's."""
+    """A worker's link in a run with groups. Its coordinator and peers are those of its group."""
 
     @property
     def fleet_coordinator(self) -> str:
@@ -19,7 +19,7 @@ class GroupLink(SupervisorClient, Protocol):
 
     @property
     def group(self) -> int:
-        """This worker's group, from 0 on."""
+        """This worker's group index."""
         ...
 
     @property
@@ -29,29 +29,25 @@ class GroupLink(SupervisorClient, Protocol):
 
     @property
     def group_sizes(self) -> tuple[int, ...]:
-        """How many workers stay, by group."""
+        """The number of staying workers in each group."""
         ...
 
     def fleet_trained(self) -> bool:
-        """Whether another worker that has committed something is believed alive, in any group."""
+        """Return whether any group has another live worker with committed steps."""
         ...
 
 
 def group_link(world: World) -> GroupLink | None:
-    """The link of a worker in a run with several groups; None in any other run."""
+    """Return the worker's link if the run has several groups, otherwise None."""
     link = getattr(world, "link", None)
     return link if getattr(link, "groups", 1) > 1 else None
 
 
 class FleetLink:
-    """The :class:`~shoal.control.base.SupervisorClient` of a worker that speaks for its group.
-
-    Args:
-        link: this worker's own.
-        seat: counts its seats among the groups, each of which has a name of its own.
+    """Adapts a worker's link for the inter-group world. Each reconnection gets a new name.
 
     Attributes:
-        closing: set when the seat is given up, so that nothing waits for others any more.
+        closing: Set on disconnect, to interrupt any wait for other groups.
     """
 
     def __init__(self, link: GroupLink, seat: int) -> None:
@@ -71,39 +67,39 @@ class FleetLink:
 
     @property
     def advertise(self) -> str:
-        """As the worker's own."""
+        """The worker's address."""
         return self._link.advertise
 
     def ready(self) -> None:
-        """The start barrier is behind the worker."""
+        """Do nothing, because the worker has already passed the start barrier."""
 
     def announce(self) -> None:
-        """Nobody is told: groups come to meet by themselves."""
+        """Do nothing, because groups sync on their own schedule."""
 
     def joins(self) -> int:
-        """Nobody knocks."""
+        """Return 0, because groups send no join requests."""
         return 0
 
     def trained(self) -> bool:
-        """Whether some group trains, so that blank ones do not begin among themselves."""
+        """Return whether any group has trained, so that new groups do not start from scratch."""
         return self._link.fleet_trained()
 
     def leave_requested(self) -> bool:
-        """Whether the seat is given up; a worker's own leave is its group's business."""
+        """Return whether the connection is closing. A worker's leave concerns only its group."""
         return self.closing
 
     def report(self, progress: Mapping[str, float | int | str]) -> None:
-        """The worker reports for itself."""
+        """Do nothing, because the worker's own link handles this."""
 
     def event(self, row: Mapping[str, object]) -> None:
-        """The worker tells its events itself."""
+        """Do nothing, because the worker's own link handles this."""
 
     def close(self) -> None:
-        """The worker's own link stays."""
+        """Do nothing, because the worker's own link handles this."""
 
 
 def group_number(name: str) -> int:
-    """The group for which a member of the groups' meetings speaks.
+    """Extract the group index from a representative's name.
 
     Example:
         >>> group_number("g0003.w12.1")

@@ -1,7 +1,7 @@
-"""The meetings of the groups, as the worker that speaks for one of them takes part in them.
+"""Sync with other groups on behalf of one group.
 
-A meeting is entered in a thread of its own, since other groups come to it when they are through with
-their steps; meanwhile the members of this group keep in touch. What came of it is put aside for them.
+The representative waits for slower groups in a thread, so that its own group can keep handling membership
+changes. The result is staged and then broadcast within the group.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from shoal.transfer.serialization import encode
 Errand = Literal["entry", "round", "end"]
 
 START_SECONDS = 60.0
-"""For so long groups wait for each other before the run's first step."""
+"""How long groups wait for each other before the first step."""
 
-# A slower group is waited for as long as it lives; its supervisor ends a worker that hangs.
+# Wait for a slow group as long as it lives. The supervisor kills workers that hang.
 _PATIENCE_SECONDS = 3600.0
 # How long a group that reconnects for the final sync waits for the other live groups.
 _REGROUP_SECONDS = 25.0
@@ -50,15 +50,15 @@ _RETRY_SECONDS = 0.1
 
 @dataclass(frozen=True, kw_only=True)
 class Standing:
-    """Where a group stands as it goes to meet the others; the same on all its members.
+    """A group's progress, identical on all its members.
 
-    Args:
-        entered: whether it has met them before.
-        ended: whether it is through with its epochs.
-        step: its optimizer steps.
-        cursor: samples of its own part that it has trained.
-        held: meetings behind its state that changed it.
-        history: id of those.
+    Attributes:
+        entered: It has synced with the other groups before.
+        ended: It has finished its epochs.
+        step: Its optimizer steps.
+        cursor: Samples trained from its segment.
+        held: Number of inter-group syncs in its state.
+        history: A hash that identifies those syncs.
     """
 
     entered: bool
@@ -70,17 +70,12 @@ class Standing:
 
     @property
     def is_blank(self) -> bool:
-        """Whether the group has nothing of its own yet, and begins as another one."""
+        """Whether the group is new and must copy another group's state."""
         return not self.entered and self.step == 0
 
 
 class FleetHolder:
-    """What the groups' meetings see of one: a blank group takes another one's state over.
-
-    Args:
-        replica: of the worker.
-        mends: a rule that keeps groups apart needs no other group to be brought up to date.
-    """
+    """Presents a whole group as one replica to the inter-group world."""
 
     def __init__(self, replica: GroupReplica, *, mends: bool) -> None:
         self._replica, self._mends = replica, mends
@@ -88,7 +83,7 @@ class FleetHolder:
         self.tree: dict[str, Any] | None = None
 
     def position(self) -> Position:
-        """Behind the others only if blank, or if a rule of one common state has gone on without it."""
+        """Return a position that is behind if the group is new or missed an update of shared state."""
         at = self.standing
         assert at is not None
         if at.is_blank:
@@ -96,27 +91,19 @@ class FleetHolder:
         return Position(0, "groups") if self._mends else Position(at.held, at.history)
 
     def bootstrap(self) -> None:
-        """The group's own start is the run's."""
+        """Do nothing, because the group has already initialized itself."""
 
     def snapshot(self) -> dict[str, Tree]:
-        """For a group that begins."""
+        """Return the state for a joining group."""
         return self._replica.snapshot()
 
     def restore(self, tree: dict[str, Tree]) -> None:
-        """Put another group's state aside."""
+        """Stage another group's state."""
         self.tree = tree
 
 
 class Seat:
-    """A place at the groups' meetings.
-
-    Args:
-        link: this worker's own.
-        number: counts its seats.
-        device: where weights are.
-        holder: what the meetings see.
-        sent: is told what the seat sends.
-    """
+    """A representative's membership in the inter-group world, with its transport."""
 
     def __init__(
         self, link: GroupLink, number: int, device: str, holder: FleetHolder, sent: SentToGroups
@@ -132,22 +119,14 @@ class Seat:
         self.meter = SeatMeter(self.world, self.carrier, sent)
 
     def close(self) -> None:
-        """Fall silent, for good."""
+        """Disconnect permanently."""
         self.link.closing = True
         self.world.close()
         self.carrier.close()
 
 
 class Attempt:
-    """One errand under way.
-
-    Args:
-        errand: what the group goes for.
-        lineage: of the group's state that it is for.
-
-    Attributes:
-        blob: what came of it, for all members; None so long as nothing has.
-    """
+    """A running inter-group operation for the state ``lineage``. ``blob`` holds its result."""
 
     def __init__(self, errand: Errand, lineage: str) -> None:
         self.errand: Errand = errand
@@ -156,31 +135,23 @@ class Attempt:
         self._done = threading.Event()
 
     def wait(self, seconds: float) -> bool:
-        """Whether there is a result after at most so long."""
+        """Wait up to ``seconds`` and return whether the result is ready."""
         self._done.wait(seconds)
         return self.blob is not None
 
     def finish(self, result: dict[str, Any]) -> None:
-        """Keep the result, as bytes."""
+        """Serialize and publish the result."""
         self.blob = packed(result)
         self._done.set()
 
 
 def packed(tree: Mapping[str, Any]) -> Tensor:
-    """A tree as one vector of bytes."""
+    """Serialize a state tree into a byte tensor."""
     return torch.frombuffer(bytearray(b"".join(encode(tree).chunks())), dtype=torch.uint8)
 
 
 class Delegate:
-    """Goes to the groups' meetings for its own group, while it is the one to do so.
-
-    Args:
-        link: this worker's own.
-        rounds: the rule in this group.
-        replica: its state.
-        device: where the weights are.
-        sent: is told what this worker sends to other groups.
-    """
+    """Runs inter-group operations while this worker is rank 0 of its group."""
 
     def __init__(
         self,
@@ -200,14 +171,14 @@ class Delegate:
         self.present: Attempt | None = None
 
     def under_way(self, errand: Errand, lineage: str) -> Attempt | None:
-        """The errand that this worker is on; one of an older state is given up."""
+        """Return the running operation, after cancelling one that belongs to an older state."""
         found = self.present
         if found is not None and (found.errand, found.lineage) != (errand, lineage):
             self.close()
         return self.present
 
     def start(self, errand: Errand, lineage: str, standing: Standing) -> Attempt:
-        """Go."""
+        """Start an operation in a thread, connecting first if needed."""
         attempt = self.present = Attempt(errand, lineage)
         if self._seat is None:
             self._seats += 1
@@ -223,16 +194,14 @@ class Delegate:
         return attempt
 
     def done(self) -> None:
-        """All members have the result."""
+        """Clear the operation once all members have its result."""
         self.present = None
 
     def close(self) -> None:
-        """Give the seat up. Harmless when called twice."""
+        """Disconnect from the other groups. Safe to call twice."""
         seat, self._seat, self.present = self._seat, None, None
         if seat is not None:
             seat.close()
-
-    # -- in the thread --------------------------------------------------------------------------------
 
     def _run(self, attempt: Attempt, seat: Seat, standing: Standing) -> None:
         try:
@@ -240,7 +209,7 @@ class Delegate:
         except Exception as error:
             if seat.link.closing:
                 return
-            # What stops one member stops all of them, each with the same words.
+            # Pass the error on as the result, so that every member raises it.
             kind = "diverged" if isinstance(error, DivergedError) else "usage"
             if not isinstance(error, DivergedError | UsageError):
                 kind = "other"
@@ -270,7 +239,7 @@ class Delegate:
     def _meet(
         self, errand: Errand, seat: Seat, standing: Standing, *, patient: bool
     ) -> dict[str, Any] | None:
-        """One meeting; None: come again."""
+        """Attend one sync point. None means retry."""
         own = self._rounds.aside(
             flat=HeldWeights(self._rounds.flat),
             beside=HeldBeside(self._rounds.beside),
@@ -324,7 +293,7 @@ class Delegate:
         events: tuple[Event, ...] = ()
         served: dict[str, Any] = {}
         before = dict(own.traffic.payload_bytes)
-        # Whoever judges weights puts them into the model for a while.
+        # Verification temporarily loads other weights into the model.
         with self._replica.lock if own.verifies else contextlib.nullcontext():
             if agenda.has_round:
                 events = own.round(exchange)
@@ -349,7 +318,6 @@ class Delegate:
         }
 
     def _served(self, own: GroupRounds, exchange: FleetExchange, step: int) -> dict[str, Any]:
-        """The states of all models that a fleet delivers."""
         found: dict[str, Any] = {}
         for which in common(own.rule):
             model = serve(which, own, exchange, self._replica.stepper, step).model  # type: ignore[arg-type]
@@ -372,7 +340,6 @@ class Delegate:
 
     @staticmethod
     def _outcome(own: GroupRounds, tree: dict[str, Any] | None) -> dict[str, Any]:
-        """The state after a meeting, as far as it is another one."""
         flat, beside = own.flat, own.beside
         if tree is not None:
             assert isinstance(flat, SnapshotWeights)

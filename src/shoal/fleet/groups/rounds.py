@@ -1,4 +1,8 @@
-"""A sync rule in one group: every member holds its state, and one of them takes part in the rounds."""
+"""Run a sync rule between groups. Every member holds the rule's state.
+
+A round's results are staged until all members have them, so a worker that heals meanwhile receives the
+last committed state.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +21,11 @@ from shoal.fleet.rounds.transport import Carrier
 from shoal.sync.base import Event
 
 MEET_STEPS = 64
-"""Steps from one meeting to the next under a rule without rounds."""
+"""Steps between inter-group syncs for a rule without rounds."""
 
 
 class GroupRounds(Rounds):
-    """One group's part in the rounds of a rule: to the rule a group is one worker, whose number it has.
-
-    What is observed is the committed step, which is equal on all members, and so is the rule's state.
-    """
+    """Presents a group to the rule as one worker. Members observe the same steps, so they agree."""
 
     number = staticmethod(group_number)
 
@@ -36,12 +37,12 @@ class GroupRounds(Rounds):
         world: MeetingWorld,
         carrier: Carrier,
     ) -> GroupRounds:
-        """The same state over weights that are put aside, able to meet others; this one stays as it is."""
+        """Return a copy that works on staged weights and can reach the other groups."""
         twin = GroupRounds(
             self.rule, flat=flat, beside=beside, world=world, carrier=carrier, wire=self._wire
         )
         twin.score.probe = self.score.probe
-        # Its own sums: all members take them over with what comes of the meeting.
+        # The copy counts traffic separately. Members adopt its counts with the result.
         twin._count_from(self._counted())
         twin._state, twin.score.signals = self._state, self.score.signals
         twin.score.losses.extend(self.score.losses)
@@ -49,31 +50,31 @@ class GroupRounds(Rounds):
         return twin
 
     def begin_as(self, values: Mapping[str, Any]) -> None:
-        """Begin with another group's state: the rule's, with nothing of what is a group's own."""
+        """Load another group's rule state, without its per-worker values."""
         super().load_state_dict(values)
         self._count_from(values["traffic"])
         self.score.told = inf
 
     @property
     def is_due(self) -> bool:
-        """Whether the group goes to meet the others after the steps counted so far."""
+        """Whether an inter-group sync is due."""
         if self.rule.period is None:
             return self.since >= MEET_STEPS
         return super().is_due
 
     def round(self, exchange: FleetExchange) -> tuple[Event, ...]:
-        """One round; of a rule that has none, only the meeting, in which others may begin."""
+        """Run a round. For a rule without rounds, the sync only lets new groups join."""
         if self.rule.period is not None:
             return super().round(exchange)
         self.lose_round()
         return ()
 
     def lose_round(self) -> None:
-        """The round that was due is over without this group: steps to the next are counted anew."""
+        """Skip the round that was due and restart the period."""
         self._state = dataclasses.replace(self._state, since=0)
 
     def state_dict(self) -> dict[str, Any]:
-        """For all members, who share everything."""
+        """Return the complete state, which all members share."""
         state = None if self._state is None else self.rule.state_dict(self._state)
         return {
             **super().state_dict(),
@@ -83,21 +84,17 @@ class GroupRounds(Rounds):
         }
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
-        """The inverse of :meth:`state_dict`: to the bit what another member of the group holds.
-
-        Raises:
-            UsageError: its sync rule is another, or has other settings.
-        """
+        """Load another member's state exactly, raising UsageError if its rule differs."""
         super().load_state_dict(values)
         if values["state"] is not None:
             self._state = self.rule.load_state_dict(values["state"])
         self.score.losses.extend(float(loss) for loss in values["losses"])
-        if "traffic" in values:  # a checkpoint may be older than the count
+        # Older checkpoints have no traffic counts.
+        if "traffic" in values:
             self._count_from(values["traffic"])
         self._place()
 
     def _counted(self) -> dict[str, Any]:
-        """Bytes of all rounds so far, by link and by kind of transfer."""
         return {"link": dict(self.traffic.payload_bytes), "kind": dict(self.traffic.sent_bytes)}
 
     def _count_from(self, counted: Mapping[str, Any]) -> None:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class SentToGroups(ChainCarrier):
-    """The carrier of a worker's own rounds, which carries nothing: its seats do, and it has their sums."""
+    """A placeholder transport that totals the bytes of all inter-group connections."""
 
     def __init__(self) -> None:
         super().__init__(SingleWorld())
@@ -22,16 +22,16 @@ class SentToGroups(ChainCarrier):
 
     @property
     def shared_bytes(self) -> int:
-        """Of what was received, that read in shared memory."""
+        """Payload received through shared memory."""
         return self._shared_bytes
 
     @property
     def socket_sent_bytes(self) -> int:
-        """What the kernel counted on the connections of all seats: of weights, and of the meetings."""
+        """Bytes sent for weights and sync points, as counted by the kernel."""
         return self._socket_bytes
 
     def add(self, *, sent: int, received: int, shared: int, socket: int) -> None:
-        """Count what a seat has carried since it was last asked."""
+        """Add a connection's new bytes."""
         self.sent_bytes += sent
         self.received_bytes += received
         self._shared_bytes += shared
@@ -39,20 +39,14 @@ class SentToGroups(ChainCarrier):
 
 
 class SeatMeter:
-    """Tells what a seat has carried, as often as it is asked.
-
-    Args:
-        world: of the seat.
-        carrier: of the seat.
-        total: is told.
-    """
+    """Reports one inter-group connection's bytes to the worker's totals."""
 
     def __init__(self, world: ElasticWorld, carrier: Carrier, total: SentToGroups) -> None:
         self._sockets, self._carrier, self._total = SocketMeter(world, None), carrier, total
         self._told = (0, 0, 0, 0)
 
     def look(self) -> None:
-        """Ask the kernel and the carrier."""
+        """Add the bytes transferred since the last call."""
         carrier = self._carrier
         socket = carrier.socket_sent_bytes + self._sockets.look().total
         now = (carrier.sent_bytes, carrier.received_bytes, carrier.shared_bytes, socket)

@@ -1,4 +1,4 @@
-"""One exchange inside a group: who is on an errand, whether it is done, and then its result to all."""
+"""Poll the pending inter-group sync and, once it finishes, broadcast its result within the group."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from shoal.transfer.serialization import decode
 
 @dataclass(frozen=True, kw_only=True)
 class Word:
-    """What the members of a group have told each other.
+    """The group's combined view of an inter-group operation.
 
-    Args:
-        on_errand: ranks that say they are on it; more than one only by mishap.
-        was_seen: whether some member knows of one that was.
-        blob: the result, if it is there.
+    Attributes:
+        on_errand: The ranks running it; normally at most one.
+        was_seen: Whether any member knows that it was started.
+        blob: Its serialized result, once finished.
     """
 
     on_errand: tuple[int, ...]
@@ -36,20 +36,10 @@ def tell(
     was_seen: bool,
     blob: Tensor | None,
 ) -> tuple[Word, Tensor]:
-    """Tell the others of this group, and take the result from whoever has it.
-
-    Args:
-        world: the group's.
-        membership: of the exchange under way.
-        on_errand: whether this worker goes to the other groups.
-        was_seen: whether it knows of one that did.
-        blob: what it has brought; None: nothing yet.
-
-    Returns:
-        What all have told, and the world's summed flags for ``settle``.
+    """Share each member's status and any result. Also return the world's summed flags.
 
     Raises:
-        ExchangeFailed: a member was lost.
+        ExchangeFailed: A member failed.
     """
     workers, rank = membership.workers, membership.ranks[0]
     flags = torch.zeros(world.flag_slots)
@@ -70,14 +60,14 @@ def tell(
         line = [source, *(r for r in range(workers) if r != source)]
         carrier = ChainCarrier(world)
         found = carrier.broadcast(row, line, Meeting(membership, {}), membership.token)
-        # The end of a chain is not known to its beginning.
+        # The source cannot otherwise know that the last rank has received it.
         world.all_reduce(torch.zeros(1)).wait()
     word = Word(on_errand=holders, was_seen=bool(head[2 * workers] > 0), blob=found)
     return word, head[2 * workers + 1 :].float()
 
 
 def unpacked(blob: Tensor) -> dict[str, Any]:
-    """The tree in a vector of bytes."""
+    """Deserialize a state tree from a byte tensor."""
     data = memoryview(blob.numpy())  # pyright: ignore
     at = 0
 

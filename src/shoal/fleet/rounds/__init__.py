@@ -1,1 +1,1 @@
-"""Fleets whose replicas differ: workers take their own steps, and meet for the rounds of a sync rule."""
+"""Run a sync rule across processes whose replicas take local steps between rounds."""

@@ -1,4 +1,4 @@
-"""One worker's accounts where workers meet: which samples are whose, and what the weights have seen of them."""
+"""Lease samples under periodic sync. All workers compute the same leases at each sync point."""
 
 from __future__ import annotations
 
@@ -18,18 +18,11 @@ from shoal.fleet.step.plan import Batching
 
 
 class Accounts:
-    """Settled at every meeting, before the next leases are dealt.
-
-    Args:
-        rounds: the sync rule in this process.
-        meetings: of this worker.
-        progress: the fleet's.
-        recorder: is told what became of samples.
-        lost: what becomes of samples that a lost worker drew since its last meeting.
+    """Commits this worker's lease at each sync point and takes the next.
 
     Attributes:
-        lease: this worker's; None where it has none, as before the first meeting.
-        nominal: samples of a step of all workers together.
+        lease: The current lease, or None before the first sync point.
+        nominal: The global batch.
     """
 
     def __init__(
@@ -48,28 +41,25 @@ class Accounts:
 
     @property
     def part_count(self) -> int:
-        """Parts of the data; 0 where all share it."""
+        """Number of fixed shards, or 0 if the data is shared."""
         return self._dealer.part_count
 
     @property
     def are_open(self) -> bool:
-        """Whether somebody has a lease."""
+        """Whether any worker holds a lease."""
         pool = self._dealer.pool
         return pool is not None and bool(pool.allocator.leases)
 
-    # -- the state ------------------------------------------------------------------------------------
-
     def state_dict(self, membership: Membership | None) -> dict[str, Any]:
-        """For newcomers and checkpoints; ``membership``: the present one, None before the first."""
+        """Return the state for checkpoints and joiners."""
         return self._dealer.state_dict(self._seen(membership))
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
-        """The inverse of :meth:`state_dict`; a lease is nobody else's."""
+        """Load the shared state, without taking over the donor's lease."""
         self._dealer.load_state_dict(values)
         self.lease = None
 
     def _seen(self, membership: Membership | None) -> Seen:
-        """What a snapshot's weights have seen: this worker's, unless a leader's go in."""
         if self._rounds.led is not None:
             return self._dealer.seen_by_led()
         if self.lease is None or membership is None:
@@ -77,11 +67,7 @@ class Accounts:
         return Seen(drawn={membership.names[membership.ranks[0]]: self.lease.drawn})
 
     def mark_led(self, *, settled: bool) -> None:
-        """Note what a leader's weights have seen that were brought to all in the present meeting.
-
-        Args:
-            settled: whether its lease has been.
-        """
+        """Record which samples the leader snapshot from this sync point was trained on."""
         led, pool = self._rounds.led_in(self._meetings.exchange), self._dealer.pool
         if led is None or pool is None:
             return
@@ -90,10 +76,8 @@ class Accounts:
         is_open = not settled and leader in pool.allocator.leases
         self._dealer.mark_led({leader: whole(meeting.notes[leader], "drawn")} if is_open else {})
 
-    # -- in a meeting ---------------------------------------------------------------------------------
-
     def note(self) -> dict[str, object]:
-        """What this worker tells the others of its lease."""
+        """Return this worker's lease metadata for a sync point."""
         pool, lease = self._dealer.pool, self.lease
         return {
             "period": pool.period if pool is not None and lease is not None else "",
@@ -101,16 +85,13 @@ class Accounts:
         }
 
     def begin(self, samples: int) -> None:
-        """The first meeting that deals leases: an epoch has so many samples."""
+        """Create the leases for epochs of ``samples`` samples, unless they exist."""
         self._dealer.pool = self._dealer.pool or ReplicatedLeases(samples=samples)
 
     def settle(self, *, together: bool, is_primary: bool, is_ending: bool) -> None:
-        """End the leases of the last meeting, and write down what became of all samples.
+        """End the current leases and log the sample counts.
 
-        Args:
-            together: a step was made within the meeting: what was leased has been drawn.
-            is_primary: whether this worker speaks for the fleet.
-            is_ending: whether no more will be leased.
+        ``together`` means that a step ran inside the sync point and consumed the leases.
         """
         pool = self._dealer.pool
         if pool is None:
@@ -129,7 +110,7 @@ class Accounts:
         self._progress.cursor = pool.cursor
 
     def deal(self, cut: Batching, *, steps: int) -> int:
-        """Take this worker's next lease, of so many steps; the samples of its full step."""
+        """Lease ``steps`` steps and return this worker's local batch."""
         meeting = self._meetings.present
         stay = len(meeting.membership.names) - len(meeting.leaving)
         self.nominal = cut.policy.global_batch(cut.local_batch, max(1, stay))

@@ -1,4 +1,4 @@
-"""One worker's accounts where the run's board keeps the leases of all, and workers need not meet for them."""
+"""Lease samples from the supervisor, so that asynchronous workers need not wait for each other."""
 
 from __future__ import annotations
 
@@ -20,56 +20,44 @@ from shoal.fleet.step.plan import Batching
 
 T = TypeVar("T")
 
-# A lease holds this many opportunities' worth of steps; the next is asked for when one is left.
 _LEASED_PERIODS = 2
 
 
 class LeaseBoard(RowBoard, Protocol):
-    """The board, and the leases that the run's control endpoint keeps."""
+    """The coordination store's lease operations; see :class:`~shoal.data.leases.LeaseTable`."""
 
     def lease(self, epoch: int, samples: int, count: int, *, again: bool = False) -> Future[Any]:
-        """At most ``count`` free positions; ``again``: what is lost with this worker is leased again."""
+        """Request up to ``count`` positions."""
         ...
 
     def drew(self, drawn: int) -> None:
-        """So many samples drawn since the first lease. Returns at once."""
+        """Report the total drawn, without blocking."""
         ...
 
     def settle(self, drawn: int) -> Future[None]:
-        """The first ``drawn`` are used."""
+        """Commit the first ``drawn`` samples."""
         ...
 
     def account(self) -> Future[Any]:
-        """What became of all samples drawn."""
+        """Request the global sample counts."""
         ...
 
     def mark(self) -> Future[dict[str, object]]:
-        """What a checkpoint keeps of the leases."""
+        """Request a lease checkpoint."""
         ...
 
     def restore(self, mark: Any) -> Future[bool]:
-        """Let the leases begin there."""
+        """Load a lease checkpoint."""
         ...
 
 
 class BoardAccounts:
-    """This worker's leases from the board, and what is known there of all workers' samples.
-
-    Args:
-        board: of the run.
-        name: this worker's.
-        accounts: is given the present lease.
-        stepper: makes this worker's steps.
-        progress: the fleet's.
-        recorder: is told what became of samples.
-        period: steps from one opportunity to the next.
-        lost: what becomes of samples that a lost worker drew since its last round.
-        patience_seconds: how long the control endpoint may take to answer.
+    """One worker's client of the supervisor's lease table.
 
     Attributes:
-        accounted: samples that are used or discarded, of all workers, as last heard.
-        unshared: samples of steps that are with this worker alone until all have met; used then.
-        stay: names of those that went on after the last meeting.
+        accounted: The last known global count of used and discarded samples.
+        unshared: Samples whose updates only this worker holds until the next sync point.
+        stay: The workers that continued after the last sync point.
     """
 
     def __init__(
@@ -100,71 +88,60 @@ class BoardAccounts:
         self._mark: dict[str, Any] = {}
         self._to_restore = False
 
-    # -- the state ------------------------------------------------------------------------------------
-
     def mark(self) -> dict[str, Any]:
-        """What a checkpoint keeps of the leases, as last heard; empty before that."""
-        # A JSON-able document as a state holds it: tuples are lists there.
+        """Return the latest lease checkpoint received, which is initially empty."""
         return {str(key): value for key, value in self._mark.items()}
 
     def restore(self, mark: dict[str, Any]) -> None:
-        """Let the leases begin there, if nobody has any yet."""
+        """Keep a lease checkpoint to send to the supervisor before the next sync point."""
         self._mark, self._to_restore = dict(mark), True
 
     @property
     def marked(self) -> int:
-        """Samples that were accounted for in the mark: after a resume nobody has been told of them yet."""
+        """Samples used or discarded according to the lease checkpoint."""
         return whole(self._mark, "used") + whole(self._mark, "discarded")
 
     def renew_mark(self) -> bool:
-        """Take over the mark that was asked for last, and ask for the next; whether there is one."""
+        """Collect the requested lease checkpoint and request another. Return whether one exists."""
         marking = self._marking
         if marking is not None and marking.done() and marking.exception() is None:
             self._mark = dict(marking.result())
         self._marking = self._board.mark()
         return bool(self._mark)
 
-    # -- the account ----------------------------------------------------------------------------------
-
     def drew(self, samples: int) -> None:
-        """This worker has made a step."""
+        """Report the samples of a completed step."""
         self._drawn += samples
         self._board.drew(self._drawn)
-        # Schedules go by the samples of all workers, however quick this one is.
+        # Learning rate schedules follow the global sample count, not this worker's.
         if self._counting is not None and self._counting.done():
             counting, self._counting = self._counting, None
             if counting.exception() is None:
                 self._stepper.clock.heard(counting.result().drawn)
 
     def use(self, outlived: Callable[[int], int]) -> None:
-        """What this worker has drawn is used, as far as it would outlive it; how far all are is asked for.
-
-        Args:
-            outlived: of so many samples drawn, those whose steps are not lost with this worker.
-        """
+        """Commit the samples whose updates would survive this worker's failure, without blocking."""
         self._board.settle(outlived(self._drawn))
         self._counting = self._board.account()
 
     def settle(self) -> None:
-        """What this worker has drawn is used, and the board knows."""
+        """Commit all drawn samples and wait for the acknowledgment."""
         answer(self._board.settle(self._drawn), self._patience)
 
     def shared(self) -> None:
-        """All have met, and have what this worker has trained: it is used."""
+        """Commit all drawn samples after a sync point has shared their updates."""
         self._board.settle(self._drawn)
         self.unshared = 0
 
     def settle_all(self, outlived: Callable[[int], int], *, speaks: bool) -> None:
-        """Before a meeting: settle, and hear how far all have come.
+        """Commit the samples that are safe and fetch the global counts, before a sync point.
 
-        Args:
-            outlived: as for :meth:`use`: this worker may be lost while it waits for the others.
-            speaks: whether this worker writes it down.
+        This worker can still fail while it waits for the others, so unshared updates stay uncommitted.
         """
         progress = self._progress
         if self._to_restore and progress.samples:
             mark = advance_checkpoint(self._mark, epoch=progress.epoch, samples=progress.samples)
-            # Only the first is heard, and nobody once something was leased.
+            # The supervisor ignores this unless its table is fresh.
             answer(self._board.restore(mark), self._patience)
             self._to_restore = False
         settled = outlived(self._drawn)
@@ -182,22 +159,20 @@ class BoardAccounts:
                 is_due=True,
             )
 
-    # -- leases ---------------------------------------------------------------------------------------
-
     def met(self, stay: Sequence[str], *, token: str, nominal: int) -> None:
-        """A meeting is over: ``nominal`` samples are a step of all that stay."""
+        """Adopt the membership and global batch of a completed sync point."""
         self.stay, self._accounts.nominal, self._counting = stay, nominal, None
         self._stepper.clock.met(token, nominal)
 
     def look_ahead(self, cut: Batching) -> None:
-        """Ask for the next lease when the present one holds no more than one opportunity's steps."""
+        """Request the next lease when at most one period of the current one remains."""
         lease = self._accounts.lease
         left = 0 if lease is None else lease.steps - lease.done
         if left <= self._period and self._coming is None:
             self._ask(cut)
 
     def take(self, cut: Batching) -> None:
-        """Go on with the lease that was asked for; one without positions if there are none left."""
+        """Switch to the next lease if the current one is spent. It is empty at the end of an epoch."""
         if self._accounts.lease is not None and not self._accounts.lease.is_over:
             return
         if self._coming is None:
@@ -217,8 +192,8 @@ class BoardAccounts:
 
     def _ask(self, cut: Batching) -> None:
         size = self._size_here(cut)
-        # Toward the end of an epoch leases get small, so that nobody holds the last one for long. They hold
-        # whole steps: one of few samples would move the weights as far as any other.
+        # Shrink leases near the end of an epoch to avoid stragglers. Lease whole steps, because a tiny
+        # batch would move the weights as far as a full one.
         epoch, stop = self._last
         left = cut.samples - stop if epoch == self._progress.epoch else cut.samples
         steps = left // (2 * max(1, len(self.stay)) * size)
@@ -228,7 +203,6 @@ class BoardAccounts:
         )
 
     def _size_here(self, cut: Batching) -> int:
-        """Samples of this worker's full step."""
         nominal = self._accounts.nominal
         dealt = portions(
             nominal,
@@ -241,14 +215,11 @@ class BoardAccounts:
 
 
 def answer(asked: Future[T], patience_seconds: float) -> T:
-    """What the run's control endpoint says to a question.
-
-    Raises:
-        ResumableStop: nothing, for as long as a worker waits for others.
-    """
+    """Wait for the supervisor's reply, raising ResumableStop on timeout."""
     try:
         return asked.result(patience_seconds)
     except TimeoutError:
         raise ResumableStop(
-            f"the run's control endpoint did not answer for {patience_seconds:g} s; the run can be resumed"
+            f"The run's control endpoint did not answer for {patience_seconds:g} s. The run can be "
+            "resumed."
         ) from None

@@ -17,14 +17,7 @@ from shoal.fleet.step.plan import Batching, StepPlan
 
 
 def step_of(lease: Lease, membership: Membership, *, start: int, nominal: int) -> StepPlan:
-    """The next step of a lease, as one worker makes it by itself.
-
-    Args:
-        lease: of this worker.
-        membership: as last known.
-        start: samples that the fleet is taken to have trained before it.
-        nominal: samples of a step of all workers together.
-    """
+    """Plan a lease's next local step, given the global sample count ``start`` and global batch."""
     pieces = lease.next_step()
     return StepPlan(
         membership=membership,
@@ -40,11 +33,11 @@ def step_of(lease: Lease, membership: Membership, *, start: int, nominal: int) -
 
 @dataclass(frozen=True, kw_only=True)
 class Seen:
-    """Which samples some weights were trained on, as far as the pool counts them.
+    """Which samples a snapshot's weights were trained on.
 
-    Args:
-        drawn: of the present leases, by whose they are.
-        missed: samples that the pool counts as used, and that were trained after these weights.
+    Attributes:
+        drawn: Samples of each worker's current lease.
+        missed: Samples counted as used, but trained after the snapshot.
     """
 
     drawn: Mapping[str, int]
@@ -52,17 +45,7 @@ class Seen:
 
 
 class Dealer:
-    """Keeps the pool of positions, the same on all workers.
-
-    Args:
-        lost: what becomes of samples that a lost worker drew since its last meeting.
-        has_parts: whether each worker has its own part of the data.
-
-    Attributes:
-        pool: None before the first meeting.
-        parts: who has which; None where all share the data.
-        seen: by the weights of the state last taken over.
-    """
+    """Ends and assigns leases deterministically from a sync point's metadata."""
 
     def __init__(self, lost: LostPolicy, *, has_parts: bool = False) -> None:
         self._lost: LostPolicy = lost
@@ -73,17 +56,17 @@ class Dealer:
 
     @property
     def part_count(self) -> int:
-        """Parts of the data; 0 where all share it."""
+        """Number of fixed shards, or 0 if the data is shared."""
         return 0 if self.parts is None else self.parts.count
 
     def mark_led(self, drawn: Mapping[str, int]) -> None:
-        """Snapshots hold a leader's weights as they are now; ``drawn``: of its present lease, by its name."""
+        """Record the progress of a new leader snapshot."""
         pool = self.pool
         assert pool is not None
         self._led = (pool.period, pool.allocator.used, drawn)
 
     def seen_by_led(self) -> Seen:
-        """What the weights that were marked last have seen; later ones would be those of a later meeting."""
+        """Return the samples that the latest leader snapshot was trained on."""
         pool, (period, used, drawn) = self.pool, self._led
         if pool is None:
             return Seen(drawn={})
@@ -92,23 +75,19 @@ class Dealer:
         return Seen(drawn={}, missed=pool.allocator.used - used - sum(drawn.values()))
 
     def state_dict(self, seen: Seen) -> dict[str, Any]:
-        """For newcomers and checkpoints; ``seen``: by the snapshot's weights."""
+        """Return the state to store with weights that were trained on ``seen``."""
         pool = None if self.pool is None else self.pool.state_dict()
         parts = None if self.parts is None else self.parts.state_dict()
         return {"pool": pool, "parts": parts, "drawn": dict(seen.drawn), "missed": seen.missed}
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
-        """The inverse of :meth:`state_dict`.
-
-        Raises:
-            UsageError: workers had parts of their own there and have none here, or the other way round.
-        """
+        """Load a state, raising UsageError if its ``shards`` setting differs."""
         pool, parts = values["pool"], values.get("parts")
         if (parts is None) != (self.parts is None):
             here, there = ("shared", "fixed") if self.parts is None else ("fixed", "shared")
             raise UsageError(
-                f'shards = "{here}", but the state to go on from has "{there}"; samples would be trained '
-                f'twice and others never; pass shards="{there}"'
+                f"The run was started with shards={there!r}, not {here!r}. Switching would repeat some "
+                f"samples and skip others. Pass shards={there!r}."
             )
         self.pool = None if pool is None else ReplicatedLeases.from_state(pool)
         if parts is not None:
@@ -117,16 +96,10 @@ class Dealer:
         self.seen = Seen(drawn=drawn, missed=int(values.get("missed", 0)))
 
     def settle(self, meeting: Meeting, known: Sequence[str], *, together: bool) -> int | None:
-        """End the leases of the last meeting.
-
-        Args:
-            meeting: who is there, and what each has drawn.
-            known: those that came with a state of their own.
-            together: a step was made within the meeting: what was leased has been drawn.
+        """End the current leases. ``known`` lists the workers that arrived with their own state.
 
         Returns:
-            Samples that were lost with their workers, or with the weights that a checkpoint does not have;
-            None if nobody is there who holds a lease, and none were.
+            The number of samples discarded, or None if there are none and no leaseholder is present.
         """
         pool = self.pool
         assert pool is not None
@@ -142,10 +115,10 @@ class Dealer:
     def _settle(
         self, pool: ReplicatedLeases, meeting: Meeting, known: Sequence[str], *, together: bool
     ) -> bool:
-        """End the leases; whether somebody is there who holds one."""
+        """End the leases and return whether any leaseholder is present."""
         here = [name for name in known if meeting.notes[name]["period"] == pool.period]
         if not here:
-            # The state is a checkpoint's, and older than most leases.
+            # No leaseholder is present, so the state comes from a checkpoint.
             pool.resume(self.seen.drawn, self.seen.missed)
             self.seen = Seen(drawn={})
             return False
@@ -161,25 +134,14 @@ class Dealer:
     def deal(
         self, cut: Batching, meeting: Meeting, *, nominal: int, steps: int, period: str
     ) -> tuple[Lease, int]:
-        """Lease the coming steps to all that stay.
-
-        Args:
-            cut: how the epoch is cut.
-            meeting: who is there.
-            nominal: samples of a step of all workers together.
-            steps: to deal.
-            period: names the meeting.
-
-        Returns:
-            This worker's lease, and the samples of its full step.
-        """
+        """Assign ``steps`` steps to all staying workers. Return this worker's lease and local batch."""
         pool = self.pool
         assert pool is not None
         stay = _staying(meeting)
         me = meeting.membership.names[meeting.membership.ranks[0]]
         dealt, within = Portions(counts=(), sizes=(), steps=0), None
         if stay and self.parts is not None:
-            # Nobody else would train the part of an idle worker.
+            # Give every worker a batch, since no other worker would train its shard.
             least = min(nominal, cut.micro_batch)
             sizes = [size or least for size in step_sizes(nominal, cut.micro_batch, len(stay))]
             dealt = self.parts.portions(stay, pool, steps=steps, sizes=sizes)
@@ -199,5 +161,4 @@ class Dealer:
 
 
 def _staying(meeting: Meeting) -> list[str]:
-    """Names of those that go on after a meeting, in rank order."""
     return [name for name in meeting.membership.names if name not in meeting.leaving]

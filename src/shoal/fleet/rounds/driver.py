@@ -1,4 +1,8 @@
-"""A sync rule in one worker's process: its state, its rounds, and everything that follows the weights."""
+"""Apply a sync rule to one worker's model, and track the leader's model.
+
+The worker that writes a checkpoint or serves a joiner may be a bad one. Under a leader rule, it therefore
+hands out the leader's weights and statistics instead of its own.
+"""
 
 from __future__ import annotations
 
@@ -32,16 +36,7 @@ _LEADERS_TRIED = 2
 
 
 class Rounds:
-    """One worker's part in the rounds of ``rule``.
-
-    Args:
-        rule: the sync rule.
-        flat: this worker's weights.
-        beside: its momentum and statistics.
-        world: in which the workers meet.
-        carrier: of weights.
-        wire: ``"full"`` or ``"bf16"``.
-    """
+    """Holds a sync rule's state and applies its results to the weights, momentum and buffers."""
 
     def __init__(
         self,
@@ -55,25 +50,20 @@ class Rounds:
     ) -> None:
         self.rule, self.flat, self.carrier = rule, flat, carrier
         self.score = WorkerScore(rule, flat, beside)
-        """What this worker says of its weights."""
         self.shards = "shared"
-        """``"fixed"`` where each worker has its own part of the data."""
         self._may_reduce = rule.reduces_gradients
         self._warmup_steps = rule.capabilities.warmup_steps
         self.traffic = TrafficLog(nodes={}, is_listed=False)
         self.led: Led | None = None
-        """The model that led in the last round or delivery, for snapshots; None: they hold this worker's."""
+        """The latest leader's model. If None, snapshots hold this worker's."""
         self._led_in: FleetExchange | None = None
         self.server_variable: Callable[[FleetExchange], Tensor] | None = None
-        """Brings it to all in a meeting where it is visited in the background; None: the meeting has it."""
+        """Broadcasts the center at a sync point, when the parameter server is asynchronous."""
         self.beside, self._world = beside, world
         self._wire: Wire = wire
         self.seat = ServerSeat()
-        """This worker's view of the server variable."""
         self._state: Any = None
         self._quiet: Exchange = Stacked(1)
-
-    # -- a worker's own steps -------------------------------------------------------------------------
 
     @property
     def steps(self) -> int:
@@ -82,17 +72,17 @@ class Rounds:
 
     @property
     def since(self) -> int:
-        """Of them, those since the last round."""
+        """Steps since the last round."""
         return self._state.since if self._state is not None else 0
 
     @property
     def delivers(self) -> Literal["leader", "mean"]:
-        """The model that a fleet under this rule delivers, unless asked for another."""
+        """The default output model."""
         return self.rule.capabilities.default_output
 
     @property
     def is_due(self) -> bool:
-        """Whether a round falls due after the steps counted so far."""
+        """Whether a round is due."""
         return self._state is not None and self.rule.is_due(self._state)
 
     @property
@@ -105,7 +95,6 @@ class Rounds:
         """Whether the rule exchanges gradients in the next step."""
         if not self._may_reduce or self._state is None:
             return False
-        # A rule with rounds may do so in a warm-up only.
         return (
             self.rule.period is None
             or self._warmup_steps is None
@@ -114,7 +103,7 @@ class Rounds:
 
     @property
     def steps_to_round(self) -> int | None:
-        """Steps until one does; None: the rule has no rounds."""
+        """Steps until the next exchange, or None if there will be none."""
         period = self.rule.period
         if self.reduces:
             return 1
@@ -127,31 +116,30 @@ class Rounds:
 
     @torch.no_grad()
     def before_step(self) -> None:
-        """Bring the weights to where the coming gradient is taken."""
+        """Move the weights to where the rule takes the next gradient."""
         if self._state is not None:
             x, self._state = self.rule.before_step(self._state, self.flat.x)
             self.flat.write(x)
 
     def observe(self, *, lr: float, loss: float, samples: int) -> None:
-        """Count one optimizer step, of this many samples; it may be none."""
+        """Count one optimizer step, which may have had no samples."""
         signals = self.score.observe(lr=lr, loss=loss, samples=samples)
         self._state = self.rule.observe(self._state, signals)
 
     @torch.no_grad()
     def rest(self) -> None:
-        """What follows a step without a round."""
+        """Finish a step that has no round."""
         outcome = self.rule.rest(self._state, self.flat.x, self._quiet)
         self._take(outcome, self._carried(outcome, self._quiet))
         if self.rule.period is None:
-            self.led = None  # no round would ever renew it
-
-    # -- meetings -------------------------------------------------------------------------------------
+            # Without rounds, the snapshot would never be refreshed.
+            self.led = None
 
     number = staticmethod(worker_number)
-    """What the rule calls a worker, from its name."""
+    """Maps a participant's name to its number in ``Exchange.members``."""
 
     def note(self) -> dict[str, object]:
-        """What this worker tells the others when they meet."""
+        """Return this worker's metadata for a sync point."""
         exchanges_momentum = self.rule.momentum_policy == "interpolate"
         return {
             "score": self.score.tell(self._state, shards=self.shards),
@@ -164,7 +152,7 @@ class Rounds:
         }
 
     def exchange(self, meeting: Meeting, newcomers: frozenset[str], key: str) -> FleetExchange:
-        """The exchange of one meeting."""
+        """Create the exchange for a sync point."""
         check_shapes(meeting, newcomers, self.flat.flat.numel())
         buffers = [note.get("buffers") for note in meeting.notes.values()]
         self.beside.expect(str(name) for told in buffers if isinstance(told, list) for name in told)
@@ -186,13 +174,7 @@ class Rounds:
     def settle_in(
         self, exchange: FleetExchange, newcomers: frozenset[str], *, is_new: bool
     ) -> None:
-        """Begin with the rule, or welcome those that came late.
-
-        Args:
-            exchange: of the meeting.
-            newcomers: who has just been given a state.
-            is_new: whether this worker is one of them.
-        """
+        """Initialize the rule, or admit ``newcomers``. ``is_new`` says whether this worker is one."""
         if self._state is None:
             self._state = self.rule.init(self.flat.x, exchange, self.flat.layout)
             exchange.confirm()
@@ -208,14 +190,11 @@ class Rounds:
 
     @torch.no_grad()
     def round(self, exchange: FleetExchange) -> tuple[Event, ...]:
-        """Hold one round; nothing is changed unless it succeeds.
-
-        Returns:
-            What is worth a line.
+        """Run a synchronous round and return its events. A failed round changes nothing.
 
         Raises:
-            ExchangeFailed: it did not; weights and state are as before.
-            DivergedError: no worker is fit to go on from, or the rule has spread what is not finite.
+            ExchangeFailed: A peer failed.
+            DivergedError: No worker can lead, or the round produced non-finite weights.
         """
         signals = self.score.judged()
         signals = replace(
@@ -225,9 +204,9 @@ class Rounds:
         exchange.confirm()
         if not self.rule.capabilities.recovers_nonfinite and not bool(finite_rows(outcome.x).all()):
             raise DivergedError(
-                f"weights = not finite after the round of {self.rule.name} at step {self.steps}; the rule has "
-                "spread what one worker's were; resume from the last checkpoint with a smaller "
-                "lr and keep_lr=False, or use Leader, which replaces such a worker"
+                f"The weights are not finite after the round of {self.rule.name} at step {self.steps}, "
+                "because one worker diverged. Resume from the last checkpoint with a smaller lr and "
+                "keep_lr=False, or use Leader, which replaces such a worker."
             )
         exchange.commit()
         note_leader(self, outcome, exchange)
@@ -236,7 +215,7 @@ class Rounds:
 
     @torch.no_grad()
     def reduce(self, exchange: FleetExchange, gradients: Tensor, samples: int) -> Tensor:
-        """The gradients ``[1, d]`` that the optimizer is given."""
+        """Exchange ``[1, d]`` gradients through the rule."""
         counts = torch.tensor([float(samples)], dtype=torch.float64)
         signals = replace(self.score.signals, counts=counts)
         reduced, state = self.rule.reduce_gradients(self._state, gradients, exchange, signals)
@@ -246,26 +225,23 @@ class Rounds:
 
     @property
     def wire_name(self) -> str:
-        """How weights travel, as the weights' server calls it."""
+        """The wire format as the weight server names it."""
         return "bf16" if self._wire == "bf16" else "fp32"
 
     @property
     def sends_momentum(self) -> bool:
-        """Whether followers ask for a leader's momentum."""
+        """Whether followers need the leader's momentum."""
         return self.rule.momentum_policy == "interpolate"
 
     def reset_period(self) -> None:
-        """Count the steps to the next round anew."""
+        """Restart the count of steps until the next round."""
         self._state = replace(self._state, since=0)
 
     @torch.no_grad()
     def late_round(self, exchange: LateExchange) -> tuple[Event, ...]:
-        """A round by oneself, with a snapshot that came in the background; the period goes on.
-
-        Raises:
-            DivergedError: no worker is fit to follow.
-        """
-        signals = replace(self.score.judged(), gives_x=self.flat.is_given)  # all of it is here
+        """Run an asynchronous round against a downloaded snapshot, without restarting the period."""
+        # The snapshot has fully arrived, so the round can work in place.
+        signals = replace(self.score.judged(), gives_x=self.flat.is_given)
         outcome = self.rule.exchange_round(self._state, self.flat.x, exchange, signals)
         carried = None
         if outcome.pulls:
@@ -281,42 +257,32 @@ class Rounds:
 
     @torch.no_grad()
     def visit(self, exchange: Exchange) -> tuple[Event, ...]:
-        """A round by oneself at the server; nothing is changed unless it succeeds."""
+        """Run an asynchronous round with the parameter server. A failed round changes nothing."""
         outcome = sync_with_server(
             self.rule, self._state, self.flat.x, exchange, self.score.signals
         )
         self._take(outcome, self._carried(outcome, exchange))
         return outcome.events
 
-    # -- which models ---------------------------------------------------------------------------------
-
     def center(self, exchange: FleetExchange) -> Tensor:
-        """``[1, d]``, the average that the rule itself keeps, in a meeting: the same bits on all workers.
-
-        Raises:
-            ExchangeFailed: a peer was lost.
-        """
+        """Return the rule's ``[1, d]`` center variable. This is a collective call."""
         if self.rule.center_at == "server":
             return (self.server_variable or FleetExchange.server_variable)(exchange)
         center = self.rule.center(self._state)
         assert center is not None, "the rule says that its state has one"
         return center
 
-    # -- who leads ------------------------------------------------------------------------------------
-
     def led_in(self, exchange: FleetExchange) -> Led | None:
-        """The leader, if it was found in this very meeting."""
+        """Return the leader snapshot if it was taken during this exchange."""
         return self.led if self._led_in is exchange else None
 
     def note_led(self, led: Led | None, exchange: FleetExchange) -> None:
-        """Keep the leader's model, if this is a rule that keeps workers apart, and there are some."""
+        """Keep the leader snapshot, if the leader is the output model and there are several workers."""
         is_kept = self.delivers == "leader" and exchange.workers > 1
         self.led, self._led_in = led if is_kept else None, exchange
 
-    # -- the state ------------------------------------------------------------------------------------
-
     def state_dict(self) -> dict[str, Any]:
-        """For newcomers and checkpoints: nothing of what is a worker's own, such as its last losses."""
+        """Return the state for checkpoints and joiners, without per-worker values such as losses."""
         state = None
         if self._state is not None:
             state = self.rule.state_dict(reseat(self._state, [0], joined=[0]))
@@ -330,11 +296,7 @@ class Rounds:
         }
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
-        """Begin where another worker stands; what is a worker's own begins anew.
-
-        Raises:
-            UsageError: its sync rule is another, or has other settings.
-        """
+        """Load a state, raising UsageError if its rule, settings or wire format differ."""
         for name, own in (
             ("rule", self.rule.name),
             ("settings", self.rule.settings()),
@@ -342,8 +304,8 @@ class Rounds:
         ):
             if values[name] != own:
                 raise UsageError(
-                    f"sync {name} = {own}, but the fleet's is {values[name]}; all workers exchange alike; "
-                    "start this worker with the run's own script and arguments"
+                    f"This worker has sync {name} {own}, but the fleet has {values[name]}. Start it with "
+                    "the run's original script and arguments."
                 )
         self._state = None
         if values["state"] is not None:
@@ -355,13 +317,11 @@ class Rounds:
         self.score.forget()
 
     def own_score(self) -> float:
-        """This worker's score, for choosing which model is delivered."""
+        """Return this worker's score for choosing the output model."""
         return self.score.for_delivery(shards=self.shards)
 
-    # -- parts ----------------------------------------------------------------------------------------
-
     def _place(self) -> None:
-        """States that have travelled lie on the CPU; what is computed with the weights belongs beside them."""
+        """Move loaded tensors from the CPU to the weights' device where needed."""
         device, size = self.flat.flat.device, self.flat.flat.numel()
         if self.seat.value is not None:
             self.seat.value = self.seat.value.to(device)
@@ -375,7 +335,7 @@ class Rounds:
             self._state = replace(self._state, **moved)
 
     def _gives_x(self, exchange: FleetExchange) -> bool:
-        """Whether a round may write over the weights: nothing of it can fail once a leader's have come."""
+        """A round may work in place only if nothing can fail after the leader's weights arrive."""
         travels = self.beside.carried().statistics and self.rule.statistics_policy != "own"
         told = [note.get("score") for note in exchange.meeting.notes.values()]
         is_known = all(isinstance(score, int | float) and score != inf for score in told)
@@ -384,10 +344,10 @@ class Rounds:
     def _attempt(
         self, exchange: FleetExchange, signals: Signals
     ) -> tuple[Outcome[Any], AuxiliaryState | None]:
-        """A round; when a leader is lost in it, one with the next best.
+        """Run a round, retrying once with the next best worker if the leader fails.
 
-        When that one's weights do not come either, the others have most likely had those of the first and gone
-        on. This worker does so as well, or it would wait for each of them in turn, and they for it.
+        If that fails too, the others have probably received the first leader and moved on, so skip the
+        round.
         """
         while True:
             try:
@@ -395,7 +355,8 @@ class Rounds:
                 return outcome, self._carried(outcome, exchange)
             except LeaderLost as error:
                 if self.verifies:
-                    raise  # the others may be voting on the leader, and this worker cannot: all meet again
+                    # The others may be voting on that leader, so the whole sync point must be retried.
+                    raise
                 exchange.lost.add(error.rank)
                 if len(exchange.lost) >= min(_LEADERS_TRIED, exchange.workers - 1):
                     state = replace(self._state, since=0)

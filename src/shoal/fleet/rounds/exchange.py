@@ -1,4 +1,4 @@
-"""The workers of a real round, as a sync rule sees them from one of their processes."""
+"""Implementations of the sync rules' ``Exchange`` for real worker processes."""
 
 from __future__ import annotations
 
@@ -21,23 +21,15 @@ from shoal.sync.traffic import SCORE_BYTES, TrafficLog, TransferKind, TransferRe
 
 
 class FleetExchange:
-    """An :class:`~shoal.sync.base.Exchange` of processes, each with its own row; of one meeting.
+    """The exchange of one sync point, with one row per process.
 
-    Scores travel with the meeting itself, weights by the carrier, means by all-reduce. The rank of a worker
-    is that in the meeting. Means are summed in the weights' own type: to rounding those of
-    :class:`~shoal.sync.stacked.Stacked`, and equal on all workers.
+    Scores come from the sync point's metadata, and broadcasts use the transport. Means are identical on
+    all workers, and match :class:`~shoal.sync.stacked.Stacked` up to rounding.
 
     Args:
-        world: in which the workers meet.
-        meeting: who is there, and what each said.
-        carrier: of weights.
-        seat: this worker's view of the server variable.
-        newcomers: names of those that have just been given a state; what they said was of an older one.
-        wire: ``"bf16"`` halves what travels.
-        traffic: is told of every transfer.
-        key: names the meeting; the same on all, never used before.
-        groups: how many the workers form, those of one host together.
-        number: of a worker, from its name.
+        newcomers: Workers that have just loaded a state, so their metadata is stale.
+        key: A unique name for the sync point, equal on all workers.
+        groups: Number of groups to form, keeping each host's workers together.
     """
 
     is_together = True
@@ -61,12 +53,12 @@ class FleetExchange:
         self.workers = membership.workers
         self.members: tuple[int, ...] = tuple(number(name) for name in membership.names)
         self.has_talked = False
-        """Whether a collective or message was used that fails for all when one is lost."""
+        """Whether an operation ran that may have failed on only some workers."""
         self.lost: set[int] = set()
-        """Ranks whose weights did not come; their scores do not count."""
+        """Ranks whose broadcast failed. Their scores are ignored."""
         self.is_welcoming = False
         self.received: dict[int, Tensor] = {}
-        """The first row ``[d]`` that came from each worker, by its number: its weights."""
+        """The first row received from each worker number, which holds its weights."""
         self.meeting, self.newcomers = meeting, newcomers
         self._world, self._carrier = world, carrier
         self._wire, self._traffic = wire, traffic
@@ -78,10 +70,8 @@ class FleetExchange:
         self._seat = seat
         self._visits: Visits | None = None
 
-    # -- what a rule calls ----------------------------------------------------------------------------
-
     def mean(self, x: Tensor, *, weights: Tensor | None = None) -> Tensor:
-        """The mean over all workers' rows, by one all-reduce in which the weights travel along."""
+        """Average all workers' rows."""
         if self.workers == 1:
             return x if weights is None or bool(weights[0] != 0) else torch.zeros_like(x)
         item = 2 if self._wire == "bf16" else x.element_size()
@@ -97,7 +87,7 @@ class FleetExchange:
         return (total[:-1] / torch.where(total[-1] > 0, total[-1], 1.0)).unsqueeze(0)
 
     def largest(self, x: Tensor) -> Tensor:
-        """The largest of each number, from everybody's rows side by side."""
+        """Gather all rows and return their elementwise maximum."""
         if self.workers == 1:
             return x
         self._note("largest", x[0].numel() * x.element_size())
@@ -108,7 +98,7 @@ class FleetExchange:
         return table.amax(dim=0, keepdim=True).to(x.dtype)
 
     def scores(self, own: Sequence[float]) -> list[float]:
-        """Everybody's number, as said in the meeting; if it was not said there, by an all-gather."""
+        """Return the scores from the metadata, or all-gather them if any is missing."""
         (mine,) = own
         self._note("scores", SCORE_BYTES)
         said = [note.get("score") for note in self.meeting.notes.values()]
@@ -122,7 +112,7 @@ class FleetExchange:
         return found
 
     def from_workers(self, x: Tensor, sources: Sequence[int]) -> Tensor:
-        """One chain per source, from it through those that listen, node by node."""
+        """Broadcast along one chain per source, node by node."""
         received = x
         self._broadcasts += 1
         for source in sorted(set(sources)):
@@ -146,10 +136,10 @@ class FleetExchange:
         return received
 
     def send(self, x: Tensor, targets: Sequence[int]) -> Tensor:
-        """A message to one other, and one from another."""
+        """Send to one rank and receive from another."""
         if sorted(targets) != list(range(self.workers)):
             raise UsageError(
-                f"targets = {list(targets)}; every rank must receive exactly one message"
+                f"Every rank must receive exactly one message, but the targets are {list(targets)}."
             )
         for rank, target in enumerate(targets):
             ends = (self.members[rank], self.members[target])
@@ -166,11 +156,11 @@ class FleetExchange:
         return into.to(x.dtype).unsqueeze(0)
 
     def place(self, value: Tensor) -> None:
-        """The server variable's first value, which all workers know."""
+        """Initialize the server with a value that all workers know."""
         self._server.place(value)
 
     def fetch(self, row: int) -> Tensor:
-        """The server variable; while newcomers are welcomed, as their donors saw it last."""
+        """Pull the server's value. While joiners are admitted, use the cached copy."""
         if self.is_welcoming:
             assert self._seat.value is not None
             return self._seat.value.clone()
@@ -185,13 +175,8 @@ class FleetExchange:
             self._visit("push", (worker, self.members[0]), change)
         self._server.push(change)
 
-    # -- what the driver calls ------------------------------------------------------------------------
-
     def common_lr(self, own: float) -> float:
-        """One learning rate for all, where workers are not equally far in their schedule or have other batches.
-
-        It is the largest: whoever has just been given a state has had none yet.
-        """
+        """Return the largest learning rate among the existing workers, so that all use the same."""
         notes = [
             self.meeting.notes[name]
             for name in self.meeting.membership.names
@@ -201,28 +186,22 @@ class FleetExchange:
         return float(max(told)) if self.workers > 1 and told else own
 
     def server_variable(self) -> Tensor:
-        """``[1, d]``, as it is now, the same bits on all workers."""
+        """Broadcast the server's current value."""
         return self.row_of(0, self._server.value)
 
     def row_of(self, rank: int, x: Tensor) -> Tensor:
-        """``[1, d]`` of one worker, the same bits on all."""
+        """Broadcast one rank's row, rounding the sender's copy too so that all are identical."""
         return self.from_workers(self._rounded(x), (rank,) * self.workers)
 
     def confirm(self) -> None:
-        """Make sure that the exchange has succeeded for all, where it can fail for some.
-
-        Raises:
-            ExchangeFailed: it has not.
-        """
+        """Raise ExchangeFailed unless the exchange succeeded on all workers."""
         if self.has_talked and self.workers > 1:
             self._talk(torch.zeros(1))
 
     def commit(self) -> None:
-        """The round counts: the server variable is what the visits made of it."""
+        """Apply the round's parameter server updates."""
         if self._visits is not None:
             self._visits.commit()
-
-    # -- parts ----------------------------------------------------------------------------------------
 
     @property
     def _server(self) -> Visits:
@@ -251,7 +230,6 @@ class FleetExchange:
         return mean.to(row.dtype)
 
     def _summed(self, row: Tensor) -> Tensor:
-        """The sum over all workers of a vector, which is not written to."""
         sent = self._packed(row)
         if sent.data_ptr() == row.data_ptr():
             sent = sent.clone()
@@ -287,27 +265,17 @@ class FleetExchange:
             self._traffic.add(TransferRecord(kind=kind, workers=self.members, size=size))
 
     def _visit(self, kind: TransferKind, ends: tuple[int, int], x: Tensor) -> None:
-        """All workers visit the server alike; what the first in rank tells itself sends nothing."""
         self._traffic.add(TransferRecord(kind=kind, workers=ends, size=self._wired_size(x)))
 
 
 def check_shapes(meeting: Meeting, newcomers: frozenset[str], own: int) -> None:
-    """A newcomer of another shape is at fault, and ends; those that were there go on without it.
-
-    Args:
-        meeting: in which all say how many numbers they train.
-        newcomers: who has just come.
-        own: numbers that this worker trains.
-
-    Raises:
-        UsageError: this worker has come, and trains others than those that were there.
-    """
+    """Raise UsageError on a joiner whose parameter count differs from the fleet's."""
     me = meeting.membership.names[meeting.membership.ranks[0]]
     for name, note in meeting.notes.items():
         if me in newcomers and name not in newcomers and note.get("numbers") != own:
             raise UsageError(
-                f"model = {own:,} trained numbers here and {note.get('numbers')} on {name}; replicas that "
-                "are pulled together have one shape; start all workers with one script"
+                f"The model has {own:,} trainable parameters here and {note.get('numbers')} on {name}. "
+                "Start all workers with the same script."
             )
 
 

@@ -18,30 +18,24 @@ from shoal.transfer.snapshot_store import MissingSnapshot
 from shoal.transfer.sockets import SocketBytes
 from shoal.transfer.variable import VariableClient
 
-# A meeting has up to two pulls, and statistics and momentum follow, each for every type of number.
+# A sync point has up to two pulls, each followed by statistics and momentum per dtype.
 _KEPT = 16
 
 
 class HttpCarrier:
-    """A pipelined chain of fetches: exactly (p - 1) N bytes of payload while nobody dies.
+    """A pipelined chain of HTTP downloads that survives failures, sending (p - 1) N bytes without any.
 
-    Followers on the leader's host read its weights where they lie, and receive nothing. A follower that dies
-    costs the one behind it a switch to another source. When the leader dies in the transfer, whoever has all
-    of it hands it on.
-
-    Args:
-        host: the address that other workers reach this one under.
-        token: the run's secret.
-        idle_seconds: a source that is silent for so long is left.
+    Followers on the leader's host read shared memory instead. A follower switches to another source when
+    its own fails or stalls for ``idle_seconds``. If the leader fails, any worker with a full copy can
+    serve it.
     """
 
     def __init__(self, host: str, token: str, *, idle_seconds: float) -> None:
         self.server = WeightServer(host, token, idle_seconds)
-        """All weights that this worker sends come from here, those of background rounds too."""
+        """Serves all of this worker's weights, for asynchronous rounds too."""
         self._token, self._idle = token, idle_seconds
         self.received_bytes = self._pushed_bytes = 0
         self.shared_bytes = 0
-        """See :class:`~shoal.fleet.rounds.transport.Carrier`."""
         self._received = SocketBytes()
         self._passed: Tensor | None = None
         self._keys: list[str] = []
@@ -58,7 +52,7 @@ class HttpCarrier:
 
     @property
     def socket_sent_bytes(self) -> int:
-        """What the kernel counted on all connections of this worker, heads and descriptions included."""
+        """Bytes sent including headers, as counted by the kernel."""
         return (self.server.served().socket + self._received).sent_bytes
 
     @property
@@ -67,7 +61,7 @@ class HttpCarrier:
         return self._passed
 
     def begin_meeting(self) -> None:
-        """Let go of the weights of the meeting before: whoever is in this one has them."""
+        """Withdraw the previous sync point's rows, which all current members have received."""
         for key in self._keys:
             self.server.withdraw(key)
         self._keys, self._passed = [], None
@@ -75,9 +69,9 @@ class HttpCarrier:
             self.server.lender.turn()
 
     def broadcast(self, row: Tensor, line: Sequence[int], meeting: Meeting, key: str) -> Tensor:
-        """See :class:`~shoal.fleet.rounds.transport.Carrier`."""
+        """Publish the row on the source, and download and relay it on the others."""
         if line[0] == meeting.membership.ranks[0]:
-            # Training goes on in the weights themselves while followers still read.
+            # Publish a copy, because training resumes while followers are still reading.
             held = self.server.publish_copy(key, "x", row, keep=_KEPT)
             self._passed = held if self._passed is None else self._passed
             self._keys.append(key)
@@ -94,7 +88,7 @@ class HttpCarrier:
                 sources.remove(first)
             if not sources:
                 self.server.shelf.take_down(key, MissingSnapshot.FAILED)
-                raise TransferError(f"{first} is silent")
+                raise TransferError(f"{first} is not responding")
             if held is None:
                 fetched = relay(
                     self.server, key, sources, self._token, idle_seconds=self._idle, keep=_KEPT
@@ -107,7 +101,7 @@ class HttpCarrier:
         return held.to(row.device)
 
     def _beside(self, key: str, source: str, row: Tensor) -> Tensor | None:
-        """The row as it lies, if its source is on this host and lends it."""
+        """Map the row from shared memory, if its source is on this host and offers it."""
         is_beside = split_address(source)[0] == split_address(self.address)[0]
         if not is_beside or row.nbytes < MIN_SHARED_BYTES:
             return None
@@ -121,18 +115,18 @@ class HttpCarrier:
         return found
 
     def count(self, fetched: FetchedSnapshot) -> None:
-        """Weights have come."""
+        """Count the bytes of a download."""
         self.received_bytes += fetched.payload_bytes
         self.shared_bytes += fetched.payload_bytes if fetched.shared else 0
         self._received = self._received + fetched.socket
 
     def visited(self, visit: VariableClient) -> None:
-        """This worker was at another one's variable."""
+        """Count the bytes of a parameter server connection."""
         self.received_bytes += visit.fetched_bytes
         self._pushed_bytes += visit.pushed_bytes
         self._received = self._received + visit.socket
 
     def close(self) -> None:
-        """Wait, for a limited time, until others have what they are reading, and stop serving."""
+        """Give running downloads time to finish, then stop serving."""
         self.server.drain(self._idle)
         self.server.close()

@@ -12,13 +12,10 @@ from shoal.sync.scoring import choose_leader
 
 
 class LateExchange(AsyncExchange):
-    """An :class:`~shoal.sync.base.Exchange` of one worker with a snapshot that it has received.
+    """An asynchronous exchange that reads from a downloaded leader snapshot.
 
-    Args:
-        names: all workers known at the opportunity, in rank order.
-        me: this worker's name.
-        scores: what each said of itself then.
-        arrived: the leader's snapshot; None where this worker leads.
+    ``names`` and ``scores`` date from when the leader was chosen. ``arrived`` is None on the leader
+    itself.
     """
 
     def __init__(
@@ -34,24 +31,24 @@ class LateExchange(AsyncExchange):
 
     @property
     def leader(self) -> int:
-        """Rank of the one whose snapshot it is, or of this worker."""
+        """The leader's rank."""
         return choose_leader(self._scores, step=0)
 
     @property
     def row(self) -> Tensor | None:
-        """``[d]``, the snapshot's weights, until the next one is taken; None where this worker leads."""
+        """The snapshot's weights, valid until the next download, or None on the leader."""
         return None if self._arrived is None else self._arrived["x"]
 
     def expect(self, parts: Sequence[str]) -> None:
-        """Which parts of the snapshot are asked for next, in that order."""
+        """Set the snapshot parts that the next ``from_workers`` calls return."""
         self._parts = list(parts)
 
     def scores(self, own: Sequence[float]) -> list[float]:
-        """Those of the opportunity."""
+        """Return the scores that chose the leader."""
         return list(self._scores)
 
     def from_workers(self, x: Tensor, sources: Sequence[int]) -> Tensor:
-        """The next part of the snapshot."""
+        """Return the next part of the snapshot."""
         (rank,) = self.ranks
         if sources[rank] == rank:
             return x

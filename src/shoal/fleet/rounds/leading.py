@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Led:
-    """A worker's model as it was in a meeting.
+    """A read-only copy of the leader's model.
 
-    Args:
-        worker: its number.
-        is_own: whether it is this worker's.
-        row: ``[d]``, its weights; nobody writes into them.
-        statistics: BatchNorm's, by name, each as one row; None where they have not travelled.
+    Attributes:
+        worker: The leader's worker number.
+        is_own: Whether this worker is the leader.
+        row: ``[d]`` weights.
+        statistics: Buffers by name, or None if they have not been broadcast.
     """
 
     worker: int
@@ -41,7 +41,7 @@ class Led:
     statistics: Mapping[str, Tensor] | None = None
 
     def carried(self, own: AuxiliaryState) -> AuxiliaryState:
-        """What goes with these weights; of ``own``, beside a worker's other ones, momentum is not used."""
+        """Return the auxiliary state for these weights. A follower's momentum is zeroed."""
         statistics = own.statistics if self.statistics is None else self.statistics
         momentum = own.momentum
         if not self.is_own:
@@ -51,19 +51,13 @@ class Led:
 
 @torch.no_grad()
 def lead(rounds: Rounds, exchange: FleetExchange, *, step: int) -> Led:
-    """Find the leader, and bring every worker what it has not got of the leader's model.
+    """Choose the leader and broadcast whatever workers lack of its model. This is a collective call.
 
-    Where followers verify, a leader that most of them refuse is passed over: what it reports may not be its
-    loss.
-
-    Args:
-        rounds: the sync rule in this process.
-        exchange: of the meeting; all its workers call this.
-        step: optimizer steps made, for the error.
+    With ``verify``, a leader that most followers reject is skipped.
 
     Raises:
-        DivergedError: no worker has a finite score and finite weights.
-        ExchangeFailed: a peer was lost.
+        DivergedError: No worker has a finite score and finite weights.
+        ExchangeFailed: A peer failed.
     """
     found = rounds.led_in(exchange)
     if not _is_common(found, exchange) or found is None:
@@ -79,13 +73,13 @@ def lead(rounds: Rounds, exchange: FleetExchange, *, step: int) -> Led:
 
 @torch.no_grad()
 def begin_with(rounds: Rounds, led: Led) -> None:
-    """Take a leader's model over whole; its momentum has not travelled, and begins at zero."""
+    """Replace this worker's model with the leader's, with zero momentum."""
     rounds.flat.write(led.row.unsqueeze(0))
     rounds.beside.take(led.carried(rounds.beside.carried()))
 
 
 def note_leader(rounds: Rounds, outcome: Outcome[Any], exchange: FleetExchange) -> None:
-    """After a round, keep the leader's weights, unless they did not come or this worker has refused them."""
+    """Keep the leader's weights after a round, if this worker received and accepted them."""
     found = [event for event in outcome.events if event.kind == "round"]
     if exchange.workers == 1:
         rounds.note_led(None, exchange)
@@ -103,20 +97,18 @@ def note_leader(rounds: Rounds, outcome: Outcome[Any], exchange: FleetExchange) 
 
 
 def _passed_row(rounds: Rounds) -> Tensor:
-    """``[d]``, this worker's weights as the others got them in this meeting; nobody writes into them."""
     held = rounds.carrier.passed
     return rounds.flat.flat.clone() if held is None else held.to(rounds.flat.flat)
 
 
 def _is_common(found: Led | None, exchange: FleetExchange) -> bool:
-    """Whether all workers have the weights of one leader, from a round held just now."""
+    """Return whether all workers hold a snapshot of the same leader."""
     told = [inf, inf] if found is None else [float(found.worker), -float(found.worker)]
     seen = exchange.largest(torch.tensor([told], dtype=torch.float64))[0].tolist()
     return seen[0] == -seen[1]
 
 
 def _received(rounds: Rounds, exchange: FleetExchange, *, step: int) -> Led:
-    """The best by its score; where followers verify, the best that most let pass, or that the fewest refuse."""
     scores = exchange.scores([rounds.own_score()])
     refused: list[tuple[int, Led]] = []
     while not refused or any(map(isfinite, scores)):
@@ -134,7 +126,6 @@ def _received(rounds: Rounds, exchange: FleetExchange, *, step: int) -> Led:
 
 
 def _refusals(rounds: Rounds, exchange: FleetExchange, row: Tensor, rank: int) -> int:
-    """How many followers find a leader worse than themselves."""
     assert rounds.score.probe is not None
     refuses = False
     if rank != exchange.ranks[0]:
@@ -145,7 +136,7 @@ def _refusals(rounds: Rounds, exchange: FleetExchange, row: Tensor, rank: int) -
 
 
 def arrived(rounds: Rounds, exchange: LateExchange) -> Led | None:
-    """The model of a leader's snapshot; None where this worker leads itself."""
+    """Return the downloaded leader snapshot, or None if this worker leads."""
     row = exchange.row
     if row is None:
         return None

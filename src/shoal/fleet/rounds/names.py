@@ -11,10 +11,7 @@ _FAMILY = 1_000_000
 
 
 def worker_number(name: str) -> int:
-    """A whole number that is no other worker's: that of ``w3`` is 3, of ``x3`` one million and three.
-
-    Args:
-        name: of a worker.
+    """Map a worker's name to the integer that sync rules identify it by.
 
     Example:
         >>> worker_number("w3"), worker_number("rank3"), worker_number("x12"), worker_number("alone")
@@ -26,16 +23,13 @@ def worker_number(name: str) -> int:
         return 0
     family = families.get(head)
     if family is None:
-        # Names of a user's own: far from the others, the same in every process, below 2**63.
+        # Hash custom prefixes to a range that is stable across processes and below 2**63.
         family = 2 + crc32(head.encode())
     return family * _FAMILY + number
 
 
 def nodes_of(addresses: Mapping[str, object]) -> dict[str, int]:
-    """The node of each worker: those that are reached under one host are on one node.
-
-    Args:
-        addresses: of all workers, by name: ``HOST:PORT`` or ``HOST``.
+    """Number the hosts in ``HOST:PORT`` or ``HOST`` addresses, and return each worker's node.
 
     Example:
         >>> nodes_of({"w0": "10.0.0.7:4001", "w1": "10.0.0.7:4002", "x0": "10.0.0.5:4001"})

@@ -1,4 +1,4 @@
-"""The server variable of rules that have one, kept by the first in rank and known to all."""
+"""The parameter server of EASGD, EAMSGD and Downpour. One worker hosts it, and the others cache copies."""
 
 from __future__ import annotations
 
@@ -19,19 +19,18 @@ _FETCH, _PUSH = 0, 1
 
 @dataclass
 class ServerSeat:
-    """A worker's view of the server variable, or the variable itself.
+    """The center variable on the primary, or a cached copy on any other worker.
 
-    One worker has the variable itself, the others what they saw of it last. When that one is lost, whoever
-    has seen the most visits hands its view on. In the background it is visited from the threads of the weights'
-    server: it is then replaced, never written into.
+    Asynchronous clients reach it from the weight server's threads, so ``value`` is replaced and never
+    modified in place.
 
-    Args:
-        value: ``[1, d]``; None before a rule has placed it.
-        visits: counted by the variable when this view was taken.
-        counted: of each visitor in the background the number of its last one that is in it.
-        is_kept: whether this is the variable itself, in the background.
-        met: meetings that this worker has seen of those who visit it.
-        given: visits in the newest view that another worker has got from here.
+    Attributes:
+        value: ``[1, d]``, or None until the rule places it.
+        visits: The version: the number of pushes that ``value`` includes.
+        counted: Each asynchronous client's last applied sequence number.
+        is_kept: Whether this is the asynchronous primary.
+        met: The number of sync points seen, which identifies a stale primary.
+        given: The newest version that another worker has pulled from here.
     """
 
     value: Tensor | None = None
@@ -43,31 +42,31 @@ class ServerSeat:
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 
     def view(self) -> VariableState | None:
-        """As it is now."""
+        """Return a consistent view of the current state."""
         with self._lock:
             if self.value is None:
                 return None
             return VariableState(value=self.value, visits=self.visits, counted=self.counted)
 
     def take(self, view: VariableState, *, is_kept: bool = False) -> None:
-        """Take over what was seen, or the variable itself."""
+        """Replace the state, as a copy or as the primary."""
         with self._lock:
             self._set(view)
             self.is_kept = is_kept
 
     def saw(self, view: VariableState) -> None:
-        """A visit has brought a view; the variable itself, which may have come meanwhile, is newer."""
+        """Cache a pulled state, unless this worker has become the primary meanwhile."""
         with self._lock:
             if not self.is_kept:
                 self._set(view)
 
     def confirm(self, *, is_kept: bool) -> None:
-        """All know now who keeps the variable."""
+        """Set the role that all workers agreed on."""
         with self._lock:
             self.is_kept = is_kept
 
     def release(self) -> VariableState | None:
-        """Keep the variable no more: as it is now, for another worker; None if it was not kept."""
+        """Step down as primary and return the state, or None if this is not the primary."""
         with self._lock:
             if not self.is_kept or self.value is None:
                 return None
@@ -75,21 +74,22 @@ class ServerSeat:
             return VariableState(value=self.value, visits=self.visits, counted=self.counted)
 
     def inherit(self, view: VariableState, met: int) -> None:
-        """Another worker's variable; see :class:`~shoal.transfer.variable.ServedVariable`."""
+        """Accept a handover from the previous primary."""
         with self._lock:
             if met != self.met:
                 raise VariableMoved
-            if not self.is_kept:  # or it comes again, after an answer that was lost
-                # Like a view of this worker it may lie on the GPU; what is visited does not.
+            # A handover is repeated if its reply was lost.
+            if not self.is_kept:
+                # The served value must be on the CPU, although cached copies may be on a GPU.
                 self._set(replace(view, value=view.value.cpu()))
                 self.is_kept = True
 
     def gave(self, visits: int) -> None:
-        """Another worker has got the variable as it was after so many."""
+        """Record that another worker has pulled this version."""
         self.given = max(self.given, visits)
 
     def add(self, visitor: str, number: int, change: Tensor) -> int:
-        """A visitor's push; see :class:`~shoal.transfer.variable.ServedVariable`."""
+        """Apply a push at most once, and return the new version. Non-finite pushes are dropped."""
         with self._lock:
             if not self.is_kept or self.value is None:
                 raise VariableMoved
@@ -101,7 +101,7 @@ class ServerSeat:
             return self.visits
 
     def state_dict(self) -> dict[str, Any]:
-        """Tensors and numbers."""
+        """Return the state for checkpoints and joiners."""
         with self._lock:
             return {
                 "value": self.value,
@@ -110,7 +110,7 @@ class ServerSeat:
             }
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
-        """The inverse of :meth:`state_dict`: a view, whoever gave it."""
+        """Load a state as a cached copy."""
         with self._lock:
             self.value, self.visits = values["value"], int(values["visits"])
             # An older checkpoint has none.
@@ -123,15 +123,9 @@ class ServerSeat:
 
 
 class Visits:
-    """The visits to the server of one round, in the order of ranks: each a fetch and a push, or a push.
+    """One synchronous round, in which rank 0 serves each rank's pull and push in turn.
 
-    Whatever happens to the variable is the seat's only once the round is taken over (:meth:`commit`).
-
-    Args:
-        world: in which the workers meet.
-        meeting: who is there.
-        seat: this worker's view.
-        wired: rounds what travels.
+    Changes are staged until :meth:`commit`.
     """
 
     def __init__(
@@ -149,16 +143,12 @@ class Visits:
 
     @property
     def value(self) -> Tensor:
-        """The variable, on the first in rank; on others what they know of it."""
+        """The current value on rank 0, and a cached copy elsewhere."""
         assert self._value is not None, "a rule places its variable in init"
         return self._value
 
     def align(self, visits: list[int]) -> None:
-        """Bring the freshest view to the first in rank.
-
-        Args:
-            visits: by rank, those behind each worker's view; -1 for one that has none.
-        """
+        """Send the newest copy to rank 0, given each rank's version (-1 for none)."""
         best = max(range(len(visits)), key=lambda rank: (visits[rank], -rank))
         if visits[0] >= visits[best] or self._workers == 1:
             return
@@ -173,12 +163,12 @@ class Visits:
             self._visits = visits[best]
 
     def place(self, value: Tensor) -> None:
-        """The variable's first value."""
+        """Set the initial value."""
         if self._value is None:
             self._value = value.detach().clone()
 
     def fetch(self) -> Tensor:
-        """The variable, when it is this worker's turn."""
+        """Wait for this rank's turn and pull."""
         if self._rank == 0:
             assert self._value is not None, "a rule places its variable in init"
             found = self._wired(self._value)
@@ -194,7 +184,7 @@ class Visits:
         return reply
 
     def push(self, change: Tensor) -> None:
-        """Add to the variable, when it is this worker's turn."""
+        """Wait for this rank's turn and push."""
         change = self._wired(change)
         if self._rank == 0:
             assert self._value is not None
@@ -208,14 +198,14 @@ class Visits:
         self._value, self._visits = self._value + change, self._visits + 1
 
     def commit(self) -> None:
-        """The round counts."""
+        """Apply the staged changes."""
         self._seat.value, self._seat.visits = self._value, self._visits
 
     def _ask(self, what: int) -> None:
         self._world.send(torch.tensor([what]), 0).wait()
 
     def _own(self, what: int) -> None:
-        """The first in rank is through with its own visit once it has done both: then it serves."""
+        """Serve the other ranks once rank 0 has both pulled and pushed."""
         self._told.add(what)
         if len(self._told) < 2 or self._workers == 1:
             return

@@ -1,7 +1,7 @@
-"""Rounds of one worker at the server: it visits the variable by itself, and waits for nobody but the answers.
+"""Pull from and push to the parameter server asynchronously.
 
-Who keeps the variable is agreed on in meetings (:mod:`.custody`). Whoever does not find it there calls one, and
-goes on with its visit afterwards.
+A client that cannot reach the primary requests a sync point, where workers choose a new one
+(:mod:`.parameter_server_failover`). It then resumes its round.
 """
 
 from __future__ import annotations
@@ -30,20 +30,16 @@ from shoal.transfer.variable import VariableClient, VariableMoved, VariableState
 
 
 class ServerLost(Exception):
-    """Nobody keeps the variable where this worker knows it."""
+    """The primary is unreachable or no longer hosts the parameter server."""
 
 
 class _Door(Protocol):
-    """Requests to whoever keeps the variable."""
-
     def fetch(self, like: Tensor) -> VariableState: ...
 
     def push(self, visitor: str, number: int, change: Tensor) -> int: ...
 
 
 class _Here:
-    """The same for the worker that keeps it."""
-
     def __init__(self, seat: ServerSeat) -> None:
         self._seat = seat
 
@@ -57,15 +53,7 @@ class _Here:
 
 
 class VisitExchange(AsyncExchange):
-    """An :class:`~shoal.sync.base.Exchange` of one worker with the server.
-
-    A visit that breaks off is made again from its beginning; what had been answered is answered as before.
-
-    Args:
-        names: of the workers, in rank order, this one's among them.
-        me: this worker's name.
-        fetch, push: ask the server.
-    """
+    """A retryable exchange with the server. On a retry, completed calls return their first result."""
 
     def __init__(
         self,
@@ -80,13 +68,13 @@ class VisitExchange(AsyncExchange):
         self._asked = 0
 
     def begin(self) -> None:
-        """The visit begins, maybe again."""
+        """Start or restart the round."""
         self._asked = 0
 
     def fetch(self, row: int) -> Tensor:
-        """The server variable as it is now."""
+        """Pull the server's value."""
         found = self._once(self._fetch)
-        assert found is not None, "a visit asks for the same when it is made again"
+        assert found is not None, "a retried round must make the same calls"
         return found
 
     def push(self, row: int, change: Tensor) -> None:
@@ -101,17 +89,10 @@ class VisitExchange(AsyncExchange):
 
 
 class Visitor:
-    """One worker's rounds under a rule with a server, in the background.
+    """Runs one worker's asynchronous rounds under a parameter server rule.
 
-    It keeps two vectors of the size of its weights: its last view of the variable, and what it pushed last.
-
-    Args:
-        rounds: the rule in this process.
-        carrier: its server gives the variable to others.
-        board: of the run.
-        name: this worker's.
-        token: the run's secret.
-        idle_seconds: the server is given up when it is silent for so long.
+    It keeps two model-sized vectors for failover: the last value pulled and the last update pushed. The
+    server counts as lost after ``idle_seconds`` without a response.
     """
 
     def __init__(
@@ -136,61 +117,56 @@ class Visitor:
             visit=lambda worker, address: self._visit(worker, address, wire="fp32"),
             push_again=self._push_again,
         )
-        # A resumed run has workers of the same names.
+        # Worker names repeat after a resume, so they cannot identify clients.
         self._visitor = uuid.uuid4().hex[:8]
         self._door: _Door = _Here(self._seat)
         self._under_way: VisitExchange | None = None
-        # What was pushed last, its number, and whether it is unanswered.
+        # The last push: its sequence number, its update, and whether it awaits a reply.
         self._number = 0
         self._sent: Tensor | None = None
         self._is_open = False
         self.fetched_at = self.pushed_as = 0
-        """How often the variable had been added to at the last fetch, and with the last push."""
-        # Samples drawn up to each push of this worker's that is with it alone, and up to the last that is not.
+        """Server versions at the last pull and after the last push."""
+        # (version, samples drawn) for each push that no peer has pulled yet.
         self._unseen: deque[tuple[int, int]] = deque()
         self._seen = 0
         self.names: dict[int, str] = {}
-        """Those of the workers, by number."""
-
-    # -- meetings -------------------------------------------------------------------------------------
+        """Worker names by number."""
 
     def forget(self) -> None:
-        """This worker was given another one's state: nothing of it is this worker's to bring."""
+        """Drop pending work after loading another worker's state."""
         self._under_way = self._sent = None
         self._is_open = False
         self._custody.forget()
 
     def note(self) -> dict[str, object]:
-        """What this worker tells the others about the variable when they meet."""
+        """Return this worker's metadata for a sync point."""
         return self._custody.note()
 
     def meet(self, exchange: FleetExchange) -> tuple[Event, ...]:
-        """Agree on who keeps the variable, and bring it there. Harmless when repeated.
-
-        Raises:
-            ExchangeFailed: somebody was lost in it.
-        """
+        """Agree on the primary at a sync point. Safe to repeat after ExchangeFailed."""
         events = self._custody.agree(exchange, step=self._rounds.steps)
         names = exchange.meeting.membership.names
         self.names = {worker_number(name): name for name in names}
         return events
 
     def center(self, exchange: FleetExchange) -> Tensor:
-        """``[1, d]``, the variable as it is in a meeting, once agreed on its keeper, on all workers."""
+        """Broadcast the primary's value at a sync point."""
         view = self._seat.view()
         assert view is not None
         source = exchange.meeting.membership.names.index(self._custody.keeper)
-        exchange.has_talked = True  # all have it, or all meet again
+        # If any worker misses the broadcast, all must retry.
+        exchange.has_talked = True
         return exchange.row_of(source, view.value.to(self._rounds.flat.x))
 
     def hand_over(self) -> bool:
-        """This worker will be gone, without a meeting: give others what it alone has; whether they have it."""
+        """Pass the server to a backup before disconnecting. Return False if that fails."""
         return self._custody.hand_over()
 
     def outlived_by(self, drawn: int) -> int:
-        """Of the samples drawn up to the last visit, those whose steps another worker has, too.
+        """Return how many drawn samples have updates that would survive this worker's failure.
 
-        What the server's worker pushes is with it alone until somebody else fetches.
+        The primary's own pushes are not safe until another worker pulls them.
         """
         if not self._custody.is_alone_with_it:
             self._unseen.clear()
@@ -201,16 +177,11 @@ class Visitor:
             self._seen = self._unseen.popleft()[1]
         return self._seen
 
-    # -- visits ---------------------------------------------------------------------------------------
-
     def opportunity(self, names: Sequence[str]) -> tuple[Event, ...]:
-        """This worker's visit.
-
-        Args:
-            names: of the workers in the fleet, as far as is known here.
+        """Run this worker's round.
 
         Raises:
-            ServerLost: the variable has to be brought to another worker first; then this goes on where it was.
+            ServerLost: Failover is needed. Calling again afterwards resumes the round.
         """
         present = list(names) if self._name in names else [*names, self._name]
         self._under_way = self._under_way or VisitExchange(
@@ -218,7 +189,7 @@ class Visitor:
         )
         self._under_way.begin()
         if self._seat.is_kept and self._custody.is_deposed:
-            raise ServerLost("the others have gone on without this worker")
+            raise ServerLost("another worker has become the primary")
         try:
             with self._at_server():
                 events = self._rounds.visit(self._under_way)
@@ -228,25 +199,24 @@ class Visitor:
         return events
 
     def before_meeting(self, names: Sequence[str]) -> tuple[Event, ...]:
-        """One more visit, if there were steps since the last: newcomers and checkpoints get all of them."""
+        """Push any steps since the last round, so that joiners and checkpoints include them."""
         has_met = bool(self._custody.keeper)
         return self.opportunity(names) if has_met and self._rounds.since else ()
 
     @property
     def is_under_way(self) -> bool:
-        """Whether a visit has broken off; what it has asked for belongs to the present weights."""
+        """Whether an interrupted round must finish before the weights change."""
         return self._under_way is not None
 
     def apply_arrived(self) -> tuple[Event, ...]:
-        """Nothing comes later: a visit is over when it returns."""
+        """Do nothing, because server rounds finish before they return."""
         return ()
 
     def close(self) -> None:
-        """Nothing of its own to free."""
+        """Do nothing, because connections last only one round."""
 
     @contextmanager
     def _at_server(self) -> Iterator[None]:
-        """With a door to whoever keeps the variable: this worker, if it was given it since the meeting."""
         if self._seat.is_kept:
             self._door = _Here(self._seat)
             yield
@@ -269,19 +239,18 @@ class Visitor:
         self._is_open = False
 
     def _push_again(self) -> None:
-        """Where the variable is a view that was taken before: it counts once."""
+        """Resend the last push after a failover. Its sequence number prevents double counting."""
         if self._sent is None:
             return
         try:
             with self._at_server():
                 visits = self._door.push(self._visitor, self._number, self._sent)
         except (TransferError, VariableMoved) as error:
-            raise ExchangeFailed(f"the last push could not be made again: {error}") from error
+            raise ExchangeFailed(f"Could not resend the last push: {error}") from error
         self.pushed_as = self._custody.heard = visits
 
     @contextmanager
     def _visit(self, worker: str, address: str, *, wire: str) -> Iterator[VariableClient]:
-        """Another worker's server; the bytes are counted."""
         door = VariableClient(address, self._token, wire=wire, idle_seconds=self._idle)
         try:
             yield door

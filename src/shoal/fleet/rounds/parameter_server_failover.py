@@ -1,10 +1,9 @@
-"""Which worker keeps the server variable that others visit, and how it gets to the next one.
+"""Choose the worker that hosts the parameter server, and recover when it fails.
 
-The first in rank of those that stay after a meeting keeps it, and the next has a copy from every meeting. A
-keeper that leaves without a meeting, or ends with an error, gives the variable to the next itself. If it is
-lost, the freshest view becomes the variable. A view is what its worker fetched last, so of each living worker
-at most its last push can be missing: all give theirs again in that very meeting, under its old number, and it
-counts once.
+At each sync point, the lowest staying rank becomes the primary, and the next takes a backup. A primary
+that exits in between hands the server over itself. If it is killed, the newest cached copy takes over.
+That copy can lack at most the last push of each live worker, so all resend theirs under the same sequence
+number.
 """
 
 from __future__ import annotations
@@ -25,19 +24,16 @@ from shoal.transfer.variable import VariableClient, VariableState
 
 
 class Custody:
-    """One worker's part in it.
+    """One worker's side of the failover protocol.
 
     Args:
-        seat: its view of the variable, or the variable.
-        board: of the run.
-        name: this worker's.
-        visit: opens a connection to another worker, by name and address, on which numbers travel as they are.
-        push_again: gives whoever keeps the variable what this worker pushed last; may raise ExchangeFailed.
+        visit: Opens a full-precision connection to a worker, by name and address.
+        push_again: Resends this worker's last push. May raise ExchangeFailed.
 
     Attributes:
-        keeper: its name; empty before the first meeting.
-        address: of its weights' server.
-        heard: how often the variable had been added to, as far as this worker knows.
+        keeper: The primary's name; empty before the first sync point.
+        address: The address of its weight server.
+        heard: The newest server version that this worker knows of.
     """
 
     def __init__(
@@ -55,16 +51,16 @@ class Custody:
         self.heard = 0
         self._heirs: list[tuple[str, str]] = []
         self._agreed_in: FleetExchange | None = None
-        # While the variable is a view whose missing pushes have not all come again: whose, and what was known.
+        # Set from the loss of a primary until all pushes have been resent.
         self._loss: Mapping[str, object] | None = None
 
     def forget(self) -> None:
-        """This worker was given another one's state: it knows nothing of the variable."""
+        """Reset after loading another worker's state."""
         self.keeper = self.address = ""
         self._heirs, self._loss, self.heard = [], None, 0
 
     def note(self) -> dict[str, object]:
-        """What this worker tells the others about the variable when they meet."""
+        """Return this worker's metadata for a sync point."""
         return {
             "has_server": self._seat.is_kept,
             "heard": self.heard,
@@ -74,37 +70,28 @@ class Custody:
 
     @property
     def is_deposed(self) -> bool:
-        """Whether those on the board have met without this worker, and another keeps the variable by now."""
+        """Whether the others have chosen a primary at a sync point that this worker missed."""
         return any(
             whole(posted.row, "met") > self._seat.met for posted in self._board.rows().values()
         )
 
     @property
     def is_alone_with_it(self) -> bool:
-        """Whether this worker has the variable, and others would have to do without what only it has."""
+        """Whether this worker is the primary and has peers that depend on it."""
         return self._seat.is_kept and bool(self._heirs)
 
-    # -- in a meeting ---------------------------------------------------------------------------------
-
     def agree(self, exchange: FleetExchange, *, step: int) -> tuple[Event, ...]:
-        """Agree on who keeps the variable, and bring it there. Harmless when repeated.
+        """Choose the primary and move the server there. This collective call is safe to repeat.
 
-        Args:
-            exchange: of the meeting; all its workers call this, and confirm it afterwards.
-            step: for the event.
-
-        Returns:
-            On the keeper, that the variable was lost with another.
-
-        Raises:
-            ExchangeFailed: somebody was lost in it.
+        The caller must confirm the exchange afterwards. After a recovery, the new primary returns a
+        ``server_lost`` event.
         """
         if exchange is self._agreed_in:
             return ()
         meeting = exchange.meeting
         names, notes = meeting.membership.names, meeting.notes
         if self._seat.is_kept and not notes[self._name].get("has_server"):
-            raise ExchangeFailed("this worker was given the server variable after it had called")
+            raise ExchangeFailed("This worker became the primary after sending its metadata.")
         known = [name for name in names if name not in exchange.newcomers]
         stay = [name for name in names if name not in meeting.leaving]
         keeper = stay[0] if stay else names[0]
@@ -132,14 +119,12 @@ class Custody:
         return events
 
     def _take_over(self, source: str, exchange: FleetExchange) -> None:
-        """Keep what ``source`` has; that one lets go of it when all know that it has come."""
         view = self._seat.view() if source == self._name else self._fetched(source, exchange)
         assert view is not None, "a rule places its variable in init"
         own = VariableState(value=view.value.cpu(), visits=view.visits, counted=view.counted)
         self._seat.take(own, is_kept=True)
 
     def _fetched(self, source: str, exchange: FleetExchange) -> VariableState:
-        """The variable, or a view of it, from another worker."""
         view = self._seat.view()
         assert view is not None, "every worker was given a view when it came"
         try:
@@ -147,11 +132,10 @@ class Custody:
                 return door.fetch(view.value)
         except TransferError as error:
             raise ExchangeFailed(
-                f"{source}: its view of the server did not come: {error}"
+                f"Could not fetch the parameter server's state from {source}: {error}"
             ) from error
 
     def _make_good(self, exchange: FleetExchange, step: int) -> tuple[Event, ...]:
-        """After a loss, what the living pushed last is pushed again."""
         loss = self._loss
         if loss is None:
             return ()
@@ -166,15 +150,10 @@ class Custody:
         values = {"worker": whole(loss, "worker"), "visits": visits, "missing": missing}
         return (Event(kind="server_lost", step=step, values=values),)
 
-    # -- without a meeting ----------------------------------------------------------------------------
-
     def hand_over(self) -> bool:
-        """This worker will be gone: the next in rank that can be reached keeps the variable from now on.
+        """Pass the server to the first reachable backup. Return False if there is none.
 
-        Whoever visits this one afterwards is sent away, and calls a meeting.
-
-        Returns:
-            False: nobody could be reached, and the variable is lost with this worker.
+        Later requests to this worker are rejected, which makes their senders request a sync point.
         """
         if not self._heirs or self.is_deposed:
             return True
@@ -189,12 +168,11 @@ class Custody:
 
 
 def _freshest(names: Sequence[str], notes: Mapping[str, Note]) -> str | None:
-    """Who has seen the most visits, the first in rank of several."""
     return max(names, key=lambda name: whole(notes[name], "visits"), default=None)
 
 
 def _loss(known: Sequence[str], notes: Mapping[str, Note]) -> dict[str, object] | None:
-    """Nobody has the variable: whose view takes its place; None where there was none yet."""
+    """Describe which copy replaces a lost server, or return None at the start of a run."""
     source = _freshest(known, notes)
     if source is None:
         return None
@@ -203,6 +181,5 @@ def _loss(known: Sequence[str], notes: Mapping[str, Note]) -> dict[str, object] 
 
 
 def _is_behind(heir: str, known: Sequence[str], notes: Mapping[str, Note]) -> bool:
-    """Whether the variable has been added to since a worker saw it: each knows of its own last push."""
     heard = max((whole(notes[name], "heard") for name in known), default=0)
     return heir not in known or whole(notes[heir], "visits") < heard

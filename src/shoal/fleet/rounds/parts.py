@@ -19,11 +19,11 @@ from shoal.fleet.rounds.pool import Portions
 
 @dataclass
 class Parts:
-    """Who has which part.
+    """Maps workers to shards under ``shards="fixed"``.
 
-    Args:
-        count: of parts; 0 before the first meeting.
-        held: the part of each worker.
+    There is one shard per worker at the first sync point. A joiner takes the lowest shard with the fewest
+    holders, so it continues an abandoned shard or splits one with its holder. An epoch ends when all held
+    shards are finished, and the rest of any abandoned shard is discarded.
 
     Example:
         >>> parts = Parts()
@@ -37,7 +37,7 @@ class Parts:
     held: dict[str, int] = field(default_factory=dict[str, int])
 
     def assign(self, names: Sequence[str]) -> None:
-        """These workers are there now, in rank order; the others are gone."""
+        """Update the assignment for the current workers, given in rank order."""
         self.count = self.count or len(names)
         self.held = {name: part for name, part in self.held.items() if name in names}
         for name in names:
@@ -48,13 +48,13 @@ class Parts:
                 )
 
     def span(self, name: str, pool: ReplicatedLeases) -> Span:
-        """Positions of a worker's part in the pool's present epoch."""
+        """Return the positions of a worker's shard in the current epoch."""
         start, stop = part_span(self.held[name], n=pool.samples, parts=self.count)
         first = pool.epoch * pool.samples
         return first + start, first + stop
 
     def forsake(self, pool: ReplicatedLeases) -> None:
-        """End the epoch once all that have a part are through with it."""
+        """Discard the rest of the epoch once all held shards are finished."""
         spans = [self.span(name, pool) for name in self.held]
         if spans and not any(pool.count_free(span) for span in spans):
             pool.allocator.discard(pool.epoch_span)
@@ -62,14 +62,7 @@ class Parts:
     def portions(
         self, names: Sequence[str], pool: ReplicatedLeases, *, steps: int, sizes: Sequence[int]
     ) -> Portions:
-        """Deal up to ``steps`` steps of ``sizes`` samples, or what is left of each worker's part.
-
-        Args:
-            names: the workers in rank order.
-            pool: its leases are settled.
-            steps: to deal, >= 1.
-            sizes: samples of each rank's full step.
-        """
+        """Plan up to ``steps`` local batches of ``sizes`` from each worker's shard."""
         left: dict[int, int] = {}
         counts: list[int] = []
         for name, size in zip(names, sizes, strict=True):
@@ -82,12 +75,12 @@ class Parts:
         return Portions(counts=tuple(counts), sizes=tuple(sizes), steps=most)
 
     def state_dict(self) -> dict[str, object]:
-        """Plain numbers and words."""
+        """Encode as JSON values."""
         return {"count": self.count, "held": dict(self.held)}
 
     @classmethod
     def from_state(cls, values: Mapping[str, object]) -> Parts:
-        """The inverse of :meth:`state_dict`."""
+        """Decode the result of :meth:`state_dict`."""
         held = values["held"]
         assert isinstance(held, Mapping)
         return cls(

@@ -12,13 +12,7 @@ from shoal.data.shares import shares
 
 @dataclass(frozen=True, kw_only=True)
 class Portions:
-    """How a meeting deals the coming steps.
-
-    Args:
-        counts: samples for each rank.
-        sizes: samples of each rank's full step.
-        steps: optimizer steps until all of them are drawn, by whoever has the most.
-    """
+    """Each rank's sample count and local batch, and the steps that the longest lease takes."""
 
     counts: tuple[int, ...]
     sizes: tuple[int, ...]
@@ -28,17 +22,9 @@ class Portions:
 def portions(
     free: int, *, steps: int, global_batch: int, micro_batch: int, workers: int
 ) -> Portions:
-    """Deal up to ``steps`` steps, or what is left of the epoch.
+    """Split up to ``steps`` steps of the ``free`` samples between ranks, as all-reduce would.
 
-    Full steps are dealt like those of all-reduce, whole micro-batches to each rank; the last, short one of
-    an epoch likewise, so that some ranks may have a step less.
-
-    Args:
-        free: positions left in the epoch, >= 0.
-        steps: to deal, >= 1.
-        global_batch: samples of a step of all workers together, >= 1.
-        micro_batch: samples per forward pass, >= 1.
-        workers: >= 1.
+    The last step of an epoch is short, so some ranks may have no samples in it.
 
     Example:
         >>> portions(20, steps=8, global_batch=8, micro_batch=4, workers=2)
@@ -53,17 +39,14 @@ def portions(
 
 
 def step_sizes(samples: int, micro_batch: int, workers: int) -> tuple[int, ...]:
-    """Samples of each rank in a step of so many."""
+    """Return each rank's share of a step."""
     return tuple(
         sum(len(piece) for piece in dealt) for dealt in shares(samples, micro_batch, workers)
     )
 
 
 def _fitted(counts: Sequence[int], room: Sequence[int]) -> list[int]:
-    """The same samples, but for no rank more than its full step; the first ranks with room take the others.
-
-    Whole micro-batches of fewer samples can be cut so that a later rank gets more than it does of a full step.
-    """
+    """Cap each rank at its local batch, which a short step's micro-batch split can exceed."""
     fitted = [min(count, most) for count, most in zip(counts, room, strict=True)]
     over = sum(counts) - sum(fitted)
     for rank, most in enumerate(room):
@@ -74,14 +57,7 @@ def _fitted(counts: Sequence[int], room: Sequence[int]) -> list[int]:
 
 
 class Lease:
-    """One worker's part of the coming steps, and how far it has come in it.
-
-    Args:
-        spans: its positions, in the order in which they are drawn.
-        size: samples of a full step, >= 1.
-        micro_batch: samples per forward pass, >= 1.
-        steps: optimizer steps that it is to count, some of them maybe without samples.
-    """
+    """One worker's leased positions, split into steps of ``size``. Trailing steps may be empty."""
 
     def __init__(self, spans: Sequence[Span], *, size: int, micro_batch: int, steps: int) -> None:
         self._todo = list(_pieces(spans, max(1, size), micro_batch))
@@ -91,7 +67,7 @@ class Lease:
 
     @property
     def drawn(self) -> int:
-        """Samples of the steps that are done."""
+        """Samples in the completed steps."""
         return self._ends[min(self.done, len(self._todo))]
 
     @property
@@ -101,21 +77,20 @@ class Lease:
 
     @property
     def has_samples(self) -> bool:
-        """Whether the next step has any."""
+        """Whether the next step has samples."""
         return self.done < len(self._todo)
 
     def next_step(self) -> tuple[Span, ...]:
-        """The micro-batches of the next step as positions; none if it has no samples."""
+        """Return the micro-batches of the next step."""
         return tuple(self._todo[self.done]) if self.has_samples else ()
 
     def after(self, index: int) -> list[Span]:
-        """The micro-batches most likely drawn after number ``index`` of the next step."""
+        """Return the micro-batches to prefetch after number ``index`` of the next step."""
         rest = [piece for pieces in self._todo[self.done + 1 :] for piece in pieces]
         return [*self.next_step()[index + 1 :], *rest]
 
 
 def _pieces(spans: Sequence[Span], size: int, micro_batch: int) -> list[list[Span]]:
-    """Spans cut into steps of ``size`` samples, and these into micro-batches."""
     steps: list[list[Span]] = []
     room = 0
     for start, stop in spans:

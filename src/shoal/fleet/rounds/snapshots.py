@@ -1,4 +1,4 @@
-"""Background rounds of one worker: what it publishes, whom it follows, and the pull that comes later."""
+"""Asynchronous leader rounds: publish scores, download the leader's weights, and apply them later."""
 
 from __future__ import annotations
 
@@ -24,62 +24,35 @@ from shoal.transfer.server import WeightServer
 
 _log = logging.getLogger(__name__)
 
-# A follower fetches what its leader published last; a slow one may be two opportunities behind.
+# A slow follower can be two rounds behind the leader's latest snapshot.
 _KEPT = 3
 
 
-class PostedRow(Protocol):
-    """A worker's newest row on the board."""
-
-    @property
-    def row(self) -> Mapping[str, object]:
-        """What it posted."""
-        ...
-
-    @property
-    def age_seconds(self) -> float:
-        """How long ago."""
-        ...
-
-
 class RowBoard(Protocol):
-    """Where workers that do not meet tell each other how they stand."""
+    """The part of the coordination store where workers publish their status."""
 
     def post(self, row: Mapping[str, object]) -> None:
-        """Replace this worker's row. Returns at once."""
+        """Replace this worker's row, without blocking."""
         ...
 
     def rows(self) -> Mapping[str, Any]:
-        """The newest :class:`PostedRow` of all workers that are alive, by name. From memory."""
+        """Return the cached entries of all live workers, each with a ``row`` attribute."""
         ...
 
 
 @dataclass(frozen=True, kw_only=True)
 class Choice:
-    """What was known at an opportunity, for the pull that comes later.
-
-    Args:
-        names: all workers known, in rank order.
-        scores: of each.
-    """
+    """The workers and scores, in rank order, at the time a leader was chosen."""
 
     names: tuple[str, ...]
     scores: tuple[float, ...]
 
 
 class Follower:
-    """One worker's background rounds.
+    """Runs one worker's asynchronous rounds under a leader rule.
 
-    At its opportunity it posts its score, publishes its weights if nobody is better, and otherwise begins to
-    fetch those of the best. Between two later steps it is pulled toward what has arrived.
-
-    Args:
-        rounds: the rule in this process.
-        board: where scores are posted.
-        server: of this worker's snapshots; it stays open.
-        puller: fetches the leader's.
-        name: this worker's.
-        count: is told of what has been fetched.
+    When a round is due, the worker posts its score. It publishes its weights if it is the best, and
+    otherwise starts downloading the best worker's. The pull is applied between two later steps.
     """
 
     def __init__(
@@ -97,37 +70,34 @@ class Follower:
         self._published = 0
         self._waiting: tuple[str, Choice] | None = None
         self.names: dict[int, str] = {}
-        """Those of the workers in the last round, by number."""
+        """Worker names by number."""
         self.missed = 0
-        """Opportunities at which the last snapshot was still to come, or to be taken."""
+        """Rounds skipped because the previous snapshot had not been applied yet."""
 
     is_under_way = False
-    """A fetch that breaks off is given up."""
+    """Interrupted downloads are dropped, not resumed."""
 
     def forget(self) -> None:
-        """Snapshots are of no state in particular."""
+        """Do nothing, because snapshots stay valid after loading a state."""
 
     def note(self) -> dict[str, object]:
-        """Everything is on the board."""
+        """Return no metadata, because scores go through the coordination store."""
         return {}
 
     def meet(self, exchange: FleetExchange) -> tuple[Event, ...]:
-        """There is nothing to agree on."""
+        """Do nothing at a sync point."""
         return ()
 
     def before_meeting(self, names: Sequence[str]) -> tuple[Event, ...]:
-        """Nobody is to have what this worker has not published."""
+        """Do nothing before a sync point."""
         return ()
 
     @torch.no_grad()
     def opportunity(self, names: Sequence[str] = ()) -> tuple[Event, ...]:
-        """This worker's round: tell, publish, choose.
-
-        Args:
-            names: of the workers in the fleet; some may not have told anything yet.
+        """Post this worker's score, then publish its weights or start a download.
 
         Raises:
-            DivergedError: all have, and nobody has a finite score.
+            DivergedError: All of ``names`` have posted, and no score is finite.
         """
         rounds = self._rounds
         own = rounds.note()["score"]
@@ -142,7 +112,7 @@ class Follower:
         self._board.post(rows[self._name])
         known = sorted(rows, key=rank_order)
         told = [_score(rows[name]) for name in known]
-        # Only who has published the very weights that its score is of can lead.
+        # A worker can lead only if it published the weights that it scored.
         scores = [
             value if rows[name].get("key") or value > best else nan
             for name, value in zip(known, told, strict=True)
@@ -151,14 +121,15 @@ class Follower:
         rounds.traffic.nodes.update({worker_number(name): node for name, node in nodes.items()})
         me = worker_number(self._name)
         for other in (worker_number(name) for name in known if name != self._name):
-            # To everybody else: over a round of all, the bytes of an all-gather.
+            # Summed over all workers, this equals the payload of an all-gather.
             rounds.traffic.add(TransferRecord(kind="send", workers=(me, other), size=SCORE_BYTES))
         rounds.reset_period()
         try:
             leader = known[choose_leader(scores, step=rounds.steps)]
         except DivergedError:
             if any(map(isfinite, told)) or len(known) < len(names):
-                return ()  # others are sound, or may be, and publish at their next opportunity
+                # A healthy worker may still publish in its next round.
+                return ()
             raise
         call = Choice(names=tuple(known), scores=tuple(scores))
         if leader == self._name:
@@ -172,15 +143,18 @@ class Follower:
 
     @torch.no_grad()
     def apply_arrived(self) -> tuple[Event, ...]:
-        """Be pulled by what has arrived since the last step."""
+        """Apply the pull if the download has finished."""
         if self._waiting is None:
             return ()
-        is_busy = self._puller.busy  # asked first: it may arrive between the two questions
+        # Read this before take(), since the download can finish in between.
+        is_busy = self._puller.busy
         fetched = self._puller.take()
         if fetched is None:
             if not is_busy:
                 _log.info(
-                    "no snapshot of %s: %s", self._waiting[0], self._puller.pulls().last_error
+                    "Could not download the snapshot of %s: %s",
+                    self._waiting[0],
+                    self._puller.pulls().last_error,
                 )
                 self._waiting = None
             return ()
@@ -195,15 +169,15 @@ class Follower:
         return self._hold(call, fetched)
 
     def hand_over(self) -> bool:
-        """What others follow has been published."""
+        """Return True, because no peer depends on this worker's state."""
         return True
 
     def outlived_by(self, drawn: int) -> int:
-        """All of them: whoever trained them may be followed, and nobody needs to."""
+        """Count all drawn samples as safe, because no peer depends on their updates."""
         return drawn
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the download thread."""
         self._puller.close()
 
     def _hold(self, call: Choice, fetched: FetchedSnapshot | None) -> tuple[Event, ...]:
@@ -215,7 +189,6 @@ class Follower:
         return rounds.late_round(exchange)
 
     def _publish(self) -> str:
-        """A copy of weights and what goes with them, under a new key; training goes on in the originals."""
         rounds = self._rounds
         parts = {"x": rounds.flat.flat.detach().to("cpu", copy=True)}
         beside = rounds.beside.packed(momentum=rounds.sends_momentum)

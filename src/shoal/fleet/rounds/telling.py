@@ -1,4 +1,4 @@
-"""What the rounds of a worker write into the run's events."""
+"""Write sync rounds to the run's event log."""
 
 from __future__ import annotations
 
@@ -21,15 +21,7 @@ def tell_round(
     payload: Mapping[LinkClass, int],
     is_primary: bool,
 ) -> None:
-    """What came of a round: once for what all saw, by each worker what befell itself.
-
-    Args:
-        recorder: of this worker.
-        events: as the rule gave them.
-        names: of the workers, by their numbers.
-        payload: bytes that the round has sent, all workers together, by class of link.
-        is_primary: whether this worker speaks for the fleet.
-    """
+    """Log a round's events. Only the primary logs those that all workers share."""
     for event in events:
         if event.kind in ("round", "lock_in") and not is_primary:
             continue
@@ -43,7 +35,7 @@ def tell_round(
 def tell_degenerate(
     recorder: RunRecorder, rounds: Rounds, workers: int, step: int, *, unit: str = "worker"
 ) -> None:
-    """What the rule comes to, where a fleet begins with or comes to so few workers, or groups."""
+    """Log what the rule reduces to if only one worker or group remains."""
     rule = rounds.rule
     event = rule.degenerates(workers, step)
     if event is not None:
@@ -52,7 +44,7 @@ def tell_degenerate(
 
 
 def tell_pull(recorder: RunRecorder, rounds: Rounds, *, lr: float, step: int) -> None:
-    """How strongly the rule pulls toward its leaders, in both scalings; nothing if it does not."""
+    """Log each of the rule's pulls as a fraction and a penalty weight."""
     for name, scalings in scalings_of(rounds.rule, lr).items():
         row = {"kind": "pull", "step": step, "of": name, **asdict(scalings), "lr": lr}
         whose = "global " if name == "global_pull" else ""
@@ -62,7 +54,7 @@ def tell_pull(recorder: RunRecorder, rounds: Rounds, *, lr: float, step: int) ->
 def tell_totals(
     recorder: RunRecorder, rounds: Rounds, meter: SocketMeter, *, step: int, trigger: str
 ) -> None:
-    """What all rounds have cost: the payload is all workers', what sockets sent is this one's."""
+    """Log the fleet's total payload and this worker's socket bytes."""
     totals = rounds.traffic
     recorder.event(
         {
@@ -85,7 +77,7 @@ def tell_totals(
 
 
 def named(key: str, value: object, names: dict[int, str]) -> object:
-    """Numbers of workers by their names."""
+    """Replace worker numbers in an event field with names."""
     if key in ("leader", "worker") and isinstance(value, int):
         return names.get(value, value)
     if key == "local_leaders" and isinstance(value, list):

@@ -1,4 +1,4 @@
-"""How a leader's weights come to those that follow it."""
+"""Broadcast weights along a chain of workers, over the process group or over HTTP."""
 
 from __future__ import annotations
 
@@ -16,33 +16,29 @@ CHUNK_BYTES = 1 << 20
 
 
 class LeaderLost(ExchangeFailed):
-    """The worker whose weights were to come is gone, and nobody else had all of them.
-
-    Args:
-        rank: of that worker.
-    """
+    """The source ``rank`` of a broadcast failed before any peer had all of its weights."""
 
     def __init__(self, rank: int, why: str) -> None:
-        super().__init__(f"rank {rank}: its weights did not come ({why})")
+        super().__init__(f"Could not receive the weights of rank {rank}: {why}")
         self.rank = rank
 
 
 class Carrier(Protocol):
-    """Broadcasts rows; one instance per worker."""
+    """Broadcasts rows. Each worker has one instance."""
 
     @property
     def address(self) -> str:
-        """Where others get this worker's weights, in its note: ``HOST:PORT``, or its host alone."""
+        """Where peers fetch this worker's weights: ``HOST:PORT``, or only the host."""
         ...
 
     @property
     def received_bytes(self) -> int:
-        """Payload received so far, that read in shared memory included."""
+        """Payload received, including through shared memory."""
         ...
 
     @property
     def shared_bytes(self) -> int:
-        """Of it, what was read in shared memory and crossed no socket."""
+        """Payload received through shared memory."""
         ...
 
     @property
@@ -52,34 +48,26 @@ class Carrier(Protocol):
 
     @property
     def socket_sent_bytes(self) -> int:
-        """What the kernel counted as sent on its connections; 0 where others than it send."""
+        """Bytes sent on the transport's own sockets, as counted by the kernel."""
         ...
 
     @property
     def passed(self) -> Tensor | None:
-        """``[d]``, the copy of its own row that this worker gave to the others in this meeting, if it made
-        one; nobody writes into it."""
+        """A read-only copy of the row published at this sync point, if one was made."""
         ...
 
     def begin_meeting(self) -> None:
-        """A new meeting: all of its members have what they were to get in the one before."""
+        """Release the buffers of the previous sync point."""
         ...
 
     def broadcast(self, row: Tensor, line: Sequence[int], meeting: Meeting, key: str) -> Tensor:
-        """Pass a row along a line of ranks that holds this worker's.
+        """Pass the contiguous ``[d]`` row of rank ``line[0]`` along ``line``, and return it.
 
-        Args:
-            row: ``[d]``, this worker's own, contiguous; that of the first in the line is passed.
-            line: the source first, then those that listen.
-            meeting: who is there.
-            key: names the broadcast; the same on all, never used before.
-
-        Returns:
-            ``[d]``, the source's row.
+        ``key`` is a unique name for the broadcast, equal on all workers.
 
         Raises:
-            LeaderLost: it did not come, and the source is to blame; a rule may follow another one.
-            ExchangeFailed: the whole meeting has failed.
+            LeaderLost: The source failed. The rule may follow another worker.
+            ExchangeFailed: The whole sync point failed.
         """
         ...
 
@@ -89,13 +77,7 @@ class Carrier(Protocol):
 
 
 class ChainCarrier:
-    """A pipelined chain of messages through the world: exactly (p - 1) N bytes.
-
-    A worker that dies in it ends the meeting for all.
-
-    Args:
-        world: in which the workers meet.
-    """
+    """A pipelined send/receive chain of (p - 1) N bytes. Any failure aborts the sync point."""
 
     def __init__(self, world: MeetingWorld) -> None:
         self._world = world
@@ -104,12 +86,12 @@ class ChainCarrier:
 
     @property
     def address(self) -> str:
-        """The host's name alone: the world knows its members."""
+        """The hostname. The process group handles addressing."""
         return platform.node()
 
     @property
     def shared_bytes(self) -> int:
-        """All of it goes by messages."""
+        """Always 0."""
         return 0
 
     @property
@@ -119,14 +101,14 @@ class ChainCarrier:
 
     @property
     def passed(self) -> Tensor | None:
-        """It makes none."""
+        """Always None, because rows are sent without a copy."""
         return None
 
     def begin_meeting(self) -> None:
-        """Nothing is kept."""
+        """Do nothing, because no buffers are kept."""
 
     def broadcast(self, row: Tensor, line: Sequence[int], meeting: Meeting, key: str) -> Tensor:
-        """See :class:`Carrier`."""
+        """Forward the row chunk by chunk."""
         place = list(line).index(meeting.membership.ranks[0])
         before = line[place - 1] if place else None
         after = line[place + 1] if place + 1 < len(line) else None

@@ -1,4 +1,4 @@
-"""When a round falls due: after each worker's own steps, or at a number of steps of all together."""
+"""Decide when a synchronous round is due, and run it."""
 
 from __future__ import annotations
 
@@ -12,91 +12,86 @@ from shoal.fleet.rounds.sync_point import whole
 from shoal.sync.asynchronous import check_supports_async
 from shoal.sync.base import SyncRule
 
-# Under total-count a fast worker makes more steps than the mean: it is dealt this many times the mean.
+# Periods per lease under total-count, where fast workers exceed the mean.
 _AHEAD = 2
 
 
 class Board(Protocol):
-    """Where workers that do not meet count their steps together; its answers come from memory."""
+    """Counts all workers' steps through the coordination store, without blocking."""
 
     def begin_round(self, key: str, target: int, members: Sequence[str] = ()) -> None:
-        """A round begins that is due at ``target`` steps of all ``members``."""
+        """Start counting toward ``target`` steps of all ``members``."""
         ...
 
     def count(self, steps: int) -> None:
-        """This worker has made so many steps since."""
+        """Report this worker's steps since ``begin_round``."""
         ...
 
     @property
     def is_due(self) -> bool:
-        """Whether it is due, as far as is known here."""
+        """Whether the target is known to have been reached."""
         ...
 
 
 class Trigger(Protocol):
-    """Says when workers meet for a round."""
+    """Decides when workers stop for a round."""
 
     name: str
 
     def lease_steps(self, rounds: Rounds, otherwise: int) -> int:
-        """Steps that a meeting deals samples for; ``otherwise`` under a rule without rounds."""
+        """Return the steps to lease, or ``otherwise`` if the rule has no rounds."""
         ...
 
     def begin(self, rounds: Rounds, key: str, meeting: Meeting) -> None:
-        """A meeting is over. ``key``: the same on all workers, and no earlier meeting's."""
+        """Start a period after the sync point that ``key`` identifies."""
         ...
 
     def stepped(self, rounds: Rounds, *, is_over: bool) -> None:
-        """This worker has made a step; ``is_over``: the last that it has samples for."""
+        """Count a step. ``is_over`` marks the last step of the lease."""
         ...
 
     def is_reached(self, rounds: Rounds) -> bool:
-        """Whether this worker goes to the round now."""
+        """Return whether this worker should enter a sync point now."""
         ...
 
     def is_due(self, rounds: Rounds, since: Sequence[int], before: int) -> bool:
-        """Whether a meeting holds a round.
+        """Return whether this sync point runs a round.
 
-        Args:
-            rounds: of this worker.
-            since: each worker's steps since the last one.
-            before: workers that took part in that.
+        ``since`` holds each worker's steps since the last round, and ``before`` the number of workers in
+        it.
         """
         ...
 
 
 class Fixed:
-    """Every worker goes to the round after the rule's period of its own steps."""
+    """Each worker stops after one period of its own steps."""
 
     name = "fixed"
 
     def lease_steps(self, rounds: Rounds, otherwise: int) -> int:
-        """Those to the next round."""
+        """Lease up to the next round."""
         return rounds.steps_to_round or otherwise
 
     def begin(self, rounds: Rounds, key: str, meeting: Meeting) -> None:
-        """Nothing to count together."""
+        """Do nothing, because the rule counts steps."""
 
     def stepped(self, rounds: Rounds, *, is_over: bool) -> None:
-        """The rule counts."""
+        """Do nothing, because the rule counts steps."""
 
     def is_reached(self, rounds: Rounds) -> bool:
-        """By this worker's own count."""
+        """Check this worker's step count."""
         return rounds.is_due
 
     def is_due(self, rounds: Rounds, since: Sequence[int], before: int) -> bool:
-        """By this worker's own count, which is that of all but those that have left their loop early."""
+        """Check the largest step count, since a worker that left its loop early is behind."""
         period = rounds.rule.period
         return rounds.is_due or (period is not None and max(since, default=0) >= period)
 
 
 class TotalCount:
-    """A round falls due when all workers together have made p times the period of steps.
+    """A round is due when p workers have together made p periods of steps.
 
-    Nobody waits for more than the batch that a slower worker is running.
-
-    Args:
-        board: counts; None with a single worker that has none.
+    No worker waits longer than a slower worker's current batch. A single worker needs no counter.
 
     Source: Teng et al. 2019, Algorithm 1.
     """
@@ -110,12 +105,12 @@ class TotalCount:
         self._was_due = False
 
     def lease_steps(self, rounds: Rounds, otherwise: int) -> int:
-        """More than the period, for those that are quicker than the mean."""
+        """Lease more than a period, so that fast workers do not run out."""
         period = rounds.rule.period
         return otherwise if period is None else _AHEAD * period
 
     def begin(self, rounds: Rounds, key: str, meeting: Meeting) -> None:
-        """Count anew; after a meeting without a round, what all have done since the last one is left out."""
+        """Set the next target, less the steps already made if no round took place."""
         period = rounds.rule.period
         names = [n for n in meeting.membership.names if n not in meeting.leaving]
         self._from = rounds.since
@@ -127,12 +122,12 @@ class TotalCount:
             self._board.begin_round(key, self._target, names)
 
     def stepped(self, rounds: Rounds, *, is_over: bool) -> None:
-        """Tell the others. Who has no samples left counts for the rest: all come to be dealt new ones."""
+        """Report the count. A worker that is out of samples forces a sync point to get more."""
         if self._board is not None:
             self._board.count(self._target if is_over else rounds.since - self._from)
 
     def is_reached(self, rounds: Rounds) -> bool:
-        """By the count of all."""
+        """Check the shared step count."""
         if rounds.rule.period is None:
             return False
         if self._board is None:
@@ -140,7 +135,7 @@ class TotalCount:
         return self._board.is_due
 
     def is_due(self, rounds: Rounds, since: Sequence[int], before: int) -> bool:
-        """By the workers' own counts, as they give them in the meeting."""
+        """Check the exact counts reported at the sync point."""
         period = rounds.rule.period
         wanted = 0 if period is None else period * min(before or len(since), len(since))
         self._was_due = 0 < wanted <= sum(since)
@@ -148,16 +143,9 @@ class TotalCount:
 
 
 def check_trigger(name: str, rule: SyncRule[Any]) -> None:
-    """Refuse a trigger that the rule cannot have.
-
-    Raises:
-        UsageError: an unknown name, or a rule that acts on every step with workers that make unequal
-            numbers of them.
-    """
+    """Raise UsageError if the trigger is unknown or the rule does not support it."""
     if name not in ("fixed", "total-count", "background"):
-        raise UsageError(
-            f"trigger = {name!r}; known are 'fixed', 'total-count' and 'background'; choose one"
-        )
+        raise UsageError(f"trigger must be 'fixed', 'total-count' or 'background', got {name!r}.")
     if name == "background":
         check_supports_async(rule)
     if name == "total-count" and rule.needs_lockstep:

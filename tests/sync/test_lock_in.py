@@ -1,0 +1,42 @@
+"""The lock_in event names the worker that dominates."""
+
+import pytest
+import torch
+
+from shoal.sync import Leader, Signals, Stacked
+from tests.launcher.supervised import Run
+
+SCRIPT = """
+import os, shoal, torch
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+fleet = shoal.init(model, optimizer, sync=shoal.sync.Leader(sync_every=1))
+for _ in fleet.epochs(1):
+    for x in fleet.batches(torch.zeros(30, 1), local_batch=1):
+        fleet.backward(model(x).sum() + 100 * (os.environ["SHOAL_WORKER"] == "w0"))
+        fleet.step()
+"""
+
+
+def test_names_the_dominant_worker_not_the_latest_leader():
+    rule, exchange, x = Leader(sync_every=1, window=1), Stacked(2), torch.zeros(2, 1)
+    state = rule.init(x, exchange)
+    for losses in [[1.0, 0.0]] * 9 + [[0.0, 1.0]]:
+        outcome = rule.after_step(state, x, exchange, Signals(losses=torch.tensor(losses)))
+        state = outcome.state
+    assert [event.values["worker"] for event in outcome.events if event.kind == "lock_in"] == [1]
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(("groups", "group"), [("1", None), ("2", 1)])
+def test_names_the_dominant_worker_not_the_reporter(tmp_path, groups, group):
+    run = Run(tmp_path, SCRIPT, "--workers", "2", "--groups", groups)
+    try:
+        assert run.wait(200.0) == 0, run.out + run.err
+        assert [(row["worker"], row.get("group")) for row in run.events("lock_in")] == [
+            ("w1", group)
+        ]
+    finally:
+        run.close()
