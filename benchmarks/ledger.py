@@ -33,7 +33,7 @@ from benchmarks.ledger_tables import budgets, goals, key, trials_asked, write_ta
 from benchmarks.pairing import Row, measured, paired
 from shoal._support.journal import JournalTail
 from shoal.storage.archive import import_archive
-from shoal.storage.columnar import compact
+from shoal.storage.compaction import compact
 from shoal.study.analysis.tables import read_study
 from shoal.testing.synthetic_archive import SyntheticArchive
 

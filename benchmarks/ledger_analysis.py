@@ -19,7 +19,7 @@ def archive(quick: bool) -> SyntheticArchive:
     return small_archive() if quick else released_archive()
 
 
-def analyse(columns: queries.Columns, made: SyntheticArchive) -> Answers:
+def analyse(columns: queries.ArchiveColumns, made: SyntheticArchive) -> Answers:
     """Steps to result of every search, and the best value under every budget of its figures."""
     found: Answers = {}
     wanted, asked = goals(made), trials_asked(made)
@@ -45,7 +45,7 @@ def analyse(columns: queries.Columns, made: SyntheticArchive) -> Answers:
     return found
 
 
-def name(search: queries.SearchRow) -> str:
+def name(search: queries.ArchivedSearch) -> str:
     """The path of a search in the archive."""
     return f"{search.study}/{search.curve}/{search.global_batch}"
 

@@ -9,8 +9,8 @@ import numpy as np
 
 from benchmarks.ledger_pandas import BUDGETS
 from shoal.storage import archive_views
-from shoal.storage.archive import ArchiveReport, finish
-from shoal.storage.statements import quoted, text
+from shoal.storage.archive import ImportReport, finish_import
+from shoal.storage.statements import sql_identifier, sql_string
 from shoal.storage.store import connect, write_rows
 from shoal.testing.synthetic_archive import SyntheticArchive
 from shoal.testing.synthetic_trials import SyntheticSearch, SyntheticWorkload
@@ -77,14 +77,14 @@ def write_tables(archive: SyntheticArchive, out: Path) -> int:
         write_rows(
             connection, trials, archive_views.TRIAL_COLUMNS, "place", tables / "trials.parquet"
         )
-    report = ArchiveReport(
+    report = ImportReport(
         searches=len(searches),
         trials=len(trials),
         evaluations=evaluations,
         values=values,
         problems=[],
     )
-    finish(tables, report)
+    finish_import(tables, report)
     return values
 
 
@@ -111,13 +111,13 @@ def _write_part(
     taken = ["place", "step"]
     for i, name in enumerate(names):
         # An array's NaN arrives as NULL.
-        taken.append(f"CASE WHEN t{i} AND isfinite(v{i}) THEN v{i} END AS {quoted(name)}")
+        taken.append(f"CASE WHEN t{i} AND isfinite(v{i}) THEN v{i} END AS {sql_identifier(name)}")
         taken.append(
             f"CASE WHEN NOT t{i} OR isfinite(v{i}) THEN NULL WHEN v{i} IS NULL THEN 'nan' "
-            f"ELSE CAST(v{i} AS VARCHAR) END AS {quoted(name + archive_views.KIND)}"
+            f"ELSE CAST(v{i} AS VARCHAR) END AS {sql_identifier(name + archive_views.KIND)}"
         )
     connection.register("part", columns)
-    target = text(str(tables / f"evaluations-{waiting[0][0]:09d}.parquet"))
+    target = sql_string(str(tables / f"evaluations-{waiting[0][0]:09d}.parquet"))
     connection.execute(
         f"COPY (SELECT {', '.join(taken)} FROM part) TO {target} (FORMAT parquet, COMPRESSION zstd)"
     )

@@ -6,7 +6,7 @@ import json
 import sys
 import time
 
-from shoal.storage.study_rows import StudyWriter
+from shoal.storage.study_writer import StudyWriter
 from shoal.trials.records import Evaluation, Measured, SearchKey, Trial
 
 TICK_SECONDS = 0.01

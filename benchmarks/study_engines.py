@@ -16,10 +16,10 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 
 from benchmarks.pairing import Row, paired
-from shoal.engines.build import Candidate, build_engine
-from shoal.engines.contest import Choice, contest
-from shoal.engines.equality import trials_of
+from shoal.engines.autotuning import EngineChoice, autotune
+from shoal.engines.registry import EngineConfig, build_engine
 from shoal.engines.task import Task
+from shoal.engines.verification import trials_of
 from shoal.study.grid import Grid
 from shoal.trials.curve_spec import CurveSpec
 from shoal.trials.records import Trial
@@ -36,7 +36,7 @@ CURVE = CurveSpec(
     optimizer="nesterov",
     space=Space({"lr": Log(min=1e-4, max=0.1), "momentum": ReverseLog(min=0.5, max=0.99)}),
 )
-POOL = Candidate(engine="pool")
+POOL = EngineConfig(engine="pool")
 
 SIDE_SECONDS = 1.0
 """About what the plain loop takes in one pair."""
@@ -56,7 +56,7 @@ def rows(name: str, quick: bool, say: Callable[[Row], None] = lambda _: None) ->
 
 def _compare(name: str, workload: Workload, batch: int, pairs: int) -> list[Row]:
     task = Task(workload=workload, curve=CURVE, global_batch=batch)
-    choice = contest(task, trials=40)  # with the least time that any gets, 2 seconds
+    choice = autotune(task, trials=40)  # with the least time that any gets, 2 seconds
     slots = choice.candidate.slots
     seconds = choice.step_seconds["pool"]
     steps = max(2, int(SIDE_SECONDS / seconds / slots))
@@ -83,7 +83,7 @@ def _lengths(trials: Sequence[Trial], mean: float) -> dict[int, int]:
 
 def _pairs(
     task: Task,
-    choice: Choice,
+    choice: EngineChoice,
     trials: Sequence[Trial],
     lengths: Callable[[Sequence[Trial]], dict[int, int]],
     pairs: int,
@@ -99,7 +99,7 @@ def _pairs(
 
 
 def _cost(
-    task: Task, candidate: Candidate, trials: Sequence[Trial], ends: Mapping[int, int]
+    task: Task, candidate: EngineConfig, trials: Sequence[Trial], ends: Mapping[int, int]
 ) -> float:
     """Seconds that training takes, trial by trial or side by side, along the study's grid."""
     engine = build_engine(task, candidate)

@@ -31,8 +31,8 @@ from typing import Any
 
 from benchmarks.pairing import Row, paired
 from benchmarks.study_peer import Clock, competent, usual
-from shoal.engines.build import Candidate
-from shoal.engines.contest import Choice
+from shoal.engines.autotuning import EngineChoice
+from shoal.engines.registry import EngineConfig
 from shoal.study import (
     Budget,
     CurveSpec,
@@ -255,7 +255,9 @@ def ours(spec: StudySpec, place: Path, clock: Clock, *, plain: bool) -> int | No
     begin(directory, spec, confirm_seeds=0)
     key = spec.searches()[0]
     if plain:
-        pool = Choice(candidate=Candidate(engine="pool"), speedup=1.0, step_seconds={}, seconds=0.0)
+        pool = EngineChoice(
+            candidate=EngineConfig(engine="pool"), speedup=1.0, step_seconds={}, seconds=0.0
+        )
         directory.write_engine(key.curve, key.global_batch, {"engine": "pool", **pool.as_json()})
     workshop = ClockedWorkshop(Workshop(directory, spec), clock)
     assert Runner(directory, spec, name="bench", workshop=workshop).work()

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.func import functional_call
 
-from shoal.engines.pool import PoolEngine
+from shoal.engines.eager import EagerEngine
 from shoal.engines.task import Task
 from shoal.study import StudySpec
 from shoal.study.design import draws
@@ -51,7 +51,7 @@ class Trained:
         curve = spec.curves[trial.search.curve]
         task = Task(workload=workload, curve=curve, global_batch=trial.search.global_batch)
         self._trial, self._clock = trial, clock
-        self._engine = PoolEngine(task)
+        self._engine = EagerEngine(task)
         self._engine.admit(self._trial)
         self._model = workload.build(0).eval()
         self._workload = workload

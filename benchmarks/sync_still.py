@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from benchmarks.pairing import Row, bounded, measured
-from shoal.simulation.clock import Pace
-from shoal.simulation.setup import Setup
+from shoal.simulation.clock import StepTimeModel
+from shoal.simulation.config import SimulationConfig
 from shoal.simulation.simulate import simulate
 from shoal.simulation.triggers import TriggerName
 from shoal.sync import (
@@ -54,14 +54,14 @@ def rows(quick: bool) -> list[Row]:
     for name, (rule, trigger) in CASES.items():
         shares: list[float] = []
         for seed in range(2 if quick else 5):
-            setup = Setup(
+            setup = SimulationConfig(
                 workload=workload,
                 rule=rule,
                 trigger=trigger,
                 workers=WORKERS,
                 local_batch=1,
                 samples=WORKERS * PERIOD * ROUNDS,
-                pace=Pace(step_seconds=0.05, jitter=0.1, seed=seed),
+                pace=StepTimeModel(step_seconds=0.05, jitter=0.1, seed=seed),
                 slowdowns={WORKERS - 1: SLOWDOWN},
                 seed=seed,
                 models=(),

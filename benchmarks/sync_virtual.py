@@ -24,10 +24,10 @@ import torch
 
 from benchmarks.pairing import Row, paired
 from benchmarks.sync_launches import print_row
-from shoal.simulation.crew import Crew
-from shoal.simulation.setup import Setup
-from shoal.simulation.simulate import run_crew
-from shoal.simulation.stack import Optimizer
+from shoal.simulation.cluster import SimulatedCluster
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.simulate import run_cluster
+from shoal.simulation.training import OptimizerConfig
 from shoal.sync import AllReduce, Leader
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
@@ -81,16 +81,16 @@ def _steps_of(workload: Workload, batch: int) -> int:
     return max(1, min(SYNC_EVERY, round(SIDE_SECONDS / (WORKERS * seconds))))
 
 
-def _cases(workload: Workload, batch: int, every: int) -> dict[str, Setup]:
+def _cases(workload: Workload, batch: int, every: int) -> dict[str, SimulationConfig]:
     period = WORKERS * every * batch
     speeds = {worker: (1.0, 1.3, 2.0, 4.0)[worker % 4] for worker in range(WORKERS)}
-    full = Setup(
+    full = SimulationConfig(
         workload=workload,
         rule=Leader(sync_every=every),
         samples=period,
         workers=WORKERS,
         local_batch=batch,
-        optimizer=Optimizer(kind="nesterov", lr=0.01, momentum=0.9),
+        optimizer=OptimizerConfig(kind="nesterov", lr=0.01, momentum=0.9),
         models=(),
     )
     return {
@@ -101,7 +101,7 @@ def _cases(workload: Workload, batch: int, every: int) -> dict[str, Setup]:
     }
 
 
-def _compare(name: str, setup: Setup, pairs: int) -> Row:
+def _compare(name: str, setup: SimulationConfig, pairs: int) -> Row:
     ours, difference = _agreeing(name, setup)
     theirs = replace(ours, mode="loop")
     costs: tuple[list[float], list[float]] = ([], [])
@@ -114,7 +114,7 @@ def _compare(name: str, setup: Setup, pairs: int) -> Row:
     return paired(name, UNIT, *costs, peer=PEER, note=note)
 
 
-def _agreeing(name: str, setup: Setup) -> tuple[Setup, float]:
+def _agreeing(name: str, setup: SimulationConfig) -> tuple[SimulationConfig, float]:
     """The first seed with which both sides come to the same models, and by how much these differ."""
     differences: list[float] = []
     for seed in range(SEEDS):
@@ -125,7 +125,7 @@ def _agreeing(name: str, setup: Setup) -> tuple[Setup, float]:
     raise AssertionError(f"{name}: models differ by {differences}")
 
 
-def _short(setup: Setup) -> Setup:
+def _short(setup: SimulationConfig) -> SimulationConfig:
     """Two rounds of few steps."""
     rule, steps = setup.rule, SHORT
     if isinstance(rule, Leader):
@@ -134,19 +134,19 @@ def _short(setup: Setup) -> Setup:
     return replace(setup, rule=rule, samples=2 * steps * setup.workers * setup.local_batch)
 
 
-def _cost(setup: Setup) -> float:
+def _cost(setup: SimulationConfig) -> float:
     """CPU seconds per step; memory, modules and programs are made before."""
-    crew = Crew(setup)
+    crew = SimulatedCluster(setup)
     begun = time.process_time()
-    record = run_crew(crew)
+    record = run_cluster(crew)
     return (time.process_time() - begun) / record.steps
 
 
-def _difference(ours: Setup, theirs: Setup) -> float:
+def _difference(ours: SimulationConfig, theirs: SimulationConfig) -> float:
     """Of the mean models, relative."""
     means: list[torch.Tensor] = []
     for setup in (ours, theirs):
-        crew = Crew(setup)
-        run_crew(crew)
+        crew = SimulatedCluster(setup)
+        run_cluster(crew)
         means.append(crew.x.double().mean(0))
     return float((means[0] - means[1]).norm() / means[1].norm())

@@ -9,7 +9,7 @@ import typer
 
 from shoal.cli import simulate
 from shoal.errors import UsageError
-from shoal.simulation.recipe import read_recipe, recipe_from
+from shoal.simulation.recipe import parse_recipe, read_recipe
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
@@ -162,7 +162,7 @@ def test_a_mistake_in_a_recipe_is_one_clear_line(changes, message):
         common = {"workload": "digits_tiny", "workers": 3, "samples": 100}
         table = common | {"rule": {"name": "independent"}} | changes
     with pytest.raises(UsageError) as caught:
-        recipe_from(table)
+        parse_recipe(table)
     assert message in str(caught.value)
     assert "\n" not in str(caught.value)
 
@@ -189,7 +189,7 @@ inter = { latency_seconds = 1e-3, bytes_per_second = 1e6 }
 """
     )
     table["faults"] = [{"workers": [0, 2], "kind": "frozen"}]
-    found = recipe_from(table).setups["fixed"]
+    found = parse_recipe(table).setups["fixed"]
     assert sorted(found.faults) == [0, 2]
     assert found.resolved_network.inter.latency_seconds == 1e-3
     assert found.resolved_network.node(2) == 1

@@ -10,14 +10,13 @@ import torch
 from torch import Tensor, nn
 
 from shoal.data import Order
-from shoal.engines.block import Layout, NotStackable
-from shoal.engines.chain import Convolution, Linear, MaxPool, chain_of
 from shoal.engines.contract import Engine
+from shoal.engines.eager import EagerEngine
 from shoal.engines.layers import LayersProgram
-from shoal.engines.order import TrialOrder
-from shoal.engines.pool import PoolEngine
-from shoal.engines.stack import StackEngine
-from shoal.engines.task import Task
+from shoal.engines.parameter_stack import NotStackable, RowLayout
+from shoal.engines.stacked import StackedEngine
+from shoal.engines.task import Task, TrialOrder
+from shoal.engines.tracing import TracedConv, TracedLinear, TracedMaxPool, trace_layers
 from shoal.engines.vmap import VmapProgram
 from shoal.errors import UsageError
 from shoal.testing import engines as suite
@@ -108,17 +107,17 @@ class Dropping(nn.Module):
 
 def stack(name: str, slots: int, sizes=None):
     def make(task: Task) -> Engine:
-        layout = Layout(task.initial(0))
+        layout = RowLayout(task.initial(0))
         program = (
             VmapProgram(task, layout) if name == "vmap" else LayersProgram(task, layout, slots)
         )
-        return StackEngine(name, task, layout, program, slots=slots, sizes=sizes)
+        return StackedEngine(name, task, layout, program, slots=slots, sizes=sizes)
 
     return make
 
 
 ENGINES = {
-    "pool": PoolEngine,
+    "pool": EagerEngine,
     "vmap": stack("vmap", 4),
     "vmap-sizes": stack("vmap", 3, (2, 3)),
     "layers": stack("layers", 4),
@@ -184,9 +183,9 @@ def test_equal_maxima_get_their_gradient_in_the_same_place() -> None:
 
 def test_dropout_is_a_function_of_seed_and_step_in_the_pool() -> None:
     task = Task(workload=workload(Dropping), curve=curve("sgd"), global_batch=4)
-    suite.check_engine(PoolEngine, task, trials=3)
+    suite.check_engine(EagerEngine, task, trials=3)
     before = torch.get_rng_state()
-    suite.trained(PoolEngine(task), suite.trials_of(task, 2), 2)
+    suite.trained(EagerEngine(task), suite.trials_of(task, 2), 2)
     assert torch.equal(before, torch.get_rng_state())
 
 
@@ -226,29 +225,29 @@ def test_plain_loop_is_what_a_user_would_write() -> None:
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(x[rows]), y[rows]).backward()
         optimizer.step()
-    ours = suite.trained(PoolEngine(task), [trial], 9)[trial.id]
+    ours = suite.trained(EagerEngine(task), [trial], 9)[trial.id]
     assert suite.largest_difference(ours, dict(model.named_parameters()))[0] < 1e-6
 
 
 # -- the suite itself ---------------------------------------------------------------------------------
 
 
-class _Leaky(StackEngine):
+class _Leaky(StackedEngine):
     """Trains whatever else is in the stack one step further."""
 
     def __init__(self, task: Task) -> None:
-        layout = Layout(task.initial(0))
+        layout = RowLayout(task.initial(0))
         super().__init__("leaky", task, layout, VmapProgram(task, layout), slots=4)
 
     def advance(self, targets: Mapping[int, int]) -> None:
         super().advance(targets)
-        for number in self._held:
+        for number in self._progress:
             if number not in targets:
                 for tensor in self.weights(number).values():
                     tensor.mul_(1.001)
 
 
-class _Slanted(PoolEngine):
+class _Slanted(EagerEngine):
     """Forgets the weight decay."""
 
     def admit(self, trial, saved=None) -> None:
@@ -257,7 +256,7 @@ class _Slanted(PoolEngine):
             group["weight_decay"] = 0.0
 
 
-class _Forgetful(PoolEngine):
+class _Forgetful(EagerEngine):
     """Restores without the optimizer's slots."""
 
     def admit(self, trial, saved=None) -> None:
@@ -307,7 +306,7 @@ def test_chain_is_found_in_modules_of_ones_own() -> None:
         def forward(self, x: Tensor) -> Tensor:
             return self.top(nn.functional.relu(self.body(torch.flatten(x, 1))))
 
-    chain = [layer for layer in chain_of(Own()) if isinstance(layer, Linear)]
+    chain = [layer for layer in trace_layers(Own()) if isinstance(layer, TracedLinear)]
     assert [(e.weight, e.bias, e.relu) for e in chain] == [
         ("body.1.weight", "body.1.bias", True),
         ("top.weight", None, False),
@@ -325,9 +324,9 @@ def test_chain_of_functions_over_images() -> None:
             x = nn.functional.max_pool2d(torch.relu(self.one(x)), 2)
             return self.top(torch.flatten(x, 1))
 
-    convolution, pool, _, _ = chain_of(Own())
-    assert isinstance(convolution, Convolution) and not convolution.relu
-    assert isinstance(pool, MaxPool) and pool.relu and pool.stride == (2, 2)
+    convolution, pool, _, _ = trace_layers(Own())
+    assert isinstance(convolution, TracedConv) and not convolution.relu
+    assert isinstance(pool, TracedMaxPool) and pool.relu and pool.stride == (2, 2)
 
 
 class _Residual(nn.Module):
@@ -376,7 +375,7 @@ class _Twice(nn.Module):
 )
 def test_what_is_no_chain_is_refused_with_its_reason(model: nn.Module, reason: str) -> None:
     with pytest.raises(NotStackable, match=reason):
-        chain_of(model)
+        trace_layers(model)
 
 
 def test_bad_sizes_are_refused() -> None:

@@ -9,21 +9,21 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from shoal.engines.build import Candidate, build_engine
-from shoal.engines.contest import Choice, contest
-from shoal.engines.equality import (
-    Refused,
-    Trying,
-    accepted,
+from shoal.engines.autotuning import EngineChoice, autotune
+from shoal.engines.layers import LayersProgram
+from shoal.engines.registry import EngineConfig, build_engine
+from shoal.engines.stacked import StackedStep
+from shoal.engines.task import Task
+from shoal.engines.verification import (
+    EngineRejection,
+    ProbeTrials,
+    _list_sizes,
     largest_difference,
     same_bits,
-    sizes_of,
     trained,
     trials_of,
+    verify_engine,
 )
-from shoal.engines.layers import LayersProgram
-from shoal.engines.stack import Call
-from shoal.engines.task import Task
 from shoal.errors import UsageError
 from shoal.trials.curve_spec import CurveSpec
 from shoal.trials.space import Log, Space
@@ -114,11 +114,11 @@ class Slanted(nn.Module):
 
 @pytest.mark.parametrize("engine", ("vmap", "layers"))
 def test_equal_engines_are_accepted_with_sizes(engine) -> None:
-    verdict = accepted(task(mlp), Candidate(engine=engine, slots=5))
-    assert isinstance(verdict, Candidate)
+    verdict = verify_engine(task(mlp), EngineConfig(engine=engine, slots=5))
+    assert isinstance(verdict, EngineConfig)
     assert verdict.sizes[-1] == 5
     trials = trials_of(task(mlp), 3)
-    plain = trained(build_engine(task(mlp), Candidate(engine="pool")), trials, 3)
+    plain = trained(build_engine(task(mlp), EngineConfig(engine="pool")), trials, 3)
     ours = trained(build_engine(task(mlp), verdict), trials, 3)
     assert all(largest_difference(ours[n], plain[n])[0] < 1e-5 for n in plain)
 
@@ -133,25 +133,25 @@ def test_equal_engines_are_accepted_with_sizes(engine) -> None:
     ],
 )
 def test_refusals_carry_their_reason(model, reason: str) -> None:
-    verdict = accepted(task(model), Candidate(engine="vmap", slots=3))
-    assert isinstance(verdict, Refused)
+    verdict = verify_engine(task(model), EngineConfig(engine="vmap", slots=3))
+    assert isinstance(verdict, EngineRejection)
     with pytest.raises(AssertionError, match=reason):
         raise AssertionError(verdict.reason)
     assert "\n" not in verdict.reason and len(verdict.reason) <= 200
 
 
 def test_refused_models_fall_back_to_the_plain_loop() -> None:
-    choice = contest(task(Branching))
-    assert choice.candidate == Candidate(engine="pool")
+    choice = autotune(task(Branching))
+    assert choice.candidate == EngineConfig(engine="pool")
     assert choice.speedup == 1.0
     assert choice.refusals.keys() == {"vmap", "layers"}
     assert "cannot be traced" in choice.refusals["layers"]
 
 
 def test_a_choice_goes_through_json() -> None:
-    choice = contest(task(mlp), trials=8)
+    choice = autotune(task(mlp), trials=8)
     assert set(choice.step_seconds) >= {"pool"}
-    again = Choice.from_json(json.loads(json.dumps(choice.as_json())))
+    again = EngineChoice.from_json(json.loads(json.dumps(choice.as_json())))
     assert again == choice
     trials = trials_of(task(mlp), 4)
     one = trained(build_engine(task(mlp), choice.candidate), trials, 5)
@@ -160,8 +160,8 @@ def test_a_choice_goes_through_json() -> None:
 
 
 def test_what_would_take_too_long_is_not_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shoal.engines.contest.LEAST_SECONDS", 0.0)
-    choice = contest(task(mlp))
+    monkeypatch.setattr("shoal.engines.autotuning.MIN_BUDGET_SECONDS", 0.0)
+    choice = autotune(task(mlp))
     assert choice.candidate.engine == "pool"
     assert all("not tried" in reason for reason in choice.refusals.values())
 
@@ -169,35 +169,37 @@ def test_what_would_take_too_long_is_not_tried(monkeypatch: pytest.MonkeyPatch) 
 def test_a_stack_too_large_for_a_gpu_leaves_the_smaller_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def build(task: Task, candidate: Candidate, **more: Any) -> Any:
+    def build(task: Task, candidate: EngineConfig, **more: Any) -> Any:
         if candidate.slots > 8:
             raise torch.OutOfMemoryError("CUDA out of memory")
         return build_engine(task, candidate, **more)
 
-    monkeypatch.setattr("shoal.engines.contest.build_engine", build)
-    monkeypatch.setattr("shoal.engines.contest.CLEAR_GAIN", 0.0)
-    choice = contest(task(mlp), search_steps=1e9)
+    monkeypatch.setattr("shoal.engines.autotuning.build_engine", build)
+    monkeypatch.setattr("shoal.engines.autotuning.MIN_SPEEDUP", 0.0)
+    choice = autotune(task(mlp), search_steps=1e9)
     assert choice.candidate.slots == 8
     assert "does not fit" in choice.refusals["layers-16"]
 
 
 def test_a_small_gain_does_not_replace_the_plain_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shoal.engines.contest.CLEAR_GAIN", 1e9)
-    assert contest(task(mlp), trials=8).candidate.engine == "pool"
+    monkeypatch.setattr("shoal.engines.autotuning.MIN_SPEEDUP", 1e9)
+    assert autotune(task(mlp), trials=8).candidate.engine == "pool"
 
 
 def test_only_the_quickest_stack_is_held_against_the_plain_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    asked: list[Candidate] = []
+    asked: list[EngineConfig] = []
 
-    def noting(task_: Task, candidate: Candidate, trying: Trying) -> Candidate | Refused:
+    def noting(
+        task_: Task, candidate: EngineConfig, probes: ProbeTrials
+    ) -> EngineConfig | EngineRejection:
         asked.append(candidate)
-        return accepted(task_, candidate, trying)
+        return verify_engine(task_, candidate, probes)
 
-    monkeypatch.setattr("shoal.engines.contest.accepted", noting)
-    monkeypatch.setattr("shoal.engines.contest.CLEAR_GAIN", 0.0)
-    choice = contest(task(mlp), trials=16)
+    monkeypatch.setattr("shoal.engines.autotuning.verify_engine", noting)
+    monkeypatch.setattr("shoal.engines.autotuning.MIN_SPEEDUP", 0.0)
+    choice = autotune(task(mlp), trials=16)
     assert len(asked) == 1
     stacks = {n: s for n, s in choice.step_seconds.items() if n != "pool"}
     assert str(asked[0]) == str(choice.candidate) == min(stacks, key=lambda name: stacks[name])
@@ -205,14 +207,16 @@ def test_only_the_quickest_stack_is_held_against_the_plain_loop(
 
 
 def test_a_refused_engine_makes_room_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refusing(task_: Task, candidate: Candidate, trying: Trying) -> Candidate | Refused:
+    def refusing(
+        task_: Task, candidate: EngineConfig, probes: ProbeTrials
+    ) -> EngineConfig | EngineRejection:
         if candidate.engine == "layers":
-            return Refused("not today")
-        return accepted(task_, candidate, trying)
+            return EngineRejection("not today")
+        return verify_engine(task_, candidate, probes)
 
-    monkeypatch.setattr("shoal.engines.contest.accepted", refusing)
-    monkeypatch.setattr("shoal.engines.contest.CLEAR_GAIN", 0.0)
-    choice = contest(task(mlp), trials=8)
+    monkeypatch.setattr("shoal.engines.autotuning.verify_engine", refusing)
+    monkeypatch.setattr("shoal.engines.autotuning.MIN_SPEEDUP", 0.0)
+    choice = autotune(task(mlp), trials=8)
     assert choice.candidate.engine == "vmap" and choice.candidate.sizes
     assert choice.refusals == {"layers": "not today"}
 
@@ -221,44 +225,44 @@ def test_a_refused_engine_makes_room_for_the_next(monkeypatch: pytest.MonkeyPatc
 def test_a_size_at_which_bits_change_is_not_used(monkeypatch: pytest.MonkeyPatch, row: int) -> None:
     right = LayersProgram.step
 
-    def wrong(self: LayersProgram, call: Call) -> None:
+    def wrong(self: LayersProgram, call: StackedStep) -> None:
         right(self, call)
         if call.rows == 3:
             call.block.parameters[row] += 1e-7
 
     monkeypatch.setattr(LayersProgram, "step", wrong)
-    verdict = accepted(task(mlp), Candidate(engine="layers", slots=5))
-    assert isinstance(verdict, Candidate) and verdict.sizes == (1, 2, 4, 5)
+    verdict = verify_engine(task(mlp), EngineConfig(engine="layers", slots=5))
+    assert isinstance(verdict, EngineConfig) and verdict.sizes == (1, 2, 4, 5)
 
 
 def test_bits_that_depend_on_the_row_refuse_an_engine(monkeypatch: pytest.MonkeyPatch) -> None:
     right = LayersProgram.step
 
-    def wrong(self: LayersProgram, call: Call) -> None:
+    def wrong(self: LayersProgram, call: StackedStep) -> None:
         right(self, call)
         call.block.parameters[1] *= 1 + 1e-6
 
     monkeypatch.setattr(LayersProgram, "step", wrong)
-    verdict = accepted(task(mlp), Candidate(engine="layers", slots=5))
-    assert verdict == Refused("a trial's bits depend on its row")
+    verdict = verify_engine(task(mlp), EngineConfig(engine="layers", slots=5))
+    assert verdict == EngineRejection("a trial's bits depend on its row")
 
 
 def test_trials_to_try_start_as_their_seeds_say() -> None:
-    trying, made = Trying(task(mlp)), task(mlp)
-    trials = trying.trials(2)
-    assert [*trying.trials(4)[:2]] == trials == trials_of(made, 2, reach=0.5)
-    engine = build_engine(made, Candidate(engine="layers", slots=4))
-    trying.admit(engine, reversed(trying.trials(4)))
-    for trial in trying.trials(4):
+    probes, made = ProbeTrials(task(mlp)), task(mlp)
+    trials = probes.trials(2)
+    assert [*probes.trials(4)[:2]] == trials == trials_of(made, 2, reach=0.5)
+    engine = build_engine(made, EngineConfig(engine="layers", slots=4))
+    probes.admit(engine, reversed(probes.trials(4)))
+    for trial in probes.trials(4):
         assert same_bits(engine.weights(trial.id), made.initial(trial.seed).state_dict())
         assert engine.step(trial.id) == 0
 
 
 def test_sizes_rise_to_the_slots() -> None:
-    assert sizes_of(1) == [1]
-    assert sizes_of(8) == [1, 2, 3, 4, 5, 6, 8]
+    assert _list_sizes(1) == [1]
+    assert _list_sizes(8) == [1, 2, 3, 4, 5, 6, 8]
     for slots in range(1, 70):
-        sizes = sizes_of(slots)
+        sizes = _list_sizes(slots)
         assert sizes == sorted(set(sizes)) and sizes[0] == 1 and sizes[-1] == slots
 
 
@@ -277,4 +281,4 @@ def test_differences_are_found_where_they_are() -> None:
 
 def test_unknown_engines_are_refused() -> None:
     with pytest.raises(UsageError, match="pool, vmap, layers"):
-        Candidate(engine="jax")  # pyright: ignore[reportArgumentType]
+        EngineConfig(engine="jax")  # pyright: ignore[reportArgumentType]

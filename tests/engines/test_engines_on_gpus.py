@@ -14,10 +14,10 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from shoal.engines.build import Candidate, build_engine
 from shoal.engines.contract import Engine
-from shoal.engines.equality import Refused, accepted, same_bits, trained, trials_of
+from shoal.engines.registry import EngineConfig, build_engine
 from shoal.engines.task import Task
+from shoal.engines.verification import EngineRejection, same_bits, trained, trials_of, verify_engine
 from shoal.testing import engines as suite
 from shoal.trials.curve_spec import OptimizerName
 from tests.engines.tape import Tape
@@ -28,7 +28,7 @@ STACKS = ("vmap", "layers")
 
 def recorded(name: Any, tape: Tape | None = None) -> Any:
     def make(task: Task) -> Engine:
-        candidate = Candidate(engine=name, slots=4, sizes=(2, 3, 4))
+        candidate = EngineConfig(engine=name, slots=4, sizes=(2, 3, 4))
         return build_engine(task, candidate, recorder=tape or Tape())
 
     return make
@@ -53,7 +53,7 @@ def test_a_recorded_stack_gives_the_bits_of_one_that_is_not(
 ) -> None:
     task = Task(workload=workload(model, inputs=inputs), curve=curve("nesterov"), global_batch=5)
     trials, tape = trials_of(task, 6), Tape()
-    plain = build_engine(task, Candidate(engine=engine, slots=4, sizes=(2, 3, 4)))
+    plain = build_engine(task, EngineConfig(engine=engine, slots=4, sizes=(2, 3, 4)))
     ours, theirs = (trained(e, trials, 9) for e in (recorded(engine, tape)(task), plain))
     assert all(same_bits(ours[n], theirs[n]) for n in theirs)
     # Two blocks; in each the first step runs as it is, and all others are one recorded step.
@@ -82,12 +82,12 @@ def test_a_recording_that_fails_or_differs_is_not_taken(
             return lambda: None
 
     monkeypatch.setattr(
-        "shoal.engines.equality.build_engine",
+        "shoal.engines.verification.build_engine",
         lambda task, candidate: build_engine(task, candidate, recorder=Faulty()),
     )
     task = Task(workload=workload(mlp), curve=curve("sgd"), global_batch=6)
-    verdict = accepted(task, Candidate(engine="layers", slots=4))
-    assert isinstance(verdict, Refused)
+    verdict = verify_engine(task, EngineConfig(engine="layers", slots=4))
+    assert isinstance(verdict, EngineRejection)
     assert ("capturing" if fault == "raises" else "plain loop") in verdict.reason
 
 
@@ -129,7 +129,7 @@ def test_everything_is_computed_on_the_engines_device(
         workload=workload(model, inputs=inputs), curve=curve(kind), global_batch=4, device=device
     )
     with Reading():
-        made = build_engine(task, Candidate(engine=engine, slots=1 if engine == "pool" else 3))
+        made = build_engine(task, EngineConfig(engine=engine, slots=1 if engine == "pool" else 3))
         trials = trials_of(task, 5)
         for trial in trials:
             made.admit(trial)

@@ -20,10 +20,16 @@ import torch
 from torch import nn
 
 import shoal
-from shoal.engines.build import Candidate, build_engine
 from shoal.engines.contract import Engine
-from shoal.engines.equality import Refused, accepted, largest_difference, trained, trials_of
+from shoal.engines.registry import EngineConfig, build_engine
 from shoal.engines.task import Task
+from shoal.engines.verification import (
+    EngineRejection,
+    largest_difference,
+    trained,
+    trials_of,
+    verify_engine,
+)
 from shoal.study.execution.device import computing_on
 from shoal.sync import EASGD, SGP, Leader, PowerSGD, SyncRule
 from shoal.testing.fleets import check_in_fleets, train_in_turn
@@ -189,8 +195,8 @@ def test_stacks_in_cuda_graphs_train_as_the_plain_loop_does(
             global_batch=8,
             device=device,
         )
-        found = accepted(task, Candidate(engine=engine, slots=8))
-    assert not isinstance(found, Refused), found.reason
+        found = verify_engine(task, EngineConfig(engine=engine, slots=8))
+    assert not isinstance(found, EngineRejection), found.reason
 
 
 class Plainly:
@@ -207,7 +213,7 @@ def test_a_graph_gives_the_bits_of_the_steps_it_recorded() -> None:
     device = torch.device(DEVICE, 0)
     with computing_on(device):
         task = Task(workload=workload(mlp), curve=curve("adamw"), global_batch=8, device=device)
-        trials, candidate = trials_of(task, 4, reach=0.5), Candidate(engine="layers", slots=4)
+        trials, candidate = trials_of(task, 4, reach=0.5), EngineConfig(engine="layers", slots=4)
 
         def weights(engine: Engine) -> dict[int, dict[str, torch.Tensor]]:
             return trained(engine, trials, 20)

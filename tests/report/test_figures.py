@@ -33,7 +33,7 @@ def test_the_learning_rate_is_drawn_with_target_and_ramps(make_run) -> None:
     run = load_run(made.directory)
     axes = axes_of(panel(run, "lr"), "lr")
     lines = {line.get_label(): line for line in axes.lines}
-    assert max(lines["in force"].get_ydata()) == pytest.approx(0.08)
+    assert max(lines["actual"].get_ydata()) == pytest.approx(0.08)
     assert set(lines["target"].get_ydata()) == {0.02, 0.04, 0.06, 0.08}
     assert len([patch for patch in axes.patches if str(patch.get_gid()).startswith("ramp")]) == 2
 

@@ -3,10 +3,10 @@
 import torch
 from torch import nn
 
-from shoal.simulation.clock import Pace
-from shoal.simulation.setup import Setup
+from shoal.simulation.clock import StepTimeModel
+from shoal.simulation.config import SimulationConfig
 from shoal.simulation.simulate import simulate
-from shoal.simulation.stack import Optimizer
+from shoal.simulation.training import OptimizerConfig
 from shoal.workloads.study_workload import Workload, cross_entropy
 
 PARAMETERS = 8 * 6 + 6 + 6 * 3 + 3
@@ -33,11 +33,11 @@ def setup(rule, **changes):
         "samples": 4 * 4 * 16 * 6,
         "workers": 4,
         "local_batch": 4,
-        "optimizer": Optimizer(kind="heavy_ball", lr=0.02),
-        "pace": Pace(step_seconds=0.05, seed=5),
+        "optimizer": OptimizerConfig(kind="heavy_ball", lr=0.02),
+        "pace": StepTimeModel(step_seconds=0.05, seed=5),
         "models": ("leader", "mean", "best", "center"),
     }
-    return Setup(workload=tiny(), rule=rule, **(values | changes))
+    return SimulationConfig(workload=tiny(), rule=rule, **(values | changes))
 
 
 def run(rule, **changes):

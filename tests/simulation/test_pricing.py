@@ -5,32 +5,32 @@ import math
 import pytest
 
 from shoal.errors import UsageError
-from shoal.simulation.links import Hop, LinkClass, Links, Network
-from shoal.simulation.pricing import (
-    NOTHING,
-    chain,
-    messages,
-    parameter_server,
-    price_of,
-    ring,
-    score_all_gather,
-    tree,
+from shoal.simulation.collectives import (
+    ZERO_COST,
+    cost_all_gather,
+    cost_chain,
+    cost_messages,
+    cost_parameter_server,
+    cost_ring,
+    cost_transfer,
+    cost_tree,
 )
+from shoal.simulation.network import LinkClass, NetworkMessage, NetworkState, NetworkTopology
 from shoal.sync.traffic import SERVER, TransferRecord, hops
 
 A, B = 1e-4, 117e6
-FLAT = Network(inter=LinkClass(latency_seconds=A, bytes_per_second=B))
-NODES = Network(workers_per_node=4)
+FLAT = NetworkTopology(inter=LinkClass(latency_seconds=A, bytes_per_second=B))
+NODES = NetworkTopology(workers_per_node=4)
 RESNET50, RESNET20 = 25_557_032 * 4, 269_722 * 4
 
 
 @pytest.mark.parametrize(
     ("name", "price", "resnet50", "resnet20"),
     [
-        ("chain", lambda w, n: chain(FLAT, 0, w, n), 0.88, 0.011),
-        ("ring", lambda w, n: ring(FLAT, w, n), 1.64, 0.020),
-        ("tree", lambda w, n: tree(FLAT, 0, w, n), 3.50, 0.038),
-        ("server", lambda w, n: parameter_server(FLAT, w, n), 28.0, 0.298),
+        ("chain", lambda w, n: cost_chain(FLAT, 0, w, n), 0.88, 0.011),
+        ("ring", lambda w, n: cost_ring(FLAT, w, n), 1.64, 0.020),
+        ("tree", lambda w, n: cost_tree(FLAT, 0, w, n), 3.50, 0.038),
+        ("server", lambda w, n: cost_parameter_server(FLAT, w, n), 28.0, 0.298),
     ],
 )
 def test_prices_are_those_of_the_notes_on_16_workers(name, price, resnet50, resnet20):
@@ -44,11 +44,11 @@ def test_on_one_class_of_links_seconds_and_bytes_are_the_formulas(p, size):
     workers = list(range(p))
     rounds = math.ceil(math.log2(p))
     cases = [
-        (chain(FLAT, p - 1, workers, size), (p - 1) * A + (p > 1) * size / B, (p - 1) * size),
-        (tree(FLAT, 0, workers, size), rounds * (A + size / B), (p - 1) * size),
-        (ring(FLAT, workers, size), 2 * (p - 1) * (A + size / (p * B)), 2 * (p - 1) * size),
-        (parameter_server(FLAT, workers, size), 2 * p * (A + size / B), 2 * p * size),
-        (score_all_gather(FLAT, workers, size), rounds * A, p * (p - 1) * size),
+        (cost_chain(FLAT, p - 1, workers, size), (p - 1) * A + (p > 1) * size / B, (p - 1) * size),
+        (cost_tree(FLAT, 0, workers, size), rounds * (A + size / B), (p - 1) * size),
+        (cost_ring(FLAT, workers, size), 2 * (p - 1) * (A + size / (p * B)), 2 * (p - 1) * size),
+        (cost_parameter_server(FLAT, workers, size), 2 * p * (A + size / B), 2 * p * size),
+        (cost_all_gather(FLAT, workers, size), rounds * A, p * (p - 1) * size),
     ]
     for price, seconds, carried in cases:
         assert price.seconds == pytest.approx(seconds, rel=1e-12, abs=1e-15)
@@ -56,7 +56,7 @@ def test_on_one_class_of_links_seconds_and_bytes_are_the_formulas(p, size):
 
 
 def test_a_broadcast_over_nodes_enters_each_other_node_once():
-    price = chain(NODES, 6, range(16), 1000)
+    price = cost_chain(NODES, 6, range(16), 1000)
     assert price.counted_bytes(NODES, "inter") == 3 * 1000
     assert price.counted_bytes(NODES, "intra") == 12 * 1000
     assert price.hops[0].source == 6
@@ -67,7 +67,7 @@ def test_a_broadcast_over_nodes_enters_each_other_node_once():
 
 
 def test_every_worker_of_a_tree_gets_the_bytes_from_one_who_has_them():
-    price = tree(NODES, 6, range(11), 1000)
+    price = cost_tree(NODES, 6, range(11), 1000)
     have = {6}
     for hop in price.hops:
         assert hop.source in have and hop.target not in have
@@ -76,37 +76,37 @@ def test_every_worker_of_a_tree_gets_the_bytes_from_one_who_has_them():
 
 
 def test_a_ring_inside_a_node_is_quicker_and_crosses_borders_only_if_there_are_any():
-    inside = ring(NODES, range(4), 1000)
+    inside = cost_ring(NODES, range(4), 1000)
     assert inside.counted_bytes(NODES, "inter") == 0
-    across = ring(NODES, range(8), 1000)
+    across = cost_ring(NODES, range(8), 1000)
     assert across.counted_bytes(NODES) == 2 * 7 * 1000
     assert len([h for h in across.hops if NODES.name(h.source, h.target) == "inter"]) == 2
     assert across.seconds > inside.seconds
 
 
 def test_messages_at_once_wait_for_the_port_they_share():
-    one = messages(NODES, [(0, 4, 1_000_000)])
+    one = cost_messages(NODES, [(0, 4, 1_000_000)])
     assert one.seconds == pytest.approx(1e-4 + 1e6 / 117e6)
-    both = messages(NODES, [(0, 4, 1_000_000), (1, 8, 1_000_000)])
+    both = cost_messages(NODES, [(0, 4, 1_000_000), (1, 8, 1_000_000)])
     assert both.seconds == pytest.approx(1e-4 + 2e6 / 117e6)
-    apart = messages(NODES, [(0, 4, 1_000_000), (8, 12, 1_000_000)])
+    apart = cost_messages(NODES, [(0, 4, 1_000_000), (8, 12, 1_000_000)])
     assert apart.seconds == pytest.approx(one.seconds)
-    assert messages(NODES, [(3, 3, 10)]) == NOTHING
+    assert cost_messages(NODES, [(3, 3, 10)]) == ZERO_COST
 
 
 def test_transfers_wait_for_their_ports_in_the_order_in_which_they_ask():
-    links = Links(FLAT)
-    first = FLAT.ports(Hop(0, 1, 10))
+    links = NetworkState(FLAT)
+    first = FLAT.ports(NetworkMessage(0, 1, 10))
     assert links.start(first, 5.0, 2.0) == 5.0
-    assert links.start(FLAT.ports(Hop(0, 2, 10)), 6.0, 1.0) == 7.0
-    assert links.start(FLAT.ports(Hop(3, 4, 10)), 6.0, 1.0) == 6.0
+    assert links.start(FLAT.ports(NetworkMessage(0, 2, 10)), 6.0, 1.0) == 7.0
+    assert links.start(FLAT.ports(NetworkMessage(3, 4, 10)), 6.0, 1.0) == 6.0
     assert links.start(first, 6.5, 1.0) == 8.0
 
 
 def test_links_counts_by_class():
-    links = Links(NODES)
-    links.count(chain(NODES, 0, range(8), 100).hops)
-    links.count([Hop(0, SERVER, 5)])
+    links = NetworkState(NODES)
+    links.count(cost_chain(NODES, 0, range(8), 100).hops)
+    links.count([NetworkMessage(0, SERVER, 5)])
     assert links.counted_bytes == {"intra": 600, "inter": 105}
     assert links.messages == {"intra": 6, "inter": 2}
 
@@ -116,25 +116,25 @@ def test_a_rule_s_transfers_cost_the_messages_that_its_own_record_lists(kind):
     workers = {"send": (2, 9), "fetch": (SERVER, 9)}.get(kind, tuple(range(3, 14)))
     source = 7 if kind == "broadcast" else None
     transfer = TransferRecord(kind=kind, workers=workers, size=1001, source=source)
-    price = price_of(NODES, transfer)
+    price = cost_transfer(NODES, transfer)
     nodes = {w: NODES.node(w) for w in workers}
-    assert sorted(price.hops) == sorted(Hop(*hop) for hop in hops(transfer, nodes))
+    assert sorted(price.hops) == sorted(NetworkMessage(*hop) for hop in hops(transfer, nodes))
     assert price.formula_bytes == price.counted_bytes(NODES)
 
 
 def test_a_tree_may_be_asked_for():
     transfer = TransferRecord(kind="broadcast", workers=tuple(range(8)), size=10**6, source=0)
-    chained, treed = price_of(FLAT, transfer), price_of(FLAT, transfer, broadcast="tree")
+    chained, treed = cost_transfer(FLAT, transfer), cost_transfer(FLAT, transfer, broadcast="tree")
     assert treed.seconds == pytest.approx(3 * (A + 1e6 / B))
     assert chained.seconds < treed.seconds
 
 
 def test_links_may_be_tried():
-    links = Links(FLAT)
-    tried = links.tried()
-    tried.start(FLAT.ports(Hop(0, 1, 1)), 0.0, 5.0)
-    tried.count([Hop(0, 1, 1)])
-    assert links.start(FLAT.ports(Hop(0, 1, 1)), 0.0, 1.0) == 0.0
+    links = NetworkState(FLAT)
+    tried = links.copy()
+    tried.start(FLAT.ports(NetworkMessage(0, 1, 1)), 0.0, 5.0)
+    tried.count([NetworkMessage(0, 1, 1)])
+    assert links.start(FLAT.ports(NetworkMessage(0, 1, 1)), 0.0, 1.0) == 0.0
     assert links.counted_bytes["inter"] == 0
 
 
@@ -143,7 +143,7 @@ def test_links_may_be_tried():
     [
         (lambda: LinkClass(latency_seconds=-1.0, bytes_per_second=1.0), "latency_seconds.*-1"),
         (lambda: LinkClass(latency_seconds=0.0, bytes_per_second=0.0), "bytes_per_second.*0"),
-        (lambda: Network(workers_per_node=0), "workers_per_node.*0"),
+        (lambda: NetworkTopology(workers_per_node=0), "workers_per_node.*0"),
     ],
 )
 def test_a_number_out_of_range_is_named(make, message):

@@ -6,11 +6,9 @@ import torch
 from torch import nn
 
 from shoal.errors import UsageError
-from shoal.simulation.faults import Fault, Faults
-from shoal.simulation.loop import LoopTraining
-from shoal.simulation.stack import Optimizer, Stack
-from shoal.simulation.training import Work
-from shoal.simulation.vectorised import VectorisedTraining
+from shoal.simulation.faults import FaultInjector, WorkerFault
+from shoal.simulation.training import EagerTrainer, OptimizerConfig, ReplicaStack, WorkerSteps
+from shoal.simulation.vectorized import VectorizedTrainer
 from shoal.workloads.study_workload import Workload, cross_entropy
 
 WORKERS, BATCH = 7, 4
@@ -54,23 +52,23 @@ def workload(name):
 
 def trained(name, optimizer, mode, *, faults=None, rounds=2):
     task = workload(name)
-    stack = Stack(task.build(0), optimizer, WORKERS)
+    stack = ReplicaStack(task.build(0), optimizer, WORKERS)
     for row in range(WORKERS):
         stack.load_model(row, task.build(row))
     if mode == "loop":
-        training = LoopTraining(stack, task, optimizer)
+        training = EagerTrainer(stack, task, optimizer)
     else:
-        training = VectorisedTraining(stack, task, optimizer, local_batch=BATCH, together=3)
+        training = VectorizedTrainer(stack, task, optimizer, local_batch=BATCH, together=3)
     rng = np.random.default_rng(0)
     losses = {}
     for number in range(rounds):
         work = [
-            Work(
+            WorkerSteps(
                 row=row,
                 samples=rng.integers(0, 50, (steps, BATCH)),
                 lr=np.full(steps, optimizer.lr * (1 + row / 10)),
                 first=number * steps,
-                faults=Faults(worker=row, listed=(faults or {}).get(row, ())),
+                faults=FaultInjector(worker=row, listed=(faults or {}).get(row, ())),
             )
             for row, steps in enumerate(STEPS)
         ]
@@ -87,7 +85,7 @@ def difference(ours, theirs):
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("kind", ["sgd", "heavy_ball", "nesterov", "adamw"])
 def test_rows_together_are_the_plain_loop_to_rounding(name, kind):
-    optimizer = Optimizer(kind=kind, lr=0.05, weight_decay=0.01)
+    optimizer = OptimizerConfig(kind=kind, lr=0.05, weight_decay=0.01)
     plain, plain_losses, _ = trained(name, optimizer, "loop")
     ours, losses, engine = trained(name, optimizer, "vectorised")
     assert engine == ("vmap" if name == "vmap" else "layers")
@@ -105,16 +103,16 @@ def test_rows_together_are_the_plain_loop_to_rounding(name, kind):
 
 
 FAULTS = {
-    0: (Fault(kind="flip"),),
-    2: (Fault(kind="noise", scale=0.3, from_step=3),),
-    4: (Fault(kind="nan", from_step=3),),
-    5: (Fault(kind="flip", from_step=2), Fault(kind="lie", scale=0.0)),
+    0: (WorkerFault(kind="flip"),),
+    2: (WorkerFault(kind="noise", scale=0.3, from_step=3),),
+    4: (WorkerFault(kind="nan", from_step=3),),
+    5: (WorkerFault(kind="flip", from_step=2), WorkerFault(kind="lie", scale=0.0)),
 }
 
 
 @pytest.mark.parametrize("name", MODELS)
 def test_faults_do_the_same_to_both(name):
-    optimizer = Optimizer(kind="heavy_ball", lr=0.05)
+    optimizer = OptimizerConfig(kind="heavy_ball", lr=0.05)
     plain, _, _ = trained(name, optimizer, "loop", faults=FAULTS)
     ours, _, _ = trained(name, optimizer, "vectorised", faults=FAULTS)
     well, _, _ = trained(name, optimizer, "loop")
@@ -127,15 +125,15 @@ def test_faults_do_the_same_to_both(name):
 
 def test_a_plain_loop_of_its_own_gives_the_same_bits():
     """The reference itself, against a module and an optimizer that know nothing of rows."""
-    optimizer = Optimizer(kind="nesterov", lr=0.05, weight_decay=0.01)
+    optimizer = OptimizerConfig(kind="nesterov", lr=0.05, weight_decay=0.01)
     task = workload("layers")
-    stack = Stack(task.build(0), optimizer, 2)
+    stack = ReplicaStack(task.build(0), optimizer, 2)
     stack.load_model(0, task.build(0))
     stack.load_model(1, task.build(1))
     rng = np.random.default_rng(0)
     samples = rng.integers(0, 50, (6, BATCH))
-    LoopTraining(stack, task, optimizer).advance(
-        [Work(row=1, samples=samples, lr=np.full(6, 0.05))]
+    EagerTrainer(stack, task, optimizer).advance(
+        [WorkerSteps(row=1, samples=samples, lr=np.full(6, 0.05))]
     )
     model = task.build(1)
     plain = torch.optim.SGD(
@@ -153,12 +151,12 @@ def test_a_plain_loop_of_its_own_gives_the_same_bits():
 
 
 def test_rows_hold_the_parameters_and_nothing_else():
-    stack = Stack(workload("layers").build(0), Optimizer(kind="sgd"), 3)
+    stack = ReplicaStack(workload("layers").build(0), OptimizerConfig(kind="sgd"), 3)
     assert stack.parameters.shape == (3, 9 * 8 + 8 + 8 * 3 + 3)
 
 
 def test_reordered_rows_carry_everything_with_them():
-    optimizer = Optimizer(kind="adamw", lr=0.01)
+    optimizer = OptimizerConfig(kind="adamw", lr=0.01)
     stack, _, _ = trained("vmap", optimizer, "loop")
     before = [{k: v.clone() for k, v in stack.weights(row).items()} for row in range(WORKERS)]
     steps = list(stack.steps)
@@ -171,11 +169,11 @@ def test_reordered_rows_carry_everything_with_them():
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: Optimizer(kind="lars"), "'lars'"),
-        (lambda: Optimizer(momentum=1.0), "momentum.*1"),
-        (lambda: Fault(kind="sleep"), "'sleep'"),
-        (lambda: Fault(kind="noise", scale=-1.0), "scale.*-1"),
-        (lambda: Fault(kind="flip", from_step=-1), "from_step.*-1"),
+        (lambda: OptimizerConfig(kind="lars"), "'lars'"),
+        (lambda: OptimizerConfig(momentum=1.0), "momentum.*1"),
+        (lambda: WorkerFault(kind="sleep"), "'sleep'"),
+        (lambda: WorkerFault(kind="noise", scale=-1.0), "scale.*-1"),
+        (lambda: WorkerFault(kind="flip", from_step=-1), "from_step.*-1"),
     ],
 )
 def test_a_setting_out_of_range_is_named(make, message):

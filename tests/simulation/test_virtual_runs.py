@@ -8,12 +8,12 @@ import pytest
 from torch import nn
 
 from shoal.errors import UsageError
-from shoal.simulation.crew import Crew
-from shoal.simulation.faults import Fault
-from shoal.simulation.links import LinkClass, Network
-from shoal.simulation.rounds import Rounds
-from shoal.simulation.setup import Happening
-from shoal.simulation.stack import Optimizer
+from shoal.simulation.cluster import SimulatedCluster
+from shoal.simulation.config import ClusterEvent
+from shoal.simulation.faults import WorkerFault
+from shoal.simulation.network import LinkClass, NetworkTopology
+from shoal.simulation.synchronous import SynchronousScheduler
+from shoal.simulation.training import OptimizerConfig
 from shoal.sync import (
     EAMSGD,
     EASGD,
@@ -28,7 +28,7 @@ from shoal.sync import (
 )
 from tests.simulation.fleets import BYTES, kinds, plain_without_engine, run, setup
 
-SGD = Optimizer(kind="sgd", lr=0.02)
+SGD = OptimizerConfig(kind="sgd", lr=0.02)
 
 RUNS = {
     "all-reduce": (AllReduce(), {}),
@@ -80,9 +80,9 @@ def test_workers_are_trained_one_by_one_where_that_costs_less(activation, local_
     plain = setup(Leader(), local_batch=local_batch)
     model = nn.Sequential(nn.Linear(8, 6), activation(), nn.Linear(6, 3))
     chosen = replace(plain, workload=replace(plain.workload, model=lambda: model))
-    assert Crew(chosen).training.name == engine
+    assert SimulatedCluster(chosen).training.name == engine
     asked = replace(chosen, mode="vectorised")
-    assert Crew(asked).training.name == ("layers" if activation is nn.ReLU else "vmap")
+    assert SimulatedCluster(asked).training.name == ("layers" if activation is nn.ReLU else "vmap")
 
 
 @pytest.mark.parametrize("name", RUNS)
@@ -127,9 +127,9 @@ def test_half_precision_on_the_wire_counts_half():
 
 
 def test_all_reduce_workers_stay_equal():
-    crew = Crew(setup(AllReduce(), samples=4 * 4 * 8))
-    Rounds(crew).run()
-    assert all(bool((row == crew.x[0]).all()) for row in crew.x)
+    cluster = SimulatedCluster(setup(AllReduce(), samples=4 * 4 * 8))
+    SynchronousScheduler(cluster).run()
+    assert all(bool((row == cluster.x[0]).all()) for row in cluster.x)
 
 
 def test_a_fleet_learns_and_tells_when_its_target_was_reached():
@@ -186,7 +186,7 @@ def test_e11_multi_leader_sends_fewer_bytes_between_nodes_and_takes_less_time():
         "local_batch": 1,
         "samples": 16 * 16 * 8,
         "models": ("mean",),
-        "network": Network(workers_per_node=4),
+        "network": NetworkTopology(workers_per_node=4),
     }
     single = run(Leader(sync_every=4), **common)
     multi = run(Leader(sync_every=4, global_sync_every=16, groups=4), **common)
@@ -215,7 +215,7 @@ def test_background_workers_never_wait_and_snapshots_have_an_age():
 
 
 def test_a_snapshot_that_takes_longer_than_a_period_is_late_and_stops_nobody():
-    slow = Network(inter=LinkClass(latency_seconds=2.0, bytes_per_second=1e6))
+    slow = NetworkTopology(inter=LinkClass(latency_seconds=2.0, bytes_per_second=1e6))
     found = run(Leader(sync_every=4), trigger="background", network=slow)
     assert found.late_pulls > 0
     assert found.idle_share == 0
@@ -232,10 +232,10 @@ def test_with_pull_0_background_rounds_are_no_communication():
 # -- membership -------------------------------------------------------------------------------------
 
 CHANGES = (
-    Happening(kind="join", at_samples=300, workers=2, slowdown=2.0),
-    Happening(kind="kill", at_seconds=2.03, worker=1),
-    Happening(kind="leave", at_samples=900, worker=0),
-    Happening(kind="kill", at_samples=1100),
+    ClusterEvent(kind="join", at_samples=300, workers=2, slowdown=2.0),
+    ClusterEvent(kind="kill", at_seconds=2.03, worker=1),
+    ClusterEvent(kind="leave", at_samples=900, worker=0),
+    ClusterEvent(kind="kill", at_samples=1100),
 )
 
 
@@ -258,35 +258,37 @@ def test_workers_come_and_go_under_every_rule(name):
 
 def test_a_killed_worker_s_last_samples_are_discarded_and_a_left_one_s_are_used():
     killed = run(
-        LocalSGD(sync_every=16), events=(Happening(kind="kill", at_seconds=1.0, worker=2),)
+        LocalSGD(sync_every=16), events=(ClusterEvent(kind="kill", at_seconds=1.0, worker=2),)
     )
     steps = killed.workers[2].steps
     assert killed.discarded == 4 * (steps - steps // 16 * 16) > 0
-    left = run(LocalSGD(sync_every=16), events=(Happening(kind="leave", at_seconds=1.0, worker=2),))
+    left = run(
+        LocalSGD(sync_every=16), events=(ClusterEvent(kind="leave", at_seconds=1.0, worker=2),)
+    )
     assert left.discarded == 0
 
 
 def test_nobody_left_is_an_end():
-    events = tuple(Happening(kind="kill", at_seconds=1.0, worker=w) for w in range(4))
+    events = tuple(ClusterEvent(kind="kill", at_seconds=1.0, worker=w) for w in range(4))
     for trigger in ("fixed", "background"):
         found = run(Leader(sync_every=16), events=events, trigger=trigger)
         assert found.ended == "nobody left"
 
 
 def test_a_death_in_a_leader_round_costs_that_round_only_if_it_was_the_leader_s():
-    slow = Network(inter=LinkClass(latency_seconds=0.1, bytes_per_second=1e6))
+    slow = NetworkTopology(inter=LinkClass(latency_seconds=0.1, bytes_per_second=1e6))
     quiet = run(Leader(sync_every=16), network=slow, samples=4 * 4 * 16 * 3)
     rounds = [event for event in quiet.events if event["kind"] == "round"]
     leader, end = rounds[1]["leader"], rounds[1]["virtual_seconds"]
     for victim in range(4):
-        kill = Happening(kind="kill", at_seconds=end - 0.05, worker=victim)
+        kill = ClusterEvent(kind="kill", at_seconds=end - 0.05, worker=victim)
         found = run(Leader(sync_every=16), network=slow, samples=4 * 4 * 16 * 3, events=(kill,))
         assert found.lost_rounds == (victim == leader)
         assert found.ended == "finished"
 
 
 def test_groups_are_rebalanced_when_one_has_died_out():
-    events = tuple(Happening(kind="kill", at_seconds=0.5, worker=w) for w in (0, 1))
+    events = tuple(ClusterEvent(kind="kill", at_seconds=0.5, worker=w) for w in (0, 1))
     rule = Leader(sync_every=8, global_sync_every=16, groups=2)
     found = run(rule, events=events)
     assert "rebalanced" in kinds(found)
@@ -299,11 +301,11 @@ def test_groups_are_rebalanced_when_one_has_died_out():
 @pytest.mark.parametrize(
     "fault",
     [
-        Fault(kind="flip"),
-        Fault(kind="noise", scale=1.0),
-        Fault(kind="nan", from_step=20),
-        Fault(kind="frozen"),
-        Fault(kind="lr", scale=100.0),
+        WorkerFault(kind="flip"),
+        WorkerFault(kind="noise", scale=1.0),
+        WorkerFault(kind="nan", from_step=20),
+        WorkerFault(kind="frozen"),
+        WorkerFault(kind="lr", scale=100.0),
     ],
     ids=lambda fault: fault.kind,
 )
@@ -319,7 +321,7 @@ def test_a_bad_worker_leads_no_round_and_the_leader_learns_all_the_same(fault):
 
 
 def test_a_lie_does_harm_unless_followers_verify():
-    bad = {1: (Fault(kind="flip"), Fault(kind="lie", scale=0.0))}
+    bad = {1: (WorkerFault(kind="flip"), WorkerFault(kind="lie", scale=0.0))}
     loss = "cross_entropy_error"
     ends = {}
     for verify in (False, True):
@@ -335,13 +337,16 @@ def test_a_worker_that_is_not_finite_is_replaced():
     rule = Leader(sync_every=16)
     for trigger in ("fixed", "total-count", "background"):
         found = run(
-            rule, faults={1: (Fault(kind="nan", from_step=20),)}, trigger=trigger, samples=3200
+            rule,
+            faults={1: (WorkerFault(kind="nan", from_step=20),)},
+            trigger=trigger,
+            samples=3200,
         )
         assert "replaced" in kinds(found), trigger
 
 
 def test_all_workers_diverged_is_an_outcome():
-    bad = {w: (Fault(kind="nan"),) for w in range(4)}
+    bad = {w: (WorkerFault(kind="nan"),) for w in range(4)}
     found = run(Leader(sync_every=16), faults=bad)
     assert found.ended == "diverged"
     assert "no worker can lead" in found.notes[0]
@@ -362,7 +367,7 @@ def test_workers_wait_for_the_slowest_only_where_they_meet():
     "rule", [EASGD(sync_every=8), EAMSGD(sync_every=8), Downpour(sync_every=8)]
 )
 def test_weights_that_are_not_finite_never_reach_the_server(rule):
-    bad = {1: (Fault(kind="nan", from_step=20),)}
+    bad = {1: (WorkerFault(kind="nan", from_step=20),)}
     found = run(
         rule, trigger="background", faults=bad, samples=3200, models=("center",), optimizer=SGD
     )
@@ -400,7 +405,7 @@ def test_a_rule_that_cannot_have_a_trigger_is_named(rule, changes, message):
         ({"split": "test"}, "no test split"),
         ({"slowdowns": {9: 2.0}}, "slowdowns refers to worker 9"),
         (
-            {"events": (Happening(kind="leave", at_samples=1, worker=9),)},
+            {"events": (ClusterEvent(kind="leave", at_samples=1, worker=9),)},
             "events refers to worker 9",
         ),
         ({"seed": -1}, "seed.*-1"),
@@ -422,7 +427,7 @@ def test_a_setting_out_of_range_is_named(changes, message):
 )
 def test_an_event_out_of_range_is_named(values, message):
     with pytest.raises(UsageError, match=message):
-        Happening(**values)
+        ClusterEvent(**values)
 
 
 def test_the_record_is_plain_and_labelled():
@@ -434,7 +439,7 @@ def test_the_record_is_plain_and_labelled():
 
 
 def test_hundreds_of_workers_come_and_go_in_one_process():
-    events = tuple(Happening(kind="kill", at_seconds=0.1 * w, worker=w) for w in range(1, 40, 2))
+    events = tuple(ClusterEvent(kind="kill", at_seconds=0.1 * w, worker=w) for w in range(1, 40, 2))
     found = run(
         Leader(sync_every=8),
         workers=300,
@@ -442,7 +447,7 @@ def test_hundreds_of_workers_come_and_go_in_one_process():
         samples=300 * 8 * 4,
         trigger="total-count",
         slowdowns={w: 1 + w % 4 for w in range(300)},
-        events=(*events, Happening(kind="join", at_samples=3000, workers=50)),
+        events=(*events, ClusterEvent(kind="join", at_samples=3000, workers=50)),
         models=("leader",),
     )
     assert found.ended == "finished"

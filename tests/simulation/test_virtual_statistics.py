@@ -5,9 +5,9 @@ import torch
 from torch import nn
 
 from shoal.errors import UsageError
-from shoal.simulation.crew import Crew
-from shoal.simulation.faults import Fault
-from shoal.simulation.simulate import run_crew, simulate
+from shoal.simulation.cluster import SimulatedCluster
+from shoal.simulation.faults import WorkerFault
+from shoal.simulation.simulate import run_cluster, simulate
 from shoal.sync import Leader, LocalSGD
 from shoal.workloads.study_workload import Workload, cross_entropy
 from tests.simulation.fleets import run as _run
@@ -55,15 +55,15 @@ def test_mean_statistics_are_the_same_on_all_workers():
     from dataclasses import replace
 
     rule = LocalSGD(sync_every=16, statistics_policy="mean")
-    crew = Crew(replace(setup(rule), workload=normed()))
-    run_crew(crew)
-    for rows in crew.stack.buffers.values():
+    cluster = SimulatedCluster(replace(setup(rule), workload=normed()))
+    run_cluster(cluster)
+    for rows in cluster.stack.buffers.values():
         assert all(torch.equal(row, rows[0]) for row in rows)
     rule = LocalSGD(sync_every=16)
-    crew = Crew(replace(setup(rule), workload=normed()))
-    run_crew(crew)
+    cluster = SimulatedCluster(replace(setup(rule), workload=normed()))
+    run_cluster(cluster)
     assert not torch.equal(
-        crew.stack.buffers["1.running_mean"][0], crew.stack.buffers["1.running_mean"][1]
+        cluster.stack.buffers["1.running_mean"][0], cluster.stack.buffers["1.running_mean"][1]
     )
 
 
@@ -71,10 +71,10 @@ def test_mean_statistics_are_the_same_on_all_workers():
 def test_momentum_is_reset_or_interpolated_and_a_leader_s_momentum_is_paid_for(mode):
     bytes_by = {}
     for policy in ("keep", "reset", "interpolate"):
-        crew = Crew(setup(Leader(sync_every=16, momentum_policy=policy), mode=mode))
-        record = run_crew(crew)
+        cluster = SimulatedCluster(setup(Leader(sync_every=16, momentum_policy=policy), mode=mode))
+        record = run_cluster(cluster)
         bytes_by[policy] = sum(record.counted_bytes.values())
-        zero = [not bool(row.any()) for row in crew.stack.slots["momentum"]]
+        zero = [not bool(row.any()) for row in cluster.stack.slots["momentum"]]
         assert sum(zero) == (3 if policy == "reset" else 0)
     assert bytes_by["keep"] == bytes_by["reset"] < bytes_by["interpolate"]
 
@@ -83,15 +83,15 @@ def test_momentum_is_reset_or_interpolated_and_a_leader_s_momentum_is_paid_for(m
 def test_a_replaced_worker_loses_its_momentum_and_takes_the_leader_s_statistics(trigger):
     from dataclasses import replace
 
-    faults = {1: (Fault(kind="nan", from_step=20),)}
-    crew = Crew(
+    faults = {1: (WorkerFault(kind="nan", from_step=20),)}
+    cluster = SimulatedCluster(
         replace(setup(Leader(sync_every=16), faults=faults), workload=normed(), trigger=trigger)
     )
-    record = run_crew(crew)
+    record = run_cluster(cluster)
     assert any(event["kind"] == "replaced" for event in record.events)
     if trigger == "fixed":
-        assert all(bool(rows.isfinite().all()) for rows in crew.stack.buffers.values())
-        assert bool(crew.x.isfinite().all())
+        assert all(bool(rows.isfinite().all()) for rows in cluster.stack.buffers.values())
+        assert bool(cluster.x.isfinite().all())
 
 
 def test_background_snapshots_cannot_average():

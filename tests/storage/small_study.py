@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 
-from shoal.storage.study_rows import StudyWriter
+from shoal.storage.study_writer import StudyWriter
 from shoal.trials.records import Evaluation, Measured, Outcome, SearchKey, Trial
 
 KEY = SearchKey(curve="sgd", global_batch=8, repeat=0)

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from shoal.errors import ShoalError, UsageError
-from shoal.storage import archive_part, queries
+from shoal.storage import import_worker, queries
 from shoal.storage.archive import import_archive
 from shoal.study.archive.imported import archived_studies, read_archive
 from shoal.testing.synthetic_archive import (
@@ -437,10 +437,10 @@ def test_an_import_that_fails_leaves_nothing(directory, tmp_path, monkeypatch):
 def test_batches_are_cut_anywhere(directory, tmp_path, monkeypatch):
     """Small batches: many parts, trials of one search in several of them, each with its own columns."""
     import_archive(copy_of(directory, tmp_path / "a", CNN), tmp_path / "out", processes=1)
-    monkeypatch.setattr(archive_part, "BATCH_BYTES", 5000)
+    monkeypatch.setattr(import_worker, "BATCH_BYTES", 5000)
     with duckdb.connect() as connection:
         expected = all_rows(connection, tmp_path / "out" / "tables" / "evaluations-*.parquet")
-        share = archive_part.Share(tmp_path, tmp_path)
+        share = import_worker.ShardImporter(tmp_path, tmp_path)
         place = 0
         for optimizer in ("momentum", "nesterov_momentum", "sgd"):
             for batch in sorted(2**i for i in range(1, 16, 2)):

@@ -10,7 +10,7 @@ from shoal.errors import UsageError
 from shoal.storage import queries
 from shoal.storage.archive import import_archive
 from shoal.storage.plain_csv import export_csv, import_csv
-from shoal.storage.study_rows import StudyWriter
+from shoal.storage.study_writer import StudyWriter
 from shoal.study import (
     Budget,
     CurveSpec,
@@ -402,7 +402,7 @@ def test_a_csv_that_was_cut_off(tmp_path, wide):
     whole = (tmp_path / "evaluations.csv", tmp_path / "whole", 2, "last value")
     for cut, (path, out, values, said) in (
         (1, whole),
-        (7 if wide else 6, (whole[0], tmp_path / "cut", 1, "cut off; left out")),
+        (7 if wide else 6, (whole[0], tmp_path / "cut", 1, "line skipped")),
     ):
         path.write_text(content[:-cut])
         report = import_csv(tmp_path, out)

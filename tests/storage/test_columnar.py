@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from shoal.errors import UsageError
-from shoal.storage import columnar, statements, store
-from shoal.storage.columnar import compact
-from shoal.storage.study_rows import StudyWriter
+from shoal.storage import compaction, statements, store
+from shoal.storage.compaction import compact
+from shoal.storage.study_writer import StudyWriter
 from shoal.study.analysis.tables import read_study
 from tests.storage.small_study import ERROR, KEY, OTHER, evaluation, shown, write_study, write_trial
 
@@ -30,12 +30,12 @@ def test_nothing_that_is_read_changes(tmp_path):
     first = compact(tmp_path)
     assert first.rows == 24
     assert shown(read_study(tmp_path)) == before
-    assert compact(tmp_path) == columnar.Compaction(number=first.number, rows=0)
+    assert compact(tmp_path) == compaction.CompactionResult(number=first.number, rows=0)
     assert shown(read_study(tmp_path)) == before
 
 
 def test_later_rows_are_added_and_parts_merged(tmp_path, monkeypatch):
-    monkeypatch.setattr(columnar, "MOST_PARTS", 2)
+    monkeypatch.setattr(compaction, "MAX_PARTS", 2)
     with StudyWriter(tmp_path / "rows" / "r.jsonl") as writer:
         for number in range(7):
             write_trial(writer, KEY, number, [0.5, 0.4], f"a{number}")
@@ -95,14 +95,14 @@ def test_a_runner_goes_on_after_its_journal_was_archived(tmp_path):
 def test_of_two_compactions_at_once_one_counts(tmp_path, monkeypatch):
     write_study(tmp_path)
     before = shown(read_study(tmp_path))
-    real = columnar._write_parts
+    real = compaction._write_parts
 
     def slow(connection, directory, manifest, fresh):
-        monkeypatch.setattr(columnar, "_write_parts", real)
+        monkeypatch.setattr(compaction, "_write_parts", real)
         assert not compact(directory).overtaken
         return real(connection, directory, manifest, fresh)
 
-    monkeypatch.setattr(columnar, "_write_parts", slow)
+    monkeypatch.setattr(compaction, "_write_parts", slow)
     assert compact(tmp_path).overtaken
     assert shown(read_study(tmp_path)) == before
     assert len(list((tmp_path / "tables").glob("eval-*.parquet"))) == 1
@@ -135,7 +135,7 @@ def test_a_stop_anywhere_loses_nothing(tmp_path, monkeypatch):
         (Path, "unlink"),
         (Path, "open"),
         (Path, "mkdir"),
-        (columnar, "write_parquet"),
+        (compaction, "write_parquet"),
     ):
         monkeypatch.setattr(module, name, counted(getattr(module, name)))
     write_study(tmp_path)
@@ -170,11 +170,11 @@ def test_killed_compactions_lose_nothing(tmp_path):
     expected = shown(read_study(tmp_path))
     code = textwrap.dedent("""
         import sys
-        from shoal.storage import columnar, store
+        from shoal.storage import compaction, store
         store.connect(store.Path("."))  # so that the kill falls into the work, not into imports
         print("ready", flush=True)
         while True:
-            print(columnar.compact(sys.argv[1]).number, flush=True)
+            print(compaction.compact(sys.argv[1]).number, flush=True)
             with open(sys.argv[1] + "/rows/s.jsonl", "a") as file:
                 file.write('{"kind":"note"}\\n')
     """)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from shoal._support import journal
 from shoal.errors import UsageError
-from shoal.storage.study_rows import StudyWriter, packed, unpacked
+from shoal.storage.study_writer import StudyWriter, pack_samples, unpack_samples
 from shoal.study.analysis.tables import read_study
 from tests.storage.small_study import KEY, evaluation, shown, trial, write_study
 
@@ -22,7 +22,7 @@ EVALUATIONS = 500
 # Writes rows of its own search and says each number once it is on file.
 WRITER = """
 import sys
-from shoal.storage.study_rows import StudyWriter
+from shoal.storage.study_writer import StudyWriter
 from shoal.trials.records import Evaluation, Measured, SearchKey, Trial
 path, number, count = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 key = SearchKey(curve="sgd", global_batch=2**number, repeat=0)
@@ -117,12 +117,12 @@ def test_a_runners_name_is_checked(tmp_path, name):
 
 @given(st.lists(st.booleans(), max_size=40))
 def test_samples_come_back(wrong):
-    assert unpacked(packed(np.array(wrong, dtype=bool)), len(wrong)).tolist() == wrong
+    assert unpack_samples(pack_samples(np.array(wrong, dtype=bool)), len(wrong)).tolist() == wrong
 
 
 @given(st.lists(st.floats(0, 1e9, width=32), min_size=1, max_size=40))
 def test_losses_come_back_to_three_digits(losses):
-    values = unpacked(packed(np.array(losses, dtype=np.float32)), len(losses))
+    values = unpack_samples(pack_samples(np.array(losses, dtype=np.float32)), len(losses))
     expected = np.minimum(losses, 65504)
     assert np.allclose(values.astype(float), expected, rtol=1e-3, atol=1e-7)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from shoal.storage.study_rows import StudyWriter
+from shoal.storage.study_writer import StudyWriter
 from shoal.study.analysis.search_summary import AnalysisSettings
 from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.execution.search import Search

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.engines.pool import PoolEngine
+from shoal.engines.eager import EagerEngine
 from shoal.engines.task import Task
 from shoal.errors import UsageError
 from shoal.study import Budget, CurveSpec, Discrete, Goal, Space, StudySpec
@@ -191,7 +191,7 @@ def test_a_step_that_raises_in_a_lost_trial_only_is_no_error() -> None:
     task = Task(workload=spec.resolved, curve=spec.curves["sgd"], global_batch=4)
     trials = draws(spec, SearchKey(curve="sgd", global_batch=4, repeat=0), 0, 8)
     lost = next(trial for trial in trials if trial.parameters["lr"] > 1)
-    engine = PoolEngine(task)
+    engine = EagerEngine(task)
     engine.admit(lost)
     engine.advance({lost.id: 5})
     engine.advance({lost.id: 9})

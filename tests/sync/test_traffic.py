@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from shoal.errors import UsageError
-from shoal.simulation import pricing
-from shoal.simulation.links import Network
+from shoal.simulation import collectives
+from shoal.simulation.network import NetworkTopology
 from shoal.sync import Stacked
 from shoal.sync.groups import even_groups, rebalance_groups
 from shoal.sync.traffic import SCORE_BYTES, TrafficLog, TransferRecord, hops, link_bytes
@@ -18,19 +18,19 @@ WORKERS = tuple(NODES)
 
 @pytest.mark.parametrize("size", [1, 7, 1000])
 def test_messages_are_those_that_the_virtual_network_prices(size: int) -> None:
-    network = Network(nodes=NODES)
+    network = NetworkTopology(nodes=NODES)
     for transfer, price in (
         (
             TransferRecord(kind="broadcast", workers=WORKERS, size=size, source=9),
-            pricing.chain(network, 9, WORKERS, size),
+            collectives.cost_chain(network, 9, WORKERS, size),
         ),
         (
             TransferRecord(kind="mean", workers=WORKERS, size=size),
-            pricing.ring(network, WORKERS, size),
+            collectives.cost_ring(network, WORKERS, size),
         ),
         (
             TransferRecord(kind="scores", workers=WORKERS, size=size),
-            pricing.score_all_gather(network, WORKERS, size),
+            collectives.cost_all_gather(network, WORKERS, size),
         ),
     ):
         found = hops(transfer, NODES)

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.func import functional_call, grad_and_value, vmap
 
-from shoal.engines.block import Block, Layout
-from shoal.engines.stack import Call
+from shoal.engines.parameter_stack import ParameterStack, RowLayout
+from shoal.engines.stacked import StackedStep
 from shoal.engines.task import BatchTask
 
 _copy_all = torch._foreach_copy_  # pyright: ignore[reportPrivateImportUsage]
@@ -23,9 +23,9 @@ _copy_all = torch._foreach_copy_  # pyright: ignore[reportPrivateImportUsage]
 class VmapProgram:
     """Computes the gradients of all rows with ``torch.func``."""
 
-    takes_turns = False
+    shares_gradients = False
 
-    def __init__(self, task: BatchTask, layout: Layout) -> None:
+    def __init__(self, task: BatchTask, layout: RowLayout) -> None:
         self._task = task
         model = task.initial(0)
 
@@ -35,23 +35,23 @@ class VmapProgram:
             return task.mean_loss(functional_call(model, (trained, others), (x,)), y)
 
         self._each = vmap(grad_and_value(loss), in_dims=(0, 0, 0, 0), randomness="error")
-        self._names = list(layout.places)
+        self._names = list(layout.slices)
 
-    def step(self, call: Call) -> None:
-        task, block, rows = self._task, call.block, call.rows
+    def step(self, call: StackedStep) -> None:
+        task, stack, rows = self._task, call.stack, call.rows
         x = task.inputs.index_select(0, call.samples)
         y = task.targets.index_select(0, call.samples)
         gradients, values = self._each(
-            {n: v[:rows] for n, v in block.parameter_views.items()},
-            {n: v[:rows] for n, v in block.buffers.items()},
+            {n: v[:rows] for n, v in stack.parameter_views.items()},
+            {n: v[:rows] for n, v in stack.buffers.items()},
             x.view(rows, task.global_batch, *x.shape[1:]),
             y.view(rows, task.global_batch, *y.shape[1:]),
         )
-        written = [block.gradient_views[name][:rows] for name in self._names]
+        written = [stack.gradient_views[name][:rows] for name in self._names]
         _copy_all(written, [cast(dict[str, Tensor], gradients)[name] for name in self._names])
         call.losses.copy_(values)
         call.update.apply(call.number, rows)
 
-    def outputs(self, block: Block, rows: int, inputs: Tensor) -> Tensor | None:
+    def outputs(self, stack: ParameterStack, rows: int, inputs: Tensor) -> Tensor | None:
         """Return None, because evaluating one model at a time is faster."""
         return None

@@ -24,10 +24,10 @@ from shoal.errors import UsageError
 Floats = npt.NDArray[np.float64]
 T = TypeVar("T")
 
-LEAST_FACTOR = 0.2
+MIN_FACTOR = 0.2
 """Minimum step time as a fraction of the mean."""
 
-_AHEAD = 1024
+_PRECOMPUTED_STEPS = 1024
 
 
 class EventQueue(Generic[T]):
@@ -59,7 +59,7 @@ class EventQueue(Generic[T]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Stall:
+class WorkerStall:
     """A worker freezes for ``seconds`` > 0, starting at virtual time ``at_seconds`` >= 0."""
 
     at_seconds: float
@@ -74,7 +74,7 @@ class Stall:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Pace:
+class StepTimeModel:
     """The mean step time in seconds, its relative standard deviation, and the seed of the jitter."""
 
     step_seconds: float = 0.05
@@ -102,7 +102,12 @@ class WorkerClock:
     """
 
     def __init__(
-        self, pace: Pace, *, worker: int, slowdown: float = 1.0, stalls: Sequence[Stall] = ()
+        self,
+        pace: StepTimeModel,
+        *,
+        worker: int,
+        slowdown: float = 1.0,
+        stalls: Sequence[WorkerStall] = (),
     ) -> None:
         if not 0 < slowdown < math.inf:
             raise UsageError(f"slowdown must be positive and finite, got {slowdown:g}.")
@@ -115,11 +120,11 @@ class WorkerClock:
     def durations(self, first: int, steps: int) -> Floats:
         """Return the durations of ``steps`` steps from step ``first``, without stalls."""
         while len(self._known) < first + steps:
-            more = max(_AHEAD, first + steps - len(self._known))
+            more = max(_PRECOMPUTED_STEPS, first + steps - len(self._known))
             factors = np.ones(more)
             if self._jitter:
                 drawn = 1 + self._jitter * self._normals.standard_normal(more)
-                factors = np.maximum(LEAST_FACTOR, drawn)
+                factors = np.maximum(MIN_FACTOR, drawn)
             self._known = np.concatenate([self._known, self._scale * factors])
         return self._known[first : first + steps]
 

@@ -26,7 +26,7 @@ _MIX = 0x9E3779B97F4A7C15
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fault:
+class WorkerFault:
     """A fault that starts at the worker's own step ``from_step``."""
 
     kind: FaultName
@@ -49,19 +49,19 @@ class Fault:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Faults:
+class FaultInjector:
     """Applies one worker's faults. Noise depends only on (seed, worker, step)."""
 
     worker: int
     seed: int = 0
-    listed: tuple[Fault, ...] = ()
+    listed: tuple[WorkerFault, ...] = ()
 
     @property
     def touch_gradients(self) -> bool:
         """Whether any fault modifies gradients at some step."""
         return any(fault.kind in ("flip", "noise", "nan") for fault in self.listed)
 
-    def spoil(self, gradients: Sequence[Tensor], step: int) -> None:
+    def corrupt(self, gradients: Sequence[Tensor], step: int) -> None:
         """Apply gradient faults in place. ``gradients`` must be in the model's parameter order."""
         for fault in self.listed:
             if step < fault.from_step:

@@ -11,11 +11,11 @@ from typing import Any, TypeVar, cast
 from shoal._support.config import ConfigTable, check_type, error_context, read_toml
 from shoal.errors import UsageError
 from shoal.scaling import schedules
-from shoal.simulation.clock import Pace, Stall
-from shoal.simulation.faults import Fault
-from shoal.simulation.links import LinkClass, Network
-from shoal.simulation.setup import Happening, Setup
-from shoal.simulation.stack import Optimizer
+from shoal.simulation.clock import StepTimeModel, WorkerStall
+from shoal.simulation.config import ClusterEvent, SimulationConfig
+from shoal.simulation.faults import WorkerFault
+from shoal.simulation.network import LinkClass, NetworkTopology
+from shoal.simulation.training import OptimizerConfig
 from shoal.sync.pulling import scalings_of
 from shoal.sync.registry import by_name
 from shoal.workloads.load import load_workload
@@ -23,21 +23,21 @@ from shoal.workloads.study_workload import Workload
 
 T = TypeVar("T")
 
-_RUN_KEYS = tuple(entry.name for entry in fields(Setup) if entry.name != "workload")
+_RUN_KEYS = tuple(entry.name for entry in fields(SimulationConfig) if entry.name != "workload")
 _RECIPE_KEYS = ("name", "workload", "workload_parameters", "runs")
 _TOML_TYPES = {"int": int, "float": float, "bool": bool, "tuple": list}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Recipe:
+class SimulationRecipe:
     """A recipe's runs by name, both parsed and as written in the file."""
 
     name: str
-    setups: Mapping[str, Setup]
+    setups: Mapping[str, SimulationConfig]
     settings: Mapping[str, Mapping[str, object]]
 
 
-def read_recipe(path: Path | str) -> Recipe:
+def read_recipe(path: Path | str) -> SimulationRecipe:
     """Read a recipe. A relative ``workload`` path is resolved against the file's directory.
 
     Keys are the fields of ``SimulationConfig``. ``rule``, ``optimizer`` and ``schedule`` are tables
@@ -51,14 +51,14 @@ def read_recipe(path: Path | str) -> Recipe:
     path = Path(path)
     table = read_toml(path, "the recipe's TOML file")
     try:
-        return recipe_from(table, default_name=path.stem, base=path.parent)
+        return parse_recipe(table, default_name=path.stem, base=path.parent)
     except (UsageError, TypeError) as error:
         raise UsageError(f"{path}: {error}") from error
 
 
-def recipe_from(
+def parse_recipe(
     values: Mapping[str, object], *, default_name: str = "simulation", base: Path | None = None
-) -> Recipe:
+) -> SimulationRecipe:
     """Build a recipe from parsed TOML. A relative ``workload`` path is resolved against ``base``."""
     table = ConfigTable(values)
     table.check_keys((*_RECIPE_KEYS, *_RUN_KEYS))
@@ -67,7 +67,7 @@ def recipe_from(
     runs = table.tables("runs") if "runs" in table else [ConfigTable({})]
     if not runs:
         raise UsageError("runs is empty. List at least one run, or omit the key for a single run.")
-    setups: dict[str, Setup] = {}
+    setups: dict[str, SimulationConfig] = {}
     settings: dict[str, Mapping[str, object]] = {}
     for run in runs:
         run.check_keys(("name", *_RUN_KEYS))
@@ -83,24 +83,26 @@ def recipe_from(
         settings[name] = (
             {"workload": reference} | merged.values | {k: str(v) for k, v in pulls.items()}
         )
-    return Recipe(name=str(values.get("name", default_name)), setups=setups, settings=settings)
+    return SimulationRecipe(
+        name=str(values.get("name", default_name)), setups=setups, settings=settings
+    )
 
 
-def _parse_run(table: ConfigTable, workload: Workload) -> Setup:
+def _parse_run(table: ConfigTable, workload: Workload) -> SimulationConfig:
     parsers: Mapping[str, Callable[[str], object]] = {
         "rule": lambda key: _parse_named(table.table(key), by_name),
         "schedule": lambda key: _parse_named(table.table(key), schedules.by_name),
         "optimizer": lambda key: _parse_optimizer(table.table(key)),
-        "pace": lambda key: _build(Pace, table.table(key)),
+        "pace": lambda key: _build(StepTimeModel, table.table(key)),
         "network": lambda key: _parse_network(table.table(key)),
         "slowdowns": lambda key: _parse_slowdowns(table.table(key)),
-        "stalls": lambda key: _parse_per_worker(Stall, table.tables(key)),
-        "faults": lambda key: _parse_per_worker(Fault, table.tables(key)),
+        "stalls": lambda key: _parse_per_worker(WorkerStall, table.tables(key)),
+        "faults": lambda key: _parse_per_worker(WorkerFault, table.tables(key)),
         "events": lambda key: tuple(map(_parse_event, table.tables(key))),
         "target": lambda key: _parse_target(table.table(key)),
     }
     parsed = {key: parse(key) for key, parse in parsers.items() if key in table}
-    return _build(Setup, table, workload=workload, **parsed)
+    return _build(SimulationConfig, table, workload=workload, **parsed)
 
 
 def _build(cls: type[T], table: ConfigTable, **parsed: object) -> T:
@@ -125,19 +127,19 @@ def _parse_named(table: ConfigTable, create: Callable[..., T]) -> T:
     return create(table.require("name", str), **settings)
 
 
-def _parse_optimizer(table: ConfigTable) -> Optimizer:
+def _parse_optimizer(table: ConfigTable) -> OptimizerConfig:
     if "name" in table:
         table.values["kind"] = check_type(table.values.pop("name"), str, table.path_of("name"))
     if "betas" in table and len(table.list_of("betas", float)) != 2:
         raise UsageError(f"optimizer.betas must be two numbers, got {table.values['betas']}.")
-    return _build(Optimizer, table)
+    return _build(OptimizerConfig, table)
 
 
-def _parse_network(table: ConfigTable) -> Network:
+def _parse_network(table: ConfigTable) -> NetworkTopology:
     links = {key: _build(LinkClass, table.table(key)) for key in ("intra", "inter") if key in table}
     nodes = table.table("nodes")
     placement = {_parse_worker(key, nodes): nodes.require(key, int) for key in nodes}
-    return _build(Network, table, nodes=placement, **links)
+    return _build(NetworkTopology, table, nodes=placement, **links)
 
 
 def _parse_slowdowns(table: ConfigTable) -> dict[int, float]:
@@ -156,8 +158,10 @@ def _parse_per_worker(cls: type[T], tables: Sequence[ConfigTable]) -> dict[int, 
     return by_worker
 
 
-def _parse_event(table: ConfigTable) -> Happening:
-    return _build(Happening, table, faults=[_build(Fault, row) for row in table.tables("faults")])
+def _parse_event(table: ConfigTable) -> ClusterEvent:
+    return _build(
+        ClusterEvent, table, faults=[_build(WorkerFault, row) for row in table.tables("faults")]
+    )
 
 
 def _parse_target(table: ConfigTable) -> tuple[str, float]:

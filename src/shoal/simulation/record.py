@@ -6,14 +6,14 @@ import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 
-from shoal.simulation.links import LINKS
+from shoal.simulation.network import LINKS
 from shoal.sync.traffic import TrafficLog
 
 SIMULATED = "simulated: virtual workers in one process, on a clock that no hardware drives"
 
 
 @dataclass(kw_only=True)
-class WorkerRecord:
+class SimulatedWorkerRecord:
     """One worker's history. Times are virtual seconds.
 
     Attributes:
@@ -43,7 +43,7 @@ class WorkerRecord:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Evaluation:
+class SimulatedEvaluation:
     """Scores by model and metric, with the cluster's totals at the time."""
 
     samples: int
@@ -54,7 +54,7 @@ class Evaluation:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Reached:
+class CostToTarget:
     """The totals at which a model first met the target, or None if it did not."""
 
     samples: int | None = None
@@ -85,8 +85,8 @@ class SimulatedRun:
 
     settings: Mapping[str, object]
     engine: str
-    workers: list[WorkerRecord] = field(default_factory=list[WorkerRecord])
-    evaluations: list[Evaluation] = field(default_factory=list[Evaluation])
+    workers: list[SimulatedWorkerRecord] = field(default_factory=list[SimulatedWorkerRecord])
+    evaluations: list[SimulatedEvaluation] = field(default_factory=list[SimulatedEvaluation])
     events: list[dict[str, object]] = field(default_factory=list[dict[str, object]])
     rounds: int = 0
     lost_rounds: int = 0
@@ -100,7 +100,7 @@ class SimulatedRun:
     pending: int = 0
     virtual_seconds: float = 0.0
     target: tuple[str, float] | None = None
-    reached: dict[str, Reached] = field(default_factory=dict[str, Reached])
+    reached: dict[str, CostToTarget] = field(default_factory=dict[str, CostToTarget])
     ended: str = "finished"
     snapshot_ages: list[float] = field(default_factory=list[float])
     snapshot_lags: list[int] = field(default_factory=list[int])
@@ -133,16 +133,16 @@ class SimulatedRun:
         """Fraction of worker time not spent computing."""
         return self.waiting_share + self.exchange_share
 
-    def evaluated(self, evaluation: Evaluation) -> None:
+    def add_evaluation(self, evaluation: SimulatedEvaluation) -> None:
         """Record an evaluation and the models that first met the target in it."""
         self.evaluations.append(evaluation)
         if self.target is None:
             return
         metric, value = self.target
         for model, scores in evaluation.scores.items():
-            known = self.reached.setdefault(model, Reached())
+            known = self.reached.setdefault(model, CostToTarget())
             if known.samples is None and scores[metric] <= value:
-                self.reached[model] = Reached(
+                self.reached[model] = CostToTarget(
                     samples=evaluation.samples,
                     virtual_seconds=evaluation.virtual_seconds,
                     bytes=evaluation.bytes,
@@ -150,16 +150,16 @@ class SimulatedRun:
 
     def to_dict(self) -> dict[str, object]:
         """Convert to JSON values. Non-finite numbers become None."""
-        found = asdict(self) | {
+        result = asdict(self) | {
             "simulated": SIMULATED,
             "steps": self.steps,
             "idle_share": self.idle_share,
             "waiting_share": self.waiting_share,
             "exchange_share": self.exchange_share,
         }
-        for row, worker in zip(found["workers"], self.workers, strict=True):
+        for row, worker in zip(result["workers"], self.workers, strict=True):
             row["idle_share"] = worker.idle_share
-        cleaned = _cleaned(found)
+        cleaned = _to_json(result)
         assert isinstance(cleaned, dict)
         return cleaned
 
@@ -168,11 +168,11 @@ class SimulatedRun:
         return sum(getattr(w, what) for w in self.workers) / total if total else math.nan
 
 
-def _cleaned(value: object) -> object:
+def _to_json(value: object) -> object:
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, Mapping):
-        return {str(key): _cleaned(part) for key, part in value.items()}
+        return {str(key): _to_json(part) for key, part in value.items()}
     if isinstance(value, list | tuple):
-        return [_cleaned(part) for part in value]
+        return [_to_json(part) for part in value]
     return value

@@ -2,30 +2,35 @@
 
 from __future__ import annotations
 
-from shoal.simulation.background import BackgroundRun, check_background
-from shoal.simulation.crew import Crew
+from shoal.simulation.asynchronous import (
+    AsyncLeaderScheduler,
+    ParameterServerScheduler,
+    check_background,
+)
+from shoal.simulation.cluster import SimulatedCluster
+from shoal.simulation.config import SimulationConfig
 from shoal.simulation.record import SimulatedRun
-from shoal.simulation.rounds import Rounds
-from shoal.simulation.server import ServerRun
-from shoal.simulation.setup import Setup
+from shoal.simulation.synchronous import SynchronousScheduler
 
 
-def simulate(setup: Setup) -> SimulatedRun:
+def simulate(setup: SimulationConfig) -> SimulatedRun:
     """Run a simulation. On one machine, the same configuration gives bit-identical results.
 
     Raises:
         UsageError: The rule does not support the trigger, or the model cannot be stacked.
     """
-    return run_crew(Crew(setup))
+    return run_cluster(SimulatedCluster(setup))
 
 
-def run_crew(crew: Crew) -> SimulatedRun:
+def run_cluster(cluster: SimulatedCluster) -> SimulatedRun:
     """Like :func:`simulate`, for a new cluster that the caller wants to inspect afterwards."""
-    setup = crew.setup
+    setup = cluster.setup
     rule, trigger = setup.rule, setup.trigger
     if trigger != "background":
-        return Rounds(crew).run()
+        return SynchronousScheduler(cluster).run()
     check_background(rule)
     if rule.center_at == "server":
-        return ServerRun(crew).run()
-    return (BackgroundRun if rule.capabilities.follows_leader else Rounds)(crew).run()
+        return ParameterServerScheduler(cluster).run()
+    return (AsyncLeaderScheduler if rule.capabilities.follows_leader else SynchronousScheduler)(
+        cluster
+    ).run()

@@ -20,23 +20,23 @@ from pathlib import Path
 from shoal._support.fs import write_json
 from shoal.errors import ShoalError, UsageError
 from shoal.storage import archive_views
-from shoal.storage.archive_layout import Problem, SearchFolder, find_searches
+from shoal.storage.archive_layout import ImportProblem, SearchFolder, find_searches
 from shoal.storage.statements import read_parts
 from shoal.storage.store import connect, write_parquet, write_rows
 
-_SHARES_PER_PROCESS = 4
-_LEAST_SHARE = 5000  # trials; for fewer, starting a process takes longer than reading them
+_SHARDS_PER_PROCESS = 4
+_MIN_SHARD_TRIALS = 5000  # trials; for fewer, starting a process takes longer than reading them
 
 
 @dataclass(frozen=True, kw_only=True)
-class ArchiveReport:
+class ImportReport:
     """Counts of imported items, and the problems found in the input."""
 
     searches: int
     trials: int
     evaluations: int
     values: int
-    problems: Sequence[Problem]
+    problems: Sequence[ImportProblem]
 
 
 def import_archive(
@@ -44,7 +44,7 @@ def import_archive(
     out: str | os.PathLike[str],
     *,
     processes: int = 2,
-) -> ArchiveReport:
+) -> ImportReport:
     """Import the archive under ``directory`` into ``out/tables``, which appears atomically.
 
     Each reader process uses less than 1 GiB, regardless of the archive's size.
@@ -58,11 +58,11 @@ def import_archive(
     if not directory.is_dir():
         raise UsageError(f"Cannot import {directory}: no such directory. Pass an unpacked archive.")
     folders, problems = find_searches(directory)
-    with fresh_tables(out) as tables, tempfile.TemporaryDirectory() as name:
+    with stage_tables(out) as tables, tempfile.TemporaryDirectory() as name:
         answers = _read_all(folders, tables, Path(name), processes)
         for answer in answers:
-            problems += [Problem(*problem) for problem in answer["problems"]]
-        report = ArchiveReport(
+            problems += [ImportProblem(*problem) for problem in answer["problems"]]
+        report = ImportReport(
             searches=len(folders),
             trials=sum(answer["trials"] for answer in answers),
             evaluations=sum(answer["evaluations"] for answer in answers),
@@ -71,13 +71,13 @@ def import_archive(
         )
         _write_searches(folders, tables, Path(name))
         _write_trials(tables, Path(name), report.problems)
-        finish(tables, report)
+        finish_import(tables, report)
     return report
 
 
-def finish(tables: Path, report: ArchiveReport) -> None:
+def finish_import(tables: Path, report: ImportReport) -> None:
     """Write ``views.sql`` and ``import.json``."""
-    (tables / "views.sql").write_text(archive_views.views(tables))
+    (tables / "views.sql").write_text(archive_views.build_views_sql(tables))
     facts = {
         "searches": report.searches,
         "trials": report.trials,
@@ -89,7 +89,7 @@ def finish(tables: Path, report: ArchiveReport) -> None:
 
 
 @contextlib.contextmanager
-def fresh_tables(out: Path) -> Iterator[Path]:
+def stage_tables(out: Path) -> Iterator[Path]:
     """Yield a directory that is renamed to ``out/tables`` on success."""
     target, partial = out / "tables", out / "tables.partial"
     if target.exists():
@@ -116,13 +116,13 @@ def _read_all(
     """Read the searches in subprocesses, in shards with similar numbers of trials."""
     total = sum(len(folder.trials) for folder in folders)
     target = max(
-        total // (processes * _SHARES_PER_PROCESS), min(total // processes, _LEAST_SHARE), 1
+        total // (processes * _SHARDS_PER_PROCESS), min(total // processes, _MIN_SHARD_TRIALS), 1
     )
-    shares: list[list[dict[str, object]]] = [[]]
+    shards: list[list[dict[str, object]]] = [[]]
     place = taken = 0
     for number, folder in enumerate(folders):
         if taken >= target:
-            shares.append([])
+            shards.append([])
             taken = 0
         search = {
             "number": number,
@@ -130,13 +130,13 @@ def _read_all(
             "trials": folder.trials,
             "first_place": place,
         }
-        shares[-1].append(search)
+        shards[-1].append(search)
         place += len(folder.trials)
         taken += len(folder.trials)
     tasks: list[Path] = []
-    for i, share in enumerate(shares):
+    for i, shard in enumerate(shards):
         task = temporary / f"{i}.json"
-        task.write_text(json.dumps({"parent": os.getpid(), "out": str(tables), "searches": share}))
+        task.write_text(json.dumps({"parent": os.getpid(), "out": str(tables), "searches": shard}))
         tasks.append(task)
     _run(tasks, processes)
     return [json.loads(task.with_suffix(".answer").read_text()) for task in tasks]
@@ -147,12 +147,16 @@ def _run(tasks: list[Path], processes: int) -> None:
     try:
         while waiting or running:
             while waiting and len(running) < processes:
-                command = [sys.executable, "-m", "shoal.storage.archive_part", str(waiting.pop())]
+                command = [sys.executable, "-m", "shoal.storage.import_worker", str(waiting.pop())]
                 running.append(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
             first = running.pop(0)
-            _, said = first.communicate()
+            _, detail = first.communicate()
             if first.returncode != 0:
-                last = said.strip().splitlines()[-1] if said.strip() else f"exit {first.returncode}"
+                last = (
+                    detail.strip().splitlines()[-1]
+                    if detail.strip()
+                    else f"exit {first.returncode}"
+                )
                 raise ShoalError(f"An import process failed: {last}")
     finally:
         for process in running:
@@ -173,12 +177,12 @@ def _write_searches(folders: Sequence[SearchFolder], tables: Path, temporary: Pa
         )
 
 
-def _write_trials(tables: Path, temporary: Path, problems: Sequence[Problem]) -> None:
+def _write_trials(tables: Path, temporary: Path, problems: Sequence[ImportProblem]) -> None:
     parts = sorted(tables.glob("trials-*.parquet"))
     if not parts:
-        said = f"; {problems[0].path}: {problems[0].reason}" if problems else ""
+        detail = f"; {problems[0].path}: {problems[0].reason}" if problems else ""
         raise UsageError(
-            f"The archive has no readable trial{said}. Restore its files or pass another directory."
+            f"The archive has no readable trial{detail}. Restore its files or pass another directory."
         )
     query = f"{read_parts([str(part) for part in parts])} ORDER BY place"
     with connect(temporary) as connection:

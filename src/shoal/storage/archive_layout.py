@@ -10,6 +10,8 @@ The archive's "study" is shoal's search, and its "workload" is shoal's curve. Ex
 
 from __future__ import annotations
 
+import csv
+import io
 import json
 import math
 import os
@@ -22,7 +24,7 @@ from shoal.errors import UsageError
 
 COMPLETE, INFEASIBLE, INCOMPLETE = "COMPLETE", "INFEASIBLE", "INCOMPLETE"
 STATUSES = (COMPLETE, INFEASIBLE, INCOMPLETE)
-OURS = "_shoal"
+EXTENSION_KEY = "_shoal"
 
 _PARAMETERS: dict[str, str] = {
     "learning_rate": "lr",
@@ -39,7 +41,7 @@ _SCALES = {
 _OUR_SCALES = {theirs: ours for ours, theirs in _SCALES.items()}
 
 
-class Problem(NamedTuple):
+class ImportProblem(NamedTuple):
     """A defect in an input file and how the import handled it."""
 
     path: str
@@ -78,25 +80,25 @@ class SearchFolder:
         return "/".join(part for part in (self.group, self.dataset, self.model) if part)
 
 
-def find_searches(directory: Path) -> tuple[list[SearchFolder], list[Problem]]:
+def find_searches(directory: Path) -> tuple[list[SearchFolder], list[ImportProblem]]:
     """Find all BATCH directories, sorted by study, curve and batch. Raise ``UsageError`` if none."""
     found: list[SearchFolder] = []
-    problems: list[Problem] = []
+    problems: list[ImportProblem] = []
     for path in _batch_directories(directory, problems):
         folder = _search_folder(directory, path, problems)
         if folder is not None:
             found.append(folder)
     if not found:
-        said = f"; {problems[0].path}: {problems[0].reason}" if problems else ""
+        detail = f"; {problems[0].path}: {problems[0].reason}" if problems else ""
         raise UsageError(
-            f"{directory} contains no [group/]dataset/model/optimizer/BATCH/study.json{said}. "
+            f"{directory} contains no [group/]dataset/model/optimizer/BATCH/study.json{detail}. "
             "Pass the directory that contains the datasets."
         )
     found.sort(key=lambda f: (f.study, f.optimizer, f.curve, f.repeat, f.global_batch))
     return found, sorted(problems)
 
 
-def _batch_directories(directory: Path, problems: list[Problem]) -> Iterator[Path]:
+def _batch_directories(directory: Path, problems: list[ImportProblem]) -> Iterator[Path]:
     """Yield the topmost directories that contain a ``study.json`` or trials."""
     waiting = [directory]
     while waiting:
@@ -107,7 +109,7 @@ def _batch_directories(directory: Path, problems: list[Problem]) -> Iterator[Pat
         try:
             inside = [Path(entry.path) for entry in os.scandir(path) if entry.is_dir()]
         except OSError as error:
-            problems.append(Problem(str(path), f"{error.strerror}; skipped"))
+            problems.append(ImportProblem(str(path), f"{error.strerror}; skipped"))
             continue
         if any(p.name.isdecimal() and (p / "metadata.json").exists() for p in inside):
             yield path
@@ -115,29 +117,29 @@ def _batch_directories(directory: Path, problems: list[Problem]) -> Iterator[Pat
             waiting += inside
 
 
-def _search_folder(root: Path, path: Path, problems: list[Problem]) -> SearchFolder | None:
+def _search_folder(root: Path, path: Path, problems: list[ImportProblem]) -> SearchFolder | None:
     parts = path.relative_to(root).parts
     if not path.name.isdecimal():
-        problems.append(Problem(str(path), "the name is not a batch size; skipped"))
+        problems.append(ImportProblem(str(path), "the name is not a batch size; skipped"))
         return None
     content = _study_json(path / "study.json", problems)
-    # Prefer the path, like the paper's loader: subsets of a dataset may share a name in study.json.
+    # Prefer the path, like the paper's loader: subsets of a dataset may shard a name in study.json.
     names = dict(zip(("optimizer", "model", "dataset"), reversed(parts[:-1]), strict=False))
     facts: dict[str, str] = {}
     for name in ("dataset", "model", "optimizer"):
         value = names.get(name, content.get(name))
         if content.get(name, value) != value:
             reason = f"{name} {content[name]!r} differs from the directory name; using {value!r}"
-            problems.append(Problem(str(path / "study.json"), reason))
+            problems.append(ImportProblem(str(path / "study.json"), reason))
         if not isinstance(value, str):
-            problems.append(Problem(str(path / "study.json"), f"no {name}; search skipped"))
+            problems.append(ImportProblem(str(path / "study.json"), f"no {name}; search skipped"))
             return None
         facts[name] = value
     batch = content.get("batch_size", int(path.name))
     if batch != int(path.name):
         reason = f"batch_size {batch} differs from the directory name; using {path.name}"
-        problems.append(Problem(str(path / "study.json"), reason))
-    ours = content.get(OURS)
+        problems.append(ImportProblem(str(path / "study.json"), reason))
+    ours = content.get(EXTENSION_KEY)
     ours = ours if isinstance(ours, dict) else {}
     train_steps, stopping = content.get("train_steps"), content.get("early_stopping")
     return SearchFolder(
@@ -155,25 +157,27 @@ def _search_folder(root: Path, path: Path, problems: list[Problem]) -> SearchFol
     )
 
 
-def said(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Describe an error without its path."""
     if isinstance(error, OSError):
         return error.strerror or type(error).__name__
     return str(error)
 
 
-def _study_json(path: Path, problems: list[Problem]) -> dict[str, object]:
+def _study_json(path: Path, problems: list[ImportProblem]) -> dict[str, object]:
     try:
         content = json.loads(path.read_bytes())
         if not isinstance(content, dict):
             raise ValueError(f"holds a {type(content).__name__}")
     except (OSError, ValueError) as error:
-        problems.append(Problem(str(path), f"{said(error)}; names taken from the path"))
+        problems.append(
+            ImportProblem(str(path), f"{describe_error(error)}; names taken from the path")
+        )
         return {}
     return content
 
 
-def _trial_ids(path: Path, problems: list[Problem]) -> list[int]:
+def _trial_ids(path: Path, problems: list[ImportProblem]) -> list[int]:
     ids: list[int] = []
     for entry in sorted(path.iterdir()):
         if entry.name == "study.json":
@@ -181,24 +185,24 @@ def _trial_ids(path: Path, problems: list[Problem]) -> list[int]:
         if entry.name.isdecimal() and str(int(entry.name)) == entry.name and entry.is_dir():
             ids.append(int(entry.name))
         elif not entry.name.startswith("."):
-            problems.append(Problem(str(entry), "not a trial directory; skipped"))
+            problems.append(ImportProblem(str(entry), "not a trial directory; skipped"))
     return sorted(ids)
 
 
-class Metadata(NamedTuple):
+class TrialMetadata(NamedTuple):
     """A parsed ``metadata.json``, with shoal's parameter names.
 
-    ``extra`` is the ``_shoal`` object as JSON and ``remark`` is a warning. Both may be empty.
+    ``extra`` is the ``_shoal`` object as JSON and ``warning`` is a warning. Both may be empty.
     """
 
     status: str
     steps: int | None
     parameters: dict[str, float]
     extra: str
-    remark: str
+    warning: str
 
 
-def read_metadata(content: bytes, trial: int) -> Metadata:
+def read_metadata(content: bytes, trial: int) -> TrialMetadata:
     """Parse a ``metadata.json``, or raise ``ValueError``."""
     found = json.loads(content)
     if not isinstance(found, dict):
@@ -211,18 +215,18 @@ def read_metadata(content: bytes, trial: int) -> Metadata:
         raise ValueError("parameters must be an object")
     steps = found.get("steps")
     number = found.get("trial_id", trial)
-    remark = (
+    warning = (
         ""
         if number == trial
         else f"trial_id {number} differs from the directory name; using {trial}"
     )
-    ours = found.get(OURS)
-    return Metadata(
+    ours = found.get(EXTENSION_KEY)
+    return TrialMetadata(
         str(status),
         int(steps) if isinstance(steps, int | float) and math.isfinite(steps) else None,
         {_PARAMETERS.get(str(n), str(n)): float(value) for n, value in parameters.items()},
         json.dumps(ours) if isinstance(ours, dict) else "",
-        remark,
+        warning,
     )
 
 
@@ -252,7 +256,7 @@ def parameter_configs(space: Mapping[str, Mapping[str, object]]) -> dict[str, ob
     return found
 
 
-def space_facts(configs: str) -> dict[str, dict[str, object]]:
+def parse_space(configs: str) -> dict[str, dict[str, object]]:
     """Convert ``parameter_configs`` JSON to a serialized search space, skipping unknown types."""
     found: dict[str, dict[str, object]] = {}
     for theirs, config in json.loads(configs).items():
@@ -267,3 +271,83 @@ def space_facts(configs: str) -> dict[str, dict[str, object]]:
         elif kind == "DOUBLE" and config.get("scale") in _OUR_SCALES:
             found[name] = {"scale": _OUR_SCALES[config["scale"]], **ends}
     return found
+
+
+_SPLITS = ("train/", "val/", "test/")
+
+
+CUT_OFF = "the last line has no newline and may be cut off; line skipped"
+
+
+class MeasurementsFile(NamedTuple):
+    """A ``measurements.csv``: its header, its complete lines, and a warning that may be empty."""
+
+    header: tuple[str, ...]
+    body: bytes
+    warning: str
+
+
+def split_header(content: bytes) -> MeasurementsFile:
+    """Split off the header without parsing the body. Raise ``ValueError`` for a bad header."""
+    head, end, body = content.partition(b"\n")
+    try:
+        names = next(csv.reader([head.decode("utf-8").strip("\r\ufeff")]))
+    except csv.Error:
+        names = []
+    header = tuple(name.strip() for name in names)
+    if not end or header[:1] != ("step",):
+        raise ValueError("the first line must be a header that begins with step")
+    if len(set(header)) < len(header):
+        raise ValueError("a column appears twice")
+    if b"\r" in body:
+        body = body.replace(b"\r\n", b"\n")
+    warnings: list[str] = []
+    if body and not body.endswith(b"\n"):
+        # A truncated number would still parse, so drop the line.
+        warnings.append(CUT_OFF)
+        body = body[: body.rfind(b"\n") + 1]
+    unknown = [name for name in header[1:] if not is_metric(name)]
+    warnings += [f"column {name!r} is not named split/metric; skipped" for name in unknown]
+    return MeasurementsFile(header, body, "; ".join(warnings))
+
+
+def is_metric(column: str) -> bool:
+    return column.startswith(_SPLITS)
+
+
+def prefix_lines(place: int, body: bytes) -> bytes:
+    """Prepend the trial's index to each line."""
+    if not body:
+        return body
+    mark = b"%d," % place
+    return mark + body[:-1].replace(b"\n", b"\n" + mark) + b"\n"
+
+
+def normalize_lines(table: MeasurementsFile) -> bytes:
+    """Validate and rewrite each line for the fast reader. ``ValueError`` names the first bad line."""
+    lines: list[str] = []
+    reader = csv.reader(io.StringIO(table.body.decode("utf-8"), newline=""))
+    for number, row in enumerate(reader, start=2):
+        if not row:
+            continue
+        if len(row) != len(table.header):
+            raise ValueError(f"line {number} has {len(row)} columns, expected {len(table.header)}")
+        try:
+            step = float(row[0])
+            values = [
+                _number(cell) if is_metric(name) else None
+                for name, cell in zip(table.header[1:], row[1:], strict=True)
+            ]
+        except ValueError as error:
+            raise ValueError(f"line {number}: {error}") from None
+        if not (math.isfinite(step) and step == int(step) and step >= 0):
+            raise ValueError(f"line {number}: step {row[0]} is not a non-negative integer")
+        cells = ["" if value is None else repr(value) for value in values]
+        lines.append(",".join([str(int(step)), *cells]) + "\n")
+    return "".join(lines).encode()
+
+
+def _number(cell: str) -> float | None:
+    if "_" in cell:  # float() would accept it as a digit separator
+        raise ValueError(f"could not convert string to float: {cell!r}")
+    return float(cell) if cell.strip() else None

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shoal.errors import UsageError
-from shoal.storage.statements import listed, quoted, text
+from shoal.storage.statements import sql_identifier, sql_list, sql_string
 from shoal.storage.store import connect
 
 if TYPE_CHECKING:
@@ -51,25 +51,25 @@ KIND = " kind"
 _KEYS = "s.study, s.curve, s.global_batch, s.repeat, t.trial"
 
 
-def parts(tables: Path) -> list[str]:
+def list_parts(tables: Path) -> list[str]:
     """List the evaluation files in trial order."""
     return sorted(path.name for path in tables.glob("evaluations-*.parquet"))
 
 
-def metrics(tables: Path) -> list[str]:
+def list_metrics(tables: Path) -> list[str]:
     """List the archive's metrics in sorted order."""
-    files = [str(tables / name) for name in parts(tables)]
+    files = [str(tables / name) for name in list_parts(tables)]
     if not files:
         return []
     with tempfile.TemporaryDirectory() as name, connect(Path(name)) as connection:
         found = connection.execute(
-            f"DESCRIBE SELECT * FROM read_parquet({listed(files)}, union_by_name = true)"
+            f"DESCRIBE SELECT * FROM read_parquet({sql_list(files)}, union_by_name = true)"
         ).fetchall()
     names = (str(row[0]) for row in found)
     return sorted(n for n in names if "/" in n and not n.endswith(KIND))
 
 
-def check(directory: str | os.PathLike[str]) -> None:
+def require_archive(directory: str | os.PathLike[str]) -> None:
     """Raise ``UsageError`` unless ``directory`` contains an imported archive."""
     if not (Path(directory) / "tables" / "searches.parquet").exists():
         raise UsageError(
@@ -78,29 +78,29 @@ def check(directory: str | os.PathLike[str]) -> None:
 
 
 @contextlib.contextmanager
-def shown(directory: str | os.PathLike[str]) -> Iterator[duckdb.DuckDBPyConnection]:
+def open_archive(directory: str | os.PathLike[str]) -> Iterator[duckdb.DuckDBPyConnection]:
     """Yield a DuckDB connection with the views of an imported archive."""
-    check(directory)
+    require_archive(directory)
     tables = Path(directory) / "tables"
     with tempfile.TemporaryDirectory() as name, connect(Path(name)) as connection:
-        connection.execute(views(tables, prefix=f"{tables}/"))
+        connection.execute(build_views_sql(tables, prefix=f"{tables}/"))
         yield connection
 
 
-def views(tables: Path, prefix: str = "") -> str:
+def build_views_sql(tables: Path, prefix: str = "") -> str:
     """Return SQL that creates the views. Without a path ``prefix`` it must run in ``tables/``."""
-    names = metrics(tables)
+    names = list_metrics(tables)
     long = "\nUNION ALL\n".join(
-        f"SELECT {_KEYS}, e.step, {text(metric)} AS metric, e.{quoted(metric)} AS value, "
-        f"coalesce(e.{quoted(metric + KIND)}, '=') AS kind, {_DIVERGED} AS diverged "
+        f"SELECT {_KEYS}, e.step, {sql_string(metric)} AS metric, e.{sql_identifier(metric)} AS value, "
+        f"coalesce(e.{sql_identifier(metric + KIND)}, '=') AS kind, {_DIVERGED} AS diverged "
         f"FROM evaluation_rows e {_JOINS} "
-        f"WHERE e.{quoted(metric)} IS NOT NULL OR e.{quoted(metric + KIND)} IS NOT NULL"
+        f"WHERE e.{sql_identifier(metric)} IS NOT NULL OR e.{sql_identifier(metric + KIND)} IS NOT NULL"
         for metric in names
     )
     return _VIEWS.format(
-        searches=text(f"{prefix}searches.parquet"),
-        trials=text(f"{prefix}trials.parquet"),
-        parts=listed([prefix + name for name in parts(tables)]),
+        searches=sql_string(f"{prefix}searches.parquet"),
+        trials=sql_string(f"{prefix}trials.parquet"),
+        parts=sql_list([prefix + name for name in list_parts(tables)]),
         keys=_KEYS,
         joins=_JOINS,
         long=long or _NOTHING,

@@ -13,12 +13,12 @@ from pathlib import Path
 
 from shoal.errors import UsageError
 
-_MARKS = {b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16", b"\xef\xbb\xbf": "utf-8-sig"}
+_BYTE_ORDER_MARKS = {b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16", b"\xef\xbb\xbf": "utf-8-sig"}
 _SEPARATORS = ",;\t|"
 
 
 @dataclass(frozen=True, kw_only=True)
-class CsvForm:
+class CsvFormat:
     """The detected format of a CSV file. ``is_plain`` means that DuckDB can read it directly."""
 
     encoding: str
@@ -27,7 +27,7 @@ class CsvForm:
     is_plain: bool
 
 
-def form_of(path: Path, needed: Sequence[str], known: Sequence[str] = ()) -> CsvForm:
+def detect_format(path: Path, needed: Sequence[str], known: Sequence[str] = ()) -> CsvFormat:
     """Detect a file's encoding, separator and columns.
 
     The ``needed`` and ``known`` (optional) columns are matched case-insensitively.
@@ -37,7 +37,9 @@ def form_of(path: Path, needed: Sequence[str], known: Sequence[str] = ()) -> Csv
     """
     with path.open("rb") as file:
         start = file.read(3)
-    encoding = next((name for mark, name in _MARKS.items() if start.startswith(mark)), "utf-8")
+    encoding = next(
+        (name for mark, name in _BYTE_ORDER_MARKS.items() if start.startswith(mark)), "utf-8"
+    )
     header = next(_lines(path, encoding), "")
     names = {name.lower() for name in (*needed, *known)}
     best: list[str] = []
@@ -54,10 +56,10 @@ def form_of(path: Path, needed: Sequence[str], known: Sequence[str] = ()) -> Csv
                 f"{', '.join(best) or 'nothing'}. Add that column."
             )
     is_plain = encoding != "utf-16" and separator == "," and header.strip("\r\n") == ",".join(best)
-    return CsvForm(encoding=encoding, separator=separator, columns=best, is_plain=is_plain)
+    return CsvFormat(encoding=encoding, separator=separator, columns=best, is_plain=is_plain)
 
 
-def rows_of(path: Path, form: CsvForm) -> Iterator[tuple[int, list[str]]]:
+def read_rows(path: Path, form: CsvFormat) -> Iterator[tuple[int, list[str]]]:
     """Yield the line number and stripped cells of each non-empty data row.
 
     Raises:
@@ -77,22 +79,22 @@ def rows_of(path: Path, form: CsvForm) -> Iterator[tuple[int, list[str]]]:
         yield reader.line_num, cells[: len(form.columns)]
 
 
-def write_plain(path: Path, form: CsvForm, target: Path) -> bool:
+def write_plain(path: Path, form: CsvFormat, target: Path) -> bool:
     """Rewrite a file as comma-separated UTF-8. Return False if a truncated last row was dropped."""
-    is_whole = has_end(path)
+    is_complete = ends_with_newline(path)
     with target.open("w", encoding="utf-8", newline="") as file:
         writer = csv.writer(file)
         row = form.columns
-        for _, cells in rows_of(path, form):
+        for _, cells in read_rows(path, form):
             writer.writerow(row)
             row = cells
-        is_whole |= len(row) == len(form.columns)
-        if is_whole:
+        is_complete |= len(row) == len(form.columns)
+        if is_complete:
             writer.writerow(row)
-    return is_whole
+    return is_complete
 
 
-def has_end(path: Path) -> bool:
+def ends_with_newline(path: Path) -> bool:
     """Check for a final newline. Truncated files lack it, but so do some spreadsheet exports."""
     with path.open("rb") as file:
         file.seek(max(file.seek(0, os.SEEK_END) - 2, 0))

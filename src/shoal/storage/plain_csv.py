@@ -26,10 +26,10 @@ from typing import TYPE_CHECKING
 from shoal._support.names import FORMULA_START, unescape_cell
 from shoal.errors import UsageError
 from shoal.storage import archive_views
-from shoal.storage.archive import ArchiveReport, finish, fresh_tables
-from shoal.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, Problem
-from shoal.storage.csv_rows import form_of, has_end, rows_of, write_plain
-from shoal.storage.statements import quoted, text
+from shoal.storage.archive import ImportReport, finish_import, stage_tables
+from shoal.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, ImportProblem
+from shoal.storage.csv_rows import detect_format, ends_with_newline, read_rows, write_plain
+from shoal.storage.statements import sql_identifier, sql_string
 from shoal.storage.store import connect, fetch_count, with_rows, write_rows
 
 if TYPE_CHECKING:
@@ -38,11 +38,21 @@ if TYPE_CHECKING:
 Key = tuple[str, str, int, int]
 
 _KEYS = ("study", "curve", "global_batch", "repeat")
-_OF_EVALUATIONS = ("study", "curve", "repeat", "diverged", "metric", "value", "kind")
-_OF_OTHERS = ("study", "curve", "repeat", "outcome", "status", "end_step", "state", "end", "draws")
+_OPTIONAL_EVALUATION_COLUMNS = ("study", "curve", "repeat", "diverged", "metric", "value", "kind")
+_OPTIONAL_COLUMNS = (
+    "study",
+    "curve",
+    "repeat",
+    "outcome",
+    "status",
+    "end_step",
+    "state",
+    "end",
+    "draws",
+)
 _UNNAMED = "imported"
 # Dataframe libraries write 12 as 12.0 when a column has empty cells.
-_WHOLE = ("end_step", "end", "draws")
+_INTEGER_COLUMNS = ("end_step", "end", "draws")
 _STATUSES = {
     "reached": COMPLETE,
     "not_reached": COMPLETE,
@@ -64,12 +74,12 @@ def export_csv(study: str | os.PathLike[str], directory: str | os.PathLike[str])
     name = Path(study).resolve().name
 
     def write(connection: duckdb.DuckDBPyConnection) -> None:
-        keys = f"{_escape(text(name))} AS study, {_escape('curve')} AS curve, global_batch, repeat"
+        keys = f"{_escape(sql_string(name))} AS study, {_escape('curve')} AS curve, global_batch, repeat"
         parameters = connection.execute(
             "SELECT map_keys(parameters), len(unit) FROM trials ORDER BY len(unit) DESC"
         ).fetchall()
         names = sorted({key for row in parameters for key in row[0]})
-        columns = [f"parameters[{text(n)}] AS {quoted('p_' + n)}" for n in names]
+        columns = [f"parameters[{sql_string(n)}] AS {sql_identifier('p_' + n)}" for n in names]
         columns += [f"unit[{i + 1}] AS u_{i}" for i in range(parameters[0][1] if parameters else 0)]
         queries = {
             "evaluations": f"SELECT {keys}, trial, step, diverged, metric, value, kind "
@@ -79,13 +89,13 @@ def export_csv(study: str | os.PathLike[str], directory: str | os.PathLike[str])
             "searches": f'SELECT {keys}, state, "end", draws FROM searches ORDER BY ALL',
         }
         for stem, query in queries.items():
-            target = text(str(directory / f"{stem}.csv"))
+            target = sql_string(str(directory / f"{stem}.csv"))
             connection.execute(f"COPY ({query}) TO {target} (FORMAT csv, HEADER)")
 
     with_rows(Path(study), write)
 
 
-def import_csv(directory: str | os.PathLike[str], out: str | os.PathLike[str]) -> ArchiveReport:
+def import_csv(directory: str | os.PathLike[str], out: str | os.PathLike[str]) -> ImportReport:
     """Import CSV files into ``out/tables``, in the same format as ``import_archive``.
 
     Raises:
@@ -95,7 +105,7 @@ def import_csv(directory: str | os.PathLike[str], out: str | os.PathLike[str]) -
     trials = _by_key(directory / "trials.csv", with_trial=True)
     searches = _by_key(directory / "searches.csv", with_trial=False)
     with (
-        fresh_tables(Path(out)) as tables,
+        stage_tables(Path(out)) as tables,
         tempfile.TemporaryDirectory() as temporary,
         connect(Path(temporary)) as connection,
     ):
@@ -114,20 +124,20 @@ def import_csv(directory: str | os.PathLike[str], out: str | os.PathLike[str]) -
         _write_searches(connection, keys, drawn, searches, tables)
         _write_trials(connection, trials, keys, tables)
         values = _write_evaluations(connection, metrics, tables)
-        report = ArchiveReport(
+        report = ImportReport(
             searches=len(keys),
             trials=len(trials),
             evaluations=fetch_count(connection, "SELECT count(*) FROM grid"),
             values=values,
             problems=problems,
         )
-        finish(tables, report)
+        finish_import(tables, report)
     return report
 
 
-def _unmatched(directory: Path, listed: set[tuple], measured: set[tuple]) -> list[Problem]:
+def _unmatched(directory: Path, listed: set[tuple], measured: set[tuple]) -> list[ImportProblem]:
     """Report trials that appear in only one of the two files."""
-    found: list[Problem] = []
+    found: list[ImportProblem] = []
     for name, only, what in (
         ("trials.csv", listed - measured, "without evaluations; kept without values"),
         ("evaluations.csv", measured - listed, "not in trials.csv; assumed feasible"),
@@ -135,31 +145,33 @@ def _unmatched(directory: Path, listed: set[tuple], measured: set[tuple]) -> lis
         if listed and only:
             study, curve, batch, repeat, trial = min(only)
             first = f"study {study}, curve {curve}, batch {batch}, repeat {repeat}, trial {trial}"
-            found.append(Problem(str(directory / name), f"{len(only)} trials {what}: {first}, ..."))
+            found.append(
+                ImportProblem(str(directory / name), f"{len(only)} trials {what}: {first}, ...")
+            )
     return found
 
 
 def _load(
     connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path
-) -> tuple[list[str], list[Problem]]:
+) -> tuple[list[str], list[ImportProblem]]:
     """Load one row per evaluation into the table ``grid``. Return the metrics and any problems."""
     import duckdb
 
     if not path.is_file():
         raise UsageError(f"Cannot read measurements from {path}: no such file.")
     try:
-        remark = _load_cells(connection, path, scratch)
+        warning = _load_cells(connection, path, scratch)
         names = [str(row[0]) for row in connection.execute("DESCRIBE given").fetchall()]
         keys = _key_columns(names)
         if {"metric", "value"} <= set(names):
-            metrics = _long(connection, names, keys)
+            metrics = _pivot_metrics(connection, names, keys)
         else:
             metrics = sorted(
                 name for name in names if name.split("/")[0] in ("train", "val", "test")
             )
             columns = [
-                f"CAST({quoted(name)} AS DOUBLE) AS {quoted(name)}, NULL::VARCHAR AS "
-                f"{quoted(name + archive_views.KIND)}"
+                f"CAST({sql_identifier(name)} AS DOUBLE) AS {sql_identifier(name)}, NULL::VARCHAR AS "
+                f"{sql_identifier(name + archive_views.KIND)}"
                 for name in metrics
             ]
             connection.execute(
@@ -177,7 +189,7 @@ def _load(
     )
     if bad:
         raise UsageError(f"{path}: found {bad} rows without a trial or a step >= 0.")
-    return metrics, [Problem(str(path), remark)] if remark else []
+    return metrics, [ImportProblem(str(path), warning)] if warning else []
 
 
 def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path) -> str:
@@ -185,29 +197,31 @@ def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path
     import duckdb
 
     def load(file: Path) -> None:
-        source = f"read_csv({text(str(file))}, header = true, all_varchar = true, delim = ',')"
+        source = (
+            f"read_csv({sql_string(str(file))}, header = true, all_varchar = true, delim = ',')"
+        )
         connection.execute(f"CREATE TABLE given AS SELECT * FROM {source}")
 
-    form = form_of(path, ("global_batch", "trial", "step"), _OF_EVALUATIONS)
-    remark = ""
-    if not has_end(path):
-        remark = "the last line has no newline, so its last value may be cut off"
+    form = detect_format(path, ("global_batch", "trial", "step"), _OPTIONAL_EVALUATION_COLUMNS)
+    warning = ""
+    if not ends_with_newline(path):
+        warning = "the last line has no newline, so its last value may be cut off"
     if form.is_plain:
         # Try DuckDB first. The slower fallback accepts more and reports line numbers.
         with contextlib.suppress(duckdb.InvalidInputException):
             load(path)
-            return remark
+            return warning
     if not write_plain(path, form, scratch / "plain.csv"):
-        remark = "the last line is cut off; line skipped"
+        warning = "the last line is cut off; line skipped"
     load(scratch / "plain.csv")
-    return remark
+    return warning
 
 
 def _key_columns(names: Sequence[str]) -> list[str]:
-    defaults = {"study": text(_UNNAMED), "curve": text(_UNNAMED), "repeat": "'0'"}
+    defaults = {"study": sql_string(_UNNAMED), "curve": sql_string(_UNNAMED), "repeat": "'0'"}
     columns: list[str] = []
     for name in (*_KEYS, "trial", "step"):
-        given = f"nullif(trim({quoted(name)}), '')" if name in names else "NULL"
+        given = f"nullif(trim({sql_identifier(name)}), '')" if name in names else "NULL"
         given = f"coalesce({given}, {defaults[name]})" if name in defaults else given
         kind = "VARCHAR" if name in ("study", "curve") else "BIGINT"
         given = _unescape(given) if kind == "VARCHAR" else given
@@ -216,7 +230,7 @@ def _key_columns(names: Sequence[str]) -> list[str]:
     return [*columns, f"{flag} AS diverged"]
 
 
-def _long(
+def _pivot_metrics(
     connection: duckdb.DuckDBPyConnection, names: Sequence[str], keys: Sequence[str]
 ) -> list[str]:
     found = connection.execute(
@@ -226,9 +240,9 @@ def _long(
     kind = "nullif(kind, '=')" if "kind" in names else "NULL::VARCHAR"
     columns = ["bool_or(diverged) AS diverged"]
     for name in metrics:
-        where = f"FILTER (metric = {text(name)})"
-        columns.append(f"any_value(value) {where} AS {quoted(name)}")
-        columns.append(f"any_value(kind) {where} AS {quoted(name + archive_views.KIND)}")
+        where = f"FILTER (metric = {sql_string(name)})"
+        columns.append(f"any_value(value) {where} AS {sql_identifier(name)}")
+        columns.append(f"any_value(kind) {where} AS {sql_identifier(name + archive_views.KIND)}")
     by = ", ".join((*_KEYS, "trial", "step"))
     connection.execute(
         f"CREATE TABLE grid AS SELECT {by}, {', '.join(columns)} FROM ("
@@ -243,14 +257,16 @@ def _by_key(path: Path, *, with_trial: bool) -> dict[tuple, dict[str, str]]:
     if not path.exists():
         return {}
     found: dict[tuple, dict[str, str]] = {}
-    form = form_of(path, ("global_batch", "trial") if with_trial else ("global_batch",), _OF_OTHERS)
-    is_whole = has_end(path)
-    for number, cells in rows_of(path, form):
+    form = detect_format(
+        path, ("global_batch", "trial") if with_trial else ("global_batch",), _OPTIONAL_COLUMNS
+    )
+    is_complete = ends_with_newline(path)
+    for number, cells in read_rows(path, form):
         row = dict(zip(form.columns, cells, strict=False))
         try:
-            if len(cells) < len(form.columns) and not is_whole:
+            if len(cells) < len(form.columns) and not is_complete:
                 raise ValueError(f"cut off after {len(cells)} of {len(form.columns)} cells")
-            _use_our_words(row)
+            _normalize_outcome(row)
             key: tuple = (
                 unescape_cell(row.get("study", "")) or _UNNAMED,
                 unescape_cell(row.get("curve", "")) or _UNNAMED,
@@ -261,7 +277,7 @@ def _by_key(path: Path, *, with_trial: bool) -> dict[tuple, dict[str, str]]:
             for name, value in row.items():
                 if value and name.startswith(("p_", "u_")):
                     float(value)
-                elif value and name in _WHOLE:
+                elif value and name in _INTEGER_COLUMNS:
                     row[name] = str(int(float(value)))
         except (KeyError, ValueError, OverflowError) as error:
             raise UsageError(f"{path}, line {number}: {error}") from None
@@ -269,7 +285,7 @@ def _by_key(path: Path, *, with_trial: bool) -> dict[tuple, dict[str, str]]:
     return found
 
 
-def _use_our_words(row: dict[str, str]) -> None:
+def _normalize_outcome(row: dict[str, str]) -> None:
     """Normalize the outcome and status in place, or raise ``ValueError``."""
     for column in ("outcome", "status"):
         word = row.get(column, "").lower().replace(" ", "_")
@@ -334,7 +350,7 @@ def _write_trials(
             "engine": given.get("engine") or "",
             "seed": int(given.get("seed") or 0),
             "address": given.get("address") or "",
-            "unit": [float(value) for value in _starting(given, "u_").values()],
+            "unit": [float(value) for value in _select_prefixed(given, "u_").values()],
             "diverged_at": json.loads(given.get("diverged_at", "[]")),
         }
         rows.append(
@@ -344,14 +360,14 @@ def _write_trials(
                 "trial": key[4],
                 "status": status,
                 "steps": int(steps) if steps else None,
-                "parameters": {n: float(v) for n, v in _starting(given, "p_").items()},
+                "parameters": {n: float(v) for n, v in _select_prefixed(given, "p_").items()},
                 "extra": json.dumps(ours) if "outcome" in given else "",
             }
         )
     write_rows(connection, rows, archive_views.TRIAL_COLUMNS, "place", tables / "trials.parquet")
 
 
-def _starting(row: Mapping[str, str], start: str) -> dict[str, str]:
+def _select_prefixed(row: Mapping[str, str], start: str) -> dict[str, str]:
     return {name[len(start) :]: v for name, v in row.items() if name.startswith(start) and v}
 
 
@@ -360,7 +376,7 @@ def _write_evaluations(
 ) -> int:
     columns: list[str] = []
     for name in metrics:
-        value, kind = quoted(name), quoted(name + archive_views.KIND)
+        value, kind = sql_identifier(name), sql_identifier(name + archive_views.KIND)
         # A non-finite value can be given in the value column or in the kind column.
         columns.append(f"CASE WHEN isfinite({value}) THEN {value} END AS {value}")
         columns.append(
@@ -370,13 +386,14 @@ def _write_evaluations(
     keys = ", ".join(_KEYS)
     connection.execute(
         f"COPY (SELECT t.place, g.step, {', '.join(columns)} FROM grid g "
-        f"JOIN (SELECT s.*, t.place, t.trial FROM read_parquet({text(str(tables / 'trials.parquet'))}) t "
-        f"JOIN read_parquet({text(str(tables / 'searches.parquet'))}) s USING (search)) t "
+        f"JOIN (SELECT s.*, t.place, t.trial FROM read_parquet({sql_string(str(tables / 'trials.parquet'))}) t "
+        f"JOIN read_parquet({sql_string(str(tables / 'searches.parquet'))}) s USING (search)) t "
         f"USING ({keys}, trial) ORDER BY t.place, g.step) "
-        f"TO {text(str(tables / 'evaluations-000000000.parquet'))} (FORMAT parquet, COMPRESSION zstd)"
+        f"TO {sql_string(str(tables / 'evaluations-000000000.parquet'))} (FORMAT parquet, COMPRESSION zstd)"
     )
     counted = " + ".join(
-        f"count(*) FILTER ({quoted(n)} IS NOT NULL OR {quoted(n + archive_views.KIND)} IS NOT NULL)"
+        f"count(*) FILTER ({sql_identifier(n)} IS NOT NULL "
+        f"OR {sql_identifier(n + archive_views.KIND)} IS NOT NULL)"
         for n in metrics
     )
     return fetch_count(connection, f"SELECT {counted} FROM grid")
@@ -393,4 +410,4 @@ def _unescape(column: str) -> str:
 def _replace_start(column: str, old: str, new: str) -> str:
     """Return SQL that swaps the prefix of cells that a spreadsheet would evaluate."""
     pattern, replacement = f"^{old}({FORMULA_START})", new + r"\1"
-    return f"regexp_replace({column}, {text(pattern)}, {text(replacement)})"
+    return f"regexp_replace({column}, {sql_string(pattern)}, {sql_string(replacement)})"

@@ -22,12 +22,12 @@ import numpy as np
 from shoal.errors import ShoalError, UsageError
 from shoal.storage import archive_views
 from shoal.storage.archive_layout import COMPLETE
-from shoal.storage.statements import listed, quoted, text
-from shoal.storage.store import arrays, connect
+from shoal.storage.statements import sql_identifier, sql_list, sql_string
+from shoal.storage.store import connect, fetch_arrays
 from shoal.trials.records import Goal
 
 
-class SearchRow(NamedTuple):
+class ArchivedSearch(NamedTuple):
     study: str
     curve: str
     global_batch: int
@@ -35,21 +35,21 @@ class SearchRow(NamedTuple):
     train_steps: int | None
 
 
-class StepsToResult(NamedTuple):
+class ArchiveStepsToGoal(NamedTuple):
     """The first step and trial that beat the goal (None if censored), among ``trials`` feasible
     ones.
     """
 
-    search: SearchRow
+    search: ArchivedSearch
     steps: int | None
     trial: int | None
     trials: int
 
 
-class BestError(NamedTuple):
+class ArchiveBestValue(NamedTuple):
     """A search's best value within a step or sample budget; NaN and None if nothing was measured."""
 
-    search: SearchRow
+    search: ArchivedSearch
     budget: int
     value: float
     trial: int | None
@@ -57,7 +57,7 @@ class BestError(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Columns:
+class ArchiveColumns:
     """An archive in memory, sorted by search, trial id and step.
 
     Attributes:
@@ -67,7 +67,7 @@ class Columns:
         step, metrics: One entry per evaluation. Missing values are NaN.
     """
 
-    searches: Sequence[SearchRow]
+    searches: Sequence[ArchivedSearch]
     of_search: np.ndarray
     trial: np.ndarray
     is_complete: np.ndarray
@@ -78,8 +78,8 @@ class Columns:
 
     @property
     def nbytes(self) -> int:
-        arrays = [self.step, self.first, self.trial, *self.metrics.values()]
-        return sum(array.nbytes for array in [*arrays, *self.parameters.values()])
+        fetch_arrays = [self.step, self.first, self.trial, *self.metrics.values()]
+        return sum(array.nbytes for array in [*fetch_arrays, *self.parameters.values()])
 
     def taken(
         self, search: int, first_n_complete: int | None, where: Mapping[str, float]
@@ -96,15 +96,15 @@ class Columns:
 
 def load_columns(
     directory: str | os.PathLike[str], metrics: Sequence[str] | None = None
-) -> Columns:
+) -> ArchiveColumns:
     """Load an imported archive with the given metrics (default: all).
 
     Raises:
         UsageError: ``directory`` has no imported archive, or a metric is unknown.
     """
     tables = Path(directory) / "tables"
-    archive_views.check(directory)
-    known = archive_views.metrics(tables)
+    archive_views.require_archive(directory)
+    known = archive_views.list_metrics(tables)
     for name in metrics or ():
         if name not in known:
             raise UsageError(f"Unknown metric {name!r}. The archive has {', '.join(known)}.")
@@ -112,21 +112,21 @@ def load_columns(
         return _load(tables, known if metrics is None else metrics, Path(name))
 
 
-def _load(tables: Path, metrics: Sequence[str], temporary: Path) -> Columns:
-    files = [str(tables / name) for name in archive_views.parts(tables)]
-    source = f"read_parquet({listed(files)}, union_by_name = true)"
+def _load(tables: Path, metrics: Sequence[str], temporary: Path) -> ArchiveColumns:
+    files = [str(tables / name) for name in archive_views.list_parts(tables)]
+    source = f"read_parquet({sql_list(files)}, union_by_name = true)"
     with connect(temporary) as connection:
 
         def column(query: str) -> np.ndarray:
-            (found,) = arrays(connection, query).values()
+            (found,) = fetch_arrays(connection, query).values()
             return found
 
         searches = connection.execute(
             "SELECT study, curve, global_batch, repeat, train_steps FROM "
-            f"read_parquet({text(str(tables / 'searches.parquet'))}) ORDER BY search"
+            f"read_parquet({sql_string(str(tables / 'searches.parquet'))}) ORDER BY search"
         ).fetchall()
-        trials = f"read_parquet({text(str(tables / 'trials.parquet'))})"
-        rows = arrays(
+        trials = f"read_parquet({sql_string(str(tables / 'trials.parquet'))})"
+        rows = fetch_arrays(
             connection,
             f"SELECT place, search, trial, status = '{COMPLETE}' AS complete FROM {trials} "
             "ORDER BY place",
@@ -136,7 +136,7 @@ def _load(tables: Path, metrics: Sequence[str], temporary: Path) -> Columns:
         ).fetchall()
         parameters = {
             name: _nan_where_missing(
-                column(f"SELECT parameters[{text(name)}] FROM {trials} ORDER BY place")
+                column(f"SELECT parameters[{sql_string(name)}] FROM {trials} ORDER BY place")
             )
             for (name,) in names
         }
@@ -148,8 +148,8 @@ def _load(tables: Path, metrics: Sequence[str], temporary: Path) -> Columns:
             )
         first = np.searchsorted(place, np.append(rows["place"], place.max(initial=-1) + 1))
         del place
-        return Columns(
-            searches=[SearchRow(*row) for row in searches],
+        return ArchiveColumns(
+            searches=[ArchivedSearch(*row) for row in searches],
             of_search=np.searchsorted(rows["search"], np.arange(len(searches) + 1)),
             trial=np.asarray(rows["trial"]),
             is_complete=np.asarray(rows["complete"]),
@@ -162,9 +162,9 @@ def _load(tables: Path, metrics: Sequence[str], temporary: Path) -> Columns:
 
 def _measured(metric: str, source: str) -> str:
     """Select a metric, with NULL for NaN, bounds and missing values."""
-    kind = quoted(metric + archive_views.KIND)
+    kind = sql_identifier(metric + archive_views.KIND)
     return (
-        f"SELECT CASE WHEN {kind} IS NULL THEN {quoted(metric)} WHEN {kind} = 'inf' THEN 'inf'::DOUBLE "
+        f"SELECT CASE WHEN {kind} IS NULL THEN {sql_identifier(metric)} WHEN {kind} = 'inf' THEN 'inf'::DOUBLE "
         f"WHEN {kind} = '-inf' THEN '-inf'::DOUBLE END AS value FROM {source}"
     )
 
@@ -176,12 +176,12 @@ def _nan_where_missing(column: np.ndarray) -> np.ndarray:
 
 
 def steps_to_result(
-    columns: Columns,
+    columns: ArchiveColumns,
     goal: Goal | Mapping[tuple[str, str], Goal],
     *,
     first_n_complete: int | None = None,
     where: Mapping[str, float] | None = None,
-) -> list[StepsToResult]:
+) -> list[ArchiveStepsToGoal]:
     """Return each search's steps to the goal.
 
     Args:
@@ -192,7 +192,7 @@ def steps_to_result(
     Raises:
         KeyError: a metric that is not loaded, or a parameter no trial has.
     """
-    found: list[StepsToResult] = []
+    found: list[ArchiveStepsToGoal] = []
     for number, search in enumerate(columns.searches):
         aim = goal.get(search[:2]) if isinstance(goal, Mapping) else goal
         if aim is None:
@@ -207,17 +207,17 @@ def steps_to_result(
         hits, owner = hits[taken[owner]], owner[taken[owner]]
         count = int(taken.sum())
         if hits.size == 0:
-            found.append(StepsToResult(search, None, None, count))
+            found.append(ArchiveStepsToGoal(search, None, None, count))
             continue
         steps = columns.step[start:stop][hits]
         at = int(np.argmin(steps))  # ties go to the lowest trial id
         trial = int(columns.trial[base + owner[at]])
-        found.append(StepsToResult(search, int(steps[at]), trial, count))
+        found.append(ArchiveStepsToGoal(search, int(steps[at]), trial, count))
     return found
 
 
 def best_error(
-    columns: Columns,
+    columns: ArchiveColumns,
     metric: str,
     *,
     step_budgets: Sequence[int] | Mapping[tuple[str, str], Sequence[int]] = (),
@@ -225,7 +225,7 @@ def best_error(
     larger_is_better: bool = False,
     first_n_complete: int | None = None,
     where: Mapping[str, float] | None = None,
-) -> list[BestError]:
+) -> list[ArchiveBestValue]:
     """Return the best value of ``metric`` for each search and budget.
 
     Pass exactly one of ``step_budgets`` and ``sample_budgets``, as one sequence or one per (study,
@@ -238,7 +238,7 @@ def best_error(
     if bool(step_budgets) == bool(sample_budgets):
         raise UsageError("Pass either step_budgets or sample_budgets, but not both.")
     given = step_budgets or sample_budgets
-    found: list[BestError] = []
+    found: list[ArchiveBestValue] = []
     for number, search in enumerate(columns.searches):
         budgets = given.get(search[:2], ()) if isinstance(given, Mapping) else given
         if not budgets:
@@ -250,17 +250,17 @@ def best_error(
         base = int(columns.of_search[number])
         for budget, at in zip(budgets, best, strict=True):
             if at < 0:
-                found.append(BestError(search, budget, float("nan"), None, None))
+                found.append(ArchiveBestValue(search, budget, float("nan"), None, None))
                 continue
             owner = int(np.searchsorted(columns.first[base:], at, side="right")) - 1
             value, step = columns.metrics[metric][at], columns.step[at]
             trial = int(columns.trial[base + owner])
-            found.append(BestError(search, budget, float(value), trial, int(step)))
+            found.append(ArchiveBestValue(search, budget, float(value), trial, int(step)))
     return found
 
 
 def _best(
-    columns: Columns,
+    columns: ArchiveColumns,
     search: int,
     metric: str,
     taken: np.ndarray,

@@ -88,9 +88,11 @@ def read_journals(paths: list[str]) -> str:
     types = dict(_ONLY_IN_JOURNALS)
     for columns_of_kind in _COLUMNS.values():
         types.update(columns_of_kind)
-    columns = ", ".join(f"{quoted(n)}: {text(t)}" for n, t in types.items() if n != "kinds")
+    columns = ", ".join(
+        f"{sql_identifier(n)}: {sql_string(t)}" for n, t in types.items() if n != "kinds"
+    )
     return (
-        f"SELECT * FROM read_json({listed(paths)}, format = 'newline_delimited', "
+        f"SELECT * FROM read_json({sql_list(paths)}, format = 'newline_delimited', "
         f"maximum_object_size = {1 << 28}, columns = {{{columns}}})"
     )
 
@@ -101,27 +103,27 @@ def rows_of_kind(kind: str, source: str) -> str:
         "kinds": f"{_KINDS_OF_METRICS} AS kinds",
         "diverged": "coalesce(diverged, false) AS diverged",
     }
-    columns = ", ".join(computed.get(name, quoted(name)) for name in _COLUMNS[kind])
-    return f"SELECT {columns} FROM {source} WHERE kind = {text(kind)}"
+    columns = ", ".join(computed.get(name, sql_identifier(name)) for name in _COLUMNS[kind])
+    return f"SELECT {columns} FROM {source} WHERE kind = {sql_string(kind)}"
 
 
 def read_parts(paths: list[str]) -> str:
-    return f"SELECT * FROM read_parquet({listed(paths)}, union_by_name = true)"
+    return f"SELECT * FROM read_parquet({sql_list(paths)}, union_by_name = true)"
 
 
-def listed(values: list[str]) -> str:
-    return "[" + ", ".join(text(value) for value in values) + "]"
+def sql_list(values: list[str]) -> str:
+    return "[" + ", ".join(sql_string(value) for value in values) + "]"
 
 
-def text(value: str) -> str:
+def sql_string(value: str) -> str:
     return "'" + value.replace("'", "''") + "'"
 
 
-def quoted(name: str) -> str:
+def sql_identifier(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-RULES = """
+VIEWS = """
 -- Use only the newest attempt at each trial. Attempts are never mixed.
 CREATE OR REPLACE VIEW chosen_attempts AS
 SELECT * FROM trial_rows
@@ -161,5 +163,7 @@ QUALIFY row_number()
 
 def no_rows(kind: str) -> str:
     """Select an empty relation with the columns of one row kind."""
-    columns = ", ".join(f"NULL::{type_} AS {quoted(n)}" for n, type_ in _COLUMNS[kind].items())
+    columns = ", ".join(
+        f"NULL::{type_} AS {sql_identifier(n)}" for n, type_ in _COLUMNS[kind].items()
+    )
     return f"SELECT {columns} WHERE false"

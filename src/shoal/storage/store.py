@@ -34,7 +34,7 @@ _BLOCK = 1 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
-class Manifest:
+class CompactionManifest:
     """The Parquet files per row kind, and the bytes they cover per journal id.
 
     ``number`` is 0 before the first compaction.
@@ -46,7 +46,7 @@ class Manifest:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Stretch:
+class JournalRange:
     """Complete lines that are not compacted yet. Offsets refer to the uncompressed journal."""
 
     path: Path
@@ -59,15 +59,17 @@ class Stretch:
         return self.path.suffix == ".gz"
 
 
-def newest_manifest(directory: Path) -> Manifest:
+def read_manifest(directory: Path) -> CompactionManifest:
     """Read the current manifest."""
     for _ in range(_TRIES):
         numbers = manifest_numbers(directory)
         if not numbers:
-            return Manifest()
+            return CompactionManifest()
         with contextlib.suppress(FileNotFoundError):
             content = json.loads(manifest_path(directory, numbers[-1]).read_text())
-            return Manifest(number=numbers[-1], covered=content["covered"], parts=content["parts"])
+            return CompactionManifest(
+                number=numbers[-1], covered=content["covered"], parts=content["parts"]
+            )
     raise ShoalError(f"The tables in {directory} changed repeatedly while being read. Try again.")
 
 
@@ -81,28 +83,28 @@ def manifest_numbers(directory: Path) -> list[int]:
     return sorted(int(name[1]) for name in names if len(name) == 3 and name[1].isdecimal())
 
 
-def stretches(directory: Path, covered: Mapping[str, int]) -> list[Stretch]:
+def find_uncompacted(directory: Path, covered: Mapping[str, int]) -> list[JournalRange]:
     """Find uncompacted ranges. Raises ``FileNotFoundError`` if a journal is compressed meanwhile."""
-    found: dict[str, Stretch] = {}
+    found: dict[str, JournalRange] = {}
     for path in sorted((directory / "rows").glob("*.jsonl")):
         with path.open("rb") as file:
             head = file.readline()
             if not head.endswith(b"\n"):
                 continue
-            identity = identity_of(head)
+            identity = derive_journal_id(head)
             end = _last_line_end(file, os.fstat(file.fileno()).st_size)
-        found[identity] = Stretch(
+        found[identity] = JournalRange(
             path=path, identity=identity, start=min(covered.get(identity, 0), end), end=end
         )
     for path in sorted((directory / "rows").glob("*.jsonl.gz")):
         _, identity, length, *_ = path.name.split(".")
         start = min(covered.get(identity, 0), int(length))
-        fresh = Stretch(path=path, identity=identity, start=start, end=int(length))
+        fresh = JournalRange(path=path, identity=identity, start=start, end=int(length))
         found.setdefault(identity, fresh)
     return [found[key] for key in sorted(found) if found[key].start < found[key].end]
 
 
-def identity_of(first_line: bytes) -> str:
+def derive_journal_id(first_line: bytes) -> str:
     """Derive a journal's id from its first line."""
     return hashlib.sha256(first_line).hexdigest()[:16]
 
@@ -132,12 +134,12 @@ def connect(temporary: Path) -> duckdb.DuckDBPyConnection:
             "duckdb is not installed. Study tables need it: pip install 'shoal[study]'"
         ) from None
     connection = duckdb.connect()
-    connection.execute(f"SET temp_directory = {statements.text(str(temporary))}")
+    connection.execute(f"SET temp_directory = {statements.sql_string(str(temporary))}")
     connection.execute("SET enable_progress_bar = false")
     return connection
 
 
-def arrays(connection: duckdb.DuckDBPyConnection, query: str) -> dict[str, np.ndarray]:
+def fetch_arrays(connection: duckdb.DuckDBPyConnection, query: str) -> dict[str, np.ndarray]:
     """Run a query and return its columns, with NULLs masked."""
     # Only enum columns are not arrays, and no table has one.
     return cast("dict[str, np.ndarray]", connection.execute(query).fetchnumpy())
@@ -153,14 +155,14 @@ def with_rows(directory: Path, use: Callable[[duckdb.DuckDBPyConnection], T]) ->
     """
     tries = 0
     while True:
-        manifest = newest_manifest(directory)
+        manifest = read_manifest(directory)
         try:
-            with fresh_rows(directory, manifest) as (connection, _):
-                _show(connection, directory, manifest)
+            with load_uncompacted(directory, manifest) as (connection, _):
+                _create_views(connection, directory, manifest)
                 return use(connection)
         except (OSError, _io_error()) as error:
             # Compaction removes replaced parts and may compress journals.
-            moved_on = newest_manifest(directory).number != manifest.number
+            moved_on = read_manifest(directory).number != manifest.number
             gone = isinstance(error, FileNotFoundError)
             tries += 1
             if not (moved_on or gone) or tries >= _TRIES:
@@ -175,7 +177,9 @@ def _io_error() -> type[Exception]:
     return duckdb.IOException
 
 
-def _show(connection: duckdb.DuckDBPyConnection, directory: Path, manifest: Manifest) -> None:
+def _create_views(
+    connection: duckdb.DuckDBPyConnection, directory: Path, manifest: CompactionManifest
+) -> None:
     for kind in statements.KINDS:
         sources = [statements.no_rows(kind), f"SELECT * FROM fresh_{kind}"]
         parts = [str(directory / "tables" / name) for name in manifest.parts.get(kind, [])]
@@ -183,21 +187,21 @@ def _show(connection: duckdb.DuckDBPyConnection, directory: Path, manifest: Mani
             sources.append(statements.read_parts(parts))
         body = " UNION ALL BY NAME ".join(sources)
         connection.execute(f"CREATE TEMP VIEW {statements.table(kind)} AS {body}")
-    connection.execute(statements.RULES)
+    connection.execute(statements.VIEWS)
 
 
 @contextlib.contextmanager
-def fresh_rows(
-    directory: Path, manifest: Manifest
-) -> Iterator[tuple[duckdb.DuckDBPyConnection, list[Stretch]]]:
+def load_uncompacted(
+    directory: Path, manifest: CompactionManifest
+) -> Iterator[tuple[duckdb.DuckDBPyConnection, list[JournalRange]]]:
     """Load uncompacted rows into ``fresh_KIND`` tables. Yield the connection and the ranges read."""
     with tempfile.TemporaryDirectory(prefix="shoal-rows-") as name:
         temporary = Path(name)
-        fresh = stretches(directory, manifest.covered)
+        fresh = find_uncompacted(directory, manifest.covered)
         copies = [temporary / f"{i}.jsonl" for i in range(len(fresh))]
         # Read copies, because the journals may still grow.
-        for stretch, copy in zip(fresh, copies, strict=True):
-            _copy(stretch, copy)
+        for span, copy in zip(fresh, copies, strict=True):
+            _copy(span, copy)
         connection = connect(temporary)
         try:
             _parse(connection, fresh, copies)
@@ -208,7 +212,9 @@ def fresh_rows(
             connection.close()
 
 
-def _parse(connection: duckdb.DuckDBPyConnection, fresh: list[Stretch], copies: list[Path]) -> None:
+def _parse(
+    connection: duckdb.DuckDBPyConnection, fresh: list[JournalRange], copies: list[Path]
+) -> None:
     import duckdb
 
     if copies:
@@ -216,7 +222,7 @@ def _parse(connection: duckdb.DuckDBPyConnection, fresh: list[Stretch], copies: 
         try:
             connection.execute(f"CREATE TEMP TABLE fresh AS {query}")
         except duckdb.InvalidInputException as error:
-            _name_damage(fresh, copies)
+            _raise_for_corrupt_line(fresh, copies)
             raise UsageError(f"{fresh[0].path.parent}: rows cannot be read: {error}") from error
     for kind in statements.KINDS:
         body = statements.rows_of_kind(kind, "fresh") if copies else statements.no_rows(kind)
@@ -224,44 +230,44 @@ def _parse(connection: duckdb.DuckDBPyConnection, fresh: list[Stretch], copies: 
     connection.execute("DROP TABLE IF EXISTS fresh")
 
 
-def _opened(stretch: Stretch) -> BinaryIO:
-    if stretch.is_compressed:
-        return cast(BinaryIO, gzip.open(stretch.path))
-    return stretch.path.open("rb")
+def _opened(span: JournalRange) -> BinaryIO:
+    if span.is_compressed:
+        return cast(BinaryIO, gzip.open(span.path))
+    return span.path.open("rb")
 
 
-def _copy(stretch: Stretch, target: Path) -> None:
-    with _opened(stretch) as source, target.open("wb") as file:
-        source.seek(stretch.start)
-        left = stretch.end - stretch.start
+def _copy(span: JournalRange, target: Path) -> None:
+    with _opened(span) as source, target.open("wb") as file:
+        source.seek(span.start)
+        left = span.end - span.start
         while left > 0:
             block = source.read(min(left, _BLOCK))
             if not block:
-                raise ShoalError(f"{stretch.path} was truncated while being read.")
+                raise ShoalError(f"{span.path} was truncated while being read.")
             file.write(block)
             left -= len(block)
 
 
-def _name_damage(fresh: list[Stretch], copies: list[Path]) -> None:
-    for stretch, copy in zip(fresh, copies, strict=True):
-        before = _lines_before(stretch)
+def _raise_for_corrupt_line(fresh: list[JournalRange], copies: list[Path]) -> None:
+    for span, copy in zip(fresh, copies, strict=True):
+        before = _lines_before(span)
         with copy.open("rb") as file:
             for number, line in enumerate(file, start=before + 1):
                 try:
                     decode(line.decode())
                 except ValueError as error:
                     raise UsageError(
-                        f"{stretch.path}, line {number}: not a JSON object ({error}). Restore "
+                        f"{span.path}, line {number}: not a JSON object ({error}). Restore "
                         "the file, or remove that line to read the rest."
                     ) from None
 
 
-def _lines_before(stretch: Stretch) -> int:
-    with _opened(stretch) as source:
-        return source.read(stretch.start).count(b"\n")
+def _lines_before(span: JournalRange) -> int:
+    with _opened(span) as source:
+        return source.read(span.start).count(b"\n")
 
 
-def write_whole(path: Path, content: str) -> Path:
+def write_temporary(path: Path, content: str) -> Path:
     """Write and fsync a temporary file next to ``path``. Compaction cleans up leftovers by name."""
     fresh = path.with_name(f".{path.name}.{os.getpid()}.{os.urandom(4).hex()}")
     try:
@@ -287,9 +293,12 @@ def write_rows(
     lines = path.with_suffix(".jsonl")
     lines.write_text("".join(json.dumps(row) + "\n" for row in rows))
     types = ", ".join(
-        f"{statements.text(name)}: {statements.text(kind)}" for name, kind in columns.items()
+        f"{statements.sql_string(name)}: {statements.sql_string(kind)}"
+        for name, kind in columns.items()
     )
-    source = f"{statements.text(str(lines))}, format = 'newline_delimited', columns = {{{types}}}"
+    source = (
+        f"{statements.sql_string(str(lines))}, format = 'newline_delimited', columns = {{{types}}}"
+    )
     write_parquet(connection, f"SELECT * FROM read_json({source}) ORDER BY {order}", path)
     lines.unlink()
 
@@ -305,7 +314,7 @@ def compress(source: Path, target: Path) -> None:
 
 def write_parquet(connection: duckdb.DuckDBPyConnection, query: str, path: Path) -> None:
     """Write a query's rows to a Parquet file and fsync it."""
-    target = statements.text(str(path))
+    target = statements.sql_string(str(path))
     connection.execute(f"COPY ({query}) TO {target} (FORMAT parquet, COMPRESSION zstd)")
     with path.open("rb") as file:
         os.fsync(file.fileno())

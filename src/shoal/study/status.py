@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from shoal.engines.contest import Choice
+from shoal.engines.autotuning import EngineChoice
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.claims import Claims
 from shoal.study.execution.extension import Finished
@@ -181,7 +181,7 @@ def _step_seconds(note: Any) -> float | None:
     measured = note.get("step_seconds") or {}
     if not measured:
         return None
-    return measured.get(str(Choice.from_json(note).candidate))
+    return measured.get(str(EngineChoice.from_json(note).candidate))
 
 
 def _steps_confirmed(end: Any, goal: Goal) -> float | None:

@@ -114,7 +114,7 @@ def conclude(
         OSError: the page cannot be written.
     """
     from shoal.report.study_page import write_study_report
-    from shoal.storage.columnar import compact
+    from shoal.storage.compaction import compact
 
     compact(directory.path)
     directory, spec, analysis = analysed(directory.path, goals=goals)

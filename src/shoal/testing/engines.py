@@ -18,7 +18,9 @@ import torch
 from torch import Tensor
 
 from shoal.engines.contract import Engine, SavedTrial
-from shoal.engines.equality import (
+from shoal.engines.eager import EagerEngine
+from shoal.engines.task import Task
+from shoal.engines.verification import (
     TOLERANCE,
     copied,
     largest_difference,
@@ -26,8 +28,6 @@ from shoal.engines.equality import (
     trained,
     trials_of,
 )
-from shoal.engines.pool import PoolEngine
-from shoal.engines.task import Task
 from shoal.trials.records import Trial
 
 MakeEngine = Callable[[Task], Engine]
@@ -85,7 +85,7 @@ def check_equals_plain_loop(
     make: MakeEngine, task: Task, trials: Sequence[Trial], *, steps: int = STEPS
 ) -> None:
     """Check that parameters, buffers and losses match a plain loop up to rounding."""
-    engine, plain = make(task), PoolEngine(task)
+    engine, plain = make(task), EagerEngine(task)
     ours, theirs = trained(engine, trials, steps), trained(plain, trials, steps)
     for number, weights in theirs.items():
         difference, name = largest_difference(ours[number], weights)

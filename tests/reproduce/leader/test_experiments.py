@@ -31,9 +31,9 @@ from shoal.reproduce.leader.methods import (
 from shoal.reproduce.leader.training import error_columns, round_bytes, train
 from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
 from shoal.reproduce.result import ClaimVerdict
-from shoal.simulation.faults import Fault
-from shoal.simulation.setup import Setup
-from shoal.simulation.stack import Optimizer
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.faults import WorkerFault
+from shoal.simulation.training import OptimizerConfig
 from shoal.sync import EASGD, Independent, Leader
 from shoal.workloads.load import load_workload
 
@@ -42,16 +42,16 @@ def told(_: str) -> None:
     """Progress of no interest."""
 
 
-def small(rule: object, **changes: object) -> Setup:
+def small(rule: object, **changes: object) -> SimulationConfig:
     values: dict[str, object] = {
         "samples": 4 * 8 * 4 * 5,
         "workers": 4,
         "local_batch": 8,
-        "optimizer": Optimizer(kind="sgd", lr=0.1),
+        "optimizer": OptimizerConfig(kind="sgd", lr=0.1),
         "seed": 3,
         "models": (),
     }
-    return Setup(workload=load_workload("digits_tiny"), rule=rule, **(values | changes))  # type: ignore[arg-type]
+    return SimulationConfig(workload=load_workload("digits_tiny"), rule=rule, **(values | changes))  # type: ignore[arg-type]
 
 
 def test_the_exact_problems_come_out_as_in_the_notes() -> None:
@@ -100,7 +100,7 @@ def test_a_fleet_s_models_are_those_of_its_rule() -> None:
 
 
 def test_a_fleet_that_diverges_is_measured_all_the_same() -> None:
-    broken = {worker: (Fault(kind="nan"),) for worker in range(4)}
+    broken = {worker: (WorkerFault(kind="nan"),) for worker in range(4)}
     found = train(small(Leader(sync_every=4), faults=broken))
     assert found.record.ended == "diverged"
     error = found.error("leader")
@@ -171,7 +171,7 @@ def test_a_kept_comparison_is_read_and_not_run_again(
     store = compare.open_cache(Path(str(tmp_path)), settings)
     first = compare.run_comparison(settings, JobPool(cache=store))
 
-    def never(_: Setup) -> None:
+    def never(_: SimulationConfig) -> None:
         raise AssertionError("it was run again")
 
     monkeypatch.setattr(compare, "train", never)
@@ -244,7 +244,7 @@ def test_the_mixture_is_learnable_and_always_the_same() -> None:
     one, other = gaussian_mixture(), gaussian_mixture()
     assert torch.equal(one.split("train")[0], other.split("train")[0])
     found = train(
-        Setup(
+        SimulationConfig(
             workload=one,
             rule=Leader(sync_every=16),
             samples=16 * 4 * 32 * 6,

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.engines.pool import PoolEngine
+from shoal.engines.eager import EagerEngine
 from shoal.engines.task import Task
 from shoal.errors import UsageError
 from shoal.study.analysis.noise_scale import (
@@ -169,7 +169,7 @@ def task(workload: Workload) -> Task:
 def test_the_replay_measures_the_gradients_there_are(workload):
     key = SearchKey(curve="sgd", global_batch=4, repeat=0)
     trial = Trial(search=key, id=7, unit=(0.5,), parameters={"lr": 0.05}, seed=11, address="")
-    engine = PoolEngine(task(workload))
+    engine = EagerEngine(task(workload))
     steps = [0, 3, 10]
     rows = replay(workload, engine, trial, steps, small_batch=1, micro_batches=SAMPLES)
     assert [r.step for r in rows] == steps
@@ -198,7 +198,7 @@ def test_the_replay_measures_the_gradients_there_are(workload):
 def test_the_replay_refuses_more_than_there_is(workload):
     key = SearchKey(curve="sgd", global_batch=4, repeat=0)
     trial = Trial(search=key, id=0, unit=(0.5,), parameters={"lr": 0.05}, seed=1, address="")
-    engine = PoolEngine(task(workload))
+    engine = EagerEngine(task(workload))
     with pytest.raises(UsageError, match="96 training samples"):
         replay(workload, engine, trial, [0], small_batch=50, micro_batches=2)
     with pytest.raises(UsageError, match="at least 2"):

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from shoal.storage.columnar import compact
-from shoal.storage.study_rows import StudyWriter
+from shoal.storage.compaction import compact
+from shoal.storage.study_writer import StudyWriter
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import read_study
 from shoal.trials.records import Budget, Goal, SearchKey

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from shoal.errors import UsageError
-from shoal.storage.study_rows import StudyWriter
+from shoal.storage.study_writer import StudyWriter
 from shoal.study.analysis.tables import SearchData, StudyTables, read_study
 from shoal.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
 

@@ -7,15 +7,15 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.engines.build import Candidate
-from shoal.engines.contest import Choice, computing_with
+from shoal.engines.autotuning import EngineChoice, describe_platform
+from shoal.engines.registry import EngineConfig
 from shoal.engines.task import Task
 from shoal.study import Budget, CurveSpec, Goal, Log, Space, StudySpec, Workload, cross_entropy
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.engine_factory import Workshop
 
 X, Y = torch.rand(64, 3, generator=torch.Generator().manual_seed(0)), torch.arange(64) % 2
-HERE = computing_with(torch.device("cpu"))
+HERE = describe_platform(torch.device("cpu"))
 
 
 def study(*layers: nn.Module) -> StudySpec:
@@ -39,17 +39,17 @@ def engine_of(path: Path, spec: StudySpec) -> str:
     return Workshop(StudyDirectory(path), spec).engine(spec.searches()[0]).name
 
 
-def note(path: Path, engine: Candidate, made_with: str) -> None:
-    choice = Choice(
+def note(path: Path, engine: EngineConfig, made_with: str) -> None:
+    choice = EngineChoice(
         candidate=engine, speedup=3.0, step_seconds={}, seconds=1.0, made_with=made_with
     )
     StudyDirectory(path).write_engine("sgd", 4, choice.as_json())
 
 
-def notes(path: Path) -> dict[str, Choice]:
+def notes(path: Path) -> dict[str, EngineChoice]:
     places = (file.name.split(".")[1] for file in (path / "engines").glob("sgd-b4*"))
     found = {"" if place == "json" else place: StudyDirectory(path) for place in places}
-    return {p: Choice.from_json(d.engine_of("sgd", 4, p) or {}) for p, d in found.items()}
+    return {p: EngineChoice.from_json(d.engine_of("sgd", 4, p) or {}) for p, d in found.items()}
 
 
 def test_a_contest_says_what_it_was_held_with(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ def test_an_engine_chosen_elsewhere_is_kept_once_it_was_found_equal_here(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, engine: str
 ) -> None:
     slots = 1 if engine == "pool" else 8
-    note(tmp_path, Candidate(engine=engine, slots=slots), "another torch")  # pyright: ignore
+    note(tmp_path, EngineConfig(engine=engine, slots=slots), "another torch")  # pyright: ignore
     assert engine_of(tmp_path, study()) == engine
     first, here = (choice for _, choice in sorted(notes(tmp_path).items()))
     assert (first.made_with, here.made_with) == ("another torch", HERE)
@@ -76,10 +76,10 @@ def test_an_engine_chosen_elsewhere_is_kept_once_it_was_found_equal_here(
 def test_an_engine_noted_elsewhere_during_the_contest_is_looked_at_here(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def slower(task: Task, **facts: Any) -> Choice:
-        note(tmp_path, Candidate(engine="layers", slots=8), "another torch")
-        return Choice(
-            candidate=Candidate(engine="pool", slots=1),
+    def slower(task: Task, **facts: Any) -> EngineChoice:
+        note(tmp_path, EngineConfig(engine="layers", slots=8), "another torch")
+        return EngineChoice(
+            candidate=EngineConfig(engine="pool", slots=1),
             speedup=1.0,
             step_seconds={},
             seconds=1.0,
@@ -95,6 +95,6 @@ def test_an_engine_noted_elsewhere_during_the_contest_is_looked_at_here(
 def test_an_engine_that_does_not_train_as_the_plain_loop_does_here_is_not_kept(
     tmp_path: Path,
 ) -> None:
-    note(tmp_path, Candidate(engine="layers", slots=8), "another torch")
+    note(tmp_path, EngineConfig(engine="layers", slots=8), "another torch")
     assert engine_of(tmp_path, study(nn.Dropout(0.5))) == "pool"
     assert len(notes(tmp_path)) == 2

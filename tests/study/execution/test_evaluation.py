@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from shoal.engines.build import Candidate, build_engine
-from shoal.engines.equality import trials_of
+from shoal.engines.registry import EngineConfig, build_engine
 from shoal.engines.task import Task
+from shoal.engines.verification import trials_of
 from shoal.errors import UsageError
 from shoal.study.execution.evaluation import KEPT_POINTS, Evaluator
 from shoal.study.execution.validation import BLOCK_SAMPLES
@@ -365,7 +365,7 @@ def test_portions_are_measured_as_single_trials_are(engine, metric: str) -> None
     )
     curve = CurveSpec(optimizer="sgd", space=Space({"lr": Log(min=0.01, max=1.0)}))
     task = Task(workload=workload, curve=curve, global_batch=16)
-    held = build_engine(task, Candidate(engine=engine, slots=4 if engine == "layers" else 1))
+    held = build_engine(task, EngineConfig(engine=engine, slots=4 if engine == "layers" else 1))
     trials = trials_of(task, 7)
     for trial in trials:
         held.admit(trial)

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import torch
 
-from shoal.engines.build import Candidate, EngineName, build_engine
-from shoal.engines.equality import trials_of
+from shoal.engines.registry import EngineConfig, EngineName, build_engine
 from shoal.engines.task import Task
+from shoal.engines.verification import trials_of
 from shoal.study.execution.evaluation import Evaluator
 from shoal.trials.records import Evaluation, Goal
 from tests.engines.tape import Tape
@@ -27,7 +27,7 @@ def measured(
         global_batch=4,
         device=torch.device(device),
     )
-    candidate = Candidate(engine=engine, slots=1 if engine == "pool" else 4)
+    candidate = EngineConfig(engine=engine, slots=1 if engine == "pool" else 4)
     made = build_engine(task, candidate, recorder=Tape())
     goals = [Goal(metric="val/classification_error", value=0.1)]
     evaluator = Evaluator(task.workload, goals, full=True, device=task.device)

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from shoal._support.journal import read
 from shoal.engines.contract import SavedTrial
-from shoal.storage.study_rows import StudyWriter, unpacked
+from shoal.storage.study_writer import StudyWriter, unpack_samples
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.claims import ClaimLost, Claims
 from shoal.study.execution.evaluation import SampleOutcomes
@@ -193,7 +193,9 @@ def test_a_search_ends_with_its_result_and_all_rows(tmp_path: Path) -> None:
     assert sum(outcome != "diverged" for outcome in outcomes.values()) == 4
     assert bench.rows("search")[-1]["state"] == "done"
     kept = [row for row in bench.rows("samples") if row["trial"] == 0]
-    assert kept and all(unpacked(row["bits"], row["count"]).tolist() == [1, 0, 1] for row in kept)
+    assert kept and all(
+        unpack_samples(row["bits"], row["count"]).tolist() == [1, 0, 1] for row in kept
+    )
     assert not list(bench.directory.search(KEY).glob("*.safetensors"))
 
 

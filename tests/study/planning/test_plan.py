@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import UsageError
-from shoal.storage.study_rows import StudyWriter, packed
+from shoal.storage.study_writer import StudyWriter, pack_samples
 from shoal.study import (
     Budget,
     CurveSpec,
@@ -130,7 +130,7 @@ def test_row_bytes_are_what_a_journal_takes(tmp_path: Path, full: bool) -> None:
 
 def test_outcome_bytes_count_what_the_rows_hold_of_single_samples() -> None:
     wrong = np.arange(len(_spec().resolved.split("val")[0])) % 2
-    bits, halves = len(packed(wrong)), len(packed(wrong + 0.25))
+    bits, halves = len(pack_samples(wrong)), len(pack_samples(wrong + 0.25))
     by_errors = _plan(_spec())
     assert {p.outcome_bytes for p in by_errors.points} == {20 * (KEPT_POINTS + 1) * 2 * bits}
     loss = InitialError(mean=(0.7,), is_zero_one=False)

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.engines.update import RowUpdate
+from shoal.engines.optimizers import StackedOptimizer
 from shoal.reproduce.problems.digits_mlp import StackedMLP, losses
 from shoal.scaling.base import At, GradientNoise, Rule
 from shoal.scaling.learning_rate import LearningRate, StepRate
@@ -109,7 +109,7 @@ class NoiseMeasuringStepper:
         self._gradients = {name: torch.zeros_like(p) for name, p in self._parameters.items()}
         runs = len(schedulers)
         self._updates = [
-            RowUpdate(
+            StackedOptimizer(
                 "heavy_ball",
                 decays=True,
                 parameters=parameter.detach().view(runs, -1),

@@ -19,10 +19,10 @@ from shoal.reproduce.leader.methods import (
 )
 from shoal.reproduce.leader.training import ERROR, TrainedFleet, error_columns, model_bytes, train
 from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
-from shoal.simulation.clock import Pace
-from shoal.simulation.links import Network
-from shoal.simulation.setup import Setup
-from shoal.simulation.stack import Optimizer
+from shoal.simulation.clock import StepTimeModel
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.network import NetworkTopology
+from shoal.simulation.training import OptimizerConfig
 from shoal.simulation.triggers import TRIGGERS
 from shoal.sync import AllReduce, Independent, Leader
 from shoal.sync.base import SyncRule
@@ -34,16 +34,18 @@ STRAGGLER_WORKERS, STRAGGLER_PERIOD, STRAGGLER_ROUNDS = 16, 64, 8
 STRAGGLER_SEED = 5
 
 
-def straggler_setup(workload: Workload, trigger: Any, slowdown: float, rule: Any = None) -> Setup:
+def straggler_setup(
+    workload: Workload, trigger: Any, slowdown: float, rule: Any = None
+) -> SimulationConfig:
     """Configure 16 workers, of which the last is slower."""
-    return Setup(
+    return SimulationConfig(
         workload=workload,
         rule=Leader(sync_every=STRAGGLER_PERIOD) if rule is None else rule,
         samples=STRAGGLER_WORKERS * STRAGGLER_PERIOD * STRAGGLER_ROUNDS * 2,
         workers=STRAGGLER_WORKERS,
         local_batch=2,
-        optimizer=Optimizer(kind="sgd", lr=0.05),
-        pace=Pace(step_seconds=0.05, jitter=0.1, seed=STRAGGLER_SEED),
+        optimizer=OptimizerConfig(kind="sgd", lr=0.05),
+        pace=StepTimeModel(step_seconds=0.05, jitter=0.1, seed=STRAGGLER_SEED),
         trigger=trigger,
         slowdowns={STRAGGLER_WORKERS - 1: slowdown},
         seed=STRAGGLER_SEED,
@@ -161,17 +163,17 @@ def group_methods() -> tuple[GroupMethod, ...]:
 SINGLE = "1 leader"
 
 
-def group_setup(workload: Workload, method: GroupMethod, lr: float, seed: int) -> Setup:
+def group_setup(workload: Workload, method: GroupMethod, lr: float, seed: int) -> SimulationConfig:
     """Configure 16 workers on 4 nodes. Steps take 2 ms so that the links matter for this small model."""
-    return Setup(
+    return SimulationConfig(
         workload=workload,
         rule=method.rule,
         samples=GROUP_SAMPLES,
         workers=GROUPS * GROUP_WORKERS,
         local_batch=4,
-        optimizer=Optimizer(kind="sgd", lr=lr),
-        pace=Pace(step_seconds=_STEP_SECONDS, jitter=0.1, seed=seed),
-        network=Network(workers_per_node=GROUP_WORKERS),
+        optimizer=OptimizerConfig(kind="sgd", lr=lr),
+        pace=StepTimeModel(step_seconds=_STEP_SECONDS, jitter=0.1, seed=seed),
+        network=NetworkTopology(workers_per_node=GROUP_WORKERS),
         seed=seed,
         models=(),
         evaluate_every_samples=512,
@@ -282,7 +284,7 @@ def _tuned(workload: Workload, method: GroupMethod, tick: Callable[[str], None])
     return min(scores, key=scores.__getitem__)
 
 
-def inter_formula(setup: Setup, method: GroupMethod, rounds: int) -> int:
+def inter_formula(setup: SimulationConfig, method: GroupMethod, rounds: int) -> int:
     """Predict inter-node bytes: (nodes - 1) N per global broadcast, plus the scores."""
     if isinstance(method.rule, Independent):
         return 0

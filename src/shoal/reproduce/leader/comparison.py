@@ -32,9 +32,9 @@ from shoal.reproduce.leader.training import (
     train,
 )
 from shoal.reproduce.leader.tuning import Score, TuningResult, tune
-from shoal.simulation.clock import Pace
-from shoal.simulation.setup import Setup
-from shoal.simulation.stack import Optimizer
+from shoal.simulation.clock import StepTimeModel
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.training import OptimizerConfig
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
 
@@ -72,25 +72,27 @@ def digits() -> Workload:
 
 def make_setup(
     case: MethodConfig, settings: ComparisonSettings, workload: Workload, lr: float, seed: int
-) -> Setup:
+) -> SimulationConfig:
     """Configure a run without periodic evaluation."""
     rule = make_rule(case.method, case.sync_every)
-    return Setup(
+    return SimulationConfig(
         workload=workload,
         rule=rule,
         trigger=choose_trigger(rule),
         samples=settings.samples,
         workers=case.workers,
         local_batch=settings.local_batch,
-        optimizer=Optimizer(kind="sgd", lr=lr),
-        pace=Pace(seed=seed),
+        optimizer=OptimizerConfig(kind="sgd", lr=lr),
+        pace=StepTimeModel(seed=seed),
         seed=seed,
         models=(),
         evaluate_every_samples=settings.samples,
     )
 
 
-def with_evaluation(setup: Setup, settings: ComparisonSettings, sync_every: int) -> Setup:
+def with_evaluation(
+    setup: SimulationConfig, settings: ComparisonSettings, sync_every: int
+) -> SimulationConfig:
     """Add periodic evaluation, at the same interval for all methods with this period."""
     every = max(settings.evaluate_every, setup.workers * sync_every * setup.local_batch)
     return replace(
@@ -147,7 +149,7 @@ class RunMetrics:
         return -sum(share * log(share) for share in self.shares.values())
 
 
-def extract_metrics(trained: TrainedFleet, setup: Setup) -> RunMetrics:
+def extract_metrics(trained: TrainedFleet, setup: SimulationConfig) -> RunMetrics:
     """Extract the measurements of a run with periodic evaluation."""
     record = trained.record
     has_leader = bool(trained.rounds)

@@ -16,10 +16,10 @@ from shoal.reproduce.harness import ExperimentResult
 from shoal.reproduce.leader import criteria
 from shoal.reproduce.leader.methods import PeriodicIndependent
 from shoal.reproduce.result import ClaimResult, ResultTable
-from shoal.simulation.crew import Crew
-from shoal.simulation.rounds import Rounds
-from shoal.simulation.setup import Setup
-from shoal.simulation.stack import Optimizer
+from shoal.simulation.cluster import SimulatedCluster
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.synchronous import SynchronousScheduler
+from shoal.simulation.training import OptimizerConfig
 from shoal.sync import Leader
 from shoal.sync.base import Signals, SyncRule
 from shoal.sync.stacked import Stacked
@@ -204,23 +204,25 @@ def judge_equivalence(checks: Sequence[EquivalenceCheck]) -> ClaimResult:
     )
 
 
-def _setup(workload: Workload, rule: SyncRule[Any], *, workers: int, steps: int) -> Setup:
-    return Setup(
+def _setup(
+    workload: Workload, rule: SyncRule[Any], *, workers: int, steps: int
+) -> SimulationConfig:
+    return SimulationConfig(
         workload=workload,
         rule=rule,
         samples=steps * workers * LOCAL_BATCH,
         workers=workers,
         local_batch=LOCAL_BATCH,
-        optimizer=Optimizer(kind="heavy_ball", lr=LR, momentum=MOMENTUM),
+        optimizer=OptimizerConfig(kind="heavy_ball", lr=LR, momentum=MOMENTUM),
         seed=SEED,
         mode="loop",
         models=(),
     )
 
 
-def _simulated(setup: Setup) -> Tensor:
-    crew = Crew(setup)
-    Rounds(crew).run()
+def _simulated(setup: SimulationConfig) -> Tensor:
+    crew = SimulatedCluster(setup)
+    SynchronousScheduler(crew).run()
     return crew.x.clone()
 
 

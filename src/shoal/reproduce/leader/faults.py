@@ -11,10 +11,10 @@ from shoal.reproduce.leader import criteria
 from shoal.reproduce.leader.methods import CONTROL, MODELS, MODELS_NOTE, format_number
 from shoal.reproduce.leader.training import TrainedFleet, error_columns, train
 from shoal.reproduce.result import ClaimResult, ResultTable
-from shoal.simulation.clock import Pace
-from shoal.simulation.links import LinkClass, Network
-from shoal.simulation.setup import Happening, Setup
-from shoal.simulation.stack import Optimizer
+from shoal.simulation.clock import StepTimeModel
+from shoal.simulation.config import ClusterEvent, SimulationConfig
+from shoal.simulation.network import LinkClass, NetworkTopology
+from shoal.simulation.training import OptimizerConfig
 from shoal.sync import Independent, Leader
 from shoal.workloads.load import load_workload
 
@@ -27,17 +27,17 @@ BEFORE_END_SECONDS = 0.05
 BASELINE = "undisturbed"
 
 
-def base_setup() -> Setup:
+def base_setup() -> SimulationConfig:
     """Configure 4 workers with slow links, on which a round takes about 0.3 s."""
-    return Setup(
+    return SimulationConfig(
         workload=load_workload("digits_mlp"),
         rule=Leader(sync_every=PERIOD, global_sync_every=PERIOD),
         samples=WORKERS * PERIOD * LOCAL_BATCH * ROUNDS,
         workers=WORKERS,
         local_batch=LOCAL_BATCH,
-        optimizer=Optimizer(kind="sgd", lr=0.1),
-        pace=Pace(step_seconds=0.05, seed=SEED),
-        network=Network(inter=LinkClass(latency_seconds=0.1, bytes_per_second=1e6)),
+        optimizer=OptimizerConfig(kind="sgd", lr=0.1),
+        pace=StepTimeModel(step_seconds=0.05, seed=SEED),
+        network=NetworkTopology(inter=LinkClass(latency_seconds=0.1, bytes_per_second=1e6)),
         seed=SEED,
         models=(),
     )
@@ -50,7 +50,7 @@ def scenarios(quiet: TrainedFleet) -> dict[str, dict[str, Any]]:
     follower = (leader + 1) % WORKERS
 
     def kill(worker: int, at: float) -> dict[str, Any]:
-        return {"events": (Happening(kind="kill", at_seconds=at, worker=worker),)}
+        return {"events": (ClusterEvent(kind="kill", at_seconds=at, worker=worker),)}
 
     during = end - BEFORE_END_SECONDS
     slow = LinkClass(latency_seconds=0.1, bytes_per_second=1e4)
@@ -58,9 +58,11 @@ def scenarios(quiet: TrainedFleet) -> dict[str, dict[str, Any]]:
         "leader killed in its broadcast": kill(leader, during),
         "follower killed in a broadcast": kill(follower, during),
         "follower killed between rounds": kill(follower, end + 0.2),
-        "late join": {"events": (Happening(kind="join", at_seconds=end + 0.2),)},
+        "late join": {"events": (ClusterEvent(kind="join", at_seconds=end + 0.2),)},
         "slow link to one worker": {
-            "network": Network(inter=slow, nodes={w: int(w == WORKERS - 1) for w in range(WORKERS)})
+            "network": NetworkTopology(
+                inter=slow, nodes={w: int(w == WORKERS - 1) for w in range(WORKERS)}
+            )
         },
     }
 
@@ -119,7 +121,7 @@ def run_faults(tick: Callable[[str], None]) -> ExperimentResult:
     )
 
 
-def _summarize(trained: TrainedFleet, setup: Setup) -> RecoveryResult:
+def _summarize(trained: TrainedFleet, setup: SimulationConfig) -> RecoveryResult:
     record = trained.record
     return RecoveryResult(
         lost=record.lost_rounds,

@@ -15,8 +15,8 @@ from shoal.reproduce.leader.methods import BETA, CONTROL, MODELS, MODELS_NOTE, f
 from shoal.reproduce.leader.training import TrainedFleet, leader_shares, train
 from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
 from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
-from shoal.simulation.faults import Fault
-from shoal.simulation.setup import Setup
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.faults import WorkerFault
 from shoal.sync import EASGD, Independent, Leader, LocalSGD
 from shoal.sync.base import SyncRule
 from shoal.workloads.study_workload import Workload
@@ -26,20 +26,20 @@ PERIOD, STEPS = 16, 600
 FAULTY_WORKER = 3
 """Index of the faulty worker. In the "lr spread" scenario it has the largest learning rate."""
 
-Faults = Mapping[int, tuple[Fault, ...]]
+Faults = Mapping[int, tuple[WorkerFault, ...]]
 
 SCENARIOS: Mapping[str, Faults] = {
     "clean": {},
-    "flip": {FAULTY_WORKER: (Fault(kind="flip"),)},
-    "noise": {FAULTY_WORKER: (Fault(kind="noise", scale=1.0),)},
-    "nan": {FAULTY_WORKER: (Fault(kind="nan"),)},
+    "flip": {FAULTY_WORKER: (WorkerFault(kind="flip"),)},
+    "noise": {FAULTY_WORKER: (WorkerFault(kind="noise", scale=1.0),)},
+    "nan": {FAULTY_WORKER: (WorkerFault(kind="nan"),)},
     "lr spread": {
-        worker: (Fault(kind="lr", scale=scale),)
+        worker: (WorkerFault(kind="lr", scale=scale),)
         for worker, scale in ((0, 0.125), (2, 8.0), (3, 64.0))
     },
-    "frozen": {FAULTY_WORKER: (Fault(kind="frozen"),)},
+    "frozen": {FAULTY_WORKER: (WorkerFault(kind="frozen"),)},
 }
-LIAR: Faults = {FAULTY_WORKER: (Fault(kind="flip"), Fault(kind="lie", scale=0.0))}
+LIAR: Faults = {FAULTY_WORKER: (WorkerFault(kind="flip"), WorkerFault(kind="lie", scale=0.0))}
 LIES: Mapping[str, Leader] = {
     "own loss": Leader(sync_every=PERIOD, global_sync_every=PERIOD, pull=0.1),
     "self-evaluated probe": Leader(
@@ -108,9 +108,11 @@ def run_faulty_worker(
     )
 
 
-def _setup(workload: Workload, rule: SyncRule[Any], faults: Faults, seed: int, steps: int) -> Setup:
+def _setup(
+    workload: Workload, rule: SyncRule[Any], faults: Faults, seed: int, steps: int
+) -> SimulationConfig:
     rounds = -(-steps // PERIOD)
-    return Setup(
+    return SimulationConfig(
         workload=workload,
         rule=rule,
         samples=rounds * PERIOD * WORKERS * LOCAL_BATCH,

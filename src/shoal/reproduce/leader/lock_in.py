@@ -11,9 +11,9 @@ from shoal.reproduce.leader.methods import BETA, CONTROL, MODELS, MODELS_NOTE, f
 from shoal.reproduce.leader.training import TrainedFleet, leader_shares, train
 from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
 from shoal.reproduce.result import ResultTable, TableCell
+from shoal.simulation.config import SimulationConfig
 from shoal.simulation.leases import ShardName
-from shoal.simulation.setup import Setup
-from shoal.simulation.stack import Optimizer
+from shoal.simulation.training import OptimizerConfig
 from shoal.sync import EASGD, Independent, Leader, LocalSGD
 from shoal.sync.base import ScoreName
 
@@ -22,7 +22,7 @@ PERIOD, STEPS, LOCAL_BATCH, WORKERS = 4, 1500, 32, 4
 PROBE = 512
 LOCK_IN_METHODS = 7
 """Number of compared methods."""
-OPTIMIZER = Optimizer(kind="heavy_ball", lr=0.02, momentum=0.9)
+OPTIMIZER = OptimizerConfig(kind="heavy_ball", lr=0.02, momentum=0.9)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,8 +74,8 @@ def _leader(score: ScoreName) -> Leader:
 
 def _setup(
     rule: Leader | LocalSGD | EASGD | Independent, shards: ShardName, seed: int, steps: int
-) -> Setup:
-    return Setup(
+) -> SimulationConfig:
+    return SimulationConfig(
         workload=gaussian_mixture(),
         rule=rule,
         samples=steps * WORKERS * LOCAL_BATCH,

@@ -47,9 +47,9 @@ from shoal.reproduce.leader.methods import (
 from shoal.reproduce.leader.training import ERROR, LOSS, model_bytes, round_bytes, train
 from shoal.reproduce.leader.tuning import TuningResult, tune
 from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
-from shoal.simulation.clock import Pace
-from shoal.simulation.setup import Setup
-from shoal.simulation.stack import Optimizer
+from shoal.simulation.clock import StepTimeModel
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.training import OptimizerConfig
 from shoal.sync.traffic import SCORE_BYTES
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
@@ -142,20 +142,20 @@ class LeaderLongResults:
 
 def make_setup(
     case: MethodConfig, settings: LeaderLongSettings, workload: Workload, lr: float, seed: int
-) -> Setup:
+) -> SimulationConfig:
     """Configure a run without periodic evaluation."""
     rule = make_rule(case.method, case.sync_every)
     if case.method == CONTROL:
         rule = PeriodicIndependent(sync_every=max(settings.periods))
-    return Setup(
+    return SimulationConfig(
         workload=workload,
         rule=rule,
         trigger=choose_trigger(rule),
         samples=settings.samples,
         workers=case.workers,
         local_batch=settings.local_batch,
-        optimizer=Optimizer(kind="sgd", lr=lr),
-        pace=Pace(seed=seed),
+        optimizer=OptimizerConfig(kind="sgd", lr=lr),
+        pace=StepTimeModel(seed=seed),
         seed=seed,
         models=(),
         evaluate_every_samples=settings.samples,

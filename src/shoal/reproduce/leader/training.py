@@ -12,12 +12,12 @@ from torch import Tensor
 from shoal.errors import DivergedError
 from shoal.reproduce.leader.methods import MODELS
 from shoal.reproduce.result import TableCell
-from shoal.simulation.crew import Crew
+from shoal.simulation.asynchronous import ParameterServerScheduler
+from shoal.simulation.cluster import SimulatedCluster
+from shoal.simulation.config import SimulationConfig
 from shoal.simulation.record import SimulatedRun
-from shoal.simulation.rounds import Rounds
-from shoal.simulation.server import ServerRun
-from shoal.simulation.setup import Setup
-from shoal.simulation.simulate import run_crew
+from shoal.simulation.simulate import run_cluster
+from shoal.simulation.synchronous import SynchronousScheduler
 from shoal.sync.output_models import compute_output_weights
 from shoal.sync.traffic import SCORE_BYTES
 
@@ -51,9 +51,9 @@ class TrainedFleet:
         return [event for event in self.record.events if event["kind"] == "round"]
 
 
-def train(setup: Setup) -> TrainedFleet:
+def train(setup: SimulationConfig) -> TrainedFleet:
     """Train and evaluate. The workload needs a classification error, a test split and no buffers."""
-    crew = Crew(setup)
+    crew = SimulatedCluster(setup)
     record, center = _run(crew)
     assert crew.members, "no workers survived"
     x = crew.x.clone()
@@ -73,18 +73,18 @@ def train(setup: Setup) -> TrainedFleet:
     )
 
 
-def _run(crew: Crew) -> tuple[SimulatedRun, Tensor | None]:
+def _run(crew: SimulatedCluster) -> tuple[SimulatedRun, Tensor | None]:
     """Return the run record and the rule's center variable, of shape ``[1, d]``."""
     if crew.setup.trigger == "background":
         if crew.setup.rule.center_at != "server":
-            return run_crew(crew), None
-        run = ServerRun(crew)
+            return run_cluster(crew), None
+        run = ParameterServerScheduler(crew)
         return run.run(), run.exchange.server
-    rounds = Rounds(crew)
+    rounds = SynchronousScheduler(crew)
     return rounds.run(), rounds.center
 
 
-def _leader_and_mean(crew: Crew, x: Tensor, record: SimulatedRun) -> tuple[int, Tensor]:
+def _leader_and_mean(crew: SimulatedCluster, x: Tensor, record: SimulatedRun) -> tuple[int, Tensor]:
     """Return the last leader's row (or the best on the probe) and the mean of the finite workers."""
     losses = crew.judge.losses(x, [crew.probe] * len(x))
     try:
@@ -115,6 +115,6 @@ def round_bytes(workers: int, message: int) -> int:
     return (workers - 1) * message + SCORE_BYTES * workers * (workers - 1)
 
 
-def model_bytes(setup: Setup) -> int:
+def model_bytes(setup: SimulationConfig) -> int:
     """Return the model size N in bytes."""
     return sum(p.numel() * p.element_size() for p in setup.workload.build(0).parameters())

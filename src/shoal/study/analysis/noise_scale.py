@@ -27,7 +27,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.engines.contract import Engine
-from shoal.engines.pool import PoolEngine
+from shoal.engines.eager import EagerEngine
 from shoal.engines.task import Task
 from shoal.errors import UsageError
 from shoal.study.analysis.intervals import Interval
@@ -290,7 +290,7 @@ def noise_scale_of_winner(
     half = max(measurements // 2, 1)
     steps = {0, *(round(x) for x in np.geomspace(1, last, half))}
     steps |= {round(x) for x in np.linspace(0, last, half)}
-    engine = PoolEngine(Task(workload=workload, curve=curve, global_batch=search.key.global_batch))
+    engine = EagerEngine(Task(workload=workload, curve=curve, global_batch=search.key.global_batch))
     rows = replay(
         workload,
         engine,

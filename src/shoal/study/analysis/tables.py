@@ -15,9 +15,9 @@ import numpy as np
 
 from shoal.errors import UsageError
 from shoal.storage import store
-from shoal.storage.statements import text
-from shoal.storage.store import arrays
-from shoal.storage.study_rows import unpacked
+from shoal.storage.statements import sql_string
+from shoal.storage.store import fetch_arrays
+from shoal.storage.study_writer import unpack_samples
 from shoal.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
 
 if TYPE_CHECKING:
@@ -116,7 +116,7 @@ class StudyArrays:
         names = connection.execute(
             "SELECT DISTINCT unnest(map_keys(metrics)) AS name FROM grid ORDER BY name"
         ).fetchall()
-        columns = arrays(connection, _wide([name for (name,) in names]))
+        columns = fetch_arrays(connection, _wide([name for (name,) in names]))
         value, kind = {}, {}
         for i, (name,) in enumerate(names):
             kind[name] = filled(columns[f"k{i}"], ABSENT).astype(np.int8)
@@ -171,7 +171,7 @@ class StudyArrays:
     def samples(self, key: SearchKey) -> list[SampleOutcomes]:
         """Per-sample outcomes on file for one search, by trial, step and metric."""
         return [
-            SampleOutcomes(trial, step, metric, unpacked(bits, count))
+            SampleOutcomes(trial, step, metric, unpack_samples(bits, count))
             for trial, step, metric, count, bits in self.sample_rows.get(str(key), [])
         ]
 
@@ -225,7 +225,7 @@ def _wide(metrics: Sequence[str]) -> str:
     """A SELECT with a column of values and one of kinds per metric."""
     columns = ["place", "step", "diverged"]
     for i, name in enumerate(metrics):
-        key = text(name)
+        key = sql_string(name)
         code = code_of_kind(f"kinds[{key}]")
         columns.append(f"metrics[{key}] AS v{i}")
         columns.append(f"CASE WHEN map_contains(metrics, {key}) THEN {code} END AS k{i}")
@@ -422,16 +422,16 @@ def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) 
         raise UsageError(
             f"study = {directory}; there is no such directory; give a study's directory"
         )
-    arrays = store.with_rows(directory, partial(StudyArrays.fetch, with_samples=with_samples))
+    fetch_arrays = store.with_rows(directory, partial(StudyArrays.fetch, with_samples=with_samples))
 
     def search(key: SearchKey) -> SearchData:
-        places = arrays.keys[key]
-        rows = [arrays.rows[place] for place in places]
-        ending = arrays.endings.get(str(key))
+        places = fetch_arrays.keys[key]
+        rows = [fetch_arrays.rows[place] for place in places]
+        ending = fetch_arrays.endings.get(str(key))
         return SearchData(
             key=key,
             trials=[row.trial for row in rows],
-            curves=[arrays.curve(place) for place in places],
+            curves=[fetch_arrays.curve(place) for place in places],
             outcomes=[row.outcome for row in rows],
             engines=[row.engine for row in rows],
             attempts=[row.attempt for row in rows],
@@ -445,10 +445,10 @@ def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) 
         spec = json.loads((directory / "study.json").read_text()).get("spec", {})
     return StudyTables(
         spec=spec,
-        searches=sorted(arrays.keys),
+        searches=sorted(fetch_arrays.keys),
         load=search,
-        load_metric=arrays.metric,
-        load_samples=arrays.samples,
+        load_metric=fetch_arrays.metric,
+        load_samples=fetch_arrays.samples,
     )
 
 

@@ -20,9 +20,9 @@ from pathlib import Path
 from shoal.errors import UsageError
 from shoal.storage.archive_layout import (
     COMPLETE,
+    EXTENSION_KEY,
     INCOMPLETE,
     INFEASIBLE,
-    OURS,
     parameter_configs,
     released_optimizer,
     released_parameters,
@@ -139,7 +139,7 @@ def _study_json(
         "early_stopping": not full,
         "train_steps": steps,
         "parameter_configs": parameter_configs(space) if isinstance(space, Mapping) else {},
-        OURS: {
+        EXTENSION_KEY: {
             "group": "",
             "curve": data.key.curve,
             "repeat": data.key.repeat,
@@ -180,7 +180,7 @@ def _write_trial(
         "parameters": released_parameters(trial.parameters),
         "_internal_study_name": "/".join(str(facts[k]) for k in ("dataset", "model", "optimizer")),
         "_internal_trial_id": trial.id,
-        OURS: ours,
+        EXTENSION_KEY: ours,
     }
     (place / "metadata.json").write_text(json.dumps(metadata))
     measurements, bounds = _tables(curve)

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from shoal.errors import UsageError
-from shoal.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, space_facts
-from shoal.storage.archive_views import KIND, metrics, shown
-from shoal.storage.statements import quoted, text
-from shoal.storage.store import arrays
+from shoal.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, parse_space
+from shoal.storage.archive_views import KIND, list_metrics, open_archive
+from shoal.storage.statements import sql_identifier, sql_string
+from shoal.storage.store import fetch_arrays
 from shoal.study.analysis.fit import RESAMPLES
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.search_summary import AnalysisSettings
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 def archived_studies(directory: str | os.PathLike[str]) -> list[str]:
     """Names of the studies (``[group/]dataset/model``) in an imported archive, sorted."""
-    with shown(directory) as connection:
+    with open_archive(directory) as connection:
         found = connection.execute("SELECT DISTINCT study FROM searches ORDER BY study").fetchall()
     return [name for (name,) in found]
 
@@ -72,7 +72,7 @@ def read_archive(
     Raises:
         UsageError: no imported archive, or no such study in it.
     """
-    with shown(directory) as connection:
+    with open_archive(directory) as connection:
         found = connection.execute("SELECT DISTINCT study FROM searches ORDER BY study").fetchall()
         names = [name for (name,) in found]
         if study is None and len(names) == 1:
@@ -84,14 +84,14 @@ def read_archive(
             )
         facts, endings = _searches(connection, study)
         rows, places, diverged_at = _trials(connection, study, facts, first_n_complete)
-        names = metrics(Path(directory) / "tables")
-        arrays = _arrays(connection, names, rows, places, diverged_at)
-    arrays.endings.update(endings)
+        names = list_metrics(Path(directory) / "tables")
+        fetch_arrays = _arrays(connection, names, rows, places, diverged_at)
+    fetch_arrays.endings.update(endings)
 
     def search(key: SearchKey) -> SearchData:
-        places = arrays.keys[key]
-        rows = [arrays.rows[place] for place in places]
-        curves = [arrays.curve(place) for place in places]
+        places = fetch_arrays.keys[key]
+        rows = [fetch_arrays.rows[place] for place in places]
+        curves = [fetch_arrays.curve(place) for place in places]
         ended: list[Outcome | None] = []
         for row, curve in zip(rows, curves, strict=True):
             if row.outcome is None and goal is not None:
@@ -99,7 +99,7 @@ def read_archive(
                 ended.append(Outcome.REACHED if reached else Outcome.NOT_REACHED)
             else:
                 ended.append(row.outcome)
-        ending = arrays.endings[str(key)]
+        ending = fetch_arrays.endings[str(key)]
         return SearchData(
             key=key,
             trials=[row.trial for row in rows],
@@ -114,9 +114,9 @@ def read_archive(
 
     return StudyTables(
         spec={"name": study, "curves": facts},
-        searches=sorted(arrays.keys),
+        searches=sorted(fetch_arrays.keys),
         load=search,
-        load_metric=arrays.metric,
+        load_metric=fetch_arrays.metric,
     )
 
 
@@ -130,12 +130,12 @@ def _searches(connection: duckdb.DuckDBPyConnection, study: str) -> tuple[Facts,
     for curve, batch, repeat, optimizer, steps, configs, extra, draws in connection.execute(
         "SELECT curve, global_batch, repeat, optimizer, train_steps, parameter_configs, extra, "
         "(SELECT count(*) FROM trial_rows t WHERE t.search = s.search) FROM searches s "
-        f"WHERE study = {text(study)} ORDER BY curve, global_batch, repeat"
+        f"WHERE study = {sql_string(study)} ORDER BY curve, global_batch, repeat"
     ).fetchall():
         entry = facts.setdefault(curve, {"optimizer": optimizer, "space_at": {}})
         at = entry["space_at"]
         assert isinstance(at, dict)
-        at[str(batch)] = space_facts(configs)
+        at[str(batch)] = parse_space(configs)
         ours = json.loads(extra) if extra else {"end": steps or None, "state": "done"}
         key = SearchKey(curve=curve, global_batch=batch, repeat=repeat)
         endings[str(key)] = Ending(ours["state"], ours["end"], ours.get("draws", draws))
@@ -153,7 +153,7 @@ def _trials(
     for curve, batch, repeat, number, status, names, values, extra, place in connection.execute(
         "SELECT s.curve, s.global_batch, s.repeat, t.trial, t.status, map_keys(t.parameters), "
         "map_values(t.parameters), t.extra, t.place FROM trial_rows t JOIN searches s USING (search) "
-        f"WHERE s.study = {text(study)} ORDER BY s.curve, s.global_batch, s.repeat, t.trial"
+        f"WHERE s.study = {sql_string(study)} ORDER BY s.curve, s.global_batch, s.repeat, t.trial"
     ).fetchall():
         key = SearchKey(curve=curve, global_batch=batch, repeat=repeat)
         if first_n_complete is not None:
@@ -217,13 +217,13 @@ def _arrays(
     order = {place: i for i, place in enumerate(places)}
     columns = ["place", "step"]
     for i, name in enumerate(names):
-        kind = quoted(name + KIND)
-        columns.append(f"{quoted(name)} AS v{i}")
+        kind = sql_identifier(name + KIND)
+        columns.append(f"{sql_identifier(name)} AS v{i}")
         code = code_of_kind(kind)
         columns.append(
-            f"CASE WHEN {quoted(name)} IS NULL AND {kind} IS NULL THEN -1 ELSE {code} END AS k{i}"
+            f"CASE WHEN {sql_identifier(name)} IS NULL AND {kind} IS NULL THEN -1 ELSE {code} END AS k{i}"
         )
-    found = arrays(
+    found = fetch_arrays(
         connection,
         f"SELECT {', '.join(columns)} FROM evaluation_rows "
         f"WHERE place BETWEEN {min(places, default=0)} AND {max(places, default=-1)}",

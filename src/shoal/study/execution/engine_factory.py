@@ -6,9 +6,9 @@ import hashlib
 
 import torch
 
-from shoal.engines.build import build_engine
-from shoal.engines.contest import Choice, computing_with, contest, kept
+from shoal.engines.autotuning import EngineChoice, autotune, describe_platform, revalidate
 from shoal.engines.contract import Engine
+from shoal.engines.registry import build_engine
 from shoal.engines.task import Task
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.evaluation import Evaluator
@@ -51,24 +51,24 @@ class Workshop:
         full = self._spec.budget.full and key.repeat != CONFIRM
         return Evaluator(self._spec.resolved, self._spec.goals, full=full, device=self._device)
 
-    def _choice(self, key: SearchKey, task: Task) -> Choice:
+    def _choice(self, key: SearchKey, task: Task) -> EngineChoice:
         """The one noted by whoever was first; elsewhere the same, once it was found equal there too."""
-        curve, batch, here = key.curve, key.global_batch, computing_with(self._device)
+        curve, batch, here = key.curve, key.global_batch, describe_platform(self._device)
         first = self._directory.engine_of(curve, batch)
-        elsewhere = None if first is None else Choice.from_json(first)
+        elsewhere = None if first is None else EngineChoice.from_json(first)
         if elsewhere is not None and elsewhere.made_with == here:
             return elsewhere
         place = "" if first is None else hashlib.sha256(here.encode()).hexdigest()[:8]
         noted = self._directory.engine_of(curve, batch, place)
         if noted is None:
-            choice = None if elsewhere is None else kept(task, elsewhere)
-            choice = choice or contest(
+            choice = None if elsewhere is None else revalidate(task, elsewhere)
+            choice = choice or autotune(
                 task, search_steps=self._expected_steps(key), trials=self._spec.budget.feasible
             )
             values = {"engine": choice.candidate.engine, **choice.as_json()}
             # Another runner may have been faster: one engine per curve and batch, whoever measured it.
             noted = self._directory.write_engine(curve, batch, values, place)
-        choice = Choice.from_json(noted)
+        choice = EngineChoice.from_json(noted)
         # One that another kind of machine noted meanwhile has still to be looked at here.
         return choice if place or choice.made_with == here else self._choice(key, task)
 

@@ -29,7 +29,7 @@ import torch
 from torch import Tensor
 
 from shoal.engines.contract import Engine
-from shoal.engines.held import DIVERGED_FACTOR, is_lost
+from shoal.engines.trial_progress import DIVERGED_FACTOR, has_diverged
 from shoal.errors import UsageError
 from shoal.study.execution.validation import Block, Forward, Memory, Meter, Pass, decides
 from shoal.trials.records import Evaluation, Goal, Measured, hardest
@@ -145,7 +145,7 @@ class Evaluator:
         try:
             output, target = self._forward(self._meter.val, slice(0, self._meter.block))
         except Exception:
-            if not is_lost(weights.values(), *losses):
+            if not has_diverged(weights.values(), *losses):
                 raise
             metrics = {f"val/{self._metric}": Measured(math.nan)}
             return Evaluation(step=step, metrics=metrics, diverged=True)

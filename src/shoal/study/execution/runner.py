@@ -24,7 +24,7 @@ import torch
 from shoal._support.processes import die_with_parent
 from shoal.engines.denormals import flushed_denormals
 from shoal.errors import ShoalError
-from shoal.storage.study_rows import StudyWriter
+from shoal.storage.study_writer import StudyWriter
 from shoal.study.analysis.boundaries import void_goals
 from shoal.study.confirmation import FEWEST_SEEDS, REACH, Confirmation, Winner
 from shoal.study.design import confirmations, draws

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from shoal.engines.contract import Engine, SavedTrial
-from shoal.storage.study_rows import StudyWriter
+from shoal.storage.study_writer import StudyWriter
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.checkpoint import Paused, clear, put_aside, take_up
 from shoal.study.execution.claims import Claim

@@ -7,9 +7,9 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 
-from shoal.engines.update import SLOTS
+from shoal.engines.optimizers import SLOTS
 from shoal.errors import UsageError
-from shoal.storage.study_rows import packed_bytes
+from shoal.storage.study_writer import packed_bytes
 from shoal.study.execution.evaluation import kept_points
 from shoal.study.planning.probe import InitialError, evaluation_seconds, initial_error, step_seconds
 from shoal.study.planning.warnings import unanswered, warnings

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from shoal.engines.pool import PoolEngine
+from shoal.engines.eager import EagerEngine
 from shoal.engines.task import Task
 from shoal.errors import UsageError
 from shoal.study.design import draws
@@ -55,7 +55,7 @@ def step_seconds(
         UsageError: a step of this workload cannot be made; the text has its error.
     """
     key = SearchKey(curve=curve, global_batch=global_batch, repeat=0)
-    engine = PoolEngine(
+    engine = EagerEngine(
         Task(workload=spec.resolved, curve=spec.curves[curve], global_batch=global_batch)
     )
     # The corner with the smallest learning rate: one that diverges would time denormals and NaN.

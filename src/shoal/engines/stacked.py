@@ -14,11 +14,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from shoal.engines.block import Block, Layout, initial_tensors
 from shoal.engines.contract import SavedTrial
-from shoal.engines.held import HeldTrials
+from shoal.engines.optimizers import (
+    SLOTS,
+    Floats,
+    GradientConsumer,
+    RowHyperparameters,
+    StackedOptimizer,
+)
+from shoal.engines.parameter_stack import ParameterStack, RowLayout, initial_tensors
 from shoal.engines.task import Task
-from shoal.engines.update import SLOTS, Floats, GradientConsumer, RowUpdate, Settings
+from shoal.engines.trial_progress import EngineBase
 from shoal.errors import UsageError
 from shoal.trials.records import Trial
 
@@ -27,7 +33,7 @@ _PLANNED_INDICES = 2**17
 _PLANNED_STEPS = 512
 
 
-class Call(NamedTuple):
+class StackedStep(NamedTuple):
     """The inputs of one step on the first ``rows`` rows of a stack.
 
     Attributes:
@@ -36,7 +42,7 @@ class Call(NamedTuple):
         number: The step's index in the update's plan.
     """
 
-    block: Block
+    stack: ParameterStack
     rows: int
     samples: Tensor
     losses: Tensor
@@ -44,29 +50,29 @@ class Call(NamedTuple):
     number: int
 
 
-class Program(Protocol):
+class StackedProgram(Protocol):
     """Trains the first rows of a stack."""
 
     @property
-    def takes_turns(self) -> bool:
+    def shares_gradients(self) -> bool:
         """Whether rows are updated one at a time through a single gradient row."""
         ...
 
-    def step(self, call: Call) -> None:
+    def step(self, call: StackedStep) -> None:
         """Run the forward pass, backward pass and update."""
         ...
 
-    def outputs(self, block: Block, rows: int, inputs: Tensor) -> Tensor | None:
+    def outputs(self, stack: ParameterStack, rows: int, inputs: Tensor) -> Tensor | None:
         """Return outputs of shape (rows, samples, ...) for shared inputs, or None if unsupported."""
         ...
 
 
-class _At(NamedTuple):
-    block: int
+class _RowAddress(NamedTuple):
+    stack: int
     row: int
 
 
-class StackEngine(HeldTrials):
+class StackedEngine(EngineBase):
     """Trains trials in stacks of ``slots`` rows.
 
     ``sizes`` lists the allowed rows per call, ascending and ending with ``slots``.
@@ -76,8 +82,8 @@ class StackEngine(HeldTrials):
         self,
         name: str,
         task: Task,
-        layout: Layout,
-        program: Program,
+        layout: RowLayout,
+        program: StackedProgram,
         *,
         slots: int,
         sizes: Sequence[int] | None = None,
@@ -91,62 +97,62 @@ class StackEngine(HeldTrials):
         self.name = name
         self.slots, self.sizes = slots, sizes
         self._task, self._layout, self._program = task, layout, program
-        self._blocks: list[Block] = []
-        self._updates: list[RowUpdate] = []
+        self._stacks: list[ParameterStack] = []
+        self._updates: list[StackedOptimizer] = []
         self._rows: list[list[int | None]] = []
-        self._at: dict[int, _At] = {}
-        self._idle = Settings(lr=_no_rates)
+        self._at: dict[int, _RowAddress] = {}
+        self._idle = RowHyperparameters(lr=_no_rates)
 
     def admit(self, trial: Trial, saved: SavedTrial | None = None) -> None:
-        self._hold(trial, saved, self._task)
+        self._register(trial, saved, self._task)
         at = self._free_row()
         start = initial_tensors(self._task.initial(trial.seed)) if saved is None else saved.tensors
-        self._blocks[at.block].load(at.row, start)
-        self._rows[at.block][at.row] = trial.id
+        self._stacks[at.stack].load(at.row, start)
+        self._rows[at.stack][at.row] = trial.id
         self._at[trial.id] = at
 
     def release(self, trial: int) -> None:
-        del self._held[trial]
+        del self._progress[trial]
         at = self._at.pop(trial)
-        self._rows[at.block][at.row] = None
-        self._blocks[at.block].clear(at.row)
+        self._rows[at.stack][at.row] = None
+        self._stacks[at.stack].clear(at.row)
 
-    def _free_row(self, *, beyond: int = 0, block: int | None = None) -> _At:
-        """Find a free row, adding a stack if needed. In ``block``, skip rows before ``beyond``."""
+    def _free_row(self, *, beyond: int = 0, stack: int | None = None) -> _RowAddress:
+        """Find a free row, adding a stack if needed. In ``stack``, skip rows before ``beyond``."""
         for number, rows in enumerate(self._rows):
-            first = beyond if number == block else 0
+            first = beyond if number == stack else 0
             for row in range(first, self.slots):
                 if rows[row] is None:
-                    return _At(number, row)
-        made = Block(
+                    return _RowAddress(number, row)
+        made = ParameterStack(
             self._layout,
             self.slots,
             SLOTS[self._task.kind],
-            gradient_rows=1 if self._program.takes_turns else self.slots,
+            gradient_rows=1 if self._program.shares_gradients else self.slots,
         )
-        self._blocks.append(made)
+        self._stacks.append(made)
         self._rows.append([None] * self.slots)
         self._updates.append(made.create_optimizer(self._task.kind, decays=self._task.decays))
-        return _At(len(self._blocks) - 1, 0)
+        return _RowAddress(len(self._stacks) - 1, 0)
 
     def weights(self, trial: int) -> Mapping[str, Tensor]:
         at = self._at[trial]
-        return self._blocks[at.block].weights(at.row)
+        return self._stacks[at.stack].weights(at.row)
 
     def outputs(self, trials: Sequence[int], inputs: Tensor) -> Tensor | None:
-        blocks = {self._at[number].block for number in trials}
-        if len(blocks) != 1:
+        stacks = {self._at[number].stack for number in trials}
+        if len(stacks) != 1:
             return None
-        block, rows = blocks.pop(), [self._at[number].row for number in trials]
+        stack, rows = stacks.pop(), [self._at[number].row for number in trials]
         size = next(size for size in self.sizes if size > max(rows))
-        found = self._program.outputs(self._blocks[block], size, inputs)
-        if found is None:
+        result = self._program.outputs(self._stacks[stack], size, inputs)
+        if result is None:
             return None
-        return found[: len(rows)] if rows == list(range(len(rows))) else found[rows]
+        return result[: len(rows)] if rows == list(range(len(rows))) else result[rows]
 
     def save(self, trial: int) -> SavedTrial:
         at = self._at[trial]
-        return self._held[trial].saved(self._blocks[at.block].tensors(at.row))
+        return self._progress[trial].saved(self._stacks[at.stack].tensors(at.row))
 
     def portions(self, trials: Sequence[int]) -> Sequence[Sequence[int]]:
         """Group trials by stack, at most ``slots`` per group."""
@@ -155,73 +161,79 @@ class StackEngine(HeldTrials):
 
     @torch.no_grad()
     def advance(self, targets: Mapping[int, int]) -> None:
-        left = {n: t - self._held[n].step for n, t in targets.items() if self._held[n].step < t}
+        left = {
+            n: t - self._progress[n].step for n, t in targets.items() if self._progress[n].step < t
+        }
         for number in left:
-            self._held[number].begin()
-        block = None
+            self._progress[number].begin()
+        stack = None
         while left:
-            if block is None or not self._in_block(block, left):
-                block = max(range(len(self._blocks)), key=lambda b: len(self._in_block(b, left)))
-            steps = self._run(block, self._gather(block, left), left)
+            if stack is None or not self._in_stack(stack, left):
+                stack = max(range(len(self._stacks)), key=lambda b: len(self._in_stack(b, left)))
+            steps = self._run(stack, self._gather(stack, left), left)
             assert steps > 0
-            left = {n: t - self._held[n].step for n, t in targets.items() if self._held[n].step < t}
+            left = {
+                n: t - self._progress[n].step
+                for n, t in targets.items()
+                if self._progress[n].step < t
+            }
 
-    def _in_block(self, block: int, left: Mapping[int, int]) -> list[int]:
-        return [n for n in self._rows[block] if n is not None and n in left]
+    def _in_stack(self, stack: int, left: Mapping[int, int]) -> list[int]:
+        return [n for n in self._rows[stack] if n is not None and n in left]
 
-    def _gather(self, block: int, left: Mapping[int, int]) -> list[int | None]:
+    def _gather(self, stack: int, left: Mapping[int, int]) -> list[int | None]:
         """Move pending trials into the first rows of a stack and return those rows' trial ids."""
-        chosen = self._in_block(block, left)
+        chosen = self._in_stack(stack, left)
         waiting = sorted((n for n in left if n not in chosen), key=lambda n: (-left[n], n))
         chosen += waiting[: self.slots - len(chosen)]
         size = next(size for size in self.sizes if size >= len(chosen))
         wanted = set(chosen)
-        rows = self._rows[block]
+        rows = self._rows[stack]
         # Swap other trials out, preferably into the rows that the chosen ones vacate.
-        outside = [n for n in chosen if not (self._at[n].block == block and self._at[n].row < size)]
+        outside = [n for n in chosen if not (self._at[n].stack == stack and self._at[n].row < size)]
         for row in range(size):
             occupant = rows[row]
             if occupant is not None and occupant in wanted:
                 continue
             if outside:
-                self._exchange(_At(block, row), self._at[outside.pop()])
+                self._exchange(_RowAddress(stack, row), self._at[outside.pop()])
             elif occupant is not None:
-                self._exchange(_At(block, row), self._free_row(beyond=size, block=block))
+                self._exchange(_RowAddress(stack, row), self._free_row(beyond=size, stack=stack))
         assert not outside
         return rows[:size]
 
-    def _exchange(self, one: _At, other: _At) -> None:
-        self._blocks[one.block].swap(one.row, self._blocks[other.block], other.row)
-        rows, others = self._rows[one.block], self._rows[other.block]
+    def _exchange(self, one: _RowAddress, other: _RowAddress) -> None:
+        self._stacks[one.stack].swap(one.row, self._stacks[other.stack], other.row)
+        rows, others = self._rows[one.stack], self._rows[other.stack]
         rows[one.row], others[other.row] = others[other.row], rows[one.row]
         for at in (one, other):
-            occupant = self._rows[at.block][at.row]
+            occupant = self._rows[at.stack][at.row]
             if occupant is not None:
                 self._at[occupant] = at
 
-    def _run(self, block: int, rows: Sequence[int | None], left: Mapping[int, int]) -> int:
+    def _run(self, stack: int, rows: Sequence[int | None], left: Mapping[int, int]) -> int:
         """Train rows until one reaches its target or the plan ends. Return the steps taken."""
         task, batch, size = self._task, self._task.global_batch, len(rows)
-        held = {row: self._held[n] for row, n in enumerate(rows) if n is not None}
-        steps = min(left[entry.trial.id] for entry in held.values())
+        progress = {row: self._progress[n] for row, n in enumerate(rows) if n is not None}
+        steps = min(left[entry.trial.id] for entry in progress.values())
         steps = max(1, min(steps, _PLANNED_STEPS, _PLANNED_INDICES // (size * batch)))
         indices = np.zeros((steps, size, batch), dtype=np.int64)
-        for row, entry in held.items():
+        for row, entry in progress.items():
             indices[:, row] = entry.order.take(entry.step, steps)
         samples = torch.from_numpy(indices).view(steps, size * batch).to(task.device)
         losses = torch.empty((steps, size), dtype=self._layout.dtype, device=task.device)
-        update = self._updates[block]
+        update = self._updates[stack]
         update.plan(
-            [held[r].settings if r in held else self._idle for r in range(size)],
-            [held[r].step if r in held else 0 for r in range(size)],
+            [progress[r].settings if r in progress else self._idle for r in range(size)],
+            [progress[r].step if r in progress else 0 for r in range(size)],
             steps,
         )
-        train, memory = self._program.step, self._blocks[block]
+        train, memory = self._program.step, self._stacks[stack]
         for number, (part, out) in enumerate(zip(samples.unbind(0), losses.unbind(0), strict=True)):
-            train(Call(memory, size, part, out, update, number))
+            train(StackedStep(memory, size, part, out, update, number))
         for row, column in enumerate(losses.T.tolist()):
-            if row in held:
-                held[row].record(column)
+            if row in progress:
+                progress[row].record(column)
         return steps
 
 

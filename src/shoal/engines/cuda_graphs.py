@@ -19,16 +19,16 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from shoal.engines.block import Block
-from shoal.engines.stack import Call, Program
-from shoal.engines.update import RowUpdate
+from shoal.engines.optimizers import StackedOptimizer
+from shoal.engines.parameter_stack import ParameterStack
+from shoal.engines.stacked import StackedProgram, StackedStep
 
 Work = Callable[[], None]
 
 _copy_all = torch._foreach_copy_  # pyright: ignore[reportPrivateImportUsage]
 
 
-class Recorder(Protocol):
+class GraphRecorder(Protocol):
     """Records work on a device."""
 
     def run(self, work: Work) -> None:
@@ -44,7 +44,7 @@ class Recorder(Protocol):
         ...
 
 
-class CudaGraphs:
+class CudaGraphRecorder:
     """Captures CUDA graphs. They never run concurrently, so they share one memory pool."""
 
     def __init__(self, device: torch.device) -> None:
@@ -81,57 +81,57 @@ class CudaGraphs:
 class RecordedProgram:
     """Captures and replays the steps of a program that has one gradient row per trial."""
 
-    takes_turns = False
+    shares_gradients = False
 
-    def __init__(self, program: Program, recorder: Recorder) -> None:
-        assert not program.takes_turns
+    def __init__(self, program: StackedProgram, recorder: GraphRecorder) -> None:
+        assert not program.shares_gradients
         self._program, self._recorder = program, recorder
-        self._made: dict[tuple[int, int], _Recorded] = {}
+        self._made: dict[tuple[int, int], _CapturedStep] = {}
 
-    def step(self, call: Call) -> None:
-        assert isinstance(call.update, RowUpdate), "only optimizer steps can be captured"
-        numbers = call.update.numbers(call.number)
-        made = self._made.get((id(call.block), call.rows))
+    def step(self, call: StackedStep) -> None:
+        assert isinstance(call.update, StackedOptimizer), "only optimizer steps can be captured"
+        coefficients = call.update.coefficients(call.number)
+        made = self._made.get((id(call.stack), call.rows))
         if made is None:
-            update = _FixedUpdate(call.update, [tensor.clone() for tensor in numbers])
+            update = _StaticUpdate(call.update, [tensor.clone() for tensor in coefficients])
             fixed = call._replace(
                 samples=call.samples.clone(),
                 losses=torch.empty_like(call.losses),
                 update=update,
                 number=0,
             )
-            made = _Recorded(call=fixed, values=update.values)
-            self._made[id(call.block), call.rows] = made
+            made = _CapturedStep(call=fixed, values=update.values)
+            self._made[id(call.stack), call.rows] = made
             self._recorder.run(partial(self._program.step, fixed))
         else:
             made.call.samples.copy_(call.samples)
-            _copy_all(made.values, numbers)
+            _copy_all(made.values, coefficients)
             if made.replay is None:
                 made.replay = self._recorder.record(partial(self._program.step, made.call))
             made.replay()
         call.losses.copy_(made.call.losses)
 
-    def outputs(self, block: Block, rows: int, inputs: Tensor) -> Tensor | None:
-        return self._program.outputs(block, rows, inputs)
+    def outputs(self, stack: ParameterStack, rows: int, inputs: Tensor) -> Tensor | None:
+        return self._program.outputs(stack, rows, inputs)
 
 
-class _FixedUpdate:
+class _StaticUpdate:
     """An update that reads its hyperparameters from static tensors."""
 
-    def __init__(self, update: RowUpdate, values: Sequence[Tensor]) -> None:
+    def __init__(self, update: StackedOptimizer, values: Sequence[Tensor]) -> None:
         self._update, self.values = update, list(values)
 
     def apply(self, step: int, rows: int) -> None:
-        self._update.apply_numbers(self.values, rows)
+        self._update.apply_coefficients(self.values, rows)
 
     def apply_row(self, step: int, row: int) -> None:
         raise AssertionError("rows that are updated one by one are not recorded")
 
 
 @dataclass(kw_only=True)
-class _Recorded:
+class _CapturedStep:
     """A captured step with its static inputs."""
 
-    call: Call
+    call: StackedStep
     values: list[Tensor]
     replay: Work | None = None

@@ -9,13 +9,13 @@ import torch
 from torch import fx, nn
 from torch.nn import functional
 
-from shoal.engines.block import NotStackable
+from shoal.engines.parameter_stack import NotStackable
 
 Pair: TypeAlias = tuple[int, int]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Linear:
+class TracedLinear:
     """A linear layer with an optional ReLU. ``weight`` and ``bias`` are parameter names."""
 
     weight: str
@@ -26,7 +26,7 @@ class Linear:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Convolution:
+class TracedConv:
     """A zero-padded 2D convolution with an optional ReLU."""
 
     weight: str
@@ -41,7 +41,7 @@ class Convolution:
 
 
 @dataclass(frozen=True, kw_only=True)
-class MaxPool:
+class TracedMaxPool:
     """2D max pooling with an optional ReLU."""
 
     kernel: Pair
@@ -52,11 +52,11 @@ class MaxPool:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Flatten:
+class TracedFlatten:
     """Flattens all dimensions except the batch."""
 
 
-Layer: TypeAlias = Linear | Convolution | MaxPool | Flatten
+TracedLayer: TypeAlias = TracedLinear | TracedConv | TracedMaxPool | TracedFlatten
 
 _RELU_CALLS: tuple[object, ...] = (torch.relu, functional.relu, "relu", "relu_")
 _POOL_CALLS: tuple[object, ...] = (functional.max_pool2d, torch.max_pool2d)
@@ -64,7 +64,7 @@ _POOL_ARGUMENTS = ("input", "kernel_size", "stride", "padding", "dilation", "cei
 _FLATTEN_CALLS: tuple[object, ...] = (torch.flatten, "flatten")
 
 
-def chain_of(model: nn.Module) -> list[Layer]:
+def trace_layers(model: nn.Module) -> list[TracedLayer]:
     """Return the model's layers, with each ReLU fused into the layer before it.
 
     A ReLU before max pooling is moved after it, which is equivalent and cheaper.
@@ -79,7 +79,7 @@ def chain_of(model: nn.Module) -> list[Layer]:
         raise NotStackable(f"its forward cannot be traced: {reason[0]}") from error
     modules = dict(model.named_modules())
     nodes = list(graph.nodes)
-    chain: list[Layer] = []
+    chain: list[TracedLayer] = []
     previous = nodes[0]
     for node in nodes[1:]:
         if node.all_input_nodes != [previous] or len(previous.users) != 1:
@@ -87,36 +87,40 @@ def chain_of(model: nn.Module) -> list[Layer]:
         previous = node
         if node.op == "output":
             break
-        _take(chain, node, modules.get(str(node.target)) if node.op == "call_module" else None)
+        _append_node(
+            chain, node, modules.get(str(node.target)) if node.op == "call_module" else None
+        )
     _check(chain)
     return chain
 
 
-def _check(chain: list[Layer]) -> None:
+def _check(chain: list[TracedLayer]) -> None:
     """Require image layers first, then a flatten, then linear layers."""
-    names = [layer.weight for layer in chain if isinstance(layer, Linear | Convolution)]
+    names = [layer.weight for layer in chain if isinstance(layer, TracedLinear | TracedConv)]
     if len(set(names)) != len(names):
         raise NotStackable("it uses a layer twice")
-    if not chain or not isinstance(chain[-1], Linear):
+    if not chain or not isinstance(chain[-1], TracedLinear):
         raise NotStackable("it does not end with a linear layer")
-    is_flat = [isinstance(layer, Linear) for layer in chain if not isinstance(layer, Flatten)]
+    is_flat = [
+        isinstance(layer, TracedLinear) for layer in chain if not isinstance(layer, TracedFlatten)
+    ]
     if is_flat != sorted(is_flat):
         raise NotStackable("it has an image layer after a linear one")
     images = is_flat.count(False)
     if images:
-        if images >= len(chain) or not isinstance(chain[images], Flatten):
+        if images >= len(chain) or not isinstance(chain[images], TracedFlatten):
             raise NotStackable("its linear layers act on images that were not flattened")
-        if any(isinstance(layer, Flatten) for layer in chain[:images]):
+        if any(isinstance(layer, TracedFlatten) for layer in chain[:images]):
             raise NotStackable("it flattens before an image layer")
 
 
-def _take(chain: list[Layer], node: fx.Node, module: nn.Module | None) -> None:
+def _append_node(chain: list[TracedLayer], node: fx.Node, module: nn.Module | None) -> None:
     """Append a graph node to the chain."""
     prefix = str(node.target)
     if type(module) is nn.Linear:
         bias = None if module.bias is None else f"{prefix}.bias"
         chain.append(
-            Linear(
+            TracedLinear(
                 weight=f"{prefix}.weight",
                 bias=bias,
                 inputs=module.in_features,
@@ -126,12 +130,12 @@ def _take(chain: list[Layer], node: fx.Node, module: nn.Module | None) -> None:
     elif type(module) is nn.Conv2d:
         chain.append(_convolution(prefix, module))
     elif type(module) is nn.MaxPool2d and not module.ceil_mode and not module.return_indices:
-        _take_pool(chain, module.kernel_size, module.stride, module.padding, module.dilation)
+        _append_pool(chain, module.kernel_size, module.stride, module.padding, module.dilation)
     elif node.target in _POOL_CALLS:
         given = dict(zip(_POOL_ARGUMENTS, node.args, strict=False)) | node.kwargs
         if given.get("ceil_mode") or given.get("return_indices"):
             raise NotStackable("it has max_pool2d with ceil_mode or return_indices")
-        _take_pool(
+        _append_pool(
             chain,
             given["kernel_size"],
             given.get("stride"),
@@ -139,10 +143,10 @@ def _take(chain: list[Layer], node: fx.Node, module: nn.Module | None) -> None:
             given.get("dilation", 1),
         )
     elif _flattens(node, module):
-        chain.append(Flatten())
+        chain.append(TracedFlatten())
     elif type(module) is nn.Identity:
         pass
-    elif _is_relu(node, module) and chain and not isinstance(chain[-1], Flatten):
+    elif _is_relu(node, module) and chain and not isinstance(chain[-1], TracedFlatten):
         chain[-1] = replace(chain[-1], relu=True)
     else:
         what = (
@@ -156,13 +160,13 @@ def _take(chain: list[Layer], node: fx.Node, module: nn.Module | None) -> None:
         )
 
 
-def _convolution(prefix: str, module: nn.Conv2d) -> Convolution:
+def _convolution(prefix: str, module: nn.Conv2d) -> TracedConv:
     if module.groups != 1 or module.padding_mode != "zeros" or isinstance(module.padding, str):
         raise NotStackable(
             f"it has {module}, but only ungrouped convolutions with numeric zero padding are "
             "supported"
         )
-    return Convolution(
+    return TracedConv(
         weight=f"{prefix}.weight",
         bias=None if module.bias is None else f"{prefix}.bias",
         inputs=module.in_channels,
@@ -174,14 +178,14 @@ def _convolution(prefix: str, module: nn.Conv2d) -> Convolution:
     )
 
 
-def _take_pool(
-    chain: list[Layer], kernel: object, stride: object, padding: object, dilation: object
+def _append_pool(
+    chain: list[TracedLayer], kernel: object, stride: object, padding: object, dilation: object
 ) -> None:
     relu = False
-    if chain and isinstance(chain[-1], Convolution | MaxPool) and chain[-1].relu:
+    if chain and isinstance(chain[-1], TracedConv | TracedMaxPool) and chain[-1].relu:
         relu, chain[-1] = True, replace(chain[-1], relu=False)
     chain.append(
-        MaxPool(
+        TracedMaxPool(
             kernel=_pair(kernel),
             stride=_pair(kernel if stride is None else stride),
             padding=_pair(padding),

@@ -90,7 +90,7 @@ class StudyWriter:
             metrics[name] = float(value)
             if bound != "=":
                 bounds[name] = bound
-        row = _of(search, trial, attempt, segment)
+        row = _attempt_row(search, trial, attempt, segment)
         row["step"] = int(evaluation.step)
         row["diverged"] = bool(evaluation.diverged)
         row["metrics"] = metrics
@@ -109,7 +109,7 @@ class StudyWriter:
         segment: int = 0,
     ) -> None:
         """Record that a trial ended at ``step``."""
-        row = _of(search, trial, attempt, segment)
+        row = _attempt_row(search, trial, attempt, segment)
         self._append("outcome", {**row, "outcome": str(outcome), "step": int(step)})
 
     def search(
@@ -154,9 +154,9 @@ class StudyWriter:
         segment: int = 0,
     ) -> None:
         """Record a metric's per-sample values in dataset order."""
-        row = _of(search, trial, attempt, segment)
+        row = _attempt_row(search, trial, attempt, segment)
         values = np.asarray(outcomes).ravel()
-        row.update(step=int(step), metric=metric, count=values.size, bits=packed(values))
+        row.update(step=int(step), metric=metric, count=values.size, bits=pack_samples(values))
         self._append("samples", row)
 
     def close(self) -> None:
@@ -173,7 +173,7 @@ class StudyWriter:
         self._journal.append({"kind": kind, "time": time.time(), **row})
 
 
-def packed(outcomes: np.ndarray) -> str:
+def pack_samples(outcomes: np.ndarray) -> str:
     """Encode values as base64: one bit each if all are 0 or 1, else little-endian float16."""
     if np.isin(outcomes, (0, 1)).all():
         raw = np.packbits(outcomes.astype(bool))
@@ -188,13 +188,15 @@ def packed_bytes(count: int, *, is_zero_one: bool) -> int:
     return 4 * -(-raw // 3)
 
 
-def unpacked(bits: str, count: int) -> np.ndarray:
-    """Decode the result of :func:`packed` into booleans or float16 values."""
+def unpack_samples(bits: str, count: int) -> np.ndarray:
+    """Decode the result of :func:`pack_samples` into booleans or float16 values."""
     raw = np.frombuffer(base64.b64decode(bits), dtype=np.uint8)
     if count and len(raw) == 2 * count:
         return raw.view(_HALF)
     return np.unpackbits(raw, count=count).astype(bool)
 
 
-def _of(search: SearchKey | str, trial: int, attempt: str, segment: int) -> dict[str, object]:
+def _attempt_row(
+    search: SearchKey | str, trial: int, attempt: str, segment: int
+) -> dict[str, object]:
     return {"search": str(search), "trial": trial, "attempt": attempt, "segment": segment}

@@ -36,14 +36,14 @@ class LinkClass:
         return self.latency_seconds + size / self.bytes_per_second
 
 
-class Hop(NamedTuple):
+class NetworkMessage(NamedTuple):
     source: int
     target: int
     size: int
 
 
 @dataclass(frozen=True, kw_only=True)
-class Network:
+class NetworkTopology:
     """Link speeds and the placement of workers on nodes.
 
     Transfers contend for ports. Each worker has one for traffic within its node, and each node has
@@ -81,11 +81,11 @@ class Network:
     def link(self, source: int, target: int) -> LinkClass:
         return self.intra if self.name(source, target) == "intra" else self.inter
 
-    def seconds(self, hop: Hop) -> float:
+    def seconds(self, hop: NetworkMessage) -> float:
         """Return a message's transfer time on an idle link."""
         return self.link(hop.source, hop.target).seconds(hop.size)
 
-    def ports(self, hop: Hop) -> tuple[Port, Port]:
+    def ports(self, hop: NetworkMessage) -> tuple[Port, Port]:
         """Return the ports that a message occupies."""
         if self.name(hop.source, hop.target) == "intra":
             return ("worker", hop.source), ("worker", hop.target)
@@ -97,10 +97,10 @@ class Network:
         return sorted(workers, key=lambda w: (self.node(w) != home, self.node(w), w != first, w))
 
 
-class Links:
+class NetworkState:
     """Tracks when ports become free and the traffic per link class."""
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: NetworkTopology) -> None:
         self.network = network
         self._free: dict[Port, float] = {}
         self.counted_bytes: dict[LinkName, int] = dict.fromkeys(LINKS, 0)
@@ -116,15 +116,15 @@ class Links:
             self._free[port] = begin + seconds
         return begin
 
-    def count(self, hops: Iterable[Hop]) -> None:
+    def count(self, hops: Iterable[NetworkMessage]) -> None:
         for hop in hops:
             name = self.network.name(hop.source, hop.target)
             self.counted_bytes[name] += hop.size
             self.messages[name] += 1
 
-    def tried(self) -> Links:
+    def copy(self) -> NetworkState:
         """Return an independent copy, for a round that may be rolled back."""
-        other = Links(self.network)
+        other = NetworkState(self.network)
         other._free = dict(self._free)
         other.counted_bytes, other.messages = dict(self.counted_bytes), dict(self.messages)
         return other

@@ -1,6 +1,6 @@
 """Subprocess that converts one shard of an archive to Parquet.
 
-Run as ``python -m shoal.storage.archive_part TASK.json``. The result goes to ``TASK.answer``.
+Run as ``python -m shoal.storage.import_worker TASK.json``. The result goes to ``TASK.answer``.
 """
 
 from __future__ import annotations
@@ -15,10 +15,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from shoal._support.processes import die_with_parent
-from shoal.storage import measurements
-from shoal.storage.archive_layout import Metadata, Problem, read_metadata, said
+from shoal.storage.archive_layout import (
+    CUT_OFF,
+    ImportProblem,
+    MeasurementsFile,
+    TrialMetadata,
+    describe_error,
+    is_metric,
+    normalize_lines,
+    prefix_lines,
+    read_metadata,
+    split_header,
+)
 from shoal.storage.archive_views import TRIAL_COLUMNS
-from shoal.storage.statements import quoted, text
+from shoal.storage.statements import sql_identifier, sql_string
 from shoal.storage.store import connect, fetch_count, write_parquet, write_rows
 
 if TYPE_CHECKING:
@@ -28,27 +38,27 @@ BATCH_BYTES = 24 << 20
 MEMORY_LIMIT = "500MB"
 
 
-class Found(NamedTuple):
+class _ParsedTrial(NamedTuple):
     place: int
     search: int
     trial: int
     path: Path
-    metadata: Metadata
-    table: measurements.Table
+    metadata: TrialMetadata
+    table: MeasurementsFile
     bounds: list[tuple[int, str, float]]
 
 
 @dataclass(kw_only=True)
-class Batch:
-    trials: list[Found] = field(default_factory=list)
+class _TrialBuffer:
+    trials: list[_ParsedTrial] = field(default_factory=list)
     bytes: int = 0
 
 
-class Share:
+class ShardImporter:
     """Buffer trials and write one evaluations file and one trials file per batch."""
 
     def __init__(self, out: Path, temporary: Path) -> None:
-        self.problems: list[Problem] = []
+        self.problems: list[ImportProblem] = []
         self.evaluations = 0
         self.values = 0
         self.trials = 0
@@ -57,7 +67,7 @@ class Share:
         self._connection = connect(temporary)
         self._connection.execute("SET threads = 1")
         self._connection.execute(f"SET memory_limit = '{MEMORY_LIMIT}'")
-        self._batch = Batch()
+        self._batch = _TrialBuffer()
 
     def search(self, number: int, path: Path, trials: list[int], first_place: int) -> None:
         """Read one search. ``trials[i]`` gets the archive-wide index ``first_place + i``."""
@@ -71,7 +81,7 @@ class Share:
 
     def flush(self) -> None:
         """Write the buffered trials."""
-        batch, self._batch = self._batch, Batch()
+        batch, self._batch = self._batch, _TrialBuffer()
         if not batch.trials:
             return
         name = f"{batch.trials[0].place:09d}.parquet"
@@ -89,40 +99,40 @@ class Share:
         self.flush()
         self._connection.close()
 
-    def _read(self, search: int, path: Path, trial: int, place: int) -> Found | None:
+    def _read(self, search: int, path: Path, trial: int, place: int) -> _ParsedTrial | None:
         at = path / "metadata.json"
         try:
             metadata = read_metadata(at.read_bytes(), trial)
-            if metadata.remark:
-                self.problems.append(Problem(str(at), metadata.remark))
+            if metadata.warning:
+                self.problems.append(ImportProblem(str(at), metadata.warning))
             at = path / "measurements.csv"
-            table = measurements.split(at.read_bytes())
-            if table.remark:
-                self.problems.append(Problem(str(at), table.remark))
+            table = split_header(at.read_bytes())
+            if table.warning:
+                self.problems.append(ImportProblem(str(at), table.warning))
             bounds: list[tuple[int, str, float]] = []
             if metadata.extra:
                 at = path / "bounds.csv"
-                bounds, is_whole = _read_bounds(at)
-                if not is_whole:
-                    self.problems.append(Problem(str(at), measurements.CUT_OFF))
+                bounds, is_complete = _read_bounds(at)
+                if not is_complete:
+                    self.problems.append(ImportProblem(str(at), CUT_OFF))
         except (OSError, ValueError, TypeError) as error:
-            self.problems.append(Problem(str(at), f"{said(error)}; trial skipped"))
+            self.problems.append(ImportProblem(str(at), f"{describe_error(error)}; trial skipped"))
             return None
-        return Found(place, search, trial, path, metadata, table, bounds)
+        return _ParsedTrial(place, search, trial, path, metadata, table, bounds)
 
-    def _checked(self, trials: list[Found]) -> Iterator[Found]:
+    def _checked(self, trials: list[_ParsedTrial]) -> Iterator[_ParsedTrial]:
         for found in trials:
             try:
-                body = measurements.normalised(found.table)
+                body = normalize_lines(found.table)
             except (ValueError, csv.Error) as error:
                 path = str(found.path / "measurements.csv")
-                self.problems.append(Problem(path, f"{error}; trial skipped"))
+                self.problems.append(ImportProblem(path, f"{error}; trial skipped"))
                 continue
             yield found._replace(table=found.table._replace(body=body))
 
-    def _load(self, trials: list[Found]) -> None:
+    def _load(self, trials: list[_ParsedTrial]) -> None:
         """Load the raw measurements into the table ``lines``."""
-        bodies: dict[tuple[str, ...], list[Found]] = {}
+        bodies: dict[tuple[str, ...], list[_ParsedTrial]] = {}
         for found in trials:
             bodies.setdefault(found.table.header, []).append(found)
         sources: list[str] = []
@@ -130,7 +140,7 @@ class Share:
             path = self._temporary / f"{i}.csv"
             with path.open("wb") as file:
                 for found in group:
-                    file.write(measurements.numbered(found.place, found.table.body))
+                    file.write(prefix_lines(found.place, found.table.body))
             sources.append(_read_csv(path, header))
         body = " UNION ALL BY NAME ".join(sources)
         self._connection.execute(f"CREATE OR REPLACE TEMP TABLE lines AS {body}")
@@ -140,36 +150,36 @@ class Share:
         if bad and bad[0]:
             raise ValueError("a step is not a whole number")
 
-    def _write_evaluations(self, trials: list[Found], path: Path) -> None:
+    def _write_evaluations(self, trials: list[_ParsedTrial], path: Path) -> None:
         with_bounds = self._load_bounds(trials)
         names = [row[0] for row in self._connection.execute("DESCRIBE lines").fetchall()]
-        metrics = sorted({name for name in names if measurements.is_metric(name)} | with_bounds)
+        metrics = sorted({name for name in names if is_metric(name)} | with_bounds)
         columns = ["l.place", "CAST(l.step AS BIGINT) AS step"]
         joins = ""
         for i, metric in enumerate(metrics):
-            value = f"l.{quoted(metric)}" if metric in names else "NULL::DOUBLE"
+            value = f"l.{sql_identifier(metric)}" if metric in names else "NULL::DOUBLE"
             bound = "NULL::DOUBLE"
             if metric in with_bounds:
                 joins += (
-                    f" LEFT JOIN (SELECT * FROM bounds WHERE metric = {text(metric)}) b{i} "
+                    f" LEFT JOIN (SELECT * FROM bounds WHERE metric = {sql_string(metric)}) b{i} "
                     f"ON b{i}.place = l.place AND b{i}.step = l.step"
                 )
                 bound = f"b{i}.value"
             columns.append(
                 f"CASE WHEN isfinite({value}) THEN {value} WHEN isfinite({bound}) THEN {bound} END "
-                f"AS {quoted(metric)}"
+                f"AS {sql_identifier(metric)}"
             )
             columns.append(
                 f"CASE WHEN isnan({value}) THEN 'nan' WHEN {value} = 'inf' THEN 'inf' "
                 f"WHEN {value} = '-inf' THEN '-inf' WHEN {value} IS NULL AND {bound} IS NOT NULL "
-                f"THEN '>=' END AS {quoted(metric + ' kind')}"
+                f"THEN '>=' END AS {sql_identifier(metric + ' kind')}"
             )
             self.values += self._count(value if metric in names else None)
         query = f"SELECT {', '.join(columns)} FROM lines l{joins} ORDER BY l.place, l.step"
         self.evaluations += self._count("l.place")
         write_parquet(self._connection, query, path)
 
-    def _load_bounds(self, trials: list[Found]) -> set[str]:
+    def _load_bounds(self, trials: list[_ParsedTrial]) -> set[str]:
         """Load the table ``bounds`` and return the metrics in it."""
         bounds = [(found.place, *bound) for found in trials for bound in found.bounds]
         path = self._temporary / "bounds.csv"
@@ -177,7 +187,7 @@ class Share:
         with path.open("w", newline="") as file:
             csv.writer(file).writerows(bounds)
         self._connection.execute(
-            f"CREATE OR REPLACE TEMP TABLE bounds AS SELECT * FROM read_csv({text(str(path))}, "
+            f"CREATE OR REPLACE TEMP TABLE bounds AS SELECT * FROM read_csv({sql_string(str(path))}, "
             "header = false, auto_detect = false, delim = ',', quote = '\"', escape = '\"', columns = "
             "{place: 'INTEGER', step: 'BIGINT', metric: 'VARCHAR', value: 'DOUBLE'})"
         )
@@ -188,7 +198,7 @@ class Share:
             return 0
         return fetch_count(self._connection, f"SELECT count({column}) FROM lines l")
 
-    def _write_trials(self, trials: list[Found], path: Path) -> None:
+    def _write_trials(self, trials: list[_ParsedTrial], path: Path) -> None:
         rows: list[dict[str, object]] = []
         for found in trials:
             status, steps, parameters, extra, _ = found.metadata
@@ -210,11 +220,13 @@ class Share:
 def _read_csv(path: Path, header: tuple[str, ...]) -> str:
     columns = {"place": "INTEGER", "step": "DOUBLE"}
     for name in header[1:]:
-        columns[name] = "DOUBLE" if measurements.is_metric(name) else "VARCHAR"
-    types = ", ".join(f"{quoted(name)}: {text(kind)}" for name, kind in columns.items())
-    taken = ", ".join(quoted(name) for name, kind in columns.items() if kind != "VARCHAR")
+        columns[name] = "DOUBLE" if is_metric(name) else "VARCHAR"
+    types = ", ".join(
+        f"{sql_identifier(name)}: {sql_string(kind)}" for name, kind in columns.items()
+    )
+    taken = ", ".join(sql_identifier(name) for name, kind in columns.items() if kind != "VARCHAR")
     return (
-        f"SELECT {taken} FROM read_csv({text(str(path))}, header = false, auto_detect = false, "
+        f"SELECT {taken} FROM read_csv({sql_string(str(path))}, header = false, auto_detect = false, "
         f"delim = ',', quote = '', escape = '', columns = {{{types}}})"
     )
 
@@ -241,17 +253,17 @@ def main(task: Path) -> None:
     content = json.loads(task.read_text())
     die_with_parent(content["parent"])
     with tempfile.TemporaryDirectory(prefix="shoal-import-") as temporary:
-        share = Share(Path(content["out"]), Path(temporary))
+        shard = ShardImporter(Path(content["out"]), Path(temporary))
         for search in content["searches"]:
-            share.search(
+            shard.search(
                 search["number"], Path(search["path"]), search["trials"], search["first_place"]
             )
-        share.close()
+        shard.close()
     answer = {
-        "problems": share.problems,
-        "evaluations": share.evaluations,
-        "values": share.values,
-        "trials": share.trials,
+        "problems": shard.problems,
+        "evaluations": shard.evaluations,
+        "values": shard.values,
+        "trials": shard.trials,
     }
     task.with_suffix(".answer").write_text(json.dumps(answer))
 

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from shoal.engines.update import RowUpdate
+from shoal.engines.optimizers import StackedOptimizer
 from shoal.trials.curve_spec import OptimizerName
 
 # With parameters padded to this many elements, kernels see the same alignment in every row and no
 # remainder loop. A trial's result is then bit-identical in any row.
-_ALIGNED = 32
+_ALIGNMENT = 32
 
 
 class NotStackable(Exception):
@@ -22,7 +22,7 @@ class NotStackable(Exception):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class ParameterSlice:
     """A parameter's position in a row: ``row[offset : offset + size].view(shape)``."""
 
     offset: int
@@ -30,14 +30,14 @@ class Place:
     shape: tuple[int, ...]
 
 
-class Layout:
+class RowLayout:
     """Packs a model's trainable parameters into one row, each padded to ``alignment`` elements.
 
     Raises:
         NotStackable: The trainable parameters do not have exactly one dtype.
     """
 
-    def __init__(self, model: nn.Module, *, alignment: int = _ALIGNED) -> None:
+    def __init__(self, model: nn.Module, *, alignment: int = _ALIGNMENT) -> None:
         named = dict(model.named_parameters())
         trained = {name: p for name, p in named.items() if p.requires_grad}
         types = {p.dtype for p in trained.values()}
@@ -47,13 +47,13 @@ class Layout:
             )
         self.dtype = types.pop()
         self.device = next(iter(trained.values())).device
-        self.places: dict[str, Place] = {}
+        self.slices: dict[str, ParameterSlice] = {}
         offset = 0
         for name, parameter in trained.items():
             shape = tuple(parameter.shape)
-            self.places[name] = Place(offset=offset, size=parameter.numel(), shape=shape)
+            self.slices[name] = ParameterSlice(offset=offset, size=parameter.numel(), shape=shape)
             offset += -(-parameter.numel() // alignment) * alignment
-        self.numbers = offset
+        self.numel = offset
         """Elements per row, including padding."""
         self.frozen = {n: p.detach() for n, p in named.items() if not p.requires_grad}
         self.buffers = dict(model.named_buffers())
@@ -62,7 +62,7 @@ class Layout:
         """Split ``rows`` of shape (..., numel) into a (..., *shape) view per parameter."""
         return {
             name: rows[..., at.offset : at.offset + at.size].view(*rows.shape[:-1], *at.shape)
-            for name, at in self.places.items()
+            for name, at in self.slices.items()
         }
 
 
@@ -72,20 +72,20 @@ def initial_tensors(model: nn.Module) -> dict[str, Tensor]:
     return parameters | {f"b/{n}": b for n, b in model.named_buffers()}
 
 
-class Block:
+class ParameterStack:
     """Parameters, gradients, optimizer state and buffers of ``rows`` models. Unused rows are zero.
 
     ``slots`` names the optimizer state. ``gradient_rows`` is 1 if all rows share one gradient
-    buffer.
+    buffer. ``buffers`` includes frozen parameters.
     """
 
     def __init__(
-        self, layout: Layout, rows: int, slots: tuple[str, ...], *, gradient_rows: int = 0
+        self, layout: RowLayout, rows: int, slots: tuple[str, ...], *, gradient_rows: int = 0
     ) -> None:
         self.layout = layout
 
         def zeros(count: int) -> Tensor:
-            shape = (count, layout.numbers)
+            shape = (count, layout.numel)
             return torch.zeros(shape, dtype=layout.dtype, device=layout.device)
 
         self.parameters, self.gradients = zeros(rows), zeros(gradient_rows)
@@ -101,7 +101,7 @@ class Block:
         self.gradient_views = self.layout.views(self.gradients)
         self._state = [self.parameters, *self.slots.values(), *self.buffers.values()]
 
-    def view(self, start: int, stop: int, gradients: Tensor) -> Block:
+    def view(self, start: int, stop: int, gradients: Tensor) -> ParameterStack:
         """Return a stack that aliases rows ``start:stop`` and uses the given gradient buffer."""
         view = copy.copy(self)
         view.parameters, view.gradients = self.parameters[start:stop], gradients[: stop - start]
@@ -110,9 +110,9 @@ class Block:
         view._bind_views()
         return view
 
-    def create_optimizer(self, kind: OptimizerName, *, decays: bool) -> RowUpdate:
+    def create_optimizer(self, kind: OptimizerName, *, decays: bool) -> StackedOptimizer:
         """Create an optimizer that updates this stack in place."""
-        return RowUpdate(
+        return StackedOptimizer(
             kind,
             decays=decays,
             parameters=self.parameters,
@@ -123,7 +123,7 @@ class Block:
     def row_buffers(self, row: int) -> dict[str, Tensor]:
         return {name: rows[row] for name, rows in self.buffers.items()}
 
-    def copy_from(self, row: int, other: Block, other_row: int) -> None:
+    def copy_from(self, row: int, other: ParameterStack, other_row: int) -> None:
         """Overwrite a row with a row of ``other``."""
         for target, source in zip(self._state, other._state, strict=True):
             target[row].copy_(source[other_row])
@@ -155,7 +155,7 @@ class Block:
         for tensor in self._state:
             tensor[row].zero_()
 
-    def swap(self, row: int, other: Block, other_row: int) -> None:
+    def swap(self, row: int, other: ParameterStack, other_row: int) -> None:
         """Swap a row with a row of ``other``."""
         for mine, theirs in zip(self._state, other._state, strict=True):
             kept = mine[row].clone()

@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING
 
 from shoal._support.journal import without_writer
 from shoal.storage import statements, store
-from shoal.storage.store import Manifest, Stretch, write_parquet
+from shoal.storage.store import CompactionManifest, JournalRange, write_parquet
 
 if TYPE_CHECKING:
     import duckdb
 
-MOST_PARTS = 8
+MAX_PARTS = 8
 """Parts of one kind are merged when there would be more than this."""
 
 _ORDER = {
@@ -40,7 +40,7 @@ _UNFINISHED = re.compile(r"\.(?:manifest\.(\d+)\.json|views\.sql)\.\d+\.[0-9a-f]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Compaction:
+class CompactionResult:
     """The result of :func:`compact`.
 
     Attributes:
@@ -56,7 +56,7 @@ class Compaction:
     overtaken: bool = False
 
 
-def compact(directory: str | os.PathLike[str], *, archive: bool = False) -> Compaction:
+def compact(directory: str | os.PathLike[str], *, archive: bool = False) -> CompactionResult:
     """Copy new journal rows into ``tables/*.parquet``. Safe to repeat and to run concurrently.
 
     ``archive`` also compresses journals that are fully compacted and have no writer.
@@ -66,34 +66,34 @@ def compact(directory: str | os.PathLike[str], *, archive: bool = False) -> Comp
         OSError: Writing failed. The tables are unchanged.
     """
     directory = Path(directory)
-    before = store.newest_manifest(directory)
-    with store.fresh_rows(directory, before) as (connection, fresh):
+    before = store.read_manifest(directory)
+    with store.load_uncompacted(directory, before) as (connection, fresh):
         if not fresh:
-            archived = _tidy(directory, before, archive)
-            return Compaction(number=before.number, rows=0, archived=archived)
+            archived = _clean_up(directory, before, archive)
+            return CompactionResult(number=before.number, rows=0, archived=archived)
         after, rows = _write_parts(connection, directory, before, fresh)
     if not _commit(directory, after):
         _remove_parts(directory, set(_names(after)) - set(_names(before)))
-        newest = store.newest_manifest(directory)
-        return Compaction(number=newest.number, rows=0, overtaken=True)
-    archived = _tidy(directory, after, archive)
-    return Compaction(number=after.number, rows=rows, archived=archived)
+        newest = store.read_manifest(directory)
+        return CompactionResult(number=newest.number, rows=0, overtaken=True)
+    archived = _clean_up(directory, after, archive)
+    return CompactionResult(number=after.number, rows=rows, archived=archived)
 
 
-def _tidy(directory: Path, manifest: Manifest, archive: bool) -> int:
+def _clean_up(directory: Path, manifest: CompactionManifest, archive: bool) -> int:
     if manifest.number == 0:
         return 0
     _write_views(directory)
     _remove_superseded(directory)
-    return _archive(directory, manifest) if archive else 0
+    return _compress_journals(directory, manifest) if archive else 0
 
 
 def _write_parts(
     connection: duckdb.DuckDBPyConnection,
     directory: Path,
-    before: Manifest,
-    fresh: list[Stretch],
-) -> tuple[Manifest, int]:
+    before: CompactionManifest,
+    fresh: list[JournalRange],
+) -> tuple[CompactionManifest, int]:
     tables = directory / "tables"
     tables.mkdir(exist_ok=True)
     parts = {kind: list(before.parts.get(kind, [])) for kind in statements.KINDS}
@@ -106,7 +106,7 @@ def _write_parts(
                 continue
             total += rows
             source = f"SELECT * FROM fresh_{kind}"
-            if len(parts[kind]) >= MOST_PARTS:
+            if len(parts[kind]) >= MAX_PARTS:
                 old = statements.read_parts([str(tables / name) for name in parts[kind]])
                 source = f"{old} UNION ALL BY NAME {source}"
                 parts[kind] = []
@@ -117,15 +117,15 @@ def _write_parts(
     except BaseException:
         _remove_parts(directory, written)
         raise
-    covered = {**before.covered, **{stretch.identity: stretch.end for stretch in fresh}}
-    return Manifest(number=before.number + 1, covered=covered, parts=parts), total
+    covered = {**before.covered, **{span.identity: span.end for span in fresh}}
+    return CompactionManifest(number=before.number + 1, covered=covered, parts=parts), total
 
 
-def _commit(directory: Path, manifest: Manifest) -> bool:
+def _commit(directory: Path, manifest: CompactionManifest) -> bool:
     """Publish a manifest. Return False if its number is taken."""
     path = store.manifest_path(directory, manifest.number)
     content = {"covered": manifest.covered, "parts": manifest.parts}
-    fresh = store.write_whole(path, json.dumps(content, indent=1))
+    fresh = store.write_temporary(path, json.dumps(content, indent=1))
     try:
         os.link(fresh, path)
     except (FileExistsError, FileNotFoundError):
@@ -133,25 +133,25 @@ def _commit(directory: Path, manifest: Manifest) -> bool:
     finally:
         fresh.unlink(missing_ok=True)
     # A slow process can link an old number whose manifest was already removed.
-    return store.newest_manifest(directory).number == manifest.number
+    return store.read_manifest(directory).number == manifest.number
 
 
 def _write_views(directory: Path) -> None:
     """Write ``views.sql``, repeating if a newer manifest appears meanwhile."""
     while True:
-        manifest = store.newest_manifest(directory)
-        text = views(manifest)
+        manifest = store.read_manifest(directory)
+        text = build_views_sql(manifest)
         path = directory / "tables" / "views.sql"
         with contextlib.suppress(FileNotFoundError):
             if path.read_text() == text:
                 return
         with contextlib.suppress(FileNotFoundError):  # removed by another compaction
-            store.write_whole(path, text).rename(path)
-        if store.newest_manifest(directory).number == manifest.number:
+            store.write_temporary(path, text).rename(path)
+        if store.read_manifest(directory).number == manifest.number:
             return
 
 
-def views(manifest: Manifest) -> str:
+def build_views_sql(manifest: CompactionManifest) -> str:
     """Return SQL that creates a study's views when run in ``tables/``."""
     lines = [
         "-- The tables of a study. In its directory tables/: duckdb -init views.sql",
@@ -161,12 +161,12 @@ def views(manifest: Manifest) -> str:
         parts = manifest.parts.get(kind, [])
         body = statements.read_parts(parts) if parts else statements.no_rows(kind)
         lines.append(f"CREATE OR REPLACE VIEW {statements.table(kind)} AS {body};")
-    return "\n".join(lines) + "\n" + statements.RULES
+    return "\n".join(lines) + "\n" + statements.VIEWS
 
 
 def _remove_superseded(directory: Path) -> None:
     """Remove old manifests, and unlisted parts that cannot be published as their number is taken."""
-    newest = store.newest_manifest(directory)
+    newest = store.read_manifest(directory)
     kept = set(_names(newest))
     old: set[str] = set()
     for path in (directory / "tables").iterdir():
@@ -182,7 +182,7 @@ def _remove_superseded(directory: Path) -> None:
             store.manifest_path(directory, number).unlink(missing_ok=True)
 
 
-def _names(manifest: Manifest) -> list[str]:
+def _names(manifest: CompactionManifest) -> list[str]:
     return [name for names in manifest.parts.values() for name in names]
 
 
@@ -192,7 +192,7 @@ def _remove_parts(directory: Path, names: set[str]) -> None:
             (directory / "tables" / name).unlink()
 
 
-def _archive(directory: Path, manifest: Manifest) -> int:
+def _compress_journals(directory: Path, manifest: CompactionManifest) -> int:
     """Compress journals that are fully compacted and have no writer."""
     archived = 0
     for path in sorted((directory / "rows").glob("*.jsonl")):
@@ -200,7 +200,7 @@ def _archive(directory: Path, manifest: Manifest) -> int:
             if not free:
                 continue
             with path.open("rb") as file:
-                identity = store.identity_of(file.readline())
+                identity = store.derive_journal_id(file.readline())
                 size = os.fstat(file.fileno()).st_size
             if manifest.covered.get(identity) != size:
                 continue

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from shoal.engines.block import Layout
 from shoal.engines.contract import Engine
+from shoal.engines.cuda_graphs import CudaGraphRecorder, GraphRecorder, RecordedProgram
+from shoal.engines.eager import EagerEngine
 from shoal.engines.layers import LayersProgram
-from shoal.engines.pool import PoolEngine
-from shoal.engines.recorded import CudaGraphs, RecordedProgram, Recorder
-from shoal.engines.stack import Program, StackEngine
+from shoal.engines.parameter_stack import RowLayout
+from shoal.engines.stacked import StackedEngine, StackedProgram
 from shoal.engines.task import Task
 from shoal.engines.vmap import VmapProgram
 from shoal.errors import UsageError
@@ -20,7 +20,7 @@ EngineName = Literal["pool", "vmap", "layers"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Candidate:
+class EngineConfig:
     """An engine and its stack size.
 
     Attributes:
@@ -44,7 +44,9 @@ class Candidate:
         return self.engine if self.engine == "pool" else f"{self.engine}-{self.slots}"
 
 
-def build_engine(task: Task, candidate: Candidate, *, recorder: Recorder | None = None) -> Engine:
+def build_engine(
+    task: Task, candidate: EngineConfig, *, recorder: GraphRecorder | None = None
+) -> Engine:
     """Create an empty engine. On a GPU, ``recorder`` defaults to CUDA graphs.
 
     Raises:
@@ -52,16 +54,18 @@ def build_engine(task: Task, candidate: Candidate, *, recorder: Recorder | None 
         UsageError: The slots or sizes are invalid.
     """
     if candidate.engine == "pool":
-        return PoolEngine(task)
-    layout = Layout(task.initial(0))
-    program: Program
+        return EagerEngine(task)
+    layout = RowLayout(task.initial(0))
+    program: StackedProgram
     if candidate.engine == "layers":
         program = LayersProgram(task, layout, candidate.slots)
     else:
         program = VmapProgram(task, layout)
     if recorder is None and task.device.type == "cuda":
-        recorder = CudaGraphs(task.device)
+        recorder = CudaGraphRecorder(task.device)
     if recorder is not None:
         program = RecordedProgram(program, recorder)
     sizes: Sequence[int] | None = candidate.sizes or None
-    return StackEngine(candidate.engine, task, layout, program, slots=candidate.slots, sizes=sizes)
+    return StackedEngine(
+        candidate.engine, task, layout, program, slots=candidate.slots, sizes=sizes
+    )

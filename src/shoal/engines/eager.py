@@ -12,9 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from shoal.engines.contract import SavedTrial
-from shoal.engines.held import Held, HeldTrials, is_lost
+from shoal.engines.optimizers import SLOTS, RowHyperparameters
 from shoal.engines.task import Task
-from shoal.engines.update import SLOTS, Settings
+from shoal.engines.trial_progress import EngineBase, TrialProgress, has_diverged
 from shoal.trials.curve_spec import OptimizerName
 from shoal.trials.records import Trial
 
@@ -22,7 +22,7 @@ TORCH_SLOTS = {"momentum": "momentum_buffer", "mean": "exp_avg", "square": "exp_
 _PLANNED_STEPS = 256
 
 
-class PoolEngine(HeldTrials):
+class EagerEngine(EngineBase):
     """Trains trials one after another."""
 
     name = "pool"
@@ -32,54 +32,56 @@ class PoolEngine(HeldTrials):
         self._task = task
         self._models: dict[int, nn.Module] = {}
         self._optimizers: dict[int, torch.optim.Optimizer] = {}
-        self._draws: bool | None = None
+        self._uses_rng: bool | None = None
 
     def admit(self, trial: Trial, saved: SavedTrial | None = None) -> None:
-        held = self._hold(trial, saved, self._task)
+        progress = self._register(trial, saved, self._task)
         model = self._task.initial(trial.seed)
-        optimizer = torch_optimizer(self._task.kind, held.settings, model)
+        optimizer = create_torch_optimizer(self._task.kind, progress.settings, model)
         if saved is not None:
             _restore(model, optimizer, saved, self._task.kind)
         self._models[trial.id], self._optimizers[trial.id] = model, optimizer
 
     def advance(self, targets: Mapping[int, int]) -> None:
         for number, target in targets.items():
-            held = self._held[number]
-            if held.step < target:
-                held.begin()
-                while held.step < target:
-                    self._run(held, min(target - held.step, _PLANNED_STEPS))
+            progress = self._progress[number]
+            if progress.step < target:
+                progress.begin()
+                while progress.step < target:
+                    self._run(progress, min(target - progress.step, _PLANNED_STEPS))
 
-    def _run(self, held: Held, steps: int) -> None:
-        task, number = self._task, held.trial.id
+    def _run(self, progress: TrialProgress, steps: int) -> None:
+        task, number = self._task, progress.trial.id
         model, optimizer = self._models[number], self._optimizers[number]
-        samples = torch.from_numpy(held.order.take(held.step, steps)).to(task.inputs.device)
-        rates = held.settings.lr(held.step, steps).tolist()
+        samples = torch.from_numpy(progress.order.take(progress.step, steps)).to(task.inputs.device)
+        rates = progress.settings.lr(progress.step, steps).tolist()
         losses: list[Tensor] = []
-        for step, (rows, rate) in enumerate(zip(samples.unbind(0), rates, strict=True), held.step):
+        for step, (rows, rate) in enumerate(
+            zip(samples.unbind(0), rates, strict=True), progress.step
+        ):
             x, y = task.inputs.index_select(0, rows), task.targets.index_select(0, rows)
             try:
-                forward = partial(self._loss, model, x, y, held.trial.seed, step)
+                forward = partial(self._loss, model, x, y, progress.trial.seed, step)
                 losses.append(train_step(optimizer, rate, forward))
             except Exception:
-                last = float(losses[-1]) if losses else held.recent_loss
-                first = float(losses[0]) if losses and held.step == 0 else held.first_loss
-                if not is_lost(self.weights(number).values(), first, last):
+                last = float(losses[-1]) if losses else progress.recent_loss
+                first = float(losses[0]) if losses and progress.step == 0 else progress.first_loss
+                if not has_diverged(self.weights(number).values(), first, last):
                     raise
                 losses += [torch.tensor(torch.nan, device=x.device)] * (steps - len(losses))
                 break
-        held.record(torch.stack(losses).tolist())
+        progress.record(torch.stack(losses).tolist())
 
     def _loss(self, model: nn.Module, x: Tensor, y: Tensor, seed: int, step: int) -> Tensor:
         """Compute the loss. Models that use randomness are seeded from the trial's seed and step."""
         devices = [x.device] if x.device.type == "cuda" else []
-        if self._draws is None:
+        if self._uses_rng is None:
             with torch.random.fork_rng(devices), torch.no_grad():
-                before = _generators(devices)
+                before = _get_rng_states(devices)
                 copies = {name: b.clone() for name, b in model.named_buffers()}
                 torch.func.functional_call(model, copies, (x,))
-                self._draws = not all(map(torch.equal, before, _generators(devices)))
-        if not self._draws:
+                self._uses_rng = not all(map(torch.equal, before, _get_rng_states(devices)))
+        if not self._uses_rng:
             return self._task.mean_loss(model(x), y)
         with torch.random.fork_rng(devices):
             torch.manual_seed((seed * 0x9E3779B97F4A7C15 + step) % 2**63)
@@ -98,10 +100,10 @@ class PoolEngine(HeldTrials):
                 kept = optimizer.state[parameter].get(TORCH_SLOTS[slot])
                 kept = torch.zeros_like(parameter) if kept is None else kept
                 tensors[f"o/{slot}/{name}"] = kept
-        return self._held[trial].saved(tensors)
+        return self._progress[trial].saved(tensors)
 
     def release(self, trial: int) -> None:
-        del self._held[trial], self._models[trial], self._optimizers[trial]
+        del self._progress[trial], self._models[trial], self._optimizers[trial]
 
     def portions(self, trials: Sequence[int]) -> Sequence[Sequence[int]]:
         return [[number] for number in trials]
@@ -125,12 +127,12 @@ def train_step(
     return loss.detach()
 
 
-def _generators(devices: Sequence[torch.device]) -> list[Tensor]:
+def _get_rng_states(devices: Sequence[torch.device]) -> list[Tensor]:
     return [torch.get_rng_state(), *map(torch.cuda.get_rng_state, devices)]
 
 
-def torch_optimizer(
-    kind: OptimizerName, settings: Settings, model: nn.Module
+def create_torch_optimizer(
+    kind: OptimizerName, settings: RowHyperparameters, model: nn.Module
 ) -> torch.optim.Optimizer:
     """Create the torch optimizer with fused kernels, which are also the fastest on CPUs."""
     parameters = [p for p in model.parameters() if p.requires_grad]

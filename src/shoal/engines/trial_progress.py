@@ -10,9 +10,8 @@ import torch
 from torch import Tensor
 
 from shoal.engines.contract import SavedTrial
-from shoal.engines.order import TrialOrder
-from shoal.engines.task import Task
-from shoal.engines.update import Settings
+from shoal.engines.optimizers import RowHyperparameters
+from shoal.engines.task import Task, TrialOrder
 from shoal.trials.records import Trial
 
 DIVERGED_FACTOR = 10.0
@@ -20,11 +19,11 @@ DIVERGED_FACTOR = 10.0
 
 
 @dataclass(kw_only=True)
-class Held:
+class TrialProgress:
     """A trial's progress. The losses are defined in ``SavedTrial``."""
 
     trial: Trial
-    settings: Settings
+    settings: RowHyperparameters
     order: TrialOrder
     step: int = 0
     first_loss: float = math.nan
@@ -59,7 +58,7 @@ def _copy(tensor: Tensor) -> Tensor:
     return tensor.detach().to("cpu", copy=True).contiguous()
 
 
-def is_lost(weights: Iterable[Tensor], first_loss: float, recent_loss: float) -> bool:
+def has_diverged(weights: Iterable[Tensor], first_loss: float, recent_loss: float) -> bool:
     """Return whether an exception from the model should be attributed to divergence.
 
     Some models, such as those using ``torch.distributions``, raise on non-finite values.
@@ -70,26 +69,28 @@ def is_lost(weights: Iterable[Tensor], first_loss: float, recent_loss: float) ->
     return not all(bool(torch.isfinite(tensor.square()).all()) for tensor in weights)
 
 
-class HeldTrials:
+class EngineBase:
     def __init__(self) -> None:
-        self._held: dict[int, Held] = {}
+        self._progress: dict[int, TrialProgress] = {}
 
-    def _hold(self, trial: Trial, saved: SavedTrial | None, task: Task) -> Held:
-        if trial.id in self._held:
+    def _register(self, trial: Trial, saved: SavedTrial | None, task: Task) -> TrialProgress:
+        if trial.id in self._progress:
             raise ValueError(f"Trial {trial.id} is already admitted. Release it first.")
-        held = Held(trial=trial, settings=task.settings(trial), order=task.order(trial))
+        progress = TrialProgress(
+            trial=trial, settings=task.settings(trial), order=task.order(trial)
+        )
         if saved is not None:
-            held.step = saved.step
-            held.first_loss, held.recent_loss = saved.first_loss, saved.recent_loss
-        self._held[trial.id] = held
-        return held
+            progress.step = saved.step
+            progress.first_loss, progress.recent_loss = saved.first_loss, saved.recent_loss
+        self._progress[trial.id] = progress
+        return progress
 
     def step(self, trial: int) -> int:
-        return self._held[trial].step
+        return self._progress[trial].step
 
     def losses(self, trial: int) -> tuple[float, float]:
-        held = self._held[trial]
-        return held.first_loss, held.recent_loss
+        progress = self._progress[trial]
+        return progress.first_loss, progress.recent_loss
 
     def outputs(self, trials: Sequence[int], inputs: Tensor) -> Tensor | None:
         return None

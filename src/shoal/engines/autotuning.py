@@ -19,28 +19,35 @@ from typing import Any
 import torch
 
 from shoal import __version__
-from shoal.engines.build import Candidate, EngineName, build_engine
 from shoal.engines.contract import Engine
-from shoal.engines.equality import COMPARED, STEPS, Trying, accepted, reason_of, trial_steps
+from shoal.engines.registry import EngineConfig, EngineName, build_engine
 from shoal.engines.task import Task
+from shoal.engines.verification import (
+    COMPARED,
+    STEPS,
+    ProbeTrials,
+    summarize_error,
+    trial_steps,
+    verify_engine,
+)
 
-LEAST_SECONDS = 2.0
-SHARE = 0.02
-CLEAR_GAIN = 1.15
+MIN_BUDGET_SECONDS = 2.0
+BUDGET_FRACTION = 0.02
+MIN_SPEEDUP = 1.15
 """Speedup over the eager engine that a stacked engine must reach."""
 
-CLOSE = 1.3
+RETIME_FACTOR = 1.3
 """Stacks within this factor of the fastest are timed again."""
 
 _ROUNDS = 3
 _ROUND_SECONDS = 0.02
 _CALL_STEPS = 8
-_POOL = Candidate(engine="pool")
+_POOL = EngineConfig(engine="pool")
 _ENGINES: tuple[EngineName, ...] = ("layers", "vmap")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Choice:
+class EngineChoice:
     """The result of autotuning.
 
     Attributes:
@@ -48,10 +55,10 @@ class Choice:
         step_seconds: Time per trial step of each timed engine.
         refusals: Why other engines were rejected.
         seconds: Tuning time (CPU time when training on the CPU).
-        made_with: See :func:`computing_with`.
+        made_with: See :func:`describe_platform`.
     """
 
-    candidate: Candidate
+    candidate: EngineConfig
     speedup: float
     step_seconds: Mapping[str, float]
     refusals: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -69,9 +76,9 @@ class Choice:
         }
 
     @classmethod
-    def from_json(cls, values: Mapping[str, Any]) -> Choice:
+    def from_json(cls, values: Mapping[str, Any]) -> EngineChoice:
         return cls(
-            candidate=Candidate(**values["candidate"]),
+            candidate=EngineConfig(**values["candidate"]),
             speedup=values["speedup"],
             step_seconds=values["step_seconds"],
             refusals=values["refusals"],
@@ -83,33 +90,33 @@ class Choice:
         return f"{self.candidate}, {self.speedup:.1f} times the plain loop's speed"
 
 
-def contest(task: Task, *, search_steps: float = 0.0, trials: int = 64) -> Choice:
+def autotune(task: Task, *, search_steps: float = 0.0, trials: int = 64) -> EngineChoice:
     """Time the stacked engines and return the fastest that passes verification, or else ``pool``.
 
     ``search_steps`` is the expected number of trial steps in a search and sets the time budget.
     ``trials`` is how many trials a search runs at once and limits the stack size.
     """
     # The budget starts after the first eager step, which pays for torch's lazy initialization.
-    entrants = _Entrants(task, trials=trials)
-    entrants.limit += max(LEAST_SECONDS, SHARE * search_steps * entrants.plain.seconds)
-    winner = entrants.plain
+    tuner = _Autotuner(task, trials=trials)
+    tuner.limit += max(MIN_BUDGET_SECONDS, BUDGET_FRACTION * search_steps * tuner.plain.seconds)
+    winner = tuner.plain
     for engine in _ENGINES:
-        entries = entrants.timed_stacks(engine)
-        winner = entrants.accepted_of(entries)
-        if entries and engine not in entrants.refusals:
+        entries = tuner.time_stacks(engine)
+        winner = tuner.pick_verified(entries)
+        if entries and engine not in tuner.refusals:
             break  # vmap runs the same kernels as layers with more overhead
-    return entrants.choice(winner)
+    return tuner.choice(winner)
 
 
-def kept(task: Task, choice: Choice) -> Choice | None:
+def revalidate(task: Task, choice: EngineChoice) -> EngineChoice | None:
     """Verify a stored choice on this machine. Return the updated choice, or None if it fails."""
-    found = accepted(task, choice.candidate) if choice.candidate != _POOL else _POOL
-    if not isinstance(found, Candidate):
+    result = verify_engine(task, choice.candidate) if choice.candidate != _POOL else _POOL
+    if not isinstance(result, EngineConfig):
         return None
-    return replace(choice, candidate=found, made_with=computing_with(task.device))
+    return replace(choice, candidate=result, made_with=describe_platform(task.device))
 
 
-def computing_with(device: torch.device) -> str:
+def describe_platform(device: torch.device) -> str:
     """Describe the versions and processor, which determine an engine's exact results."""
     if device.type == "cuda":
         processor = torch.cuda.get_device_name(device)
@@ -127,13 +134,13 @@ def _processor() -> str:
     return platform.processor() or platform.machine()
 
 
-class _Entrants:
+class _Autotuner:
     """Times and verifies engines within a time limit."""
 
     def __init__(self, task: Task, *, trials: int) -> None:
         self._task, self._trials = task, trials
-        self._trying = Trying(task)
-        self.plain = _Timed(task, _POOL, self._trying)
+        self._probes = ProbeTrials(task)
+        self.plain = _TimedEngine(task, _POOL, self._probes)
         self._began = self.limit = self._now()
         self._timed = [self.plain]
         self.refusals: dict[str, str] = {}
@@ -141,16 +148,18 @@ class _Entrants:
     def _now(self) -> float:
         return _clock(self._task.device)
 
-    def timed_stacks(self, engine: EngineName) -> list[_Timed]:
+    def time_stacks(self, engine: EngineName) -> list[_TimedEngine]:
         """Time growing stacks while they get faster. Try small ones if no large one fits the limit."""
-        found: list[_Timed] = []
-        for slots in _ladder(self._task, self._trials):
-            candidate = Candidate(engine=engine, slots=slots)
-            if found and slots < found[-1].candidate.slots:
+        result: list[_TimedEngine] = []
+        for slots in _list_stack_sizes(self._task, self._trials):
+            candidate = EngineConfig(engine=engine, slots=slots)
+            if result and slots < result[-1].candidate.slots:
                 break
-            guess = found[-1].seconds if found else self.plain.seconds
+            guess = result[-1].seconds if result else self.plain.seconds
             if (
-                self._now() + _timing(candidate, guess) + self._checking(candidate, guess)
+                self._now()
+                + _estimate_timing(candidate, guess)
+                + self._estimate_verification(candidate, guess)
                 > self.limit
             ):
                 self.refusals[str(candidate)] = (
@@ -158,43 +167,46 @@ class _Entrants:
                 )
                 continue
             try:
-                found.append(_Timed(self._task, candidate, self._trying))
+                result.append(_TimedEngine(self._task, candidate, self._probes))
             except torch.OutOfMemoryError:  # a smaller stack may still fit
                 self.refusals[str(candidate)] = "it does not fit into the device's memory"
                 continue
             except Exception as error:  # user models can raise anything under a stacked engine
-                self.refusals[engine] = reason_of(error)
+                self.refusals[engine] = summarize_error(error)
                 return []
-            if len(found) > 1 and found[-2].seconds < 0.95 * found[-1].seconds:
+            if len(result) > 1 and result[-2].seconds < 0.95 * result[-1].seconds:
                 break
-        self._timed += found
-        self._time([self.plain, *found])
-        return found
+        self._timed += result
+        self._time([self.plain, *result])
+        return result
 
-    def _time(self, entries: Sequence[_Timed]) -> None:
+    def _time(self, entries: Sequence[_TimedEngine]) -> None:
         """Time each entry once, and repeat for those close to the fastest."""
         for number in range(_ROUNDS):
             best = min(entry.seconds for entry in entries)
             for entry in entries:
-                near = CLEAR_GAIN**2 if entry is self.plain else CLOSE
+                near = MIN_SPEEDUP**2 if entry is self.plain else RETIME_FACTOR
                 is_open = number == 0 or entry.seconds < near * best
                 if is_open and (number == 0 or self._now() < self.limit):
                     entry.round()
 
-    def accepted_of(self, entries: Sequence[_Timed]) -> _Timed:
+    def pick_verified(self, entries: Sequence[_TimedEngine]) -> _TimedEngine:
         """Return the fastest stack if it is a clear gain and passes verification, else the eager
         engine.
         """
         for entry in sorted(entries, key=lambda entry: entry.seconds):
-            if self.plain.seconds < CLEAR_GAIN * entry.seconds:
+            if self.plain.seconds < MIN_SPEEDUP * entry.seconds:
                 break
-            if self._now() + self._checking(entry.candidate, entry.seconds) > self.limit:
+            if (
+                self._now() + self._estimate_verification(entry.candidate, entry.seconds)
+                > self.limit
+            ):
                 self.refusals[str(entry.candidate)] = (
                     f"not checked: at {entry.seconds:.2g} s per step it would exceed the time limit"
                 )
                 continue
-            verdict = accepted(self._task, entry.candidate, self._trying)
-            if isinstance(verdict, Candidate):
+            verdict = verify_engine(self._task, entry.candidate, self._probes)
+            if isinstance(verdict, EngineConfig):
                 entry.candidate = verdict
                 return entry
             # Other stack sizes would fail for the same reason.
@@ -202,44 +214,44 @@ class _Entrants:
             break
         return self.plain
 
-    def _checking(self, candidate: Candidate, seconds: float) -> float:
+    def _estimate_verification(self, candidate: EngineConfig, seconds: float) -> float:
         """Estimate verification time, assuming smaller stacks are 1.5 times slower per trial."""
         plain = self.plain.seconds
         return trial_steps(candidate) * min(plain, 1.5 * seconds) + COMPARED * STEPS * plain
 
-    def choice(self, winner: _Timed) -> Choice:
-        return Choice(
+    def choice(self, winner: _TimedEngine) -> EngineChoice:
+        return EngineChoice(
             candidate=winner.candidate,
             speedup=self.plain.seconds / winner.seconds,
             step_seconds={entry.name: entry.seconds for entry in self._timed},
             refusals=self.refusals,
             seconds=self._now() - self._began,
-            made_with=computing_with(self._task.device),
+            made_with=describe_platform(self._task.device),
         )
 
 
-def _ladder(task: Task, trials: int) -> list[int]:
+def _list_stack_sizes(task: Task, trials: int) -> list[int]:
     """List the stack sizes to try, in order."""
     sizes = (8, 16, 32, 4, 2) if task.device.type == "cpu" else (64, 256, 8)
     return [slots for slots in sizes if slots <= max(trials, sizes[0])]
 
 
-def _timing(candidate: Candidate, seconds: float) -> float:
+def _estimate_timing(candidate: EngineConfig, seconds: float) -> float:
     """Estimate how long timing takes at ``seconds`` per trial step."""
     one = candidate.slots * seconds
     return 2 * one + max(one, _ROUND_SECONDS / 4) + _ROUNDS * max(one, _ROUND_SECONDS)
 
 
-class _Timed:
+class _TimedEngine:
     """Times a full engine in short rounds and keeps the fastest."""
 
-    def __init__(self, task: Task, candidate: Candidate, trying: Trying) -> None:
+    def __init__(self, task: Task, candidate: EngineConfig, probes: ProbeTrials) -> None:
         self.candidate = candidate
         self.name = str(candidate)
         self._device = task.device
         self._engine: Engine = build_engine(task, candidate)
-        self._trials = trying.trials(candidate.slots)
-        trying.admit(self._engine, self._trials)
+        self._trials = probes.trials(candidate.slots)
+        probes.admit(self._engine, self._trials)
         self._step = 0
         self.seconds = float("inf")
         # Warm up. On a GPU the second step captures the graph.

@@ -16,10 +16,10 @@ import torch
 from torch import Tensor
 from torch.func import functional_call
 
-from shoal.engines.block import NotStackable, initial_tensors
-from shoal.engines.build import Candidate, build_engine
 from shoal.engines.contract import Engine, SavedTrial
-from shoal.engines.pool import PoolEngine
+from shoal.engines.eager import EagerEngine
+from shoal.engines.parameter_stack import NotStackable, initial_tensors
+from shoal.engines.registry import EngineConfig, build_engine
 from shoal.engines.task import Task
 from shoal.trials.records import SearchKey, Trial
 
@@ -38,13 +38,13 @@ _GOLDEN, _SILVER = 0.7548776662466927, 0.5698402909980532
 
 
 @dataclass(frozen=True)
-class Refused:
+class EngineRejection:
     """The one-line reason why an engine failed verification."""
 
     reason: str
 
 
-class Trying:
+class ProbeTrials:
     """Test trials whose initial weights are generated once and shared by all engines."""
 
     def __init__(self, task: Task) -> None:
@@ -69,37 +69,39 @@ class Trying:
             engine.admit(trial, self._starts[trial.id])
 
 
-def accepted(task: Task, candidate: Candidate, trying: Trying | None = None) -> Candidate | Refused:
+def verify_engine(
+    task: Task, candidate: EngineConfig, probes: ProbeTrials | None = None
+) -> EngineConfig | EngineRejection:
     """Return the candidate with its verified stack sizes, or the reason for rejecting it."""
-    trying = trying or Trying(task)
-    sizes = tuple(sizes_of(candidate.slots))
+    probes = probes or ProbeTrials(task)
+    sizes = tuple(_list_sizes(candidate.slots))
     try:
-        trials = trying.trials(candidate.slots)
+        trials = probes.trials(candidate.slots)
         engine = build_engine(task, replace(candidate, sizes=sizes))
-        full = _tried(task, engine, trying, trials)
-        reason = _unlike_plain(task, trials[:COMPARED], full)
+        full = _probe(task, engine, probes, trials)
+        reason = _compare_with_eager(task, trials[:COMPARED], full)
         if reason is not None:
-            return Refused(reason)
+            return EngineRejection(reason)
         # Reverse the order so that trials also change rows.
         backwards = list(reversed(trials))
         same = [
             size
             for size in sizes
-            if _keep_bits(_tried(task, engine, trying, backwards[:size]), full)
+            if _all_identical(_probe(task, engine, probes, backwards[:size]), full)
         ]
     except Exception as error:  # user models can raise anything under a stacked engine
-        return Refused(reason_of(error))
+        return EngineRejection(summarize_error(error))
     if candidate.slots not in same:
-        return Refused("a trial's result depends on its row")
+        return EngineRejection("a trial's result depends on its row")
     return replace(candidate, sizes=tuple(same))
 
 
-def trial_steps(candidate: Candidate) -> int:
-    """Count the trial steps that :func:`accepted` takes."""
-    return STEPS * (sum(sizes_of(candidate.slots)) + candidate.slots)
+def trial_steps(candidate: EngineConfig) -> int:
+    """Count the trial steps that :func:`verify_engine` takes."""
+    return STEPS * (sum(_list_sizes(candidate.slots)) + candidate.slots)
 
 
-def reason_of(error: Exception) -> str:
+def summarize_error(error: Exception) -> str:
     """Summarize an exception in one line."""
     if isinstance(error, NotStackable):
         return str(error)
@@ -107,7 +109,7 @@ def reason_of(error: Exception) -> str:
     return textwrap.shorten(f"{type(error).__name__}: {lines[0]}", _REASON)
 
 
-def sizes_of(slots: int) -> list[int]:
+def _list_sizes(slots: int) -> list[int]:
     """List the sizes to verify: every small one, then growing by a third up to ``slots``."""
     sizes = [1]
     while sizes[-1] < slots:
@@ -115,10 +117,10 @@ def sizes_of(slots: int) -> list[int]:
     return sorted({min(size, slots) for size in sizes})
 
 
-def _unlike_plain(
+def _compare_with_eager(
     task: Task, trials: Sequence[Trial], ours: Mapping[int, Mapping[str, Tensor]]
 ) -> str | None:
-    plain = trained(PoolEngine(task), trials, STEPS)
+    plain = trained(EagerEngine(task), trials, STEPS)
     for number, weights in plain.items():
         outputs = {n: t for n, t in ours[number].items() if n == _OUTPUTS}
         if outputs:
@@ -134,20 +136,20 @@ def _unlike_plain(
     return None
 
 
-def _tried(
-    task: Task, engine: Engine, trying: Trying, trials: Sequence[Trial]
+def _probe(
+    task: Task, engine: Engine, probes: ProbeTrials, trials: Sequence[Trial]
 ) -> dict[int, dict[str, Tensor]]:
     """Train trials briefly, return their weights and outputs, and release them."""
-    trying.admit(engine, trials)
+    probes.admit(engine, trials)
     numbers = [trial.id for trial in trials]
     engine.advance(dict.fromkeys(numbers, STEPS))
-    found = _with_outputs(task, engine, {n: copied(engine.weights(n)) for n in numbers})
+    result = _with_outputs(task, engine, {n: copied(engine.weights(n)) for n in numbers})
     for number in numbers:
         engine.release(number)
-    return found
+    return result
 
 
-def _keep_bits(
+def _all_identical(
     some: Mapping[int, Mapping[str, Tensor]], full: Mapping[int, Mapping[str, Tensor]]
 ) -> bool:
     return all(same_bits(weights, full[number]) for number, weights in some.items())
@@ -157,9 +159,9 @@ def _with_outputs(
     task: Task, engine: Engine, weights: dict[int, dict[str, Tensor]]
 ) -> dict[int, dict[str, Tensor]]:
     """Add each trial's outputs to its weights, if the engine computes them."""
-    found = engine.outputs(list(weights), task.inputs[:_PROBED])
-    if found is not None:
-        for (number, row), output in zip(weights.items(), found.unbind(0), strict=True):
+    result = engine.outputs(list(weights), task.inputs[:_PROBED])
+    if result is not None:
+        for (number, row), output in zip(weights.items(), result.unbind(0), strict=True):
             weights[number] = row | {_OUTPUTS: output.clone()}
     return weights
 
@@ -177,12 +179,12 @@ def trials_of(task: Task, count: int, *, first: int = 0, reach: float = 1.0) -> 
     """
     space = task.curve.space_at(task.global_batch)
     shifts = [_GOLDEN, _SILVER] * len(space)
-    found: list[Trial] = []
+    result: list[Trial] = []
     for number in range(first, first + count):
         unit = tuple(reach * ((0.5 + (number + 1) * shift) % 1) for shift in shifts[: len(space)])
-        found.append(
+        result.append(
             Trial(
-                search=SearchKey(curve="trying", global_batch=task.global_batch, repeat=0),
+                search=SearchKey(curve="probe", global_batch=task.global_batch, repeat=0),
                 id=number,
                 unit=unit,
                 parameters=task.curve.parameters(task.global_batch, unit),
@@ -190,7 +192,7 @@ def trials_of(task: Task, count: int, *, first: int = 0, reach: float = 1.0) -> 
                 address=f"{number:016x}",
             )
         )
-    return found
+    return result
 
 
 def trained(engine: Engine, trials: Iterable[Trial], steps: int) -> dict[int, dict[str, Tensor]]:

@@ -9,12 +9,12 @@ from typing import Any, Literal, get_args
 
 from shoal.errors import UsageError
 from shoal.scaling.schedules import Schedule
-from shoal.simulation.clock import Pace, Stall
-from shoal.simulation.faults import Fault
+from shoal.simulation.clock import StepTimeModel, WorkerStall
+from shoal.simulation.collectives import BroadcastName
+from shoal.simulation.faults import WorkerFault
 from shoal.simulation.leases import LossPolicy, ShardName
-from shoal.simulation.links import Network
-from shoal.simulation.pricing import BroadcastName
-from shoal.simulation.stack import Optimizer
+from shoal.simulation.network import NetworkTopology
+from shoal.simulation.training import OptimizerConfig
 from shoal.simulation.triggers import TRIGGERS, TriggerName
 from shoal.sync.base import SyncRule
 from shoal.sync.groups import even_groups
@@ -23,11 +23,11 @@ from shoal.workloads.study_workload import Workload
 
 ModeName = Literal["auto", "vectorised", "loop"]
 ModelName = Literal["leader", "mean", "near_best", "best", "center"]
-HappeningName = Literal["join", "leave", "kill"]
+ClusterEventKind = Literal["join", "leave", "kill"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Happening:
+class ClusterEvent:
     """A scripted join, leave or kill. Set exactly one of ``at_seconds`` and ``at_samples``.
 
     Events apply at the first round once they are due. A kill of a named worker with ``at_seconds``
@@ -38,19 +38,19 @@ class Happening:
         workers, slowdown, faults: The number and properties of joining workers.
     """
 
-    kind: HappeningName
+    kind: ClusterEventKind
     at_seconds: float | None = None
     at_samples: int | None = None
     worker: int | None = None
     workers: int = 1
     slowdown: float = 1.0
-    faults: tuple[Fault, ...] = ()
+    faults: tuple[WorkerFault, ...] = ()
 
     def __post_init__(self) -> None:
-        if self.kind not in get_args(HappeningName):
+        if self.kind not in get_args(ClusterEventKind):
             raise UsageError(
                 f"Unknown event kind {self.kind!r}. Expected one of: "
-                f"{', '.join(get_args(HappeningName))}."
+                f"{', '.join(get_args(ClusterEventKind))}."
             )
         marks = [mark for mark in (self.at_seconds, self.at_samples) if mark is not None]
         if len(marks) != 1 or not 0 <= marks[0] < math.inf:
@@ -77,7 +77,7 @@ class Happening:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Setup:
+class SimulationConfig:
     """The settings of one simulated run.
 
     Attributes:
@@ -111,15 +111,19 @@ class Setup:
     samples: int
     workers: int = 4
     local_batch: int = 8
-    optimizer: Optimizer = field(default_factory=Optimizer)
+    optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
     schedule: Schedule | None = None
     trigger: TriggerName = "fixed"
-    pace: Pace = field(default_factory=Pace)
-    network: Network | None = None
+    pace: StepTimeModel = field(default_factory=StepTimeModel)
+    network: NetworkTopology | None = None
     slowdowns: Mapping[int, float] = field(default_factory=dict[int, float])
-    stalls: Mapping[int, tuple[Stall, ...]] = field(default_factory=dict[int, tuple[Stall, ...]])
-    faults: Mapping[int, tuple[Fault, ...]] = field(default_factory=dict[int, tuple[Fault, ...]])
-    events: tuple[Happening, ...] = ()
+    stalls: Mapping[int, tuple[WorkerStall, ...]] = field(
+        default_factory=dict[int, tuple[WorkerStall, ...]]
+    )
+    faults: Mapping[int, tuple[WorkerFault, ...]] = field(
+        default_factory=dict[int, tuple[WorkerFault, ...]]
+    )
+    events: tuple[ClusterEvent, ...] = ()
     groups: int | None = None
     seed: int = 0
     mode: ModeName = "auto"
@@ -205,12 +209,12 @@ class Setup:
         return self.workers + sum(e.workers for e in self.events if e.kind == "join")
 
     @property
-    def resolved_network(self) -> Network:
+    def resolved_network(self) -> NetworkTopology:
         """The configured network or its default."""
         if self.network is not None:
             return self.network
         each = self.workers // self.group_count if self.group_count > 1 else None
-        return Network(workers_per_node=each)
+        return NetworkTopology(workers_per_node=each)
 
     @property
     def evaluation_samples(self) -> int:

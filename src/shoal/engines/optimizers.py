@@ -43,7 +43,7 @@ SLOTS: Mapping[OptimizerName, tuple[str, ...]] = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class Settings:
+class RowHyperparameters:
     """One row's hyperparameters. ``lr(start, steps)`` returns the learning rate of each step."""
 
     lr: Callable[[int, int], Floats]
@@ -53,20 +53,20 @@ class Settings:
     eps: float = 1e-8
 
 
-def is_long(numbers: int, device: torch.device) -> bool:
+def is_long(numel: int, device: torch.device) -> bool:
     """Return whether rows of this size are updated one at a time."""
-    return numbers >= LONG_ROW and device.type == "cpu"
+    return numel >= LONG_ROW and device.type == "cpu"
 
 
 class GradientConsumer(Protocol):
-    """Is called once a stack's gradients are ready. :class:`RowUpdate` is the usual one."""
+    """Is called once a stack's gradients are ready. :class:`StackedOptimizer` is the usual one."""
 
     def apply(self, step: int, rows: int) -> None: ...
 
     def apply_row(self, step: int, row: int) -> None: ...
 
 
-class RowUpdate:
+class StackedOptimizer:
     """Updates the first rows of contiguous (rows, numel) tensors in place.
 
     Args:
@@ -95,18 +95,22 @@ class RowUpdate:
             for r in range(len(parameters))
         ]
         self._steps: list[tuple[Tensor, ...]] = []
-        self._numbers: list[list[float]] = []
+        self._hyperparameters: list[list[float]] = []
         self._rates: list[list[float]] = []
         self._counts: list[list[Tensor]] = []
 
-    def plan(self, settings: Sequence[Settings], first: Sequence[int], steps: int) -> None:
+    def plan(
+        self, settings: Sequence[RowHyperparameters], first: Sequence[int], steps: int
+    ) -> None:
         """Precompute the coefficients of the next ``steps`` steps. Row i has taken ``first[i]``
         steps.
         """
         lr = np.stack([s.lr(t, steps) for s, t in zip(settings, first, strict=True)], axis=1)
         if self._is_long:
             self._rates = lr.tolist()
-            self._numbers = [[s.momentum, s.weight_decay, *s.betas, s.eps] for s in settings]
+            self._hyperparameters = [
+                [s.momentum, s.weight_decay, *s.betas, s.eps] for s in settings
+            ]
             self._counts = [[torch.tensor(float(t))] for t in first]
             return
         if self._kind == "adamw":
@@ -127,25 +131,25 @@ class RowUpdate:
             for row in range(rows):
                 self.apply_row(step, row)
         else:
-            self.apply_numbers(self._steps[step], rows)
+            self.apply_coefficients(self._steps[step], rows)
 
-    def numbers(self, step: int) -> tuple[Tensor, ...]:
+    def coefficients(self, step: int) -> tuple[Tensor, ...]:
         """Return the (rows, 1) coefficients of a planned step. Small rows only."""
         return self._steps[step]
 
-    def apply_numbers(self, numbers: Sequence[Tensor], rows: int) -> None:
+    def apply_coefficients(self, coefficients: Sequence[Tensor], rows: int) -> None:
         """Update small rows with explicit coefficients."""
         update = self._adamw if self._kind == "adamw" else self._sgd
-        update(numbers, rows)
+        update(coefficients, rows)
 
     def apply_row(self, step: int, row: int) -> None:
         """Update one large row."""
         update = self._fused_adamw if self._kind == "adamw" else self._fused_sgd
         update(row, self._rates[step][row])
 
-    def _sgd(self, numbers: Sequence[Tensor], rows: int) -> None:
+    def _sgd(self, coefficients: Sequence[Tensor], rows: int) -> None:
         p, g = self._p[:rows], self._g[:rows]
-        rate, momentum, decay = numbers
+        rate, momentum, decay = coefficients
         if self._decays:
             g.addcmul_(p, decay)
         if self._kind != "sgd":
@@ -154,10 +158,10 @@ class RowUpdate:
             g = g.addcmul_(m, momentum) if self._kind == "nesterov" else m
         p.addcmul_(g, rate)
 
-    def _adamw(self, numbers: Sequence[Tensor], rows: int) -> None:
+    def _adamw(self, coefficients: Sequence[Tensor], rows: int) -> None:
         p, g = self._p[:rows], self._g[:rows]
         m, v = (slot[:rows] for slot in self._slots)
-        keep, size, root, beta1, rest1, beta2, rest2, eps = numbers
+        keep, size, root, beta1, rest1, beta2, rest2, eps = coefficients
         if self._decays:
             p.mul_(keep)
         m.mul_(beta1).addcmul_(g, rest1)
@@ -167,7 +171,7 @@ class RowUpdate:
 
     def _fused_sgd(self, row: int, lr: float) -> None:
         p, g, slots = self._rows[row]
-        momentum, decay, *_ = self._numbers[row]
+        momentum, decay, *_ = self._hyperparameters[row]
         keeps = self._kind != "sgd" and momentum > 0  # the kernel rejects an unused momentum buffer
         _fused_sgd(
             p,
@@ -184,7 +188,7 @@ class RowUpdate:
 
     def _fused_adamw(self, row: int, lr: float) -> None:
         p, g, (m, v) = self._rows[row]
-        _, decay, beta1, beta2, eps = self._numbers[row]
+        _, decay, beta1, beta2, eps = self._hyperparameters[row]
         self._counts[row][0] += 1
         _fused_adamw(
             p,
@@ -204,7 +208,7 @@ class RowUpdate:
 
 
 def _adamw_columns(
-    settings: Sequence[Settings], first: Sequence[int], lr: Floats
+    settings: Sequence[RowHyperparameters], first: Sequence[int], lr: Floats
 ) -> tuple[Floats, ...]:
     """Compute the coefficients per step and row in double precision, like ``torch.optim``."""
     beta1 = np.array([s.betas[0] for s in settings])

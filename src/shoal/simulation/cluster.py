@@ -12,20 +12,17 @@ from torch import Tensor
 
 from shoal.data import Order
 from shoal.data.order import Indices
-from shoal.engines.block import NotStackable
+from shoal.engines.parameter_stack import NotStackable
 from shoal.errors import UsageError
 from shoal.simulation.clock import Floats, WorkerClock
-from shoal.simulation.faults import Faults
-from shoal.simulation.judging import Judge
+from shoal.simulation.config import ClusterEvent, SimulationConfig
+from shoal.simulation.evaluation import OutputModelEvaluator, ReplicaEvaluator
+from shoal.simulation.faults import FaultInjector
 from shoal.simulation.leases import ShardedSampler, SharedSampler
-from shoal.simulation.links import LINKS, Links
-from shoal.simulation.loop import LoopTraining
-from shoal.simulation.measures import Measures
-from shoal.simulation.record import Evaluation, SimulatedRun, WorkerRecord
-from shoal.simulation.setup import Happening, Setup
-from shoal.simulation.stack import Stack
-from shoal.simulation.training import Training, Work
-from shoal.simulation.vectorised import VectorisedTraining
+from shoal.simulation.network import LINKS, NetworkState
+from shoal.simulation.record import SimulatedEvaluation, SimulatedRun, SimulatedWorkerRecord
+from shoal.simulation.training import EagerTrainer, ReplicaStack, ReplicaTrainer, WorkerSteps
+from shoal.simulation.vectorized import VectorizedTrainer
 from shoal.sync.base import ScoreName
 from shoal.sync.groups import even_groups, rebalance_groups
 from shoal.sync.scoring import resolve_score
@@ -36,39 +33,39 @@ _RECENT_STEPS = 4
 
 
 @dataclass(kw_only=True)
-class Member:
+class SimulatedWorker:
     """An active worker.
 
     Attributes:
         number: Its id, which is never reused.
         ready: The virtual time up to which it has been simulated.
         done: Completed optimizer steps.
-        until: The virtual time at which it will be killed.
+        kill_time: The virtual time at which it will be killed.
         recent: The samples of its last few steps.
     """
 
     number: int
     clock: WorkerClock
-    faults: Faults
+    faults: FaultInjector
     group: int
     ready: float
-    record: WorkerRecord
+    record: SimulatedWorkerRecord
     done: int = 0
-    until: float = math.inf
+    kill_time: float = math.inf
     recent: Indices
 
 
-class Crew:
+class SimulatedCluster:
     """Workers, their models, the network and the sampler. Member i owns row i of the stack."""
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: SimulationConfig) -> None:
         self.setup = setup
         workload = setup.workload
         model = workload.build(setup.seed)
-        self.stack = Stack(model, setup.optimizer, setup.capacity)
+        self.stack = ReplicaStack(model, setup.optimizer, setup.capacity)
         self.training = self._training()
-        self.judge = Judge(workload, self.stack)
-        self.links = Links(setup.resolved_network)
+        self.judge = ReplicaEvaluator(workload, self.stack)
+        self.links = NetworkState(setup.resolved_network)
         samples = workload.samples("train")
         self.leases: SharedSampler | ShardedSampler = (
             ShardedSampler(samples=samples, seed=setup.seed, workers=setup.workers)
@@ -82,10 +79,10 @@ class Crew:
         )
         probe = Order(n=samples, seed=_PROBE_SEED, epoch=0)
         self.probe: Indices = probe.take(0, min(setup.probe_samples, samples))
-        self.measures = Measures(setup, self.stack, self.judge, self.probe)
+        self.measures = OutputModelEvaluator(setup, self.stack, self.judge, self.probe)
         self.record = SimulatedRun(settings={}, engine=self.training.name, target=setup.target)
-        self.members: list[Member] = []
-        self._born = 0
+        self.members: list[SimulatedWorker] = []
+        self._next_id = 0
         self._events = list(setup.events)
         self._next_evaluation = setup.evaluation_samples
         self.factor = None if setup.schedule is None else setup.schedule.resolve(setup.samples)
@@ -93,15 +90,15 @@ class Crew:
         for rank in range(setup.workers):
             seed = setup.seed + rank if setup.different_starts else setup.seed
             self.stack.load_model(rank, workload.build(seed))
-            self._enter(groups[rank], 0.0)
+            self._add_worker(groups[rank], 0.0)
 
-    def _training(self) -> Training:
+    def _training(self) -> ReplicaTrainer:
         setup = self.setup
-        plain = LoopTraining(self.stack, setup.workload, setup.optimizer)
+        plain = EagerTrainer(self.stack, setup.workload, setup.optimizer)
         if setup.mode == "loop":
             return plain
         try:
-            found = VectorisedTraining(
+            result = VectorizedTrainer(
                 self.stack,
                 setup.workload,
                 setup.optimizer,
@@ -114,7 +111,7 @@ class Crew:
             raise UsageError(
                 f"Cannot vectorize {setup.workload.name}: {error}. Use mode = 'loop'."
             ) from error
-        return found if setup.mode == "vectorised" or found.pays else plain
+        return result if setup.mode == "vectorised" or result.is_faster else plain
 
     @property
     def count(self) -> int:
@@ -153,14 +150,16 @@ class Crew:
 
     def rank(self, worker: int) -> int | None:
         """Return a worker's row, or None if it is not active."""
-        for place, member in enumerate(self.members):
+        for index, member in enumerate(self.members):
             if member.number == worker:
-                return place
+                return index
         return None
 
-    def _enter(self, group: int, time: float, event: Happening | None = None) -> Member:
-        setup, number = self.setup, self._born
-        self._born += 1
+    def _add_worker(
+        self, group: int, time: float, event: ClusterEvent | None = None
+    ) -> SimulatedWorker:
+        setup, number = self.setup, self._next_id
+        self._next_id += 1
         slowdown = setup.slowdowns.get(number, 1.0 if event is None else event.slowdown)
         faults = setup.faults.get(number, () if event is None else event.faults)
         clock = WorkerClock(
@@ -171,20 +170,20 @@ class Crew:
             for one in self._events
             if one.kind == "kill" and one.worker == number and one.at_seconds is not None
         ]
-        record = WorkerRecord(
+        record = SimulatedWorkerRecord(
             worker=number,
             joined=time,
             group=group,
             slowdown=slowdown,
             faults=tuple(fault.kind for fault in faults),
         )
-        member = Member(
+        member = SimulatedWorker(
             number=number,
             clock=clock,
-            faults=Faults(worker=number, seed=setup.seed, listed=tuple(faults)),
+            faults=FaultInjector(worker=number, seed=setup.seed, listed=tuple(faults)),
             group=group,
             ready=time,
-            until=min(kills, default=math.inf),
+            kill_time=min(kills, default=math.inf),
             record=record,
             recent=np.empty(0, dtype=np.int64),
         )
@@ -192,57 +191,59 @@ class Crew:
         self.members.append(member)
         return member
 
-    def due_events(self, now: float) -> list[Happening]:
+    def due_events(self, now: float) -> list[ClusterEvent]:
         """Remove and return the membership events that are due, earliest first."""
         used = self.leases.used
         due = [
             event
             for event in self._events
-            if event.due(now, used) and not self._strikes_by_itself(event)
+            if event.due(now, used) and not self._is_timed_kill(event)
         ]
         self._events = [event for event in self._events if event not in due]
         return sorted(due, key=lambda event: (event.at_seconds or 0.0, event.at_samples or 0))
 
-    def put_back(self, event: Happening) -> None:
+    def requeue(self, event: ClusterEvent) -> None:
         """Requeue an event that cannot be applied yet."""
         self._events.append(event)
 
-    def _strikes_by_itself(self, event: Happening) -> bool:
-        """Timed kills of a named worker are handled through its ``until``."""
+    def _is_timed_kill(self, event: ClusterEvent) -> bool:
+        """Timed kills of a named worker are handled through its ``kill_time``."""
         return event.kind == "kill" and event.at_seconds is not None and event.worker is not None
 
-    def whom(self, event: Happening) -> int | None:
+    def find_target(self, event: ClusterEvent) -> int | None:
         """Return the row that a leave or kill applies to, or None if that worker is not active."""
         if event.worker is not None:
             return self.rank(event.worker)
         if not self.members:
             return None
-        return max(range(self.count), key=lambda place: self.members[place].number)
+        return max(range(self.count), key=lambda index: self.members[index].number)
 
     def remove(self, rows: Iterable[int], how: str) -> list[int]:
         """Remove workers as ``"left"`` or ``"killed"``. Return the old rows of the survivors."""
         gone = sorted(set(rows))
-        stay = [place for place in range(self.count) if place not in gone]
+        stay = [index for index in range(self.count) if index not in gone]
         before = self.count
-        names = [self.members[place].number for place in gone]
-        for place in gone:
-            member = self.members[place]
+        names = [self.members[index].number for index in gone]
+        for index in gone:
+            member = self.members[index]
             self.leases.drop(member.number)
-            if how == "killed" and member.until > member.ready:  # killed while idle
-                member.record.waiting += member.until - member.ready
-                member.ready = member.until
+            if how == "killed" and member.kill_time > member.ready:  # killed while idle
+                member.record.waiting += member.kill_time - member.ready
+                member.ready = member.kill_time
             member.record.left = member.ready
             member.record.how = how
             self.record.virtual_seconds = max(self.record.virtual_seconds, member.record.left)
-        time = max((self.members[place].record.left or 0.0 for place in gone), default=0.0)
+        time = max((self.members[index].record.left or 0.0 for index in gone), default=0.0)
         self.stack.reorder(stay)
-        self.members = [self.members[place] for place in stay]
+        self.members = [self.members[index] for index in stay]
         kind = "kill" if how == "killed" else "leave"
-        self.happened(kind, time, workers=names, workers_before=before, workers_after=self.count)
+        self.record_event(
+            kind, time, workers=names, workers_before=before, workers_after=self.count
+        )
         self._rebalance(time)
         return stay
 
-    def add(self, event: Happening, donor: int, time: float) -> list[int]:
+    def add(self, event: ClusterEvent, donor: int, time: float) -> list[int]:
         """Add workers as copies of row ``donor`` and return their rows."""
         before = self.count
         new: list[int] = []
@@ -251,18 +252,20 @@ class Crew:
             for member in self.members:
                 sizes[member.group] += 1
             group = min(sizes, key=lambda g: (sizes[g], g))
-            mates = [m.number for m in self.members if m.group == group]
+            peers = [m.number for m in self.members if m.group == group]
             row = self.count
             self.stack.clone_row(donor, row)
-            member = self._enter(group, time, event)
-            if self.setup.group_count > 1 and mates:
-                self._settle_on(self.links.network.node(mates[0]), member.number)
+            member = self._add_worker(group, time, event)
+            if self.setup.group_count > 1 and peers:
+                self._place_on_node(self.links.network.node(peers[0]), member.number)
             new.append(row)
         names = [self.members[row].number for row in new]
-        self.happened("join", time, workers=names, workers_before=before, workers_after=self.count)
+        self.record_event(
+            "join", time, workers=names, workers_before=before, workers_after=self.count
+        )
         return new
 
-    def _settle_on(self, node: int, worker: int) -> None:
+    def _place_on_node(self, node: int, worker: int) -> None:
         network = self.links.network
         self.links.network = replace(network, nodes={**network.nodes, worker: node})
 
@@ -277,9 +280,9 @@ class Crew:
         if list(groups) != present:
             for member, group in zip(self.members, groups, strict=True):
                 member.group = member.record.group = group
-            self.happened("rebalanced", time, groups=list(groups))
+            self.record_event("rebalanced", time, groups=list(groups))
 
-    def happened(self, kind: str, time: float, **values: object) -> None:
+    def record_event(self, kind: str, time: float, **values: object) -> None:
         self.record.events.append({"kind": kind, "virtual_seconds": time, **values})
 
     @property
@@ -288,7 +291,7 @@ class Crew:
         factor = 1.0 if self.factor is None else self.factor(self.leases.used)
         return self.setup.optimizer.lr * factor
 
-    def work(self, row: int, steps: int) -> Work:
+    def draw_steps(self, row: int, steps: int) -> WorkerSteps:
         """Draw the samples and learning rates for a worker's next steps."""
         member, batch = self.members[row], self.setup.local_batch
         samples = self.leases.sample(member.number, steps * batch).reshape(steps, batch)
@@ -298,9 +301,9 @@ class Crew:
         lr = np.full(steps, self.lr)
         if member.faults.listed:
             lr *= [member.faults.lr_factor(first + step) for step in range(steps)]
-        return Work(row=row, samples=samples, lr=lr, first=first, faults=member.faults)
+        return WorkerSteps(row=row, samples=samples, lr=lr, first=first, faults=member.faults)
 
-    def stepped(self, row: int, steps: int, stop: float) -> None:
+    def record_steps(self, row: int, steps: int, stop: float) -> None:
         """Record that a worker computed ``steps`` steps, ending at time ``stop``."""
         member = self.members[row]
         member.record.computing += stop - member.ready
@@ -324,13 +327,13 @@ class Crew:
         if score not in ("probe", "held_out"):
             return None
         samples = self.probe if score == "probe" else None
-        told: list[float] = []
-        for place in range(self.count) if row is None else [row]:
-            member = self.members[place]
-            buffers = self.stack.row_buffers(place)
-            loss = self.judge.loss(self.x[place], buffers, samples)
-            told.append(member.faults.reported(loss, member.done))
-        return torch.tensor(told, dtype=torch.float64)
+        reported: list[float] = []
+        for index in range(self.count) if row is None else [row]:
+            member = self.members[index]
+            buffers = self.stack.row_buffers(index)
+            loss = self.judge.loss(self.x[index], buffers, samples)
+            reported.append(member.faults.reported(loss, member.done))
+        return torch.tensor(reported, dtype=torch.float64)
 
     def evaluate(
         self,
@@ -348,8 +351,8 @@ class Crew:
             return
         every = self.setup.evaluation_samples
         self._next_evaluation = (samples // every + 1) * every
-        self.record.evaluated(
-            Evaluation(
+        self.record.add_evaluation(
+            SimulatedEvaluation(
                 samples=samples,
                 virtual_seconds=self.now if now is None else now,
                 bytes=sum(self.links.counted_bytes.values()),
@@ -358,7 +361,7 @@ class Crew:
             )
         )
 
-    def closed(self) -> SimulatedRun:
+    def finalize(self) -> SimulatedRun:
         """Add the final totals to the record and return it."""
         record = self.record
         record.virtual_seconds = max(record.virtual_seconds, self.now)
