@@ -1,4 +1,4 @@
-"""Leases of positions: each one once unless it went back, and an account that is right at every moment."""
+"""The supervisor's lease table hands out each position once and keeps exact counts."""
 
 import json
 import subprocess
@@ -17,7 +17,7 @@ EPOCHS = 3
 
 
 class Model(RuleBasedStateMachine):
-    """Against a plain table that holds the fate of every single position."""
+    """Compares the lease table with a per-position reference model."""
 
     @initialize(samples=st.integers(1, 40))
     def begin(self, samples):
@@ -113,7 +113,7 @@ TestModel = Model.TestCase
 TestModel.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
 
 
-def test_a_request_sent_again_is_answered_as_before():
+def test_retried_request_gets_the_same_grant():
     leases = LeaseTable()
     first = leases.lease("w0", epoch=0, samples=10, count=4, request=1)
     assert leases.lease("w0", epoch=0, samples=10, count=4, request=1) == first
@@ -121,7 +121,7 @@ def test_a_request_sent_again_is_answered_as_before():
     assert leases.lease("w1", epoch=0, samples=10, count=4, request=1).start == 8
 
 
-def test_what_a_lost_worker_drew_is_leased_again_if_it_asked_for_that():
+def test_again_policy_reissues_pending_samples():
     leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=20, count=8, again=True)
     leases.settle("w0", 3)
@@ -133,8 +133,7 @@ def test_what_a_lost_worker_drew_is_leased_again_if_it_asked_for_that():
 
 
 @pytest.mark.parametrize("is_marked", [True, False])
-def test_an_epoch_that_was_over_is_over_after_a_resume(is_marked):
-    """Though the mark in the checkpoint was taken before its end, or never."""
+def test_finished_epoch_stays_finished_despite_a_stale_lease_checkpoint(is_marked):
     leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=10, count=10)
     leases.settle("w0", 7)
@@ -147,7 +146,7 @@ def test_an_epoch_that_was_over_is_over_after_a_resume(is_marked):
     assert again.account().used == 20
 
 
-def test_the_end_of_an_epoch_cuts_and_then_gives_nothing():
+def test_leases_stop_at_the_end_of_the_epoch():
     leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=10, count=8)
     last = leases.lease("w1", epoch=0, samples=10, count=8)
@@ -166,14 +165,14 @@ def test_the_end_of_an_epoch_cuts_and_then_gives_nothing():
         ({"samples": 11}, "11 samples, but epoch 0 has 10"),
     ],
 )
-def test_what_cannot_be_leased(fields, message):
+def test_invalid_lease_requests_are_rejected(fields, message):
     leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=10, count=1)
     with pytest.raises(UsageError, match=message):
         leases.lease("w0", **{"epoch": 0, "samples": 10, "count": 1, **fields})
 
 
-def test_nobody_draws_what_it_has_not_leased():
+def test_drawing_beyond_the_lease_is_rejected():
     leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=10, count=4)
     with pytest.raises(UsageError, match="draw 5 samples: w0 has leased 4 positions"):
@@ -192,7 +191,7 @@ def test_nobody_draws_what_it_has_not_leased():
         {"epochs": [[0, 10, 4, []]], "used": -1, "discarded": 0},
     ],
 )
-def test_a_damaged_mark_is_refused_and_changes_nothing(document):
+def test_damaged_checkpoint_is_rejected_without_changes(document):
     leases = LeaseTable()
     with pytest.raises(UsageError, match="lease checkpoint is damaged"):
         leases.restore(document)

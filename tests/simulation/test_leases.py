@@ -14,7 +14,7 @@ MOVES = st.lists(
 
 
 @hypothesis.given(moves=MOVES, lost=st.sampled_from(["discard", "lease again"]))
-def test_every_sample_drawn_is_used_or_discarded_or_waits_for_its_round(moves, lost):
+def test_drawn_equals_used_plus_discarded_plus_pending(moves, lost):
     leases = SharedSampler(samples=37, seed=1, block=4, lost=lost)
     for move, worker, count in moves:
         if move == "draw":
@@ -29,14 +29,14 @@ def test_every_sample_drawn_is_used_or_discarded_or_waits_for_its_round(moves, l
     assert leases.drawn == leases.used + leases.discarded
 
 
-def test_an_epoch_is_seen_once_by_whoever_draws_it():
+def test_each_sample_is_drawn_once_per_epoch():
     leases = SharedSampler(samples=40, seed=3, block=5)
     seen = [leases.sample(worker, 5) for _ in range(2) for worker in (0, 1, 2, 3)]
     assert sorted(np.concatenate(seen).tolist()) == list(range(40))
     assert np.array_equal(seen[0], Order(n=40, seed=3, epoch=0).take(0, 5))
 
 
-def test_what_a_dead_worker_leased_but_never_drew_goes_to_the_next_one():
+def test_undrawn_samples_of_a_failed_worker_are_reissued():
     leases = SharedSampler(samples=100, seed=0, block=8)
     leases.sample(0, 3)
     leases.drop(0)

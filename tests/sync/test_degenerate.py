@@ -1,4 +1,4 @@
-"""Rules at the settings at which they are another, simpler one."""
+"""Degenerate settings reduce a rule to a simpler one."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_equal_to_rounding(name: str, workers: int) -> None:
 
 
 @pytest.mark.parametrize(("pull", "workers"), [(0.0, 3), (0.5, 1)])
-def test_a_narrow_wire_leaves_what_does_not_travel_exact(pull: float, workers: int) -> None:
+def test_bf16_wire_does_not_round_local_weights(pull: float, workers: int) -> None:
     task, exchange = Task(), Stacked(workers, wire="bf16")
     rule = Leader(sync_every=2, global_sync_every=2, pull=pull)
     rows, _ = walk(rule, task, exchange, begin(rule, task, exchange), STEPS)
@@ -130,8 +130,8 @@ def test_gossip_of_two_is_their_mean_and_of_eight_in_three_rounds_too() -> None:
     torch.testing.assert_close(x, expected.expand_as(x), rtol=1e-12, atol=1e-12)
 
 
-def test_push_sum_outlives_lost_messages() -> None:
-    """What is lost takes its weight along, so what is trained stays a weighted mean of the workers'."""
+def test_push_sum_tolerates_lost_messages() -> None:
+    """A lost message also loses its weight, so the result stays a weighted mean."""
     rule, exchange = SGP(), Stacked(4)
     exchange.lost = [(0, 1), (2, 0)]
     x = torch.tensor([[0.0], [1.0], [2.0], [5.0]], dtype=torch.float64)
@@ -219,8 +219,8 @@ def test_a_save_at_step_five_of_a_period_of_eight_meets_its_round_at_step_eight(
         assert [number for number, is_round in met if is_round] == [8], rule.name
 
 
-def test_powersgd_keeps_what_it_left_out_and_sends_it_later() -> None:
-    """A constant gradient of rank 2 through rank 1: what is applied catches up with what was given."""
+def test_powersgd_error_feedback_catches_up() -> None:
+    """A constant rank-2 gradient is sent at rank 1."""
     rule, exchange = PowerSGD(warmup_steps=0, min_compression=1.0), Stacked(2)
     generator = torch.Generator().manual_seed(0)
     matrix = torch.randn(6, 2, generator=generator) @ torch.randn(2, 5, generator=generator)

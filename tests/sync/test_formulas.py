@@ -1,7 +1,5 @@
-"""Every rule against its formula written out worker by worker (``sync_by_hand``).
-
-Bit for bit in the first steps, where fractions are powers of two and so are the workers; else to rounding.
-"""
+"""Compare each rule with its reference implementation: exactly while the arithmetic is exact, then up to
+rounding."""
 
 from __future__ import annotations
 
@@ -28,7 +26,7 @@ from shoal.sync import (
 from shoal.sync.base import Signals
 from shoal.sync.states import reseat
 from shoal.testing.sync_task import integer_trace
-from tests.sync import sync_by_hand as naive
+from tests.sync import reference_rules as naive
 
 STEPS = 14
 
@@ -110,8 +108,7 @@ def test_the_rule_is_its_formula(name: str, workers: int) -> None:
             assert row == wanted, f"step {number}"
 
 
-def test_the_last_worker_of_downpour_has_what_those_that_left_pushed_last() -> None:
-    """The second one visits after the first, and goes; the first goes on from both, then as plain SGD does."""
+def test_last_downpour_worker_keeps_the_pushes_of_departed_workers() -> None:
     rule, both = Downpour(), Stacked(2)
     x = torch.zeros(2, 1)
     outcome = rule.after_step(

@@ -23,7 +23,7 @@ def once(rule: Leader, x: Tensor, losses: list[float], exchange: Stacked) -> Out
     return rule.after_step(rule.init(x, exchange), x, exchange, signals)
 
 
-def test_a_global_period_is_the_same_setting_given_or_not() -> None:
+def test_default_global_period_equals_the_explicit_one() -> None:
     assert (
         Leader(sync_every=10).settings() == Leader(sync_every=10, global_sync_every=20).settings()
     )
@@ -59,7 +59,7 @@ class Follower(AsyncExchange):
 
 @pytest.mark.parametrize("pull", [0.1, 1.0])
 @pytest.mark.parametrize("harm", ["none", "nan", "verify"])
-def test_weights_that_are_given_up_are_written_over_to_the_same_bits(
+def test_in_place_pull_gives_the_same_bits(
     pull: float, harm: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pulling, "_PIECE", 7)
@@ -103,7 +103,7 @@ def test_local_pull_first_then_the_global_one_on_what_it_left() -> None:
 
 
 @pytest.mark.parametrize("every", [10, 100, 256])
-def test_any_period_goes_without_a_global_one_which_is_then_twice_as_long(every: int) -> None:
+def test_global_period_defaults_to_twice_the_local_one(every: int) -> None:
     rule, exchange = Leader(sync_every=every, groups=2), Stacked(4, groups=2)
     x = torch.tensor([[0.0], [16.0], [100.0], [116.0]])
     state, pulls = rule.init(x, exchange), []
@@ -146,7 +146,7 @@ def test_a_worker_that_is_not_finite_never_leads_and_is_replaced_whole() -> None
     assert outcome.pulls[0].replaced == (0,)
 
 
-def test_a_group_that_is_ill_is_cured_by_the_leader_of_all() -> None:
+def test_nonfinite_group_recovers_from_the_global_leader() -> None:
     x = torch.tensor([[1.0], [2.0], [nan], [inf]])
     rule = Leader(sync_every=1, global_sync_every=4, pull=0.5, groups=2)
     outcome = once(rule, x, [0.1, 0.2, nan, 0.0], Stacked(4, groups=2))
@@ -203,7 +203,7 @@ def test_each_group_passes_over_its_own_liar_and_so_does_the_fleet() -> None:
     assert outcome.x.tolist() == [[1.0]] * 6
 
 
-def test_where_most_refuse_everybody_the_one_whom_the_fewest_refuse_leads() -> None:
+def test_least_rejected_candidate_leads_if_all_are_rejected() -> None:
     rule, exchange = Leader(sync_every=1, pull=0.5, verify=True), Stacked(4)
     x = torch.tensor([[100.0], [1.0], [3.0], [4.0]])
 
@@ -248,7 +248,7 @@ def test_given_scores_count_for_auto_and_probe_but_not_for_own() -> None:
         rule.after_step(rule.init(x, exchange), x, exchange, replace(signals, scores=None))
 
 
-def test_the_alarm_rings_once_when_one_worker_leads_on_and_on() -> None:
+def test_lock_in_is_reported_once() -> None:
     rule, exchange, x = Leader(sync_every=1), Stacked(2), torch.zeros(2, 1)
     state, alarms = rule.init(x, exchange), []
     for _ in range(15):
@@ -361,7 +361,7 @@ def test_both_scalings_of_the_pull_are_printed() -> None:
     assert not scalings_of(Leader(), lr=0.0) and not scalings_of(Independent(), lr=0.5)
 
 
-def test_alone_it_says_what_it_comes_to() -> None:
+def test_single_worker_event_describes_the_rule() -> None:
     event = Leader().degenerates(1, step=7)
     assert event is not None and event.step == 7 and "plain SGD" in str(event.values["comes_to"])
     assert Leader().degenerates(2, step=7) is None

@@ -37,7 +37,7 @@ def test_keep_leaves_momentum_alone_and_sends_nothing() -> None:
     assert exchange.traffic.total_bytes() == 0
 
 
-def test_a_replaced_worker_keeps_no_momentum_of_its_ruins() -> None:
+def test_replaced_worker_loses_its_momentum() -> None:
     ill = {"b": torch.tensor([[1.0], [2.0], [nan]])}
     kept = merge_momentum("keep", ill, REPAIR, Stacked(3))
     assert kept["b"].tolist() == [[1.0], [2.0], [0.0]]
@@ -125,8 +125,7 @@ def test_leader_statistics_go_to_those_that_were_pulled_and_own_stay() -> None:
     assert repaired["bn.num_batches_tracked"].tolist() == [1, 2, 1]
 
 
-def test_other_buffers_have_no_mean_and_no_beginning() -> None:
-    """Half of two code books is none, and a mask of zeros hides everything."""
+def test_other_buffers_are_never_averaged_or_reset() -> None:
     own = {"book": torch.tensor([[1.0], [2.0]]), "mask": torch.tensor([[True], [False]])}
     server = Pull(toward="server", fraction=1.0, rows=(0,), replaced=(0,))
     for pull in (Pull(toward="mean", fraction=1.0, rows=(0, 1)), server):
@@ -151,7 +150,7 @@ def test_after_a_whole_round_everything_is_finite_again(policy: str) -> None:
     assert torch.isfinite(carried.statistics["bn.running_mean"]).all()
 
 
-def test_a_step_without_a_round_carries_the_very_same() -> None:
+def test_step_without_a_round_returns_its_input() -> None:
     rule, exchange, x = LocalSGD(sync_every=2), Stacked(2), torch.zeros(2, 1)
     carried = AuxiliaryState(momentum={"b": torch.ones(2, 1)})
     outcome = rule.after_step(rule.init(x, exchange), x, exchange, Signals())

@@ -1,9 +1,5 @@
-"""A worker of a fleet with groups under a test's control.
-
-The model is a vector with one number per sample; the loss of a batch is half the mean square of its own
-numbers plus a group's handicap, so each group's gradients touch the samples that it trains and no others.
-After every exchange that changed something a worker notes a hash of its weights.
-"""
+"""A scriptable worker for group tests. The model has one weight per sample, so a group's gradients touch
+only its own samples. The worker records a hash of its state after every commit."""
 
 from __future__ import annotations
 
@@ -29,7 +25,7 @@ SLOTS = 8
 
 
 class GroupBoardLink(BoardLink):
-    """A board for each group; the first one's path is that of all."""
+    """A fake supervisor link with one board per group."""
 
     def __init__(self, boards: Sequence[str], fleet: str, *, group: int, slot: int, name: str):
         super().__init__(boards[group], slot=slot, name=name)
@@ -59,7 +55,7 @@ class GroupBoardLink(BoardLink):
 
 
 class Model(nn.Module):
-    """A number per sample, BatchNorm on the way, and a handicap."""
+    """One weight per sample, a BatchNorm layer, and a constant loss offset."""
 
     def __init__(self, samples: int, start: float, handicap: float) -> None:
         super().__init__()
@@ -95,17 +91,9 @@ def train(
     best: int = 0,
     stops_at: int | None = None,
 ) -> dict[str, Any]:
-    """One worker's whole life.
-
-    Args:
-        die: ("before", n) or ("between", n): be killed as the n-th round is begun by this worker, or when
-            it has brought its result and before its group has it.
-        hold_at: from this step on wait before each, until the test has put a file beside the board;
-            ``hold_seconds`` at most.
-        nan_at: from this step on the loss is not finite.
-        best: the group without a handicap in its loss.
-        stops_at: the step after which the loops are left.
-    """
+    """Run one worker. ``die`` kills it "before" round n, or "between" receiving and broadcasting the
+    result. From step ``hold_at`` it waits for the test, and from ``nan_at`` its loss is NaN. Group ``best``
+    has the lowest loss. The loops break after step ``stops_at``."""
     torch.set_num_threads(1)
     torch.manual_seed(group)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
@@ -175,18 +163,18 @@ def train(
 
 
 def _tell_knock(link: FleetLink) -> None:
-    """The group's first request to the others has been sent: their next meeting has it."""
+    """Report that the group has requested its first inter-group sync."""
     processes.tell("knocks")
 
 
 def _hash(fleet: shoal.Fleet) -> str:
-    """Of everything that the members of a group share, wherever they are in their own loop."""
+    """Hash the state that all members of a group share."""
     tree: Any = fleet._replica.snapshot()
     return state_hash({k: v for k, v in tree.items() if k not in ("coming", "evaluation")})
 
 
 def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None) -> None:
-    """Note the weights around every result that is taken over, and die as the test says."""
+    """Record the weights around each inter-group result, and inject the scripted kill."""
     apply, start = loop._apply, loop._delegate.start
     begun = 0
 

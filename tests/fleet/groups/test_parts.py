@@ -1,4 +1,4 @@
-"""The parts of a group's worker that need no processes: segments, agendas, weights put aside, refusals."""
+"""Unit tests for segments, inter-group plans, staged weights and option checks."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from shoal.sync.traffic import TransferRecord
 
 
 @given(samples=st.integers(1, 200), groups=st.integers(1, 9), epoch=st.integers(0, 3))
-def test_every_position_of_an_epoch_is_one_groups(samples: int, groups: int, epoch: int) -> None:
+def test_segments_partition_the_epoch(samples: int, groups: int, epoch: int) -> None:
     if samples < groups:
         with pytest.raises(UsageError, match=f"{samples} samples for {groups} groups"):
             Segment(group=0, groups=groups, samples=samples)
@@ -59,7 +59,7 @@ def test_every_position_of_an_epoch_is_one_groups(samples: int, groups: int, epo
     epoch=st.integers(0, 3),
     offset=st.integers(0, 200),
 )
-def test_a_group_that_begins_is_as_far_as_another_one(
+def test_joining_group_starts_at_the_same_fraction_of_its_segment(
     samples: int, groups: int, pair: tuple[int, int], epoch: int, offset: int
 ) -> None:
     one, other = (Segment(group=g % groups, groups=groups, samples=samples) for g in pair)
@@ -112,7 +112,7 @@ def agenda(*notes: dict[str, Any]) -> Agenda:
     return Agenda(Meeting(Membership(names, (0,), "t"), full))
 
 
-def test_what_a_meeting_is_for() -> None:
+def test_plan_follows_from_the_metadata() -> None:
     both = agenda({"group": 0}, {"group": 12, "errand": "end"})
     assert both.has_round and not both.is_last and not both.newcomers
     assert both.groups == [0, 12] and both.cursors == {0: 10, 12: 10}
@@ -126,7 +126,7 @@ def test_what_a_meeting_is_for() -> None:
     assert [group_number(name) for name in welcome.newcomers] == [1]
 
 
-def test_a_run_begins_when_all_groups_have_come_or_one_has_no_more_patience() -> None:
+def test_start_waits_for_all_groups_until_a_timeout() -> None:
     start = {"errand": "entry", "starting": True, "at": [-1, ""]}
     assert agenda({"group": 0, "expected": 2, **start}).waits_for_more
     assert not agenda({"group": 0, **start}, {"group": 1, **start}).waits_for_more
@@ -136,7 +136,7 @@ def test_a_run_begins_when_all_groups_have_come_or_one_has_no_more_patience() ->
     assert not agenda({"group": 0, "expected": 3, **start}, {"group": 1}).waits_for_more
 
 
-def test_a_group_that_missed_a_round_of_one_common_state_is_brought_up_to_date() -> None:
+def test_group_that_missed_a_shared_state_round_is_healed() -> None:
     found = agenda(
         {"group": 0, "at": [4, "a"]}, {"group": 1, "at": [3, "b"]}, {"group": 2, "at": [4, "a"]}
     )
@@ -163,7 +163,7 @@ def stepped() -> tuple[nn.Module, FlatWeights, torch.optim.Optimizer, AuxiliaryS
     return made
 
 
-def test_what_is_written_aside_is_not_in_the_model() -> None:
+def test_staged_writes_do_not_reach_the_model() -> None:
     _, flat, _, beside = stepped()
     before, held = flat.flat.clone(), HeldWeights(flat)
     held.write(held.x)
@@ -178,7 +178,7 @@ def test_what_is_written_aside_is_not_in_the_model() -> None:
     assert beside.carried().momentum.keys() == was.momentum.keys()
 
 
-def test_all_members_count_what_one_of_them_has_sent_in_a_round() -> None:
+def test_members_adopt_the_representatives_traffic_counts() -> None:
     def member() -> GroupRounds:
         _, flat, _, beside = task()
         world, sent = SingleWorld(), SentToGroups()
@@ -201,7 +201,7 @@ def test_all_members_count_what_one_of_them_has_sent_in_a_round() -> None:
         assert each.traffic.sent_bytes == {"broadcast": 400}
 
 
-def test_what_several_seats_have_sent_is_one_sum() -> None:
+def test_traffic_is_summed_over_connections() -> None:
     total = SentToGroups()
     for _ in range(2):
         carrier: Any = SimpleNamespace(
@@ -221,7 +221,7 @@ def test_what_several_seats_have_sent_is_one_sum() -> None:
     assert total.shared_bytes == 2
 
 
-def test_a_blank_group_sees_another_groups_state_as_that_one_does() -> None:
+def test_snapshot_views_match_the_donor_group() -> None:
     model, flat, optimizer, beside = stepped()
     tree: dict[str, Any] = unpacked(
         packed({"model": dict(model.state_dict()), "optimizer": optimizer.state_dict()})
@@ -277,7 +277,7 @@ def test_tied_weights_are_stored_under_each_of_their_names() -> None:
     )
 
 
-def test_a_group_of_one_tells_itself() -> None:
+def test_broadcast_in_a_group_of_one() -> None:
     world = SingleWorld(started=True)
     membership = Membership(("w0",), (0,), "t")
     blob = packed({"x": torch.arange(5.0), "words": ["a", 1, None]})
@@ -309,7 +309,7 @@ def test_a_group_of_one_tells_itself() -> None:
     ],
     ids=repr,
 )
-def test_what_cannot_act_between_groups_is_refused(
+def test_unsupported_rules_and_options_are_rejected(
     rule: Any, options: dict[str, str], text: str
 ) -> None:
     with pytest.raises(UsageError, match=text):
@@ -335,7 +335,7 @@ class OneLink:
         return self._trained
 
 
-def test_a_seat_among_the_groups_has_a_name_of_its_own() -> None:
+def test_each_inter_group_connection_has_a_unique_name() -> None:
     seat: Any = FleetLink(OneLink(5, trained=True), 2)  # type: ignore[arg-type]
     assert (seat.name, seat.coordinator) == ("g0003.w7.2", "http://fleet")
     assert seat.trained() and seat.joins() == 0 and not seat.leave_requested()
@@ -344,7 +344,7 @@ def test_a_seat_among_the_groups_has_a_name_of_its_own() -> None:
     assert group_number(seat.name) == 3
 
 
-def test_only_a_run_with_several_groups_takes_this_path() -> None:
+def test_group_link_requires_several_groups() -> None:
     class LinkedWorld:
         def __init__(self, link: Any) -> None:
             self.link = link

@@ -66,7 +66,7 @@ class Groups:
             self.boards[group].ready = True
 
     def go_on(self) -> None:
-        """Nobody holds any more."""
+        """Release the workers that wait for the test."""
         Path(f"{self.paths[0]}.go").touch()
 
     def kill(self, *which: tuple[int, int]) -> None:
@@ -86,7 +86,7 @@ class Groups:
         self._hear(which, lambda said: said[0] == "step" and said[1] >= step)
 
     def until_it_knocks(self, which: tuple[int, int]) -> None:
-        """Until the first of a group has asked for a meeting with the others."""
+        """Wait until the group requests an inter-group sync."""
         self._hear(which, lambda said: said == "knocks")
 
     def begun_at(self, which: tuple[int, int]) -> int:
@@ -100,7 +100,7 @@ class Groups:
                 return said
 
     def finish(self, seconds: float = 90.0) -> dict[tuple[int, int], dict[str, Any]]:
-        """Everybody's end; the members of a group agree after every step and in the end."""
+        """Collect all results, and check that each group's members agreed after every step."""
         self.go_on()
         found: dict[tuple[int, int], dict[str, Any]] = {}
         for which, child in self.workers.items():
@@ -198,7 +198,7 @@ def pulled(row: dict[str, Any], leader: list[float]) -> list[float]:
 def test_a_rank_0_that_dies_in_a_round_costs_its_group_that_round(
     groups: Any, moment: str, group: int
 ) -> None:
-    """Before the meeting of the groups, or after it and before the own group has what came of it."""
+    """It dies before the inter-group sync, or before broadcasting the result."""
     run = groups()
     doomed, heir, other = (group, 0), (group, 1), (1 - group, 0)
     for which in [(g, s) for g in (0, 1) for s in (0, 1)]:
@@ -306,8 +306,7 @@ def rounds_of_any(result: dict[str, Any]) -> dict[int, dict[str, Any]]:
     }
 
 
-def test_while_a_slower_group_is_waited_for_workers_come_and_leave(groups: Any) -> None:
-    """Rank 0 of the fast group leaves in the middle of a long wait for the slow one, another one joins."""
+def test_membership_can_change_while_waiting_for_a_slower_group(groups: Any) -> None:
     run = groups()
     run.start(0, epochs=6)
     run.start(0, epochs=6)
@@ -337,7 +336,7 @@ def test_while_a_slower_group_is_waited_for_workers_come_and_leave(groups: Any) 
 def test_groups_that_all_stop_early_save_the_leaders_model(
     groups: Any, tmp_path: Path, members: int
 ) -> None:
-    """Two steps after a round, and the worker that writes it is of the other group."""
+    """The primary belongs to the other group, which reaches the final sync first."""
     saved = str(tmp_path / "model.safetensors")
     run = groups()
     for group in (0, 1):

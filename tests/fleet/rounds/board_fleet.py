@@ -1,9 +1,5 @@
-"""A fleet of real processes on a real control endpoint, for triggers that need the run's board.
-
-The test is the supervisor: it holds the roster, starts, kills and dismisses workers, and says when nobody has
-to be slow any more. Each worker appends the numbers of the samples that it trains to a file, which its death
-leaves whole.
-"""
+"""Real workers on a real control endpoint, with the test acting as supervisor. Each worker appends the
+indices it trains to a file that survives its death."""
 
 from __future__ import annotations
 
@@ -36,16 +32,8 @@ TOKEN = "a token"
 
 @dataclass(frozen=True, kw_only=True)
 class Task:
-    """What the fleet trains, and how.
-
-    Args:
-        sync: its rule.
-        trigger: when rounds fall due.
-        samples, epochs, local_batch: of it.
-        slow: workers that take four times as long for a step.
-        last_good_step: from this step on the loss is not finite.
-        settings: more arguments of ``shoal.init``.
-    """
+    """Training settings. ``slow`` workers take four times as long per step, the loss is NaN from
+    ``last_good_step``, and ``settings`` goes to ``shoal.init``."""
 
     sync: SyncRule[Any]
     trigger: str
@@ -58,7 +46,7 @@ class Task:
 
 
 def enter(address: str, name: str) -> ElasticWorld:
-    """In a worker's process: its place in the fleet of this control endpoint."""
+    """Connect a worker process to the control endpoint."""
     torch.set_num_threads(1)
     os.environ["SHOAL_WORKER"] = name
     link = HttpSupervisorClient(address, TOKEN, name, "127.0.0.1")
@@ -67,7 +55,7 @@ def enter(address: str, name: str) -> ElasticWorld:
 
 
 def take_part(address: str, name: str, task: Task, directory: str) -> dict[str, Any]:
-    """One worker's life."""
+    """Run one worker."""
     here, world = Path(directory), enter(address, name)
     torch.manual_seed(int(name[1:]))
     model = rounds_fleet.Net(8, has_branch=False)
@@ -111,7 +99,7 @@ def pace(here: Path, steps: int, *, is_slow: bool) -> None:
 
 
 class Place:
-    """The supervisor's side, and the workers by name."""
+    """Starts, stops and observes workers in place of the supervisor."""
 
     def __init__(
         self,
@@ -169,13 +157,13 @@ class Place:
         self.roster.ended(name, -signal.SIGKILL)
 
     def result(self, name: str) -> dict[str, Any]:
-        """What a worker says at its end."""
+        """Wait for a worker's result."""
         result: Any = self.workers[name].result(60)
         self.roster.ended(name, 0)
         return result
 
     def hurry(self) -> None:
-        """Nothing more is to happen."""
+        """Let the workers finish at full speed."""
         (self.directory / "hurry").touch()
 
     def __enter__(self) -> Place:

@@ -1,8 +1,5 @@
-"""Workers under sync rules in real processes: several fleets in turn, or one that a test disturbs.
-
-Samples carry their numbers, so a worker can say what it has trained. The model is a small classifier; some
-fleets give it a branch that not every worker uses, or so many numbers that a transfer takes a while.
-"""
+"""Scriptable workers for sync rule tests. Samples carry their indices, so each worker can report what it
+trained."""
 
 from __future__ import annotations
 
@@ -114,11 +111,11 @@ class Job:
 
 
 class Mistake(Exception):
-    """In a user's loop."""
+    """An error raised by the user's loop."""
 
 
 class MeetLink(BoardLink):
-    """Waits at the start barrier, its heartbeats running, for all that are to be there from the start."""
+    """Waits at the start barrier for all initial workers, with heartbeats running."""
 
     def __init__(self, board: str, *, slot: int, first: Sequence[int]) -> None:
         super().__init__(board, slot=slot)
@@ -157,21 +154,21 @@ def data(samples: int) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
 
 
 def make(job: Job, slot: int) -> tuple[Net, torch.optim.Optimizer]:
-    """Model and optimizer; workers begin with different weights, of which the first one's are taken."""
+    """Create a model and optimizer. Each worker starts with different weights."""
     torch.manual_seed(slot)
     model = Net(job.shape_of.get(slot, job.wide), job.branch_of is not None)
     return model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=job.momentum)
 
 
 def in_turn(board: str, slot: int, jobs: Sequence[Job], workers: int) -> None:
-    """Be part of one fleet after the other; tells ``("done", name, what came of it)``."""
+    """Join each fleet in turn, and report ("done", name, result)."""
     torch.set_num_threads(1)
     for job in jobs:
         processes.tell(("done", job.name, take_part(f"{board}-{job.name}", slot, job, workers)))
 
 
 def take_part(board: str, slot: int, job: Job, workers: int) -> dict[str, Any]:
-    """One worker's life in one fleet."""
+    """Run one worker in one fleet."""
     # The names of files; no supervisor tells this process apart from the others.
     os.environ["RANK"] = str(slot)
     late = slot in job.enters
@@ -194,7 +191,7 @@ def take_part(board: str, slot: int, job: Job, workers: int) -> dict[str, Any]:
 
 
 class Life:
-    """The training loop of a worker, and what it saw."""
+    """A worker's training loop and its observations."""
 
     def __init__(
         self,
@@ -292,7 +289,7 @@ class Life:
         return self.steps in (self.job.quits.get(self.slot), self.job.stops_at)
 
     def _pace(self) -> None:
-        """Late in the run, wait until all that are to come and go have done so."""
+        """Slow down late in the run until all scripted joins and leaves have happened."""
         if self.job.pause_seconds:
             time.sleep(self.job.pause_seconds)
         step, seconds = self.job.holds.get(self.slot, (-1, 0.0))
@@ -410,7 +407,7 @@ def _loss_sum(model: nn.Module, batch: Any) -> tuple[torch.Tensor, int]:
 
 
 def _at_sum(world: ElasticWorld, number: int, act: Callable[[], Any]) -> None:
-    """Do something once the others wait in this worker's all-reduce of that number."""
+    """Inject an action into the n-th all-reduce."""
     reduce, calls = world.all_reduce, 0
 
     def all_reduce(tensor: torch.Tensor) -> Any:
@@ -426,7 +423,7 @@ def _at_sum(world: ElasticWorld, number: int, act: Callable[[], Any]) -> None:
 
 
 def _die_lending(number: int) -> None:
-    """SIGKILL when this worker has written its weights of that broadcast for the others, all but their mark."""
+    """Die after writing a broadcast to shared memory, before marking it complete."""
     lend, calls = SharedTensorPool.lend, 0
 
     def deadly(self: SharedTensorPool, tensor: torch.Tensor) -> Any:

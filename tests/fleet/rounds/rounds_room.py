@@ -1,4 +1,4 @@
-"""Rounds of a few workers that are threads of one process: real exchanges, without sockets."""
+"""Run real exchanges between threads, without sockets."""
 
 from __future__ import annotations
 
@@ -26,11 +26,7 @@ _SECONDS = 30.0
 
 
 class Room:
-    """Where they meet.
-
-    Args:
-        workers: how many.
-    """
+    """The barrier and message queues shared by the threads."""
 
     def __init__(self, workers: int) -> None:
         self.barrier = threading.Barrier(workers, timeout=_SECONDS)
@@ -41,7 +37,7 @@ class Room:
 
 
 class RoomWorld:
-    """One worker's part of :class:`shoal.distributed.base.MeetingWorld`, as far as rounds call it."""
+    """The collectives and messages that rounds need from a world."""
 
     def __init__(self, room: Room, rank: int) -> None:
         self._room, self._rank = room, rank
@@ -64,14 +60,7 @@ class RoomWorld:
 
 
 class Worker:
-    """A model with an optimizer, and its rounds.
-
-    Args:
-        room: of all workers.
-        rank: of this one.
-        model: its own.
-        rule: everybody's.
-    """
+    """A model, optimizer and sync driver."""
 
     def __init__(self, room: Room, rank: int, model: nn.Module, rule: SyncRule[Any]) -> None:
         self.rank, self.name, self.model = rank, f"w{rank}", model
@@ -89,12 +78,7 @@ class Worker:
 
 
 class Crew:
-    """All of them.
-
-    Args:
-        models: one for each worker.
-        rule: everybody's.
-    """
+    """One worker thread per model."""
 
     def __init__(self, models: Sequence[nn.Module], rule: SyncRule[Any]) -> None:
         room = Room(len(models))
@@ -102,7 +86,7 @@ class Crew:
         self._meetings = 0
 
     def meet(self, act: Callable[[Worker, FleetExchange], T]) -> list[T]:
-        """Hold a meeting, in which all do the same; what each returned."""
+        """Call ``act`` on all workers at a sync point and return the results."""
         self._meetings += 1
         names = tuple(worker.name for worker in self.workers)
         notes = {worker.name: worker.rounds.note() for worker in self.workers}

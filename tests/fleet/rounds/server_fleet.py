@@ -1,8 +1,5 @@
-"""A worker whose weights are a count: how often each sample was trained into them.
-
-Its loss is minus the sum of the weights of a batch's samples, so that a step adds 1 to each. Whole numbers are
-exact: the server variable of Downpour says of every push whether it is in it, and how often.
-"""
+"""A worker whose weights count how often each sample was trained. The counts are exact, so Downpour's
+server shows how many times each push was applied."""
 
 from __future__ import annotations
 
@@ -33,11 +30,8 @@ class Counter(nn.Module):
 
 
 def take_part(address: str, name: str, task: Task, directory: str) -> dict[str, Any]:
-    """One worker's life; at its end it tells what each delivered model has counted.
-
-    Files of its name let it break out of its loop over batches and live on, break out of that over epochs, die
-    between the last step and the delivery, or hold it up after a step.
-    """
+    """Run one worker and report each output model's counts. Control files named after it make it break out
+    of a loop, die before the final sync, or pause."""
     here, world = Path(directory), enter(address, name)
     model = Counter(task.samples)
     fleet = shoal.init(

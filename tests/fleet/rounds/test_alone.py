@@ -1,4 +1,4 @@
-"""Fleets of one worker under a sync rule: what a rule comes to, resuming, delivered models, and mistakes."""
+"""Sync rules with a single worker: equivalences, resuming, output models and usage errors."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def same(one: list[torch.Tensor], other: list[torch.Tensor]) -> bool:
 
 
 @pytest.mark.parametrize("rule", PLAIN, ids=lambda rule: rule.name)
-def test_alone_it_is_plain_sgd_bit_for_bit(rule: Any) -> None:
+def test_single_worker_equals_plain_sgd(rule: Any) -> None:
     plain, model, optimizer = train(2, sync=None)
     expected = everything(model, optimizer)
     assert plain.samples_seen == 2 * SAMPLES
@@ -97,7 +97,7 @@ def test_alone_it_is_plain_sgd_bit_for_bit(rule: Any) -> None:
     plain.close()
 
 
-def test_a_rule_for_one_worker_is_another_algorithm() -> None:
+def test_outer_optimizer_rules_differ_from_plain_sgd() -> None:
     _, model, optimizer = train(1, sync=None)
     expected = everything(model, optimizer)
     for rule in (Lookahead(sync_every=4), Lookahead(sync_every=4, step_size=1.0)):
@@ -107,7 +107,7 @@ def test_a_rule_for_one_worker_is_another_algorithm() -> None:
 
 
 @pytest.mark.parametrize("trigger", ["fixed", "total-count"])
-def test_it_says_what_it_comes_to(
+def test_degenerate_rule_is_logged(
     trigger: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fleet, _, _ = train(
@@ -130,8 +130,7 @@ def events(directory: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (directory / "events.jsonl").read_text().splitlines()]
 
 
-def test_statistics_of_a_delivered_model_are_measured_anew(tmp_path: Path) -> None:
-    """On the probe set, as one batch: the plain mean and variance of what comes to the layer."""
+def test_output_statistics_are_recomputed_on_the_probe_set(tmp_path: Path) -> None:
     rule = Leader(sync_every=5, global_sync_every=5, statistics_policy="recompute")
     with pytest.raises(UsageError, match="statistics are measured anew; call fleet"):
         train(1, sync=rule)
@@ -168,10 +167,9 @@ def test_statistics_of_a_delivered_model_are_measured_anew(tmp_path: Path) -> No
     ids=lambda rule: rule.name,
 )
 @pytest.mark.parametrize("stop_at", [15, 18])
-def test_a_resumed_run_goes_on_bit_for_bit(
+def test_resume_is_exact_at_epoch_end_and_mid_period(
     rule: SyncRule[Any], stop_at: int, tmp_path: Path
 ) -> None:
-    """Stopped at an epoch's end, and in the middle of a period, where the last meeting's state is kept."""
     whole, model, optimizer = train(3, sync=rule)
     expected = everything(model, optimizer)
     whole.close()
@@ -188,7 +186,7 @@ def test_a_state_of_another_rule_is_refused(tmp_path: Path) -> None:
         train(1, sync=LocalSGD(sync_every=4), run_dir=tmp_path, resume=True)
 
 
-def test_a_state_of_rounds_in_the_background_is_refused() -> None:
+def test_asynchronous_checkpoint_is_rejected() -> None:
     fleet, _, _ = train(1, sync=short(Leader))
     kept = {**fleet._loop.state_dict(), "mark": {}}
     with pytest.raises(UsageError, match=r"trigger = 'fixed'.*state.*in the background"):
@@ -207,7 +205,7 @@ def test_a_state_with_other_shards_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("rule", [Leader, LocalSGD])
 def test_an_evaluation_that_was_cut_off_is_made_after_the_resume(tmp_path: Path, rule: Any) -> None:
-    """No loss is known there yet; the weights are sound all the same."""
+    """No loss is known yet, but the weights are finite."""
 
     def loss(model: nn.Module, batch: Any) -> dict[str, tuple[float, int]]:
         return {"loss": (float(nn.functional.cross_entropy(model(batch[0]), batch[1])), 1)}
@@ -256,10 +254,9 @@ def test_evaluating_and_saving_leave_the_training_state_alone(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("before_its_step", [False, True])
-def test_after_an_early_stop_the_present_model_is_saved(
+def test_early_stop_saves_the_current_model_not_the_last_evaluated(
     before_its_step: bool, tmp_path: Path
 ) -> None:
-    """And not the one that was delivered for the last evaluation."""
     model, optimizer = task()
     fleet = shoal.init(model, optimizer, sync=Leader(sync_every=4, global_sync_every=4))
     for epoch in fleet.epochs(3):
@@ -280,7 +277,7 @@ def test_after_an_early_stop_the_present_model_is_saved(
 
 
 class Keeping(nn.Module):
-    """Keeps what it has computed, as layers under spectral norm and models that show their attention do."""
+    """Caches a non-leaf tensor, as spectral norm does."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -295,7 +292,7 @@ class Keeping(nn.Module):
 
 
 @pytest.mark.parametrize("rule", [Leader(sync_every=4), LocalSGD(sync_every=4)], ids=repr)
-def test_a_model_that_keeps_results_of_its_last_pass_is_delivered(rule: SyncRule[Any]) -> None:
+def test_model_with_cached_activations_can_be_output(rule: SyncRule[Any]) -> None:
     torch.manual_seed(0)
     model = Keeping()
     fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), sync=rule)
@@ -315,7 +312,7 @@ def test_a_model_that_keeps_results_of_its_last_pass_is_delivered(rule: SyncRule
     fleet.close()
 
 
-def test_a_snapshot_outlives_the_memory_that_a_leaders_weights_came_in() -> None:
+def test_snapshot_does_not_alias_the_receive_buffer() -> None:
     fleet, _, _ = train(1, sync=Leader(sync_every=4, global_sync_every=4))
     assert fleet._rounds is not None
     row = torch.ones_like(fleet._rounds.flat.flat)
@@ -327,7 +324,7 @@ def test_a_snapshot_outlives_the_memory_that_a_leaders_weights_came_in() -> None
 
 
 def trained(fleet: shoal.Fleet) -> Any:
-    """What a step changes: neither counts of meetings nor evaluations."""
+    """Return the training state, without sync and evaluation counters."""
     tree: Any = fleet._replica.snapshot()
     return {name: tree[name] for name in ("model", "optimizer", "rule")} | {
         "sync": tree["extra"]["shoal.sync"]["rounds"]
@@ -376,12 +373,12 @@ def test_a_pull_outside_its_range(pull: float) -> None:
         Leader(pull=pull)
 
 
-def test_global_rounds_are_some_of_the_local_ones() -> None:
+def test_global_period_must_be_a_multiple_of_the_local_one() -> None:
     with pytest.raises(UsageError, match=r"global_sync_every = 12; .*multiple of sync_every"):
         Leader(sync_every=8, global_sync_every=12)
 
 
-def test_more_groups_than_workers_are_as_many_as_there_are() -> None:
+def test_group_count_is_capped_at_the_worker_count() -> None:
     _, model, optimizer = train(1, sync=None)
     expected = everything(model, optimizer)
     fleet, model, optimizer = train(1, sync=Leader(sync_every=4, global_sync_every=4, groups=2))
@@ -412,7 +409,7 @@ def test_probes() -> None:
     fleet.close()
 
 
-def test_own_parts_of_the_data_need_a_probe() -> None:
+def test_fixed_shards_need_a_probe() -> None:
     with pytest.raises(
         UsageError, match=r"shards = 'fixed': by its own loss.*call fleet.probe"
     ) as raised:
@@ -493,7 +490,7 @@ def test_an_unknown_model_is_not_evaluated() -> None:
     ],
     ids=repr,
 )
-def test_a_rules_own_average_is_evaluated_and_saved(rule: SyncRule[Any], tmp_path: Path) -> None:
+def test_center_is_evaluated_and_saved(rule: SyncRule[Any], tmp_path: Path) -> None:
     fleet, model, _ = train(1, sync=rule)
     rounds: Any = fleet._rounds
     center = rounds.rule.center(rounds._state)
@@ -507,7 +504,7 @@ def test_a_rules_own_average_is_evaluated_and_saved(rule: SyncRule[Any], tmp_pat
 
 
 @pytest.mark.parametrize("rule", [Leader(), Lookahead(), None], ids=repr)
-def test_a_rule_without_an_average_of_its_own_says_so(rule: SyncRule[Any] | None) -> None:
+def test_center_is_rejected_for_a_rule_without_one(rule: SyncRule[Any] | None) -> None:
     model, optimizer = task()
     fleet = shoal.init(model, optimizer, sync=rule)
     with pytest.raises(UsageError, match=r"which = 'center' with sync = .*keeps no average"):

@@ -1,4 +1,4 @@
-"""Background rounds in one process: who publishes, who is followed, and with what."""
+"""Asynchronous leader rounds, in one process."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ TOKEN = "a token"
 
 @dataclass
 class Rows:
-    """A board's rows; ages are such that nobody may go by them."""
+    """A fake coordination store with meaningless row ages."""
 
     kept: dict[str, dict[str, Any]] = field(default_factory=dict)
     name: str = ""
@@ -79,7 +79,7 @@ class Worker:
         self.follower = Follower(self.rounds, Rows(rows.kept, name), self.server, self.puller, name)
 
     def turn(self, weight: float, loss: float) -> list[str]:
-        """Come to an opportunity with these weights, and be pulled by what is fetched; kinds of events."""
+        """Run a round with these weights, apply any download, and return the event kinds."""
         self.flat.write(torch.full_like(self.flat.x, weight))
         for _ in range(10):
             self.rounds.observe(lr=0.1, loss=loss, samples=1)
@@ -95,7 +95,7 @@ class Worker:
 
 
 class ArrivesAfterTheLook:
-    """A puller that is through just after it was first asked for what has arrived."""
+    """A fetcher that finishes just after it is first polled."""
 
     def __init__(self, puller: BackgroundFetcher) -> None:
         self._puller, self._looks = puller, 0
@@ -137,8 +137,7 @@ def test_a_follower_is_pulled_toward_the_best(fleet: Any) -> None:
     assert first.weight == 1.0, "the leader is not moved"
 
 
-def test_each_tells_its_own_score_alone(fleet: Any) -> None:
-    """A period of all three costs what an all-gather does, not three of them."""
+def test_score_traffic_equals_one_all_gather_per_period(fleet: Any) -> None:
 
     def told(worker: Worker) -> int:
         sent = worker.rounds.traffic.sent_bytes
@@ -168,7 +167,7 @@ def test_newcomers_and_checkpoints_get_the_leaders_model(fleet: Any) -> None:
     assert second.rounds.led is None, "it leads itself"
 
 
-def test_whoever_is_left_alone_puts_its_own_model_into_checkpoints(fleet: Any) -> None:
+def test_last_worker_checkpoints_its_own_model(fleet: Any) -> None:
     first, second = fleet(2)
     first.turn(1.0, loss=0.5)
     second.turn(3.0, loss=0.9)
@@ -187,7 +186,7 @@ def test_without_rounds_a_model_that_led_is_kept_until_the_next_step(fleet: Any)
     assert rounds.led is None
 
 
-def test_nobody_is_pulled_toward_weights_older_than_their_score(fleet: Any) -> None:
+def test_leader_must_have_published_the_weights_it_scored(fleet: Any) -> None:
     first, second, third = fleet(3)
     first.turn(1.0, loss=0.5)
     second.turn(2.0, loss=0.1)
@@ -200,8 +199,7 @@ def test_nobody_is_pulled_toward_weights_older_than_their_score(fleet: Any) -> N
     assert third.weight == 6.0
 
 
-def test_another_snapshot_is_asked_for_once_the_last_has_been_taken(fleet: Any) -> None:
-    """Or each would be taken for the one after it, from then on."""
+def test_next_download_waits_until_the_last_is_applied(fleet: Any) -> None:
     first, second = fleet(2)
     first.turn(1.0, loss=0.5)
     second.flat.write(torch.full_like(second.flat.x, 3.0))
@@ -220,7 +218,7 @@ def test_another_snapshot_is_asked_for_once_the_last_has_been_taken(fleet: Any) 
 @pytest.mark.parametrize(
     ("policy", "kinds"), [("keep", {"x", "s"}), ("interpolate", {"x", "m", "s"})]
 )
-def test_momentum_travels_where_a_policy_looks_at_it(
+def test_momentum_is_sent_only_when_the_policy_needs_it(
     fleet: Any, policy: str, kinds: set[str]
 ) -> None:
     first, second = fleet(2, momentum_policy=policy)
@@ -230,7 +228,7 @@ def test_momentum_travels_where_a_policy_looks_at_it(
     assert {name.partition(".")[0] for name in arrived} == kinds
 
 
-def test_momentum_travels_where_workers_have_used_different_parameters(fleet: Any) -> None:
+def test_momentum_is_sent_when_workers_used_different_parameters(fleet: Any) -> None:
     first, second = fleet(2, momentum_policy="interpolate")
     for worker, unused in ((first, "body.0.weight"), (second, "head.bias")):
         state = worker.rounds.beside._optimizer.state
@@ -242,7 +240,7 @@ def test_momentum_travels_where_workers_have_used_different_parameters(fleet: An
     assert theirs[bias].all() and torch.equal(own[bias], theirs[bias] * 0.5)
 
 
-def test_a_worker_that_is_not_sound_is_replaced_as_soon_as_another_has_published(
+def test_nonfinite_worker_is_replaced_once_a_peer_publishes(
     fleet: Any,
 ) -> None:
     first, second = fleet(2)
@@ -288,7 +286,7 @@ def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
     assert sum(sizes) == samples and set(sizes[:-1]) == {size}
 
 
-def test_a_worker_stops_in_order_when_the_endpoint_stays_silent() -> None:
+def test_endpoint_timeout_is_a_resumable_stop() -> None:
     asked: Future[int] = Future()
     with pytest.raises(ResumableStop, match=r"endpoint did not answer for 0\.01 s"):
         answer(asked, 0.01)
@@ -296,7 +294,7 @@ def test_a_worker_stops_in_order_when_the_endpoint_stays_silent() -> None:
     assert answer(asked, 0.01) == 3
 
 
-def test_nobody_is_left_to_follow(fleet: Any) -> None:
+def test_all_scores_nonfinite_raises(fleet: Any) -> None:
     first, second = fleet(2)
     with pytest.raises(DivergedError, match="no worker can lead"):
         first.turn(1.0, loss=float("nan"))
@@ -304,7 +302,7 @@ def test_nobody_is_left_to_follow(fleet: Any) -> None:
         second.turn(1.0, loss=float("nan"))
 
 
-def test_a_worker_does_not_end_the_run_before_the_others_have_told_how_they_are(fleet: Any) -> None:
+def test_divergence_is_not_declared_before_all_workers_post(fleet: Any) -> None:
     first, second = fleet(2)
     first.rounds.observe(lr=0.1, loss=float("nan"), samples=1)
     assert first.follower.opportunity(["w0", "w1"]) == ()

@@ -1,7 +1,4 @@
-"""Whole fleets whose rounds need the run's board: by the steps of all together, and in the background.
-
-In one launch a worker joins, one leaves, one is killed, one is four times slower than the others.
-"""
+"""The total-count and background triggers in real processes, with joins, leaves and failures."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ PERIOD = 4
 
 
 @pytest.mark.parametrize("trigger", ["total-count", "background"])
-def test_workers_come_go_hang_die_and_lag(tmp_path: Path, trigger: str) -> None:
+def test_training_survives_joins_leaves_hangs_and_kills(tmp_path: Path, trigger: str) -> None:
     rule = Leader(sync_every=PERIOD, global_sync_every=PERIOD)
     task = Task(sync=rule, trigger=trigger, slow=("w0",))
     with Place(tmp_path, task, workers=3) as place:
@@ -54,7 +51,7 @@ def test_workers_come_go_hang_die_and_lag(tmp_path: Path, trigger: str) -> None:
     assert twice.sum() <= 2 * (2 * PERIOD * task.local_batch)
 
 
-def test_who_leaves_a_fleet_without_rounds_does_not_wait_for_the_epochs_end(tmp_path: Path) -> None:
+def test_leave_without_rounds_does_not_wait_for_the_epoch_end(tmp_path: Path) -> None:
     with Place(tmp_path, Task(sync=Independent(), trigger="background"), workers=2) as place:
         place.until_steps(2, "w0", "w1")
         assert place.leave("w1")["how"] == "left"
@@ -64,8 +61,7 @@ def test_who_leaves_a_fleet_without_rounds_does_not_wait_for_the_epochs_end(tmp_
         assert place.result("w0")["seen"] == place.task.samples * place.task.epochs
 
 
-def test_nobody_stands_still_until_others_have_an_opportunity(tmp_path: Path) -> None:
-    """With a round every 1,000 steps, of which an epoch has fewer, workers come and go after a step."""
+def test_membership_changes_do_not_wait_for_a_round(tmp_path: Path) -> None:
     rule = Leader(sync_every=1000, global_sync_every=1000)
     with Place(tmp_path, Task(sync=rule, trigger="background"), workers=2) as place:
         place.until_steps(2, "w0", "w1")
@@ -79,8 +75,7 @@ def test_nobody_stands_still_until_others_have_an_opportunity(tmp_path: Path) ->
             assert place.result(name)["seen"] == place.task.samples * place.task.epochs
 
 
-def test_a_resumed_run_in_the_background_comes_to_its_end(tmp_path: Path) -> None:
-    """The checkpoint is of an epoch's end, and the leases in it are a little older."""
+def test_background_run_resumes_from_a_stale_lease_checkpoint(tmp_path: Path) -> None:
     rule, kept = Leader(sync_every=8, global_sync_every=8), {"run_dir": str(tmp_path / "run")}
     for epochs, more in ((2, {}), (3, {"resume": True})):
         here = tmp_path / str(epochs)
@@ -94,7 +89,7 @@ def test_a_resumed_run_in_the_background_comes_to_its_end(tmp_path: Path) -> Non
 
 
 def test_a_run_without_rounds_stops_when_no_loss_is_finite(tmp_path: Path) -> None:
-    """At the next meeting, and the model is kept as it was before."""
+    """It stops at the next sync point and keeps the last good model."""
     task = Task(
         sync=Independent(),
         trigger="background",

@@ -1,4 +1,4 @@
-"""``shards="fixed"``: each worker keeps its part of the data, whoever joins, leaves or is lost."""
+"""With shards="fixed", each worker keeps its shard through membership changes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SEED = 7
 
 
 class Fleet:
-    """What the workers of a fleet do at their meetings, as one of them knows it."""
+    """One worker's view of the lease assignment."""
 
     def __init__(self, samples: int, local_batch: int, lost: LostPolicy = "again") -> None:
         self.dealer = Dealer(lost, has_parts=True)
@@ -44,7 +44,7 @@ class Fleet:
         return self.dealer.pool
 
     def meet(self, names: list[str], drawn: dict[str, int], steps: int = 2) -> None:
-        """Those that held a lease have drawn so much of it; all are dealt the next."""
+        """Commit the drawn counts and assign the next leases."""
         pool = self.pool
         for name, count in drawn.items():
             for start, stop in take_first(pool.allocator.leases[name], count):
@@ -64,11 +64,11 @@ class Fleet:
         self.dealer.load_state_dict(kept)
 
     def held(self, name: str) -> int:
-        """Samples that a worker has been dealt."""
+        """Return the size of a worker's lease."""
         return sum(stop - start for start, stop in self.pool.allocator.leases[name])
 
     def samples(self, name: str) -> list[int]:
-        """Those that a worker has trained, in order."""
+        """Return the samples that a worker has trained, in order."""
         n = self.pool.samples
         found: list[int] = []
         for position in self.used.get(name, []):
@@ -78,7 +78,7 @@ class Fleet:
         return found
 
 
-def test_each_worker_draws_what_the_virtual_one_draws() -> None:
+def test_shards_match_the_simulator() -> None:
     fleet, names = Fleet(36, local_batch=4), ["w0", "w1", "w2"]
     fleet.meet(names, {})
     while fleet.pool.cursor < 3 * 36:
@@ -102,8 +102,9 @@ def test_each_worker_draws_what_the_virtual_one_draws() -> None:
         max_size=12,
     ),
 )
-def test_whoever_comes_and_goes(samples, local_batch, lost, turns) -> None:
-    """Nobody trains a sample of another's part, none is trained twice, and all are accounted for."""
+def test_shards_stay_disjoint_and_accounted_under_membership_changes(
+    samples, local_batch, lost, turns
+) -> None:
     fleet = Fleet(samples, local_batch, lost)
     for present, parts in turns:
         names = [f"w{number}" for number in sorted(present)]
@@ -132,7 +133,7 @@ def test_whoever_comes_and_goes(samples, local_batch, lost, turns) -> None:
                 assert (rows % fleet.dealer.part_count == part).all()
 
 
-def test_the_part_of_a_lost_worker_waits_for_a_newcomer_or_is_discarded() -> None:
+def test_abandoned_shard_goes_to_a_joiner_or_is_discarded() -> None:
     fleet = Fleet(24, local_batch=4)
     fleet.meet(["w0", "w1", "w2"], {})
     fleet.meet(["w0", "w1"], {"w0": 8, "w1": 8})
@@ -147,7 +148,7 @@ def test_the_part_of_a_lost_worker_waits_for_a_newcomer_or_is_discarded() -> Non
     assert fleet.held("w7") == 8, "it begins where the part was left"
 
 
-def test_two_that_share_a_part_train_each_of_its_samples_once() -> None:
+def test_shared_shard_is_trained_once() -> None:
     fleet = Fleet(24, local_batch=2)
     fleet.meet(["w0", "w1"], {})
     names, drawn = ["w0", "w1", "w2"], {"w0": 4, "w1": 4}
@@ -157,8 +158,7 @@ def test_two_that_share_a_part_train_each_of_its_samples_once() -> None:
     assert sorted(fleet.samples("w0") + fleet.samples("w2")) == list(range(0, 24, 2))
 
 
-def test_nobody_is_without_a_share_of_its_part() -> None:
-    """A global batch of one micro-batch has one for each worker: nobody else trains its part."""
+def test_every_worker_gets_a_batch_even_if_the_global_batch_is_small() -> None:
     fleet = Fleet(24, local_batch=8)
     fleet.cut = replace(fleet.cut, policy=batch_policy("constant:8"))
     names = ["w0", "w1"]

@@ -1,4 +1,4 @@
-"""The pieces of a worker under a sync rule: numbers, triggers, flat weights, its own steps, servers, probes."""
+"""Unit tests for triggers, flat weights, local steps and probes."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ from shoal.sync.traffic import TrafficLog
 # -- numbers of workers -------------------------------------------------------------------------------
 
 
-def test_every_worker_has_a_number_of_its_own() -> None:
+def test_worker_numbers_are_unique() -> None:
     names = [f"{head}{n}" for head in ("w", "x", "node", "a") for n in range(200)]
     numbers = [worker_number(name) for name in names]
     assert len(set(numbers)) == len(names)
@@ -59,7 +59,7 @@ def test_every_worker_has_a_number_of_its_own() -> None:
 
 
 def test_a_leaders_weights_enter_each_host_once() -> None:
-    """And everybody is told the same order, whose bytes are counted by class of link."""
+    """All workers use the same order, and bytes are counted by link class."""
     hosts = {"w0": "a", "w1": "a", "x0": "b", "x1": "c", "x2": "b"}
     names = tuple(hosts)
     notes: dict[str, Note] = {
@@ -92,7 +92,7 @@ def test_a_leaders_weights_enter_each_host_once() -> None:
 # -- triggers -----------------------------------------------------------------------------------------
 
 
-def test_every_rule_may_meet_after_its_own_steps() -> None:
+def test_every_rule_supports_the_fixed_trigger() -> None:
     for rule in RULES.values():
         check_trigger("fixed", rule())
 
@@ -107,14 +107,14 @@ def test_rules_that_act_in_every_step_need_equal_numbers_of_steps(rule: SyncRule
         check_trigger("total-count", rule)
 
 
-def test_rules_that_do_not_may_count_together() -> None:
+def test_other_rules_support_total_count() -> None:
     for rule in (Leader(), LocalSGD(), Independent()):
         check_trigger("total-count", rule)
     with pytest.raises(UsageError, match="trigger = 'sometimes'; known are 'fixed', 'total-count'"):
         check_trigger("sometimes", Leader())
 
 
-def test_workers_that_do_not_meet_follow_a_leader_or_visit_a_server() -> None:
+def test_background_needs_a_leader_or_a_parameter_server() -> None:
     for rule in (Leader(), Independent(), EASGD(), EAMSGD(), Downpour()):
         check_trigger("background", rule)
     for rule in (LocalSGD(), PowerSGD(), SGP(), EASGD(synchronous=True)):
@@ -124,7 +124,7 @@ def test_workers_that_do_not_meet_follow_a_leader_or_visit_a_server() -> None:
             check_trigger("background", rule)
 
 
-def test_a_round_of_all_counts_is_due_at_p_times_the_period() -> None:
+def test_total_count_is_due_at_workers_times_the_period() -> None:
     trigger, rounds = TotalCount(None), FakeRounds(Leader(sync_every=8, global_sync_every=8))
     assert not trigger.is_due(rounds, [8, 8, 7], before=3)
     assert trigger.is_due(rounds, [20, 2, 2], before=3)
@@ -134,8 +134,7 @@ def test_a_round_of_all_counts_is_due_at_p_times_the_period() -> None:
     assert TotalCount(None).lease_steps(FakeRounds(Independent()), 64) == 64
 
 
-def test_after_a_meeting_without_a_round_all_count_to_one_target() -> None:
-    """However unequal their own steps were."""
+def test_workers_share_one_target_after_a_sync_without_a_round() -> None:
     names = ("w0", "w1", "w2")
     notes = {"w0": {"since": 12}, "w1": {"since": 100}, "w2": {"since": 3}}
     targets = set()
@@ -193,7 +192,7 @@ def test_parameters_are_views_of_one_vector() -> None:
     assert flat.x[0, 5].item() == 10.0
 
 
-def test_other_memory_given_to_a_parameter_is_laid_in_again() -> None:
+def test_reassigned_parameter_storage_is_flattened_again() -> None:
     model = small()
     flat = FlatWeights(model)
     model[0].weight.data = torch.full((4, 3), 7.0)
@@ -202,7 +201,7 @@ def test_other_memory_given_to_a_parameter_is_laid_in_again() -> None:
     assert not model[0].weight.any()
 
 
-def test_writing_what_it_already_is_moves_nothing() -> None:
+def test_writing_the_current_weights_is_a_no_op() -> None:
     flat = FlatWeights(small())
     x = flat.x
     before = x.clone()
@@ -223,7 +222,7 @@ def test_gradients_travel_as_one_row() -> None:
     assert model[2].weight.grad.flatten().tolist() == [1.0] * 8
 
 
-def test_nothing_to_train_and_mixed_numbers_are_refused() -> None:
+def test_no_parameters_and_mixed_dtypes_are_rejected() -> None:
     model = small()
     for parameter in model.parameters():
         parameter.requires_grad_(False)
@@ -269,7 +268,7 @@ def test_momentum_and_statistics_are_carried_as_rows() -> None:
 @pytest.mark.parametrize(
     ("kind", "scale"), [(torch.optim.Rprop, "step_size"), (torch.optim.NAdam, "mu_product")]
 )
-def test_what_an_optimizer_does_not_begin_at_zero_is_no_momentum(
+def test_state_not_initialized_to_zero_is_not_momentum(
     kind: type[torch.optim.Optimizer], scale: str
 ) -> None:
     model = small()
@@ -301,7 +300,7 @@ def test_what_an_optimizer_does_not_begin_at_zero_is_no_momentum(
 def test_a_parameter_that_others_alone_have_used_can_be_trained_here_later(
     kind: type[torch.optim.Optimizer],
 ) -> None:
-    """A round that moves momentum brings it here, and the optimizer then finds all that it keeps."""
+    """Receiving its momentum must leave the optimizer state complete."""
     model, plain = small(), small()
     optimizer, flat = kind(model.parameters(), lr=0.01), FlatWeights(model)  # type: ignore[call-arg]
     beside = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
@@ -319,7 +318,7 @@ def test_a_parameter_that_others_alone_have_used_can_be_trained_here_later(
 
 
 def test_parameters_that_no_optimizer_updates_have_no_momentum() -> None:
-    """As where a model's head is trained and its body was not frozen."""
+    """For example, only the head is optimized but the body is not frozen."""
     model = small()
     optimizer, flat = torch.optim.Adam(model[2].parameters()), FlatWeights(model)
     model(torch.randn(6, 3)).sum().backward()
@@ -386,7 +385,7 @@ def test_a_loss_that_is_not_finite_is_counted_and_changes_nothing(
     assert stepper.clock.step == 2
 
 
-def test_the_clock_is_the_fleets_until_the_next_meeting() -> None:
+def test_local_progress_extrapolates_until_the_next_sync() -> None:
     progress = TrainingProgress(commits=0, samples=20, cursor=4)
     clock = LocalProgress(progress)
     clock.met("t", 8)
@@ -402,7 +401,7 @@ def test_the_clock_is_the_fleets_until_the_next_meeting() -> None:
     assert clock.row not in rows
 
 
-def test_the_clock_of_a_slow_worker_is_told_how_far_the_others_are() -> None:
+def test_slow_worker_follows_the_global_sample_count() -> None:
     clock = LocalProgress(TrainingProgress(commits=0, samples=1000, cursor=100))
     clock.met("t", 8)
     clock.heard(100)
@@ -446,8 +445,7 @@ def test_a_probe_scores_any_weights_and_leaves_the_workers_alone() -> None:
     assert torch.equal(flat.flat, before) and torch.equal(model[1].running_mean, statistics)
 
 
-def test_a_follower_judges_a_leader_beside_no_statistics_of_its_own() -> None:
-    """BatchNorm takes the leader's scale out again, but not with the statistics of another model."""
+def test_verification_ignores_the_followers_statistics() -> None:
     model = small()
     flat = FlatWeights(model)
     data = (torch.randn(40, 3),)

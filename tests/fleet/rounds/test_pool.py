@@ -1,4 +1,4 @@
-"""Positions dealt, drawn, given back and lost: each of them ends as used or discarded, once."""
+"""Replicated leases use or discard every position exactly once."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ TURN = st.fixed_dictionaries(
 
 
 class History:
-    """A pool beside the plain record of which position became what."""
+    """Compares the leases with a per-position reference model."""
 
     def __init__(self, samples: int) -> None:
         self.pool = ReplicatedLeases(samples=samples)
@@ -59,7 +59,7 @@ class History:
         self.discarded: Counter[int] = Counter()
 
     def turn(self, turn: dict[str, Any]) -> None:
-        """Deal, train, lose, and settle."""
+        """Assign, train, fail and commit once."""
         pool, epoch = self.pool, self.pool.epoch
         names = [f"w{number}" for number in sorted(turn["workers"])]
         counts: list[int] = []
@@ -112,7 +112,7 @@ class History:
 def test_every_position_of_every_epoch_is_used_or_discarded_once(
     samples: int, turns: list[dict[str, Any]]
 ) -> None:
-    """Workers die, end early, come and go, and the state travels, in random order."""
+    """Failures, early exits, joins and serialization happen in random order."""
     history = History(samples)
     for turn in turns:
         history.turn(turn)
@@ -124,7 +124,7 @@ def test_every_position_of_every_epoch_is_used_or_discarded_once(
 
 
 @given(spans=some_spans(), drawn=st.integers(0, 40))
-def test_what_is_left_of_spans(spans: list[Span], drawn: int) -> None:
+def test_drop_first(spans: list[Span], drawn: int) -> None:
     assert positions(drop_first(spans, drawn)) == positions(spans)[drawn:]
 
 
@@ -174,7 +174,7 @@ def test_a_lease_is_drawn_once_and_in_order(
     micro_batch=st.integers(1, 6),
     workers=st.integers(1, 9),
 )
-def test_portions_deal_steps_like_all_reduce(
+def test_leases_split_steps_like_all_reduce(
     free: int, steps: int, global_batch: int, micro_batch: int, workers: int
 ) -> None:
     dealt = portions(
@@ -198,7 +198,7 @@ def test_a_short_last_step_leaves_some_ranks_without_samples() -> None:
 
 
 @pytest.mark.parametrize("lost", ["discard", "again"])
-def test_what_a_lost_worker_had_drawn(lost: LostPolicy) -> None:
+def test_lost_policy_applies_to_a_failed_workers_lease(lost: LostPolicy) -> None:
     pool = ReplicatedLeases(samples=12)
     pool.assign(["w0", "w1"], [4, 4], period="a")
     pool.commit({"w0": 4}, lost=lost)
@@ -210,7 +210,7 @@ def test_what_a_lost_worker_had_drawn(lost: LostPolicy) -> None:
     assert positions(pool.allocator.leases["w0"]) == list(range(4 if lost == "again" else 8, 12))
 
 
-def test_more_than_there_is_cannot_be_dealt() -> None:
+def test_overassignment_is_rejected() -> None:
     pool = ReplicatedLeases(samples=4)
     with pytest.raises(AssertionError, match="not enough free"):
         pool.assign(["w0"], [5], period="a")
@@ -220,7 +220,7 @@ def test_more_than_there_is_cannot_be_dealt() -> None:
 
 
 def test_samples_that_a_checkpoints_weights_have_not_seen_are_not_counted_as_used() -> None:
-    """The leader's model is of the last round; a meeting without one has settled more since."""
+    """The leader snapshot predates a sync point that committed more samples."""
     dealer = Dealer("again")
     pool = dealer.pool = ReplicatedLeases(samples=20)
     pool.assign(["w0", "w1"], [4, 4], period="a")

@@ -68,7 +68,7 @@ class Launch:
             self._hear(slot)
 
     def result(self, slot: int, name: str) -> dict[str, Any]:
-        """What came of a worker in one fleet."""
+        """Wait for a worker's result in one fleet."""
         while True:
             said = self._hear(slot)
             if said is not None:
@@ -86,7 +86,7 @@ class Launch:
         return [json.loads(line) for file in files for line in file.read_text().splitlines()]
 
     def rest(self, slot: int) -> None:
-        """Read what a dead worker had told."""
+        """Drain a dead worker's messages."""
         for said in self.workers[slot].messages():
             self._take(slot, said)
 
@@ -187,7 +187,7 @@ def steady(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 
 
 def weights(results: Sequence[dict[str, Any]]) -> list[torch.Tensor]:
-    """Each worker's after each of its steps, ``[steps, d]``."""
+    """Return each worker's weights after each step."""
     return [torch.tensor(result["weights"]) for result in results]
 
 
@@ -206,8 +206,7 @@ def test_every_sample_is_trained_once_an_epoch(steady: dict[str, Any], job: Job)
         assert account["used"] == job.samples * job.epochs
 
 
-def test_a_slower_worker_is_waited_for_longer_than_the_patience(steady: dict[str, Any]) -> None:
-    """In the middle of a period, and for longer than the coordinator waits for those that are busy."""
+def test_slow_worker_is_awaited_beyond_the_timeouts(steady: dict[str, Any]) -> None:
     results, events = steady["slow"]
     assert all(result["sizes"] == [WORKERS] * 16 for result in results)
     assert [row["step"] for row in events if row["kind"] == "round"] == [4, 8, 12, 16]
@@ -219,8 +218,7 @@ def test_without_a_pull_workers_are_independent_bit_for_bit(steady: dict[str, An
     assert not torch.equal(one[0], one[1])
 
 
-def test_a_whole_pull_in_every_step_is_the_leaders_own_training(steady: dict[str, Any]) -> None:
-    """Replayed with plain SGD on the batches of whoever led, bit for bit."""
+def test_full_pull_every_step_replays_the_leaders_batches(steady: dict[str, Any]) -> None:
     results, events = steady["copies"]
     rounds = [row for row in events if row["kind"] == "round"]
     leaders = [int(str(row["leader"])[1:]) for row in rounds]
@@ -263,8 +261,7 @@ def test_averaging_every_step_is_all_reduce_to_rounding(steady: dict[str, Any]) 
 
 
 @pytest.mark.parametrize("name", ["power", "warm"])
-def test_a_branch_that_one_worker_does_not_use(steady: dict[str, Any], name: str) -> None:
-    """Nobody hangs, and all workers have trained the branch alike."""
+def test_unused_branch_on_one_worker_stays_in_sync(steady: dict[str, Any], name: str) -> None:
     results, _ = steady[name]
     seen = weights(results)
     assert torch.equal(seen[0][-1], seen[1][-1]) and torch.equal(seen[0][-1], seen[2][-1])
@@ -286,7 +283,7 @@ def test_evaluating_leaves_the_training_state_alone(steady: dict[str, Any]) -> N
     assert [row["name"] for row in events if row["kind"] == "evaluate"] == ["evaluate"] * 8
 
 
-def test_what_is_delivered_and_saved(steady: dict[str, Any]) -> None:
+def test_output_models_are_evaluated_and_saved(steady: dict[str, Any]) -> None:
     from safetensors.torch import load_file
 
     results, _ = steady["evaluates"]
@@ -306,8 +303,7 @@ def test_what_is_delivered_and_saved(steady: dict[str, Any]) -> None:
     assert flat.tolist() == steady["means"][0][0]["served"]["mean"]
 
 
-def test_the_servers_own_weights_are_delivered(steady: dict[str, Any]) -> None:
-    """The last in rank has them, after a round in the last step."""
+def test_center_equals_the_last_ranks_weights_after_a_final_round(steady: dict[str, Any]) -> None:
     results, _ = steady["server"]
     for result in results:
         assert result["served"]["center"] == results[2]["final"]
@@ -325,7 +321,7 @@ def test_a_worker_whose_weights_are_not_finite_is_replaced(steady: dict[str, Any
     assert leaders <= {"w0", "w2"}
 
 
-def test_followers_that_verify_pass_a_liar_over_for_the_next_best(steady: dict[str, Any]) -> None:
+def test_verify_skips_a_worker_that_misreports_its_loss(steady: dict[str, Any]) -> None:
     results, events = steady["liar"]
     leaders = [row["leader"] for row in events if row["kind"] == "round"]
     assert len(leaders) == 2 and set(leaders) <= {"w0", "w2"}
@@ -347,7 +343,7 @@ def test_a_common_probe_set_is_not_fooled_by_small_losses(steady: dict[str, Any]
     assert len(leaders) == 4 and "w1" not in leaders
 
 
-def test_each_worker_trains_its_own_part_as_the_virtual_one_does(steady: dict[str, Any]) -> None:
+def test_fixed_shards_match_the_simulator(steady: dict[str, Any]) -> None:
     results, events = steady["parts"]
     virtual = ShardedSampler(samples=96, seed=0, workers=WORKERS)
     for worker, result in enumerate(results):
@@ -356,7 +352,7 @@ def test_each_worker_trains_its_own_part_as_the_virtual_one_does(steady: dict[st
     assert any(row["kind"] == "round" for row in events)
 
 
-def test_a_narrow_wire_halves_the_bytes(steady: dict[str, Any]) -> None:
+def test_bf16_wire_halves_the_bytes(steady: dict[str, Any]) -> None:
     numbers = len(steady["full"][0][0]["final"])
     scores = 3 * 2 * 12
     for name, item in (("full", 4), ("short", 2)):
@@ -377,10 +373,10 @@ def test_a_resumed_fleet_begins_where_the_leader_was(steady: dict[str, Any]) -> 
     assert {result["step"] for result in resumed} == {24}
 
 
-def test_what_a_checkpoint_has_not_got_of_an_epoch_counts_as_discarded(
+def test_samples_missing_from_a_checkpoint_count_as_discarded(
     steady: dict[str, Any],
 ) -> None:
-    """The user's own at an epoch's end, three steps after the last round; the leader's model is of that."""
+    """The checkpoint is three steps newer than its leader snapshot."""
     marked, resumed = steady["marked"][0], steady["from_mark"][0]
     assert resumed[0]["entered"] == marked[1]["weights"][4]
     assert counted(resumed) == dict.fromkeys(range(96), 1)
@@ -411,7 +407,7 @@ def test_a_worker_that_breaks_out_of_its_loop_is_in_the_others_next_round(
     assert (rounds[0]["step"], rounds[0]["leader"]) == (8, "w1")
 
 
-def test_a_worker_that_catches_an_error_and_says_nothing_more_holds_nobody_up(
+def test_idle_worker_after_a_caught_error_does_not_block_peers(
     steady: dict[str, Any],
 ) -> None:
     results, _ = steady["silent"]
@@ -434,8 +430,7 @@ def test_the_leader_is_there_to_be_saved_when_all_stop_early(steady: dict[str, A
     assert flat.tolist() == results[1]["final"]
 
 
-def test_a_run_goes_on_from_what_was_left_when_all_had_diverged(steady: dict[str, Any]) -> None:
-    """From the model that had led last, and not at once into the round that nobody could lead."""
+def test_run_resumes_from_the_last_leader_after_divergence(steady: dict[str, Any]) -> None:
     ruined, resumed = steady["ruined"][0], steady["from_ruin"][0]
     assert [result["how"] for result in ruined] == ["diverged"] * WORKERS
     led = ruined[1]["weights"][4]
@@ -445,7 +440,7 @@ def test_a_run_goes_on_from_what_was_left_when_all_had_diverged(steady: dict[str
         assert result["used"] + result["discarded"] == 192
 
 
-def test_a_mean_is_delivered_without_those_that_are_ill(steady: dict[str, Any]) -> None:
+def test_mean_excludes_nonfinite_workers(steady: dict[str, Any]) -> None:
     results, _ = steady["ill"]
     assert [result["finite"] for result in results] == [True, False, True]
     for result in results:
@@ -454,8 +449,7 @@ def test_a_mean_is_delivered_without_those_that_are_ill(steady: dict[str, Any]) 
     torch.testing.assert_close(torch.tensor(results[0]["served"]["mean"]), well)
 
 
-def test_whoever_misses_a_delivery_evaluates_the_same_model(steady: dict[str, Any]) -> None:
-    """The others have the model, and are in the evaluation already."""
+def test_worker_that_missed_the_broadcast_evaluates_the_same_model(steady: dict[str, Any]) -> None:
     results, _ = steady["misses"]
     for epoch in range(2):
         for which in ("leader", "mean", "near"):
@@ -463,7 +457,7 @@ def test_whoever_misses_a_delivery_evaluates_the_same_model(steady: dict[str, An
     assert all(result["used"] + result["discarded"] == 192 for result in results)
 
 
-def test_an_evaluation_on_one_worker_alone_is_a_mistake(steady: dict[str, Any]) -> None:
+def test_evaluation_on_one_worker_only_is_an_error(steady: dict[str, Any]) -> None:
     results, _ = steady["alone"]
     assert [result["how"] for result in results] == ["refused"] * WORKERS
     assert "w1 evaluates" in results[0]["error"] and "on all of them" in results[0]["error"]
@@ -472,8 +466,7 @@ def test_an_evaluation_on_one_worker_alone_is_a_mistake(steady: dict[str, Any]) 
 # -- coming and going ---------------------------------------------------------------------------------
 
 
-def test_a_worker_that_comes_at_the_very_end(tmp_path: Path) -> None:
-    """To the meeting that settles the last samples, or the one before: it trains what is left, or nothing."""
+def test_worker_can_join_at_the_last_sync_point(tmp_path: Path) -> None:
     jobs = [
         Job(name=f"{rule.name}-{at}", sync=rule, enters={1: at, 2: at + 1}, hold_seconds=0.01)
         for rule in (EASGD(sync_every=4), LocalSGD(sync_every=4), PowerSGD(warmup_steps=3))
@@ -487,8 +480,7 @@ def test_a_worker_that_comes_at_the_very_end(tmp_path: Path) -> None:
             assert all(r["served"] == results[0]["served"] for r in results), job.name
 
 
-def test_who_leaves_waits_for_a_slower_worker(tmp_path: Path) -> None:
-    """For longer than the coordinator does: what it has trained since the last meeting counts."""
+def test_leaving_worker_waits_so_that_its_samples_count(tmp_path: Path) -> None:
     job = Job(name="parting", sync=leader(4), leaves={2: 5}, join_seconds=0.3, holds={1: (6, 1.2)})
     with Launch(tmp_path, [job]) as launch:
         results = [launch.result(slot, job.name) for slot in range(WORKERS)]
@@ -532,7 +524,7 @@ def test_a_follower_that_dies_costs_nothing_but_its_samples(tmp_path: Path, lost
 def test_a_leader_that_dies_in_its_transfer_costs_one_round_at_most(
     tmp_path: Path, lends: bool
 ) -> None:
-    """7 MB of weights are under way when it dies; a whole pull shows whom the others have followed."""
+    """It dies with 7 MB in flight. A full pull reveals which worker the others followed."""
     job = Job(
         name="kill",
         sync=leader(4, pull=1.0),
@@ -563,8 +555,7 @@ def test_a_leader_that_dies_in_its_transfer_costs_one_round_at_most(
         assert result["finite"] and result["used"] + result["discarded"] == 48 * 4
 
 
-def test_a_leader_that_dies_while_it_is_delivered(tmp_path: Path) -> None:
-    """Before the first round; the next best is evaluated, and training goes on."""
+def test_next_best_is_evaluated_if_the_leader_dies_during_the_broadcast(tmp_path: Path) -> None:
     job = Job(
         name="kill",
         sync=leader(8),

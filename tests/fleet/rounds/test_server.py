@@ -1,4 +1,4 @@
-"""Whole fleets whose workers visit a server by themselves: who waits, and what becomes of every push."""
+"""The asynchronous parameter server in real processes: each push counts once through failures."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ PERIOD = 4
 
 
 def counted(rows: torch.Tensor, samples: int) -> torch.Tensor:
-    """How often each sample is among them."""
+    """Count the occurrences of each sample."""
     return torch.bincount(rows.long(), minlength=samples)
 
 
-def test_a_push_counts_once_while_workers_come_go_hang_and_the_server_is_lost(
+def test_pushes_count_once_through_membership_changes_and_failover(
     tmp_path: Path,
 ) -> None:
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", slow=("w2",), samples=4000)
@@ -61,10 +61,9 @@ def test_a_push_counts_once_while_workers_come_go_hang_and_the_server_is_lost(
     assert account["discarded"] == 0
 
 
-def test_a_server_that_breaks_out_of_its_loop_leaves_everything_to_the_others(
+def test_primary_hands_over_when_its_loop_breaks(
     tmp_path: Path,
 ) -> None:
-    """Its process lives on: the others end without it, and have trained each sample once."""
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=2000, epochs=1)
     with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
         place.until_steps(2 * PERIOD, "w0", "w1", "w2")
@@ -79,8 +78,7 @@ def test_a_server_that_breaks_out_of_its_loop_leaves_everything_to_the_others(
     assert not [row for row in events if row["kind"] == "server_lost"]
 
 
-def test_a_server_that_dies_after_the_last_visits_takes_nothing_with_it(tmp_path: Path) -> None:
-    """It is slow: nobody has fetched what it pushed last."""
+def test_no_updates_are_lost_if_the_primary_dies_after_the_last_round(tmp_path: Path) -> None:
     task = Task(
         sync=Downpour(sync_every=PERIOD),
         trigger="background",
@@ -97,10 +95,9 @@ def test_a_server_that_dies_after_the_last_visits_takes_nothing_with_it(tmp_path
     assert centers == [{1.0}] * 2
 
 
-def test_a_server_that_dies_while_it_waits_in_a_meeting_takes_nothing_with_it(
+def test_no_updates_are_lost_if_the_primary_dies_at_a_sync_point(
     tmp_path: Path,
 ) -> None:
-    """The other one is in a long step, and has not fetched what it pushed since."""
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=1000)
     with Place(tmp_path, task, workers=2, life=server_fleet.take_part) as place:
         place.until_steps(2 * PERIOD, "w0", "w1")
@@ -121,8 +118,7 @@ def test_a_server_that_dies_while_it_waits_in_a_meeting_takes_nothing_with_it(
     assert min(center.min() for center in centers) >= task.epochs
 
 
-def test_whoever_breaks_out_between_epochs_is_let_go_in_the_next(tmp_path: Path) -> None:
-    """Nobody would come to a meeting before the end of that epoch."""
+def test_break_between_epochs_does_not_wait_for_the_next_epoch_end(tmp_path: Path) -> None:
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=1000)
     with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
         (tmp_path / "w0.quits").touch()
@@ -134,8 +130,7 @@ def test_whoever_breaks_out_between_epochs_is_let_go_in_the_next(tmp_path: Path)
     assert centers == [{2.0}] * 2
 
 
-def test_a_run_that_is_resumed_has_what_the_server_had(tmp_path: Path) -> None:
-    """The first one ends with a checkpoint; the second trains one epoch more on top of it."""
+def test_resume_restores_the_server(tmp_path: Path) -> None:
     settings = {"run_dir": str(tmp_path / "run")}
     for epochs in (1, 2):
         here = tmp_path / str(epochs)
@@ -155,8 +150,8 @@ def test_a_run_that_is_resumed_has_what_the_server_had(tmp_path: Path) -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(4))
-def test_whoever_is_killed_and_whenever(tmp_path: Path, seed: int) -> None:
-    """The first in rank more often than others: it has the variable."""
+def test_random_kills(tmp_path: Path, seed: int) -> None:
+    """Rank 0 is killed most often, because it is the primary."""
     draw = random.Random(seed)
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=20_000, epochs=1)
     dead: list[str] = []
@@ -179,7 +174,7 @@ def test_whoever_is_killed_and_whenever(tmp_path: Path, seed: int) -> None:
 
 
 @pytest.mark.nightly
-def test_a_server_that_hangs_is_given_up_and_begins_again_from_the_others(tmp_path: Path) -> None:
+def test_hung_primary_is_replaced_and_rejoins(tmp_path: Path) -> None:
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=4000)
     with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
         place.until_steps(2 * PERIOD, "w0", "w1", "w2")

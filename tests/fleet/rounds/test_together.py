@@ -1,4 +1,4 @@
-"""What all workers have in common after a round, whatever differed before it."""
+"""State that all workers must agree on after a round."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_workers_with_other_learning_rates_are_equal_after_an_average() -> None:
 
 
 class Coded(nn.Module):
-    """Keeps more than weights: a code book that training moves, a mask, and BatchNorm's statistics."""
+    """A model with a codebook, a mask and BatchNorm statistics."""
 
     def __init__(self, number: int) -> None:
         super().__init__()
@@ -47,7 +47,7 @@ class Coded(nn.Module):
 
     @property
     def numbers(self) -> set[float]:
-        """Whose they are."""
+        """Identify the worker that the buffers came from."""
         return {*self.get_buffer("book").flatten().tolist(), float(self.get_buffer("count"))}
 
 
@@ -61,8 +61,7 @@ def led(**settings: Any) -> Crew:
 
 
 @pytest.mark.parametrize(("which", "whose"), [("leader", 2.0), ("mean", 0.0), ("near", 0.0)])
-def test_all_are_delivered_one_model_with_its_buffers(which: Which, whose: float) -> None:
-    """A leader's weights mean nothing beside another worker's code book."""
+def test_output_model_includes_the_leaders_buffers(which: Which, whose: float) -> None:
 
     def deliver(worker: Worker, exchange: FleetExchange) -> dict[str, torch.Tensor]:
         stepper: Any = SimpleNamespace(model=worker.model)
@@ -76,7 +75,7 @@ def test_all_are_delivered_one_model_with_its_buffers(which: Which, whose: float
     assert [worker.model.numbers for worker in crew.workers] == [{0.0}, {1.0}, {2.0}], "untouched"
 
 
-def test_a_policy_hands_buffers_on_as_it_does_statistics() -> None:
+def test_buffers_follow_the_statistics_policy() -> None:
     for policy, expected in (("own", [0.0, 1.0, 2.0]), ("leader", [2.0, 2.0, 2.0])):
         crew = led(statistics_policy=policy)
         crew.meet(lambda worker, exchange: worker.rounds.round(exchange))
@@ -90,8 +89,7 @@ def test_a_worker_that_is_replaced_whole_gets_the_leaders_buffers() -> None:
     assert [worker.model.numbers for worker in crew.workers] == [{0.0}, {2.0}, {2.0}]
 
 
-def test_whoever_alone_has_lost_the_leader_does_not_wait_for_each_of_the_others() -> None:
-    """They had its weights, and are through with the round."""
+def test_worker_that_alone_lost_the_leader_skips_the_round() -> None:
     crew = Crew([nn.Linear(3, 2) for _ in range(6)], Leader(sync_every=1, pull=0.5))
     crew.meet(lambda worker, exchange: None)
     for worker in crew.workers:

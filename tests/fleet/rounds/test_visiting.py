@@ -1,4 +1,4 @@
-"""Visits to a server variable, in one process: what becomes of a push when an answer or the server is lost."""
+"""Parameter server clients and failover, in one process."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ TOKEN = "a token"
 
 
 class Rows:
-    """A board, of which a test says what others have written there."""
+    """A fake coordination store."""
 
     def __init__(self) -> None:
         self.others: dict[str, PostedRow] = {}
@@ -41,7 +41,7 @@ class Rows:
 
 
 class Worker:
-    """One worker's visits; its weights are all the same number, at first 0."""
+    """A client whose weights all have one value, initially 0."""
 
     def __init__(self, name: str, rule: Downpour | EASGD, wire: Wire) -> None:
         self.name = name
@@ -75,7 +75,7 @@ class Worker:
         self.rounds.observe(lr=0.1, loss=1.0, samples=1)
 
     def visit(self, change: float = 0.0, *, names: Sequence[str] = ("w0", "w1", "w2")) -> list[str]:
-        """A step, and the visit after it; kinds of events."""
+        """Take a step and run a round. Return the event kinds."""
         if change:
             self.train(change)
         return [event.kind for event in self.visitor.opportunity(names)]
@@ -87,7 +87,7 @@ class Worker:
 
     @property
     def seen(self) -> float:
-        """The variable, as it is on this worker."""
+        """This worker's copy of the server value."""
         value = self.rounds.seat.value
         assert value is not None
         (one,) = set(value[0].tolist())
@@ -95,7 +95,7 @@ class Worker:
 
 
 def notes_of(workers: Sequence[Worker]) -> dict[str, Any]:
-    """What each says when it comes to a meeting."""
+    """Collect each worker's sync metadata."""
     return {worker.name: {**worker.rounds.note(), **worker.visitor.note()} for worker in workers}
 
 
@@ -106,7 +106,7 @@ def meet(
     newcomers: Sequence[str] = (),
     notes: dict[str, Any] | None = None,
 ) -> list[Any]:
-    """A meeting of these, each in its own thread; all events."""
+    """Run a sync point with one thread per worker, and return the events."""
     names, told = tuple(worker.name for worker in workers), notes or notes_of(workers)
     together = threading.Barrier(len(workers), timeout=20)
 
@@ -143,7 +143,7 @@ def fleet() -> Iterator[Any]:
         worker.carrier.close()
 
 
-def test_each_worker_adds_what_it_has_moved_and_takes_what_there_is(fleet: Any) -> None:
+def test_workers_push_updates_and_pull_the_sum(fleet: Any) -> None:
     first, second, third = fleet(3)
     second.visit(1.0)
     third.visit(10.0)
@@ -172,7 +172,7 @@ def test_a_push_whose_answer_is_lost_counts_once(fleet: Any) -> None:
     assert first.seen == 2.0 and second.weight == 2.0
 
 
-def test_what_the_living_have_pushed_outlives_the_server(fleet: Any) -> None:
+def test_pushes_of_live_workers_survive_failover(fleet: Any) -> None:
     first, second, third = fleet(3)
     second.visit(1.0)
     third.visit(10.0)
@@ -192,11 +192,8 @@ def test_what_the_living_have_pushed_outlives_the_server(fleet: Any) -> None:
     assert second.weight == 23.0
 
 
-def test_a_push_that_no_view_has_is_made_again_in_the_meeting(fleet: Any) -> None:
-    """Whoever pulls at a center fetches first: the freshest view lacks its own worker's last push.
-
-    And nobody may visit any more: a center that is evaluated or saved next has to have it.
-    """
+def test_push_missing_from_all_copies_is_resent(fleet: Any) -> None:
+    """EASGD pulls before it pushes, so even the newest copy lacks its owner's last push."""
     first, second, third = fleet(3, EASGD(sync_every=1, alpha=0.5))
     second.train(8.0)
     second.visit()  # of the weights before the step: 0
@@ -213,8 +210,7 @@ def test_a_push_that_no_view_has_is_made_again_in_the_meeting(fleet: Any) -> Non
     assert second.seen == 8.0 and second.rounds.seat.visits == 3
 
 
-def test_a_server_that_is_lost_after_a_meeting_takes_nothing_with_it(fleet: Any) -> None:
-    """What it pushed itself, and what a worker did that has left, was with it alone."""
+def test_backup_has_everything_after_a_sync_point(fleet: Any) -> None:
     first, second, third = fleet(3)
     second.visit(1.0)
     third.visit(10.0)
@@ -227,7 +223,7 @@ def test_a_server_that_is_lost_after_a_meeting_takes_nothing_with_it(fleet: Any)
 
 
 def test_pushes_that_died_with_their_workers_are_counted(fleet: Any) -> None:
-    """The third worker's comes between the fetch and the push of the second, and nobody fetches it."""
+    """The third worker pushes between the second's pull and push, and no worker pulls the result."""
     first, second, third = fleet(3, EASGD(sync_every=1, alpha=0.5))
     add = first.rounds.seat.add
 
@@ -243,8 +239,7 @@ def test_pushes_that_died_with_their_workers_are_counted(fleet: Any) -> None:
     assert event.values == {"worker": 1, "visits": 1, "missing": 1}
 
 
-def test_a_server_that_breaks_out_of_its_loop_hands_the_variable_over(fleet: Any) -> None:
-    """The next in rank is gone as well, and nobody knows yet."""
+def test_handover_skips_an_unreachable_backup(fleet: Any) -> None:
     first, second, third, fourth = fleet(4)
     third.visit(10.0)
     first.visit(100.0)
@@ -261,7 +256,7 @@ def test_a_server_that_breaks_out_of_its_loop_hands_the_variable_over(fleet: Any
     assert fourth.weight == third.seen == 1120.0
 
 
-def test_a_variable_that_comes_after_the_call_for_a_meeting_is_not_passed_over(fleet: Any) -> None:
+def test_handover_during_a_sync_point_is_not_lost(fleet: Any) -> None:
     first, second, third = fleet(3)
     first.visit(100.0)
     stale = notes_of([second, third])
@@ -272,10 +267,9 @@ def test_a_variable_that_comes_after_the_call_for_a_meeting_is_not_passed_over(f
     assert second.seen == 100.0
 
 
-def test_samples_of_the_servers_worker_are_used_once_another_has_what_came_of_them(
+def test_primarys_samples_commit_once_a_peer_has_pulled_them(
     fleet: Any,
 ) -> None:
-    """If it is killed before, they are trained again."""
     first, second = fleet(2)
     used = []
     for drawn in (8, 16, 24):
@@ -289,8 +283,7 @@ def test_samples_of_the_servers_worker_are_used_once_another_has_what_came_of_th
     assert second.visitor.outlived_by(24) == 24
 
 
-def test_a_server_that_others_have_met_without_has_nothing_to_hand_over(fleet: Any) -> None:
-    """It was suspended. The board may not have told it yet."""
+def test_deposed_primary_does_not_hand_over(fleet: Any) -> None:
     first, second, third = fleet(3)
     first.visit(100.0)
     third.visit(1.0)
@@ -301,8 +294,8 @@ def test_a_server_that_others_have_met_without_has_nothing_to_hand_over(fleet: A
     assert not third.rounds.seat.is_kept
 
 
-def test_a_visit_that_broke_off_goes_on_where_it_was(fleet: Any) -> None:
-    """The server is lost between the fetch and the push; it has counted the push, but nobody knows."""
+def test_interrupted_round_resumes(fleet: Any) -> None:
+    """The server fails after applying the push, before replying."""
     first, second, third = fleet(3, EASGD(sync_every=1, alpha=0.5))
     add = first.rounds.seat.add
 
@@ -321,7 +314,7 @@ def test_a_visit_that_broke_off_goes_on_where_it_was(fleet: Any) -> None:
     assert (second.weight, second.seen) == (5.0, 4.0)
 
 
-def test_a_server_that_leaves_hands_the_variable_on(fleet: Any) -> None:
+def test_leaving_primary_hands_over(fleet: Any) -> None:
     first, second, third = fleet(3)
     second.visit(1.0)
     first.visit(100.0)
@@ -332,8 +325,7 @@ def test_a_server_that_leaves_hands_the_variable_on(fleet: Any) -> None:
     assert third.weight == 111.0
 
 
-def test_a_server_that_others_have_gone_on_without_stops(fleet: Any) -> None:
-    """It was suspended, and keeps a variable that nobody visits."""
+def test_deposed_primary_stops_serving(fleet: Any) -> None:
     first, second, third = fleet(3)
     second.visit(1.0)
     meet([second, third])
@@ -366,7 +358,7 @@ def test_weights_that_are_not_finite_are_replaced_by_the_servers(fleet: Any) -> 
 
 
 @pytest.mark.parametrize(("wire", "item"), [("full", 4), ("bf16", 2)])
-def test_a_visit_costs_one_model_each_way(fleet: Any, wire: Wire, item: int) -> None:
+def test_round_costs_one_model_each_way(fleet: Any, wire: Wire, item: int) -> None:
     first, second, _ = fleet(3, wire=wire)
     second.visit(1.0)
     size = item * second.flat.flat.numel()
@@ -377,7 +369,7 @@ def test_a_visit_costs_one_model_each_way(fleet: Any, wire: Wire, item: int) -> 
     assert not first.rounds.traffic.sent_bytes, "the server visits itself"
 
 
-def test_a_newcomer_and_a_resumed_run_know_the_variable(fleet: Any) -> None:
+def test_state_dict_includes_the_server(fleet: Any) -> None:
     first, second, third = fleet(3)
     second.visit(1.0)
     first.visit(100.0)

@@ -1,4 +1,4 @@
-"""Sync rules over weights on a GPU, as far as that shows without one: :mod:`pretended_gpu`."""
+"""Device placement in sync rules, tested on a fake GPU."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from shoal.sync.base import Signals
 from shoal.sync.policies import AuxiliaryState, apply_policies
 from shoal.testing.fleets import check_in_fleets, train_in_turn
 from tests.pretended_gpu import CPU, pretended_gpu
-from tests.sync.test_sync_conformance import CASES, label, make
+from tests.sync.test_conformance import CASES, label, make
 
 WORKERS, STEPS = 4, 9
 
@@ -52,7 +52,7 @@ def trained(rule: SyncRule[Any], device: str) -> tuple[Tensor, AuxiliaryState]:
 
 
 @pytest.mark.parametrize("case", CASES, ids=label)
-def test_a_rule_gives_the_same_there(case: Any) -> None:
+def test_rule_gives_the_same_result_on_the_device(case: Any) -> None:
     here, carried = trained(make(case), "cpu")
     with pretended_gpu():
         there, also = trained(make(case), "cuda")
@@ -71,8 +71,7 @@ def train_there(directory: str, slot: int, rules: Sequence[SyncRule[Any]], resul
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-def test_workers_join_and_leave_there(tmp_path: Path) -> None:
-    """Weights, sums and messages travel, and a newcomer's state comes to where it is computed with."""
+def test_workers_join_and_leave_on_the_device(tmp_path: Path) -> None:
     rules = {
         "leader": Leader(sync_every=4, global_sync_every=4),
         "easgd": EASGD(sync_every=4),

@@ -1,4 +1,4 @@
-"""The three models that are delivered."""
+"""The leader, mean and near-best output models."""
 
 from math import inf, nan
 
@@ -21,7 +21,7 @@ def test_leader_mean_and_mean_of_the_near() -> None:
     assert torch.equal(x, before)
 
 
-def test_weights_that_are_not_finite_spoil_none_of_them() -> None:
+def test_nonfinite_weights_are_excluded() -> None:
     x = torch.tensor([[nan], [1.0], [3.0], [8.0]])
     found = compute_output_weights(x, [0.0, 0.5, 0.5, nan], Stacked(4), step=1)
     assert found.leader.tolist() == [[1.0]]

@@ -75,7 +75,7 @@ def children() -> set[int]:
 
 
 def run_script(draws: list[Draws], n: int, script: list[tuple[int, int, bool]], micro_batch: int):
-    """Train two epochs by a script of (workers, global batch, committed), every rank predicting on."""
+    """Train two epochs by a script of (workers, global batch, committed), with prefetching."""
     cursor, used, step = 0, [], 0
     while cursor < 2 * n:
         workers, global_batch, committed = script[step % len(script)]
@@ -101,7 +101,7 @@ def run_script(draws: list[Draws], n: int, script: list[tuple[int, int, bool]], 
 
 
 def micro_batches(cursor, n, global_batch, micro_batch, workers, rank):
-    """This rank's micro-batches from the cursor on, three steps far, if nothing changes."""
+    """Predict this rank's micro-batches for the next three steps."""
     for _ in range(3):
         span = step_span(cursor, n, global_batch)
         for m in share(len(span), micro_batch, workers, rank):
@@ -129,7 +129,7 @@ def test_every_sample_once_and_augmented_alike_under_random_scripts() -> None:
         draws.close()
 
 
-def test_the_same_processes_go_on_through_changes_and_epochs() -> None:
+def test_loader_processes_persist_across_resizes_and_epochs() -> None:
     draws = Draws(Recorded(40), seed=0, num_workers=2)
     readers = set()
     for start, stop, ahead in (
@@ -150,8 +150,7 @@ def test_the_same_processes_go_on_through_changes_and_epochs() -> None:
     draws.close()
 
 
-def test_what_was_read_ahead_is_used(tmp_path: Path) -> None:
-    """In a steady run, and when a step is drawn again, only what must be is read twice."""
+def test_prefetched_batches_are_not_read_again(tmp_path: Path) -> None:
     log = tmp_path / "reads"
     n = 200
     draws = Draws(Recorded(n, log), seed=0, num_workers=2, prefetch=2)
@@ -171,7 +170,7 @@ def test_what_was_read_ahead_is_used(tmp_path: Path) -> None:
     assert [reads.count(k) // 5 for k in range(6)] == [1, 1, 2, 1, 1, 1]
 
 
-def test_without_a_forecast_each_batch_still_comes() -> None:
+def test_fetch_works_without_prefetch_hints() -> None:
     with Draws(Recorded(30), seed=0, num_workers=2) as draws:
         got = [i for a in range(0, 30, 7) for i in draws.fetch(a, min(a + 7, 30))["index"].tolist()]
     assert got == Order(n=30, seed=0, epoch=0).take(0, 30).tolist()
@@ -193,7 +192,7 @@ class Stubborn(Exception):
         super().__init__(one)
 
 
-def test_the_data_sets_own_error_comes_when_its_turn_comes() -> None:
+def test_dataset_error_is_raised_when_its_batch_is_fetched() -> None:
     n = 12
     order = Order(n=n, seed=0, epoch=0)
     bad, worse = order.positions(np.array([3, 4])).tolist()
@@ -274,8 +273,8 @@ class Sockets(Recorded):
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="forks on Linux")
-def test_a_closed_connection_ends_for_the_peer_though_loader_processes_were_forked() -> None:
-    """Else other workers would not notice that this one left its process group, or was killed."""
+def test_forked_loaders_do_not_keep_sockets_open() -> None:
+    """Otherwise peers would not notice a disconnect."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
@@ -340,7 +339,7 @@ class Numbered(Recorded):
         return int(os.environ.get("SHOAL_TEST_NUMBER", 0))
 
 
-def test_the_users_own_set_up_runs_in_each_loader_process() -> None:
+def test_worker_init_fn_runs_in_each_loader_process() -> None:
     with Draws(Numbered(40), seed=0, num_workers=2, worker_init=first_item) as draws:
         got = {v for a in range(0, 40, 4) for v in draws.fetch(a, a + 4).tolist()}
     assert got == {1, 2}

@@ -1,8 +1,5 @@
-"""The peers' formulas written out worker by worker in plain Python floats, to compare traces with.
-
-The task is that of ``shoal.testing.sync.integer_trace``. Every function returns the weights of all workers
-after each step, row after row.
-"""
+"""Reference implementations in plain Python floats, for the task of ``integer_trace``. Each returns all
+workers' flattened weights after every step."""
 
 from __future__ import annotations
 

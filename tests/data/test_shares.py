@@ -1,4 +1,4 @@
-"""Cursor and shares: who takes which positions, with the known answers."""
+"""The sample cursor, and the split of a step between ranks."""
 
 import pytest
 from hypothesis import given
@@ -71,7 +71,9 @@ def test_micro_batches_do_not_depend_on_the_workers(
         ((4, 4, 2, -1), "rank = -1"),
     ],
 )
-def test_shares_refuse(arguments: tuple[int, int, int, int], said: str) -> None:
+def test_invalid_share_arguments_are_rejected(
+    arguments: tuple[int, int, int, int], said: str
+) -> None:
     with pytest.raises(ValueError, match=said):
         share(*arguments)
 
@@ -111,6 +113,6 @@ def test_steps_left_counts_the_short_one() -> None:
         (lambda: step_span(-3, 5, 1), "cursor = -3"),
     ],
 )
-def test_cursor_refuses(call, said: str) -> None:
+def test_invalid_cursor_arguments_are_rejected(call, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         call()

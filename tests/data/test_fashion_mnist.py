@@ -1,4 +1,4 @@
-"""Fashion-MNIST: found, checked, fetched without touching the system, or refused with the file's name."""
+"""Locating, verifying and downloading Fashion-MNIST."""
 
 import gzip
 import hashlib
@@ -29,7 +29,7 @@ SHAPES = {
 
 @pytest.fixture
 def tiny(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, bytes]:
-    """A tiny set in the place of the real one, whose sums are the ones checked, and empty places."""
+    """Substitute a tiny dataset and its checksums, and empty the search locations."""
     chance = np.random.default_rng(0)
     files = {}
     for name, shape in SHAPES.items():
@@ -96,13 +96,13 @@ def test_a_damaged_file_is_named(tiny, tmp_path: Path) -> None:
         load_fashion_mnist(folder)
 
 
-def test_a_folder_without_them_is_refused(tiny, tmp_path: Path) -> None:
+def test_folder_without_the_files_is_rejected(tiny, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"folder = .*train-images-idx3-ubyte.*neither there nor"):
         load_fashion_mnist(tmp_path)
 
 
 class Mirror:
-    """A small web server on loopback, whose answers a test can spoil."""
+    """A loopback HTTP server whose responses a test can corrupt."""
 
     def __init__(self, files: dict[str, bytes]) -> None:
         self.answers = {f"/data/{name}.gz": gzip.compress(data) for name, data in files.items()}
@@ -188,7 +188,7 @@ def test_nothing_is_left_of_a_bad_download(
     assert not dest.exists() and os.listdir(tmp_path) == []
 
 
-def test_no_way_left(tiny, tmp_path: Path) -> None:
+def test_error_when_every_source_fails(tiny, tmp_path: Path) -> None:
     with pytest.raises(fm.DataMissing, match="Fashion-MNIST could not be fetched"):
         fetch_fashion_mnist(tmp_path / "there", mirrors=[], use_apt=False)
 
@@ -203,7 +203,7 @@ def command(folder: Path, name: str, body: str) -> None:
 def test_debians_package_is_unpacked_and_not_installed(
     tiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With stand-ins for apt-get and dpkg-deb that do what these do to files."""
+    """Uses fake apt-get and dpkg-deb commands."""
     monkeypatch.setattr(fm, "DEBIAN_FOLDER", Path("/usr/share/datasets/fashion-mnist"))
     package = put(tmp_path / "package", tiny)
     tools = tmp_path / "tools"

@@ -1,4 +1,4 @@
-"""Who leads, who is trusted, and when the alarm rings."""
+"""Scoring, leader choice, verification and lock-in detection."""
 
 from math import inf, isnan, nan
 
@@ -20,7 +20,7 @@ from shoal.sync.scoring import record_losses, window_scores
         ([0.1], 0),
     ],
 )
-def test_the_lowest_finite_score_leads_and_of_equals_the_lowest_rank(
+def test_lowest_finite_score_leads_and_ties_go_to_the_lowest_rank(
     scores: list[float], leader: int
 ) -> None:
     assert scoring.choose_leader(scores, step=64) == leader
@@ -63,7 +63,7 @@ def test_equal_losses_in_any_order_tie() -> None:
     assert scoring.window_score(losses) == scoring.window_score(losses[::-1])
 
 
-def test_groups_follow_their_best_and_a_group_that_is_ill_follows_the_best_of_all() -> None:
+def test_group_without_finite_scores_follows_the_global_leader() -> None:
     assert scoring.choose_group_leaders([0.3, 0.2, 0.5, 0.4], [0, 0, 1, 1], step=1) == (1, 1, 3, 3)
     assert scoring.choose_group_leaders([0.3, 0.2, nan, inf], [0, 0, 1, 1], step=1) == (1, 1, 1, 1)
     with pytest.raises(DivergedError, match="at step 9"):
@@ -90,7 +90,7 @@ def test_a_follower_accepts_by_its_own_scores(leader: float, own: float, accepte
     assert scoring.accepts_leader(leader, own) is accepted
 
 
-def test_the_alarm_rings_above_four_fifths_of_ten_rounds_or_more() -> None:
+def test_lock_in_needs_over_80_percent_of_ten_rounds() -> None:
     def reign(leaders: list[int]) -> scoring.LeaderHistory:
         record = scoring.LeaderHistory(led=scoring.empty_lead_counts(), leader=-1, switches=0)
         for leader in leaders:

@@ -1,4 +1,4 @@
-"""What a data set may be: the batches of every kind, and what is refused by name."""
+"""Supported and rejected kinds of dataset."""
 
 from collections import namedtuple
 
@@ -33,7 +33,7 @@ class Squares(Dataset):
 
 
 class Doubled(TensorDataset):
-    """A TensorDataset that reads in its own way must be asked."""
+    """A TensorDataset that overrides __getitem__."""
 
     def __getitem__(self, index):
         return tuple(2 * t for t in super().__getitem__(index))
@@ -163,7 +163,7 @@ class NoLength:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_is_no_data_set_is_a_type_error(dataset, said: str) -> None:
+def test_unsupported_dataset_raises_type_error(dataset, said: str) -> None:
     with pytest.raises(TypeError, match=said):
         Draws(dataset, seed=0)
     with pytest.raises(TypeError, match=said):

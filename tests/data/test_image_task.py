@@ -1,4 +1,4 @@
-"""The picture task that is always at hand, and the digits it falls back to."""
+"""The example image task and its fallback to the digits."""
 
 from pathlib import Path
 
@@ -35,7 +35,7 @@ def test_the_digits_task_is_a_fixed_split() -> None:
 
 
 def test_the_split_is_frozen() -> None:
-    """Figures of different runs compare only on the same parts."""
+    """Results of different runs are comparable only on the same split."""
     train, validation, test = image_tasks._split(1797, [1257, 1437])
     assert sorted(torch.cat([train, validation, test]).tolist()) == list(range(1797))
     assert validation[:5].tolist() == [9, 41, 46, 48, 61]
@@ -54,7 +54,7 @@ def nowhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(fm, "DEBIAN_FOLDER", tmp_path / "debian")
 
 
-def test_digits_stand_in_with_one_line(nowhere, capsys, monkeypatch) -> None:
+def test_fallback_to_digits_warns_once(nowhere, capsys, monkeypatch) -> None:
     def fails() -> Path:
         raise fm.DataMissing("Fashion-MNIST could not be fetched. no network here")
 

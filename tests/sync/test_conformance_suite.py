@@ -1,4 +1,4 @@
-"""The shipped suite finds each kind of fault, in rules that are right but for that one."""
+"""The conformance suite detects each kind of injected fault."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ def formula_of_sound(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3])
-def test_the_sound_rule_passes(workers: int) -> None:
+def test_correct_rule_passes(workers: int) -> None:
     suite.check_rule(Sound(), workers=workers)
 
 
@@ -187,7 +187,7 @@ def test_a_fault_is_found_by_its_check(
         check(kind())
 
 
-def test_a_rule_of_which_workers_ask_for_different_things_is_no_hang() -> None:
+def test_mismatched_collectives_raise_instead_of_hanging() -> None:
     class Deserts(Sound):
         def exchange_round(
             self, state: Counters, x: Tensor, exchange: Exchange, signals: Signals

@@ -1,4 +1,4 @@
-"""The order of an epoch: a bijection, well mixed, the same for ever, and small in memory."""
+"""The epoch permutation is bijective, well mixed, stable across releases and small in memory."""
 
 import pickle
 import tracemalloc
@@ -17,7 +17,7 @@ HUGE = [2**31 - 1, 2**32 + 1, 2**39 + 1, 2**40 - 3, 2**40]
 
 
 def chi_square_limit(freedom: int, z: float = 4.0) -> float:
-    """What a chi-square of this freedom exceeds as rarely as a normal exceeds z."""
+    """Return the chi-square quantile that corresponds to a normal z-score."""
     return freedom * (1 - 2 / (9 * freedom) + z * (2 / (9 * freedom)) ** 0.5) ** 3
 
 
@@ -215,7 +215,7 @@ def test_memory_does_not_grow_with_n() -> None:
         assert large <= 8 * asked + 5 * 8 * min(asked, 8192) + 16384
 
 
-def test_an_order_is_a_value() -> None:
+def test_orders_compare_by_value() -> None:
     one, same = Order(n=2000, seed=1, epoch=2), Order(n=2000, seed=1, epoch=2)
     assert one == same and hash(one) == hash(same) and one != Order(n=2000, seed=1, epoch=3)
     assert repr(one) == "Order(n=2000, seed=1, epoch=2)"

@@ -59,7 +59,7 @@ def test_the_generators_of_one_read_are_independent() -> None:
     assert (values.mean(0) - 0.5).abs().max() < 4.5 * (1 / 12 / 2000) ** 0.5
 
 
-def test_nothing_is_left_behind_even_after_an_error() -> None:
+def test_global_generators_are_restored_after_an_error() -> None:
     torch.manual_seed(1), np.random.seed(1), random.seed(1)
     expected = float(torch.rand(())), float(np.random.random()), random.random()
     torch.manual_seed(1), np.random.seed(1), random.seed(1)
@@ -72,8 +72,7 @@ def test_nothing_is_left_behind_even_after_an_error() -> None:
         sample_generator()
 
 
-def test_a_read_within_a_read_gives_way_again() -> None:
-    """A data set that itself reads another one through shoal."""
+def test_nested_reads_restore_the_outer_generator() -> None:
     with SampleRandomness(0, 0) as outer:
         outer.at(1)
         first = sample_generator().initial_seed()
@@ -112,6 +111,6 @@ def test_seeds_are_frozen_and_spread() -> None:
 
 
 @pytest.mark.parametrize("bad", [(-1, 0, 0), (0, -1, 0), (0, 0, -1), (2**64, 0, 0), (0, 0, 1.5)])
-def test_seeds_refuse(bad: tuple[int, int, int]) -> None:
+def test_invalid_seed_arguments_are_rejected(bad: tuple[int, int, int]) -> None:
     with pytest.raises(ValueError, match="from 0 to"):
         sample_seed(*bad)

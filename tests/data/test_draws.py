@@ -44,7 +44,7 @@ def test_positions_follow_the_order_through_the_epochs() -> None:
         assert (got - 100).tolist() == order.take(0, 10).tolist()
 
 
-def test_any_span_anywhere_is_cut_from_the_same_order() -> None:
+def test_any_span_matches_the_epoch_order() -> None:
     n = 10_001
     draws = Draws(torch.arange(n), seed=4)
     orders = [Order(n=n, seed=4, epoch=epoch).take(0, n) for epoch in range(2)]
@@ -74,7 +74,7 @@ def test_the_kind_of_data_set_does_not_change_the_samples() -> None:
     assert Draws(x, seed=1, collate=list).fetch(50, 63) == list(expected)
 
 
-def test_a_sample_is_augmented_alike_in_any_company_and_otherwise_in_another_epoch() -> None:
+def test_augmentation_depends_on_sample_and_epoch_only() -> None:
     draws = Draws(Noisy(12), seed=3)
     seen = {}
     for start, stop in ((0, 12), (0, 5), (5, 6), (6, 12)):
@@ -102,8 +102,9 @@ def test_reading_leaves_the_training_process_random_state_alone() -> None:
     ),
 )
 @settings(max_examples=80, deadline=None)
-def test_every_sample_once_an_epoch_whoever_comes_and_goes(n, micro_batch, script) -> None:
-    """Any script of (workers, global batch, committed): what was committed is each sample once."""
+def test_each_sample_is_committed_once_per_epoch_under_membership_changes(
+    n, micro_batch, script
+) -> None:
     x = torch.arange(n)
     draws = [Draws(x if rank % 2 else x.tolist(), seed=1) for rank in range(5)]
     cursor, used, step = 0, [], 0
@@ -154,7 +155,7 @@ def test_a_data_set_that_changes_its_length_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("span", [(0, 0), (5, 3), (-1, 2), (8, 11), (0, 20)])
-def test_spans_that_are_none_are_refused(span: tuple[int, int]) -> None:
+def test_invalid_spans_are_rejected(span: tuple[int, int]) -> None:
     with pytest.raises(ValueError, match="lies within one epoch"):
         Draws(torch.arange(10), seed=0).fetch(*span)
 
@@ -184,7 +185,7 @@ def test_settings_without_effect_warn() -> None:
             Draws(torch.arange(10), seed=0, pin_memory=True).fetch(0, 5)
 
 
-def test_closed_draws_say_so() -> None:
+def test_fetch_after_close_raises() -> None:
     with Draws(torch.arange(10), seed=0) as draws:
         draws.fetch(0, 3)
     draws.close()
