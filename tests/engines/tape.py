@@ -1,4 +1,4 @@
-"""A recorder for processors that does what a CUDA graph does: the same operations on the same memory."""
+"""A CPU stand-in for CUDA graphs that replays the same operations on the same memory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_leaves
 
 
 class Tape:
-    """Stands in for CUDA graphs: no Python of what was recorded runs when it is replayed."""
+    """Replays captured operations without running their Python code."""
 
     def __init__(self) -> None:
         self.recorded = self.replayed = 0
@@ -35,7 +35,7 @@ class Tape:
 
 
 class _Waiting(TorchDispatchMode):
-    """Refuses what would wait for a device."""
+    """Rejects operations that would synchronize with a device."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is torch.ops.aten._local_scalar_dense.default:
@@ -59,7 +59,7 @@ class _Recording(_Waiting):
         return found
 
     def undo(self) -> None:
-        """Recording does nothing: put back what was written."""
+        """Undo all writes, because capture must have no effect."""
         for tensor, before in reversed(self._before):
             tensor.copy_(before)
         self._before.clear()
@@ -73,7 +73,7 @@ class _Recording(_Waiting):
 
 def _written(func: Any, args: Any, kwargs: Any) -> Iterator[Tensor]:
     for place, argument in enumerate(func._schema.arguments):
-        # Batch norm writes running statistics without saying so.
+        # BatchNorm's schema does not declare that it writes the running statistics.
         is_told = argument.alias_info is not None and argument.alias_info.is_write
         if is_told or argument.name.startswith("running_"):
             given = args[place] if place < len(args) else kwargs.get(argument.name)

@@ -1,4 +1,4 @@
-"""Numbers next to zero: taken as zero within, kept before and after, and left alone with several threads."""
+"""Flushing denormal floats to zero."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ def halved() -> float:
     return float(torch.tensor([1.5e-38]).mul(0.5))
 
 
-def test_small_numbers_are_zero_within_and_only_there() -> None:
+def test_denormals_are_flushed_only_inside_the_context() -> None:
     assert halved() > 0
     with flushed_denormals():
         assert halved() == 0
         with flushed_denormals():
             assert halved() == 0
-        assert halved() == 0  # the inner one leaves what the outer one set
+        assert halved() == 0  # the inner context keeps the outer setting
     assert halved() > 0
 
 
-def test_it_ends_with_an_error_too() -> None:
+def test_setting_is_restored_after_an_exception() -> None:
     with pytest.raises(RuntimeError, match="within"), flushed_denormals():
         raise RuntimeError("within")
     assert halved() > 0
 
 
-def test_several_threads_are_left_alone() -> None:
+def test_nothing_is_flushed_with_several_threads() -> None:
     torch.set_num_threads(2)
     with flushed_denormals():
         assert halved() > 0

@@ -127,14 +127,14 @@ ENGINES = {
 
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_engine_keeps_the_contract(engine: str, kind: OptimizerName) -> None:
+def test_engine_conformance(engine: str, kind: OptimizerName) -> None:
     task = Task(workload=workload(mlp), curve=curve(kind, weight_decay=0.01), global_batch=6)
     suite.check_engine(ENGINES[engine], task)
 
 
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("kind", ("nesterov", "adamw"))
-def test_long_rows_and_own_schedules(engine: str, kind: OptimizerName) -> None:
+def test_large_rows_with_per_trial_schedules(engine: str, kind: OptimizerName) -> None:
     task = Task(workload=workload(wide_mlp), curve=curve(kind, decays=True), global_batch=3)
     suite.check_engine(ENGINES[engine], task, trials=3)
     trials = suite.trials_of(task, 5)
@@ -172,7 +172,7 @@ def test_images(engine: str, model, batch: int) -> None:
     suite.check_engine(ENGINES[engine], task, trials=4)
 
 
-def test_equal_maxima_get_their_gradient_in_the_same_place() -> None:
+def test_max_pool_ties_match_eager_gradients() -> None:
     """Blank image parts give windows of equal numbers."""
     flat = workload(image_net, inputs=(2, 8, 8))
     x, _ = flat.split("train")
@@ -181,7 +181,7 @@ def test_equal_maxima_get_their_gradient_in_the_same_place() -> None:
     suite.check_equals_plain_loop(ENGINES["layers"], task, suite.trials_of(task, 4))
 
 
-def test_dropout_is_a_function_of_seed_and_step_in_the_pool() -> None:
+def test_eager_dropout_depends_only_on_seed_and_step() -> None:
     task = Task(workload=workload(Dropping), curve=curve("sgd"), global_batch=4)
     suite.check_engine(EagerEngine, task, trials=3)
     before = torch.get_rng_state()
@@ -190,7 +190,7 @@ def test_dropout_is_a_function_of_seed_and_step_in_the_pool() -> None:
 
 
 @pytest.mark.parametrize("engine", ("vmap", "layers"))
-def test_a_loss_of_the_users_own(engine: str) -> None:
+def test_custom_loss(engine: str) -> None:
     def squared(output: Tensor, target: Tensor) -> Tensor:
         return (output - target[:, None]).square().mean(1)
 
@@ -198,7 +198,7 @@ def test_a_loss_of_the_users_own(engine: str) -> None:
     suite.check_engine(ENGINES[engine], task, trials=3)
 
 
-def test_a_batch_of_one_and_one_of_everything() -> None:
+def test_single_sample_and_full_batch() -> None:
     for batch in (1, 40):
         task = Task(workload=workload(mlp), curve=curve("nesterov"), global_batch=batch)
         for make in ENGINES.values():
@@ -206,7 +206,7 @@ def test_a_batch_of_one_and_one_of_everything() -> None:
             suite.check_company(make, task, suite.trials_of(task, 3))
 
 
-def test_plain_loop_is_what_a_user_would_write() -> None:
+def test_eager_engine_matches_plain_pytorch() -> None:
     task = Task(workload=workload(mlp), curve=curve("nesterov", weight_decay=0.1), global_batch=6)
     (trial,) = suite.trials_of(task, 1)
     model = task.initial(trial.seed)
@@ -227,9 +227,6 @@ def test_plain_loop_is_what_a_user_would_write() -> None:
         optimizer.step()
     ours = suite.trained(EagerEngine(task), [trial], 9)[trial.id]
     assert suite.largest_difference(ours, dict(model.named_parameters()))[0] < 1e-6
-
-
-# -- the suite itself ---------------------------------------------------------------------------------
 
 
 class _Leaky(StackedEngine):
@@ -272,18 +269,15 @@ class _Forgetful(EagerEngine):
         (_Forgetful, "restoring"),
     ],
 )
-def test_suite_finds_what_is_broken(broken, complaint: str) -> None:
+def test_suite_detects_broken_engines(broken, complaint: str) -> None:
     task = Task(workload=workload(mlp), curve=curve("nesterov", weight_decay=0.5), global_batch=6)
     with pytest.raises(AssertionError, match=complaint):
         suite.check_engine(broken, task)
 
 
-# -- what an engine is made of ----------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize("samples", (3, 10, 1000, 1437, 9000))
 @pytest.mark.parametrize("batch", (1, 7, 64))
-def test_batches_are_a_row_of_passes(samples: int, batch: int) -> None:
+def test_batches_follow_concatenated_epochs(samples: int, batch: int) -> None:
     steps = 30_000 // batch if samples == 9000 else 200
     order = TrialOrder(seed=5, samples=samples, global_batch=batch)
     passes = [
@@ -296,7 +290,7 @@ def test_batches_are_a_row_of_passes(samples: int, batch: int) -> None:
     assert np.array_equal(order.take(1, 1).reshape(-1), stream[batch : 2 * batch])
 
 
-def test_chain_is_found_in_modules_of_ones_own() -> None:
+def test_custom_modules_are_traced() -> None:
     class Own(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -313,7 +307,7 @@ def test_chain_is_found_in_modules_of_ones_own() -> None:
     ]
 
 
-def test_chain_of_functions_over_images() -> None:
+def test_functional_image_layers_are_traced() -> None:
     class Own(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -373,7 +367,7 @@ class _Twice(nn.Module):
         (nn.Sequential(nn.Linear(12, 4), nn.Flatten(0, -1)), "Flatten"),
     ],
 )
-def test_what_is_no_chain_is_refused_with_its_reason(model: nn.Module, reason: str) -> None:
+def test_unsupported_models_are_rejected_with_a_reason(model: nn.Module, reason: str) -> None:
     with pytest.raises(NotStackable, match=reason):
         trace_layers(model)
 

@@ -1,4 +1,4 @@
-"""Run directories made by the tests, with everything a supervisor and its workers write."""
+"""Synthetic run directories."""
 
 from __future__ import annotations
 
@@ -16,8 +16,6 @@ SAMPLES = 20_000
 
 @dataclass
 class MadeRun:
-    """A synthetic run: the directory and the numbers that went into it."""
-
     directory: Path
     steps: list[dict] = field(default_factory=list)
     events: list[dict] = field(default_factory=list)
@@ -46,7 +44,7 @@ def membership(kind: str, step: int, before: list[str], after: list[str], **extr
 
 @pytest.fixture
 def make_run(tmp_path: Path) -> Callable[..., MadeRun]:
-    """Writes a run of workers 1 -> 3 -> 4 -> 3 -> 2 (or as scripted); returns what went into it."""
+    """Return a factory for runs with scripted membership (default: 1, 3, 4, 3, 2 workers)."""
     counter = iter(range(1000))
 
     def make(

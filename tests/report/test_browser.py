@@ -1,7 +1,6 @@
-"""The page in a headless browser: the plots are really there, in their places and colours.
+"""Check the rendered page in a headless browser.
 
-The places are asked from the browser itself (a copy of the page with a script that writes them
-down); the pixels are those of the page as it is.
+Element positions come from a copy of the page with a script added. Pixels come from the original.
 """
 
 from __future__ import annotations
@@ -70,7 +69,7 @@ def chromium() -> str:
 
 
 def browse(chromium: str, page: Path, scratch: Path, *flags: str) -> str:
-    """Run the browser once on a page; it and its children are gone afterwards."""
+    """Run the browser on a page, then stop it and its children."""
     profile = scratch / "profile"
     shutil.rmtree(profile, ignore_errors=True)
     command = [chromium, *FLAGS, f"--user-data-dir={profile}", *flags, page.as_uri()]
@@ -109,7 +108,7 @@ def look(chromium: str, page: Path, scratch: Path, width: int, height: int):
 
 
 def shade(pixels: np.ndarray, colour: str, least: float = 70.0) -> np.ndarray:
-    """Where pixels are a tint of a colour on white: thin lines are blended with the background."""
+    """Mask the pixels that blend a color with white, as antialiased lines do."""
     wanted = 255.0 - np.array(COLOURS[colour])
     found = 255.0 - pixels
     length = np.linalg.norm(found, axis=-1)
@@ -120,7 +119,7 @@ def shade(pixels: np.ndarray, colour: str, least: float = 70.0) -> np.ndarray:
 @pytest.mark.parametrize(
     ("layout", "width", "height"), [("wide", 1100, 2600), ("narrow", 500, 3600)]
 )
-def test_the_plots_are_there(
+def test_plots_are_rendered(
     make_run, chromium: str, tmp_path: Path, layout: str, width: int, height: int
 ) -> None:
     page = write_run_report(make_run().directory)
@@ -134,7 +133,7 @@ def test_the_plots_are_there(
         shot = pixels[top:bottom, left:right]
         assert shot.shape[0] > 60
         assert (np.ptp(shot.reshape(-1, 3), axis=0) > 100).all(), f"{panel.name} is blank"
-        # The data's line reaches over most of the panel, and is no frame: its height varies.
+        # Unlike a frame, a data line spans the panel at varying heights.
         data = shade(shot, "ink", least=200.0)
         title = shot.shape[0] - round(0.72 * shot.shape[0])
         columns = data[title:].any(axis=0)

@@ -1,4 +1,4 @@
-"""Figures as objects: reusable one by one, made without pyplot."""
+"""The matplotlib figures of a run."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_the_learning_rate_is_drawn_with_target_and_ramps(make_run) -> None:
     assert len([patch for patch in axes.patches if str(patch.get_gid()).startswith("ramp")]) == 2
 
 
-def test_events_are_told_apart_without_colour(make_run) -> None:
+def test_events_are_distinguishable_without_color(make_run) -> None:
     run = load_run(make_run().directory)
     for chosen in PANELS:
         axes = axes_of(panel(run, chosen.name), chosen.name)

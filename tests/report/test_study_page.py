@@ -1,4 +1,4 @@
-"""A study's page: one file that needs nothing, its figures, the tables behind them, what it admits."""
+"""The HTML page, figures and tables of a study."""
 
 from __future__ import annotations
 
@@ -39,7 +39,6 @@ from shoal.study.summary import cautions
 from shoal.trials.records import Budget, Goal
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
-# Its fixtures are made once, on one worker.
 pytestmark = pytest.mark.xdist_group("study_page")
 
 TRUTHS = {
@@ -97,7 +96,7 @@ def written(study: StudyAnalysis, tmp_path_factory: pytest.TempPathFactory) -> P
     return write_study_report(study, tmp_path_factory.mktemp("report"))
 
 
-def test_the_page_stands_alone(written: Path, study: StudyAnalysis):
+def test_page_is_self_contained(written: Path, study: StudyAnalysis):
     text = written.read_text()
     assert written.name == "report.html"
     assert "<script" not in text and "@import" not in text
@@ -110,7 +109,7 @@ def test_the_page_stands_alone(written: Path, study: StudyAnalysis):
             assert html.escape(rest) in text
 
 
-def test_the_first_sentence_comes_first(written: Path, study: StudyAnalysis):
+def test_headline_gives_the_main_finding(written: Path, study: StudyAnalysis):
     text = written.read_text()
     headline = re.search(r'<h1 id="headline">(.*?)</h1>', text, re.DOTALL)
     assert headline is not None
@@ -127,7 +126,7 @@ def test_ids_are_unique(written: Path):
     assert not twice
 
 
-def test_every_figure_has_its_table_in_the_page_and_beside_it(written: Path, study: StudyAnalysis):
+def test_figure_data_is_embedded_and_saved(written: Path, study: StudyAnalysis):
     text = written.read_text()
     figures = build_study_figures(study)
     names = [f.name for f in figures]
@@ -186,7 +185,7 @@ def test_both_learning_rates_are_drawn_with_their_rules(study: StudyAnalysis):
         assert f"{name} {exponent.value:.2f} (" in figure.caption
 
 
-def test_the_fitted_form_is_the_one_that_was_fitted(study: StudyAnalysis):
+def test_fit_note_gives_the_formula_used(study: StudyAnalysis):
     assert tabulate_fits(study.main).note.startswith("S = S_min (1 + B_crit/B). ")
     fits = {
         curve: fit and replace(fit, train_samples=1024) for curve, fit in study.main.fits.items()
@@ -195,7 +194,7 @@ def test_the_fitted_form_is_the_one_that_was_fitted(study: StudyAnalysis):
     assert note.startswith("S = S_min (1 + B_crit (1/B - 1/n)), n = 1,024 training samples. ")
 
 
-def test_measured_points_are_where_the_table_says(study: StudyAnalysis):
+def test_plotted_points_match_the_table(study: StudyAnalysis):
     figure = figure_named(study, "steps-sgd").draw(9.2)
     axes = figure.axes[0]
     (points,) = lines_with(axes, "points-sgd")
@@ -267,7 +266,7 @@ def test_narrow_figures_have_fewer_columns(study: StudyAnalysis):
     assert len(wide.axes) == len(narrow.axes)
 
 
-def test_a_full_study_shows_what_budgets_buy(full: StudyAnalysis, tmp_path: Path):
+def test_full_study_has_budget_figures(full: StudyAnalysis, tmp_path: Path):
     names = [f.name for f in build_study_figures(full)]
     assert "budgets" in names and "scatter-sgd-steps" in names and "scatter-sgd-samples" in names
     assert "comparison" not in names and "goals" not in names
@@ -285,7 +284,7 @@ def test_a_full_study_shows_what_budgets_buy(full: StudyAnalysis, tmp_path: Path
     assert "does not measure the best error" not in text
 
 
-def test_a_study_that_stops_says_what_it_cannot(written: Path):
+def test_early_stopping_is_listed_as_a_limitation(written: Path):
     assert "does not measure the best error" in written.read_text()
 
 
@@ -306,7 +305,7 @@ def test_tables_hold_the_numbers(study: StudyAnalysis):
     assert len(edges.rows) == 5 * (1 + 2)
 
 
-def test_a_winner_that_mostly_fails_with_fresh_seeds_is_told(study: StudyAnalysis):
+def test_failed_confirmation_is_reported(study: StudyAnalysis):
     found = next(c for c in study.main.confirmed if c.curve == "sgd")
     unlucky = replace(found, steps=None, steps_of_seeds=(None, None, 30))
     table = tabulate_steps(replace(study.main, confirmed=(unlucky,)))
@@ -314,7 +313,7 @@ def test_a_winner_that_mostly_fails_with_fresh_seeds_is_told(study: StudyAnalysi
     assert row[6:8] == ["2 of 3 missed", "–"]
 
 
-def test_every_axis_has_ticks_to_read_it_by(study: StudyAnalysis):
+def test_log_axes_have_at_least_two_ticks(study: StudyAnalysis):
     for figure in build_study_figures(study):
         for axes in figure.draw(9.2).axes:
             for axis, limits in ((axes.xaxis, axes.get_xlim()), (axes.yaxis, axes.get_ylim())):
@@ -323,7 +322,7 @@ def test_every_axis_has_ticks_to_read_it_by(study: StudyAnalysis):
                     assert len(seen) >= 2, (figure.name, limits)
 
 
-def test_notes_name_what_must_not_be_used(study: StudyAnalysis):
+def test_boundary_optima_produce_warnings(study: StudyAnalysis):
     flagged = {
         **study.main.edges,
         ("sgd", 4): [
@@ -342,8 +341,7 @@ def test_notes_name_what_must_not_be_used(study: StudyAnalysis):
     assert format_by_curve([("b", 2), ("a", 4), ("a", 1)]) == "a at 1, 4; b at 2"
 
 
-def test_steps_too_few_to_resolve_are_told_in_the_end(study: StudyAnalysis):
-    """The command's last lines must say so too, not only the page."""
+def test_too_few_steps_produce_a_console_warning(study: StudyAnalysis):
     assert not any("20 steps" in line for line in cautions(study))
     quick = [
         replace(s, result=replace(s.result, steps=12)) if s.key.global_batch in (4, 64) else s
@@ -368,7 +366,7 @@ def test_validation_noise_and_noise_scale_get_their_tables(
     assert 'id="noise-scale"' not in written.read_text()
 
 
-def test_workloads_are_laid_side_by_side(study: StudyAnalysis, tmp_path: Path):
+def test_comparison_page(study: StudyAnalysis, tmp_path: Path):
     other = replace(study, name="other")
     page = write_comparison({"digits": study, "fashion": other}, tmp_path / "both")
     text = page.read_text()
@@ -408,7 +406,7 @@ def test_a_missing_package_is_named(
     assert not (tmp_path / "none").exists()
 
 
-def test_small_texts(full: StudyAnalysis):
+def test_tick_and_csv_formatting(full: StudyAnalysis):
     assert format_tick(65536.0) == "65,536" and format_tick(1e-6) == "1e-06"
     figure = replace(figure_named(full, "samples"), rows=[{"a": 1}, {"a": 2.5, "b": None}])
     assert render_figures([figure])[0].table == "a,b\n1,\n2.5,\n"

@@ -1,4 +1,4 @@
-"""The page of a run that shoal made itself: what the fleet writes is what the report reads."""
+"""Reports on a run directory written by a real ``Fleet``."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def right(model: torch.nn.Module, batch: tuple[torch.Tensor, torch.Tensor]):
     return {"accuracy": ((model(x).argmax(1) == y).sum(), len(y))}
 
 
-def test_the_page_tells_what_the_fleet_did(trained: Path) -> None:
+def test_page_matches_the_run(trained: Path) -> None:
     run = load_run(trained)
     rows = [json.loads(line) for line in (trained / "events.jsonl").read_text().splitlines()]
     scores = [row["scores"]["accuracy"] for row in rows if row["kind"] == "evaluate"]
@@ -72,7 +72,7 @@ def test_the_page_tells_what_the_fleet_did(trained: Path) -> None:
     assert "dynamic" in page
 
 
-def test_the_doctor_reads_what_the_fleet_described(trained: Path) -> None:
+def test_doctor_reads_the_run_configuration(trained: Path) -> None:
     assert not (trained / "run.json").exists()
     config = read_run(trained)[0]
     assert [entry.workers for entry in outlook(config)] == [1, 2, 3]
@@ -80,7 +80,7 @@ def test_the_doctor_reads_what_the_fleet_described(trained: Path) -> None:
     assert not [check for check in examine(trained) if check.name == "configuration"]
 
 
-def test_the_supervisors_form_of_the_configuration_is_read_too(trained: Path) -> None:
+def test_supervisor_configuration_format_is_accepted(trained: Path) -> None:
     config = read_run(trained)[0]
     document = {"config": dict(config), "workers": "1:4", "command": ["python", "train.py"]}
     (trained / "run.json").write_text(json.dumps(document))

@@ -9,7 +9,7 @@ def even(**changes):
     return WorkerClock(StepTimeModel(step_seconds=1.0, jitter=0.0), worker=0, **changes)
 
 
-def test_events_come_in_the_order_of_time_and_then_of_putting():
+def test_events_are_ordered_by_time_then_insertion():
     queue = EventQueue()
     for time, event in [(3.0, "c"), (1.0, "a"), (3.0, "d"), (2.0, "b"), (1.0, "a2")]:
         queue.put(time, event)
@@ -17,7 +17,7 @@ def test_events_come_in_the_order_of_time_and_then_of_putting():
     assert len(queue) == 0
 
 
-def test_a_step_takes_as_long_whatever_was_asked_before():
+def test_step_times_do_not_depend_on_query_order():
     pace = StepTimeModel(step_seconds=0.05, jitter=0.1, seed=7)
     at_once = WorkerClock(pace, worker=2).durations(0, 3000)
     clock = WorkerClock(pace, worker=2)
@@ -26,7 +26,7 @@ def test_a_step_takes_as_long_whatever_was_asked_before():
     assert np.array_equal(clock.durations(5, 3), at_once[5:8])
 
 
-def test_jitter_is_that_of_the_notes_and_each_worker_has_its_own():
+def test_jitter_distribution_and_independence():
     pace = StepTimeModel(step_seconds=0.05, jitter=0.1, seed=1)
     drawn = WorkerClock(pace, worker=0, slowdown=4.0).durations(0, 20000) / (0.05 * 4)
     assert abs(drawn.mean() - 1) < 0.005
@@ -37,7 +37,7 @@ def test_jitter_is_that_of_the_notes_and_each_worker_has_its_own():
     assert wide.min() == MIN_FACTOR
 
 
-def test_a_stall_stretches_the_step_that_runs_through_it_and_delays_one_that_would_begin_in_it():
+def test_stall_delays_overlapping_steps():
     clock = even(stalls=[WorkerStall(at_seconds=2.5, seconds=10.0)])
     assert clock.ends(0.0, first=0, steps=4).tolist() == [1.0, 2.0, 13.0, 14.0]
     assert clock.ends(5.0, first=0, steps=2).tolist() == [13.5, 14.5]
@@ -60,6 +60,6 @@ def test_stalls_add_up():
         (lambda: WorkerStall(at_seconds=0.0, seconds=0.0), "seconds.*0"),
     ],
 )
-def test_a_number_out_of_range_is_named(make, message):
+def test_invalid_settings_are_rejected(make, message):
     with pytest.raises(UsageError, match=message):
         make()

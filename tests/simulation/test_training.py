@@ -1,4 +1,4 @@
-"""Rows trained together against the plain loop over workers."""
+"""Vectorized training against the eager trainer."""
 
 import numpy as np
 import pytest
@@ -12,16 +12,17 @@ from shoal.simulation.vectorized import VectorizedTrainer
 from shoal.workloads.study_workload import Workload, cross_entropy
 
 WORKERS, BATCH = 7, 4
-# One shorter than its neighbours, in the first, the middle and the last place of a chunk of three.
+# A shorter row is first, middle and last in a chunk of three.
 STEPS = (5, 6, 6, 6, 2, 7, 6)
 
 
 class Normed(nn.Module):
-    """Not a chain of plain layers, and with running statistics."""
+    """A model that needs vmap and has running statistics."""
 
     def __init__(self):
         super().__init__()
-        self.inner = nn.Linear(9, 6, bias=False)  # one would have no gradient but rounding
+        # a bias would get only rounding noise as its gradient
+        self.inner = nn.Linear(9, 6, bias=False)
         self.norm = nn.BatchNorm1d(6)
         self.outer = nn.Linear(6, 3)
 
@@ -84,12 +85,12 @@ def difference(ours, theirs):
 
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("kind", ["sgd", "heavy_ball", "nesterov", "adamw"])
-def test_rows_together_are_the_plain_loop_to_rounding(name, kind):
+def test_vectorized_matches_eager(name, kind):
     optimizer = OptimizerConfig(kind=kind, lr=0.05, weight_decay=0.01)
     plain, plain_losses, _ = trained(name, optimizer, "loop")
     ours, losses, engine = trained(name, optimizer, "vectorised")
     assert engine == ("vmap" if name == "vmap" else "layers")
-    # AdamW divides by the root of gradients that may be next to nothing.
+    # AdamW amplifies rounding errors in gradients near zero.
     tolerance = 1e-4 if kind == "adamw" else 1e-5
     assert difference(ours.parameters, plain.parameters) < tolerance
     for slot, rows in plain.slots.items():
@@ -111,7 +112,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_faults_do_the_same_to_both(name):
+def test_faults_match_in_both_trainers(name):
     optimizer = OptimizerConfig(kind="heavy_ball", lr=0.05)
     plain, _, _ = trained(name, optimizer, "loop", faults=FAULTS)
     ours, _, _ = trained(name, optimizer, "vectorised", faults=FAULTS)
@@ -123,8 +124,7 @@ def test_faults_do_the_same_to_both(name):
     assert bool(plain.parameters[4].isnan().all())
 
 
-def test_a_plain_loop_of_its_own_gives_the_same_bits():
-    """The reference itself, against a module and an optimizer that know nothing of rows."""
+def test_eager_trainer_is_identical_to_plain_pytorch():
     optimizer = OptimizerConfig(kind="nesterov", lr=0.05, weight_decay=0.01)
     task = workload("layers")
     stack = ReplicaStack(task.build(0), optimizer, 2)
@@ -150,12 +150,12 @@ def test_a_plain_loop_of_its_own_gives_the_same_bits():
     assert torch.equal(stack.weights(0)["1.weight"], task.build(0)[1].weight)
 
 
-def test_rows_hold_the_parameters_and_nothing_else():
+def test_rows_have_no_padding():
     stack = ReplicaStack(workload("layers").build(0), OptimizerConfig(kind="sgd"), 3)
     assert stack.parameters.shape == (3, 9 * 8 + 8 + 8 * 3 + 3)
 
 
-def test_reordered_rows_carry_everything_with_them():
+def test_reorder_moves_all_row_state():
     optimizer = OptimizerConfig(kind="adamw", lr=0.01)
     stack, _, _ = trained("vmap", optimizer, "loop")
     before = [{k: v.clone() for k, v in stack.weights(row).items()} for row in range(WORKERS)]
@@ -176,6 +176,6 @@ def test_reordered_rows_carry_everything_with_them():
         (lambda: WorkerFault(kind="flip", from_step=-1), "from_step.*-1"),
     ],
 )
-def test_a_setting_out_of_range_is_named(make, message):
+def test_invalid_settings_are_rejected(make, message):
     with pytest.raises(UsageError, match=message):
         make()

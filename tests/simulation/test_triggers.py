@@ -1,4 +1,4 @@
-"""Rounds of both triggers, against a count of steps one by one."""
+"""Round triggers against a step-by-step reference."""
 
 import heapq
 import math
@@ -61,7 +61,7 @@ def counted_one_by_one(workers, target):
     target=st.integers(1, 90),
     kill_time=st.dictionaries(st.integers(0, 5), st.floats(0.1, 60.0), max_size=3),
 )
-def test_total_count_is_what_counting_steps_one_by_one_gives(slowdowns, jitter, target, kill_time):
+def test_total_count_matches_the_reference(slowdowns, jitter, target, kill_time):
     workers = workers_of(
         slowdowns, pace=StepTimeModel(step_seconds=1.0, jitter=jitter), kill_time=kill_time
     )
@@ -87,7 +87,7 @@ def test_equal_workers_without_jitter_do_exactly_the_period():
     assert {s.steps for s in found.values()} == {16}
 
 
-def test_fixed_gives_everyone_its_own_steps_and_a_killed_one_those_it_lived_for():
+def test_fixed_trigger_truncates_killed_workers():
     pace = StepTimeModel(step_seconds=1.0, jitter=0.0)
     found = plan_fixed(workers_of([1.0, 3.0, 1.0], pace=pace, kill_time={2: 2.5}), 4)
     assert [found[n].steps for n in range(3)] == [4, 4, 2]
@@ -95,7 +95,7 @@ def test_fixed_gives_everyone_its_own_steps_and_a_killed_one_those_it_lived_for(
     assert [found[n].killed for n in range(3)] == [False, False, True]
 
 
-def test_a_fleet_that_dies_before_its_target_is_told():
+def test_killing_all_workers_before_the_target_raises():
     workers = workers_of(
         [1.0], pace=StepTimeModel(step_seconds=1.0, jitter=0.0), kill_time={0: 3.5}
     )
@@ -104,7 +104,7 @@ def test_a_fleet_that_dies_before_its_target_is_told():
 
 
 @pytest.mark.parametrize("slowdown", [1.0, 2.0, 4.0])
-def test_idle_shares_are_those_of_the_notes(slowdown):
+def test_idle_fractions_match_reference_values(slowdown):
     """16 workers, period 64, 50 ms steps, one slow: fixed .024/.465/.701, total-count .008/.011/.021."""
     expected = {1.0: (0.024, 0.008), 2.0: (0.465, 0.011), 4.0: (0.701, 0.021)}[slowdown]
     for which, rule in enumerate(("fixed", "total-count")):

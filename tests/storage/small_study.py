@@ -1,4 +1,4 @@
-"""A study's rows made by hand: two curves, attempts that were given up, bounds, values not finite."""
+"""A small study with two curves, abandoned attempts, bounds and non-finite values."""
 
 import math
 
@@ -48,7 +48,7 @@ def write_study(directory):
         write_trial(writer, KEY, 1, [0.9, 0.01, 0.01], "bb")
         write_trial(writer, KEY, 2, [0.9, math.nan], "cc", outcome=Outcome.DIVERGED)
     with StudyWriter(directory / "rows" / "runner-1.jsonl") as writer:
-        # Trial 1 was begun anew; trial 3 went on from what was put aside at step 1.
+        # Trial 1 restarts from step 0.
         write_trial(writer, KEY, 1, [0.9, 0.6], "dd", segment=1, outcome=Outcome.NOT_REACHED)
         write_trial(writer, OTHER, 0, [0.8, math.inf, -math.inf], "ee")
         writer.evaluation(KEY, 0, evaluation(3, 0.4, ">="), attempt="aa", segment=1)
@@ -58,7 +58,6 @@ def write_study(directory):
 
 
 def shown(tables):
-    """Everything in a study's tables as text."""
     return [
         (repr(tables[key]), repr([(*s[:3], s.values.tolist()) for s in tables.samples(key)]))
         for key in tables.searches

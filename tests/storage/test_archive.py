@@ -1,4 +1,4 @@
-"""Archives of the released layout: what was planted is found, what is broken is named, the rest imported."""
+"""Importing and querying synthetic archives, including damaged ones."""
 
 import json
 import math
@@ -72,7 +72,7 @@ def answers(rows):
     }
 
 
-def test_all_is_imported(archive, imported):
+def test_import_counts(archive, imported):
     _, report = imported
     searches = list(archive.searches())
     assert report.searches == len(searches) == len(archive) == 64
@@ -82,7 +82,7 @@ def test_all_is_imported(archive, imported):
 
 
 @pytest.mark.parametrize("first_n_complete", [None, 5])
-def test_steps_to_result_are_the_planted_ones(archive, imported, first_n_complete):
+def test_steps_to_result_match_the_ground_truth(archive, imported, first_n_complete):
     """Strict crossings, ties to the lowest id, only COMPLETE trials, in the order of numbers."""
     columns = queries.load_columns(imported[0])
     found = queries.steps_to_result(columns, goals(archive), first_n_complete=first_n_complete)
@@ -93,8 +93,8 @@ def test_steps_to_result_are_the_planted_ones(archive, imported, first_n_complet
         assert {row.trials for row in found} == {first_n_complete}
 
 
-def test_the_planted_archive_is_not_easy(archive):
-    """Whoever takes other trials, other orders or ties with the goal gets other answers."""
+def test_synthetic_archive_exercises_edge_cases(archive):
+    """Wrong trial selection, ordering or tie handling must change the answers."""
     searches = list(archive.searches())
     wrong_trials = wrong_order = ties_in_step = equal_to_goal = 0
     for search in searches:
@@ -116,7 +116,7 @@ def test_the_planted_archive_is_not_easy(archive):
     assert equal_to_goal > 10
 
 
-def test_the_views_answer_the_same_without_shoal(archive, imported):
+def test_views_work_without_shoal(archive, imported):
     code = textwrap.dedent("""
         import json, sys
         import duckdb
@@ -161,7 +161,7 @@ def test_the_views_answer_the_same_without_shoal(archive, imported):
             assert expected in got[study, curve, int(batch)], by_goal[study, curve]
 
 
-def test_best_errors_are_those_of_brute_force(archive, imported):
+def test_best_errors_match_brute_force(archive, imported):
     columns = queries.load_columns(imported[0], ["val/cross_entropy_error"])
     assert list(columns.metrics) == ["val/cross_entropy_error"]
     step_budgets, sample_budgets = (0, 700, 10**5), (10**4, 10**6, 10**8)
@@ -209,7 +209,7 @@ def test_a_budget_before_anything_was_measured_has_no_value(imported):
 
 
 def test_label_smoothing_slices(archive, imported):
-    """The first N COMPLETE trials, and of those the ones with the asked value."""
+    """The parameter filter applies after selecting the first N COMPLETE trials."""
     columns = queries.load_columns(imported[0], [ERROR])
     key = ("imagenet/resnet_50", "nesterov_momentum")
     goal = {key: goals(archive)[key]}
@@ -237,7 +237,7 @@ def test_label_smoothing_slices(archive, imported):
     assert len(seen) > 10
 
 
-def test_an_archived_study_is_a_study(archive, imported):
+def test_imported_archive_loads_as_a_study(archive, imported):
     names = archived_studies(imported[0])
     assert names == sorted({w.path.rpartition("/")[0] for w in archive.workloads})
     goal = goals(archive)[CNN, "momentum"]
@@ -339,7 +339,7 @@ def test_broken_trials_are_named_and_the_rest_imported(directory, tmp_path):
     assert all(len(curve.evaluations) > 2 for curve in data.curves)
 
 
-def test_what_is_only_odd_is_named_and_imported(directory, tmp_path):
+def test_minor_defects_are_reported_and_imported(directory, tmp_path):
     source = copy_of(directory, tmp_path / "a", f"{CNN}/sgd/8")
     search = source / CNN / "sgd" / "8"
     (search / "1" / "measurements.csv").write_bytes(
@@ -373,8 +373,8 @@ def test_what_is_only_odd_is_named_and_imported(directory, tmp_path):
 
 
 @pytest.mark.parametrize("cut", ["1,0.4", "1,0.41,0.3", "1,0.41,0.32", "1", "1,0.41,"])
-def test_a_last_row_that_was_cut_off_is_named_and_the_others_imported(tmp_path, cut):
-    """A cut within a number leaves a number, so no last line without an end can be trusted."""
+def test_truncated_last_row_is_reported_and_skipped(tmp_path, cut):
+    """A truncated number still parses, so a line without a newline cannot be trusted."""
     place = tmp_path / "a" / "mnist" / "cnn" / "sgd" / "8"
     (place / "0").mkdir(parents=True)
     (place / "study.json").write_text('{"batch_size": 8, "train_steps": 1}')
@@ -390,7 +390,7 @@ def test_a_last_row_that_was_cut_off_is_named_and_the_others_imported(tmp_path, 
     assert {n: m.value for n, m in evaluation.metrics.items()} == {"val/x": 0.5, "val/y": 0.25}
 
 
-def test_an_archive_without_a_trial_that_can_be_read_is_refused_with_the_reason(tmp_path):
+def test_archive_without_readable_trials_is_rejected(tmp_path):
     place = tmp_path / "a" / "mnist" / "cnn" / "sgd" / "8"
     (place / "0").mkdir(parents=True)
     (place / "study.json").write_text('{"batch_size": 8}')
@@ -434,7 +434,7 @@ def test_an_import_that_fails_leaves_nothing(directory, tmp_path, monkeypatch):
     assert list((tmp_path / "out").iterdir()) == []
 
 
-def test_batches_are_cut_anywhere(directory, tmp_path, monkeypatch):
+def test_search_can_span_several_parts(directory, tmp_path, monkeypatch):
     """Small batches: many parts, trials of one search in several of them, each with its own columns."""
     import_archive(copy_of(directory, tmp_path / "a", CNN), tmp_path / "out", processes=1)
     monkeypatch.setattr(import_worker, "BATCH_BYTES", 5000)
@@ -461,8 +461,7 @@ def all_rows(connection, pattern):
     return repr(connection.execute(query, [str(pattern)]).fetchall())
 
 
-def test_the_released_counts():
-    """Section 4.4 of the notes: searches, trials by status, values."""
+def test_synthetic_archive_has_the_published_size():
     archive = released_archive()
     assert len(archive) == RELEASED_SEARCHES
     plan = archive._plan

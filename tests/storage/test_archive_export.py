@@ -1,4 +1,4 @@
-"""A study that goes out in the released layout, or as plain CSV, and comes back is the same study."""
+"""Export and import round trips, as archives and as CSV."""
 
 import csv
 import json
@@ -86,7 +86,7 @@ def test_a_round_trip_changes_nothing(study, tmp_path):
     same(study, read_archive(tmp_path / "thrice"))
 
 
-def test_a_study_that_was_run_says_what_it_is(tmp_path):
+def test_export_includes_study_metadata(tmp_path):
     space = {"lr": Log(min=0.1, max=1.0), "momentum": ReverseLog(min=0.5, max=0.99)}
     spec = StudySpec(
         name="small one",
@@ -187,7 +187,7 @@ def test_the_layout_is_the_released_one(study, tmp_path):
     assert [m["steps"] for m in metadata] == [3, 1, 1]
     assert metadata[1]["trial_id"] == 1
     assert metadata[1]["parameters"] == {"learning_rate": 0.2, "momentum": 0.9}
-    # A bound is no measurement.
+    # Bounds are not exported as measurements.
     measured = rows_of(tmp_path / "out" / first / "0" / "measurements.csv")
     assert measured[0] == ["step", ERROR, "val/cross_entropy_error"]
     assert measured[1] == ["0", "0.9", "1.8"]
@@ -198,7 +198,7 @@ def test_the_layout_is_the_released_one(study, tmp_path):
     ]
 
 
-def test_bounds_that_were_cut_off_cost_their_last_row(study, tmp_path):
+def test_truncated_bounds_lose_only_the_last_row(study, tmp_path):
     export(study, tmp_path / "out")
     cut = max((tmp_path / "out").rglob("bounds.csv"), key=lambda path: path.stat().st_size)
     rows = cut.read_text().splitlines(keepends=True)
@@ -269,7 +269,7 @@ def test_two_curves_of_one_optimizer_keep_their_names(tmp_path):
     same(study, read_archive(tmp_path / "again"))
 
 
-def test_export_refuses_what_it_cannot_do(study, tmp_path):
+def test_invalid_exports_are_rejected(study, tmp_path):
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "x").write_text("")
     with pytest.raises(UsageError, match="not empty"):
@@ -374,7 +374,7 @@ def test_csv_as_spreadsheets_save_it(tmp_path, saved):
         ("", None),
     ],
 )
-def test_outcomes_in_the_words_of_others(tmp_path, word, outcome):
+def test_outcome_aliases(tmp_path, word, outcome):
     (tmp_path / "evaluations.csv").write_text(EVALUATIONS)
     (tmp_path / "trials.csv").write_text(TRIALS.replace("diverged", word))
     import_csv(tmp_path, tmp_path)
@@ -384,8 +384,8 @@ def test_outcomes_in_the_words_of_others(tmp_path, word, outcome):
     assert data.outcomes == ["reached", outcome or "reached"]
 
 
-def test_an_outcome_that_nobody_knows_is_refused(tmp_path):
-    """Taken for a complete trial it would count among the feasible ones."""
+def test_unknown_outcome_is_rejected(tmp_path):
+    """Treating it as complete would count the trial as feasible."""
     (tmp_path / "evaluations.csv").write_text(EVALUATIONS)
     for column in ("outcome", "status"):
         (tmp_path / "trials.csv").write_text(
@@ -396,8 +396,8 @@ def test_an_outcome_that_nobody_knows_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("wide", [False, True])
-def test_a_csv_that_was_cut_off(tmp_path, wide):
-    """A whole last row without an end may be a spreadsheet's; one that lacks cells was cut."""
+def test_truncated_csv(tmp_path, wide):
+    """Spreadsheets may omit the final newline, but missing cells mean truncation."""
     content = EVALUATIONS.replace("\n", ",=\n").replace("x,=", "x,kind") if wide else EVALUATIONS
     whole = (tmp_path / "evaluations.csv", tmp_path / "whole", 2, "last value")
     for cut, (path, out, values, said) in (
@@ -415,7 +415,7 @@ def test_a_csv_that_was_cut_off(tmp_path, wide):
         import_csv(tmp_path, tmp_path / "none")
 
 
-def test_csv_files_that_do_not_fit_together_are_named(tmp_path):
+def test_mismatched_csv_files_are_reported(tmp_path):
     (tmp_path / "evaluations.csv").write_text(EVALUATIONS)
     (tmp_path / "trials.csv").write_text(TRIALS.replace("mnist,sgd,8,2", "mnist,sgd,8,3"))
     report = import_csv(tmp_path, tmp_path / "out")

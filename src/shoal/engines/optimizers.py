@@ -59,7 +59,7 @@ def is_long(numel: int, device: torch.device) -> bool:
 
 
 class GradientConsumer(Protocol):
-    """Is called once a stack's gradients are ready. :class:`StackedOptimizer` is the usual one."""
+    """Consumes a stack's gradients once they are ready, as :class:`StackedOptimizer` does."""
 
     def apply(self, step: int, rows: int) -> None: ...
 

@@ -123,7 +123,7 @@ def _search_folder(root: Path, path: Path, problems: list[ImportProblem]) -> Sea
         problems.append(ImportProblem(str(path), "the name is not a batch size; skipped"))
         return None
     content = _study_json(path / "study.json", problems)
-    # Prefer the path, like the paper's loader: subsets of a dataset may shard a name in study.json.
+    # Prefer the path, like the paper's loader: subsets of a dataset may share a name in study.json.
     names = dict(zip(("optimizer", "model", "dataset"), reversed(parts[:-1]), strict=False))
     facts: dict[str, str] = {}
     for name in ("dataset", "model", "optimizer"):
@@ -192,7 +192,7 @@ def _trial_ids(path: Path, problems: list[ImportProblem]) -> list[int]:
 class TrialMetadata(NamedTuple):
     """A parsed ``metadata.json``, with shoal's parameter names.
 
-    ``extra`` is the ``_shoal`` object as JSON and ``warning`` is a warning. Both may be empty.
+    ``extra`` is the ``_shoal`` object as JSON. It and ``warning`` may be empty.
     """
 
     status: str

@@ -1,4 +1,4 @@
-"""The page: well-formed, self-contained, every panel there, its numbers those of the data."""
+"""The HTML page of a run and the ``shoal report`` command."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ALONE = ((0.0, "", ("w0",), 0.0),)
 
 
 class Page(HTMLParser):
-    """Checks nesting and unique ids, and keeps texts by the id of the nearest element with one."""
+    """Parses a page, checks its nesting, and collects the text under each id."""
 
     def __init__(self, text: str) -> None:
         super().__init__(convert_charrefs=True)
@@ -83,7 +83,7 @@ def test_the_page_is_well_formed_and_self_contained(make_run) -> None:
     assert inner <= set(page.ids)
 
 
-def test_every_panel_is_there_for_screen_and_phone(make_run) -> None:
+def test_all_panels_appear_in_both_layouts(make_run) -> None:
     made = make_run()
     _, page = read_page(made.directory)
     for layout in ("wide", "narrow"):
@@ -97,7 +97,7 @@ def test_every_panel_is_there_for_screen_and_phone(make_run) -> None:
                 )
 
 
-def test_the_headline_says_what_the_data_says(make_run) -> None:
+def test_headline_matches_the_data(make_run) -> None:
     made = make_run()
     _, page = read_page(made.directory)
     text = " ".join(page.texts["headline"].split())
@@ -114,14 +114,14 @@ def test_the_headline_says_what_the_data_says(make_run) -> None:
     assert f"test accuracy {accuracy:.3g}" in text
 
 
-def test_the_headline_follows_the_summary_where_samples_went_wrong(make_run) -> None:
+def test_headline_reports_repeated_and_missed_samples(make_run) -> None:
     made = make_run(total=2_000, script=ALONE)
     path = made.directory / "summary.json"
     path.write_text(json.dumps(made.summary | {"samples_repeated": 12, "samples_missed": 3}))
     assert "12 samples repeated and 3 missed" in summarize_run(load_run(made.directory))
 
 
-def test_the_table_of_events_holds_their_numbers(make_run) -> None:
+def test_event_table_matches_the_data(make_run) -> None:
     made = make_run()
     text, page = read_page(made.directory)
     table = page.texts["events"]
@@ -136,7 +136,7 @@ def test_the_table_of_events_holds_their_numbers(make_run) -> None:
     assert text.count('class="kind kill"') == text.count('class="kind leave"') == 1
 
 
-def test_comparison_accounts_and_configuration_are_shown(make_run) -> None:
+def test_baselines_sample_counts_and_configuration_are_shown(make_run) -> None:
     made = make_run()
     _, page = read_page(made.directory)
     assert "0.884" in page.texts["comparison"]
@@ -156,7 +156,7 @@ def test_the_embedded_table_is_the_committed_steps(make_run) -> None:
     assert [int(row["workers"]) for row in rows] == [len(row["workers"]) for row in made.steps]
 
 
-def test_a_run_under_way_says_so(make_run) -> None:
+def test_unfinished_run_is_labeled(make_run) -> None:
     made = make_run(total=2_000, script=ALONE, summary=False)
     (made.directory / "control.json").write_text("{}")
     text, page = read_page(made.directory)
@@ -166,7 +166,7 @@ def test_a_run_under_way_says_so(make_run) -> None:
 
 
 @pytest.mark.parametrize("broken", [lambda step: math.nan, lambda step: 1.0 if step < 9 else None])
-def test_losses_that_are_not_finite_are_drawn_and_said(make_run, broken) -> None:
+def test_nonfinite_losses_are_marked(make_run, broken) -> None:
     made = make_run(losses=broken)
     text, page = read_page(made.directory)
     assert "The training loss is not finite at" in text
@@ -189,7 +189,7 @@ def test_a_single_step_has_a_page(make_run) -> None:
     assert "no evaluations" in page.texts["wide-panel-scores"]
 
 
-def test_light_events_and_strange_values_do_not_break_the_page(make_run) -> None:
+def test_minor_and_malformed_events_do_not_break_the_page(make_run) -> None:
     made = make_run(total=4_000, script=ALONE)
     with (made.directory / "events.jsonl").open("a") as stream:
         for row in (
@@ -224,7 +224,7 @@ def test_writing_twice_replaces_the_page_and_leaves_nothing_else(make_run) -> No
     assert {path.name for path in made.directory.iterdir()} == before
 
 
-def test_a_directory_that_is_no_run_is_refused_and_stays_untouched(tmp_path: Path) -> None:
+def test_non_run_directory_is_rejected_and_unchanged(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="run directory"):
         write_run_report(tmp_path)
     assert not list(tmp_path.iterdir())
@@ -244,11 +244,11 @@ def test_a_directory_that_is_no_run_is_refused_and_stays_untouched(tmp_path: Pat
         (math.nan, "?"),
     ],
 )
-def test_durations_in_words(seconds: float, text: str) -> None:
+def test_duration_formatting(seconds: float, text: str) -> None:
     assert format_duration(seconds) == text
 
 
-def test_numbers_in_words() -> None:
+def test_number_formatting() -> None:
     assert [format_number(value) for value in (0.0, 0.05, 1e-5, 1234.5, 1e7, math.nan)] == [
         "0",
         "0.05",
@@ -267,7 +267,7 @@ def verb(*arguments: str):
     return CliRunner().invoke(app, ["report", *arguments])
 
 
-def test_the_verb_writes_and_prints_the_path(make_run) -> None:
+def test_command_prints_the_report_path(make_run) -> None:
     made = make_run(total=2_000, script=ALONE)
     result = verb(str(made.directory))
     assert result.exit_code == 0
@@ -278,7 +278,7 @@ def test_the_verb_writes_and_prints_the_path(make_run) -> None:
     assert document["headline"] == summarize_run(load_run(made.directory))
 
 
-def test_the_verb_refuses_what_is_no_run_in_one_line(tmp_path: Path) -> None:
+def test_command_rejects_a_non_run_directory_in_one_line(tmp_path: Path) -> None:
     result = verb(str(tmp_path))
     assert result.exit_code == 2
     assert result.stdout == ""

@@ -1,4 +1,4 @@
-"""Compaction changes nothing that is read, whatever happens to it, and DuckDB alone can read the result."""
+"""Compaction preserves all rows under concurrency and crashes."""
 
 import gzip
 import json
@@ -23,7 +23,7 @@ def files(directory):
     return sorted(path.name for path in directory.iterdir())
 
 
-def test_nothing_that_is_read_changes(tmp_path):
+def test_compaction_preserves_rows(tmp_path):
     write_study(tmp_path)
     before = shown(read_study(tmp_path))
     assert len(before) == 2
@@ -82,7 +82,7 @@ def test_archived_journals_hold_every_row(tmp_path):
     assert shown(read_study(tmp_path)) == before
 
 
-def test_a_runner_goes_on_after_its_journal_was_archived(tmp_path):
+def test_runner_continues_after_its_journal_is_compressed(tmp_path):
     write_study(tmp_path)
     compact(tmp_path, archive=True)
     with StudyWriter(tmp_path / "rows" / "runner-1.jsonl") as writer:
@@ -92,7 +92,7 @@ def test_a_runner_goes_on_after_its_journal_was_archived(tmp_path):
     assert len(files(tmp_path / "rows")) == 3
 
 
-def test_of_two_compactions_at_once_one_counts(tmp_path, monkeypatch):
+def test_one_of_two_concurrent_compactions_wins(tmp_path, monkeypatch):
     write_study(tmp_path)
     before = shown(read_study(tmp_path))
     real = compaction._write_parts
@@ -109,11 +109,10 @@ def test_of_two_compactions_at_once_one_counts(tmp_path, monkeypatch):
 
 
 class Killed(BaseException):
-    """Stands for a kill: nothing may be tidied up after it that a kill would leave."""
+    """Simulates a kill, after which no cleanup may run."""
 
 
-def test_a_stop_anywhere_loses_nothing(tmp_path, monkeypatch):
-    """Every file operation of a compaction in turn is the one that does not happen any more."""
+def test_crash_at_any_file_operation_loses_nothing(tmp_path, monkeypatch):
     calls = 0
     last = 10**9
 
@@ -121,7 +120,7 @@ def test_a_stop_anywhere_loses_nothing(tmp_path, monkeypatch):
         def call(*arguments, **options):
             nonlocal calls
             calls += 1
-            # After a kill nothing else happens either.
+            # All later operations fail too, as after a kill.
             if calls >= last:
                 raise Killed
             return real(*arguments, **options)

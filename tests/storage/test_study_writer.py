@@ -1,4 +1,4 @@
-"""Runners' rows: every byte of a journal may be the last, writers may be killed, none loses a row."""
+"""Study journals under truncation, concurrency and killed writers."""
 
 import math
 import os
@@ -19,7 +19,7 @@ from tests.storage.small_study import KEY, evaluation, shown, trial, write_study
 
 EVALUATIONS = 500
 
-# Writes rows of its own search and says each number once it is on file.
+# Writes rows for its own search and prints each number after writing it.
 WRITER = """
 import sys
 from shoal.storage.study_writer import StudyWriter
@@ -50,7 +50,7 @@ def end(process):
     process.stdout.close()
 
 
-def test_a_runner_goes_on_in_its_own_file(tmp_path):
+def test_restarted_runner_appends_to_its_journal(tmp_path):
     path = tmp_path / "rows" / "runner-0.jsonl"
     for step in (0, 1):
         with StudyWriter(path) as writer:
@@ -58,7 +58,7 @@ def test_a_runner_goes_on_in_its_own_file(tmp_path):
     assert [row["kind"] for row in journal.read(path)] == ["journal", "eval", "eval"]
 
 
-def test_rows_say_what_the_study_says(tmp_path):
+def test_row_format(tmp_path):
     path = tmp_path / "rows" / "runner-0.jsonl"
     with StudyWriter(path) as writer:
         writer.trial(trial(KEY, 3), attempt="aa", engine="vmap", segment=2)
@@ -116,19 +116,19 @@ def test_a_runners_name_is_checked(tmp_path, name):
 
 
 @given(st.lists(st.booleans(), max_size=40))
-def test_samples_come_back(wrong):
+def test_binary_samples_round_trip(wrong):
     assert unpack_samples(pack_samples(np.array(wrong, dtype=bool)), len(wrong)).tolist() == wrong
 
 
 @given(st.lists(st.floats(0, 1e9, width=32), min_size=1, max_size=40))
-def test_losses_come_back_to_three_digits(losses):
+def test_losses_round_trip_to_three_digits(losses):
     values = unpack_samples(pack_samples(np.array(losses, dtype=np.float32)), len(losses))
     expected = np.minimum(losses, 65504)
     assert np.allclose(values.astype(float), expected, rtol=1e-3, atol=1e-7)
 
 
-def test_a_cut_at_every_byte_loses_at_most_the_last_line(tmp_path):
-    """The rows read are those of the whole lines, and a new writer goes on after them."""
+def test_truncation_loses_at_most_the_last_line(tmp_path):
+    """Readers see the complete lines, and a new writer appends after them."""
     source = tmp_path / "whole" / "rows" / "runner-1.jsonl"
     with StudyWriter(source) as writer:
         writer.trial(trial(KEY, 3), attempt="aa", engine="vmap")
@@ -148,7 +148,7 @@ def test_a_cut_at_every_byte_loses_at_most_the_last_line(tmp_path):
         assert repr(tail.rows()) == repr(rows[kept:])
 
 
-def test_a_study_cut_anywhere_is_the_study_of_its_whole_lines(tmp_path):
+def test_truncated_study_keeps_complete_lines(tmp_path):
     write_study(tmp_path / "a")
     write_study(tmp_path / "b")
     path = tmp_path / "a" / "rows" / "runner-0.jsonl"

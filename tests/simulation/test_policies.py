@@ -1,4 +1,4 @@
-"""Models with BatchNorm and workers with momentum: what follows a pull, and what it costs."""
+"""Momentum and BatchNorm policies in simulations, and their traffic."""
 
 import pytest
 import torch
@@ -10,8 +10,8 @@ from shoal.simulation.faults import WorkerFault
 from shoal.simulation.simulate import run_cluster, simulate
 from shoal.sync import Leader, LocalSGD
 from shoal.workloads.study_workload import Workload, cross_entropy
-from tests.simulation.fleets import run as _run
-from tests.simulation.fleets import setup, tiny
+from tests.simulation.helpers import run as _run
+from tests.simulation.helpers import setup, tiny
 
 STATISTICS = 4 * (6 + 6) + 8
 """Bytes of a mean, a variance and a count."""
@@ -39,7 +39,7 @@ def run(rule, **changes):
 
 @pytest.mark.parametrize("trigger", ["fixed", "total-count", "background"])
 @pytest.mark.parametrize("policy", ["own", "leader", "recompute"])
-def test_statistics_follow_the_leader_and_are_paid_for(policy, trigger):
+def test_leader_statistics_are_copied_and_counted(policy, trigger):
     found = run(Leader(sync_every=16, statistics_policy=policy), trigger=trigger, samples=3200)
     own = run(Leader(sync_every=16), trigger=trigger, samples=3200)
     assert found.engine == "vmap"
@@ -68,7 +68,7 @@ def test_mean_statistics_are_the_same_on_all_workers():
 
 
 @pytest.mark.parametrize("mode", ["vectorised", "loop"])
-def test_momentum_is_reset_or_interpolated_and_a_leader_s_momentum_is_paid_for(mode):
+def test_momentum_policies_and_their_traffic(mode):
     bytes_by = {}
     for policy in ("keep", "reset", "interpolate"):
         cluster = SimulatedCluster(setup(Leader(sync_every=16, momentum_policy=policy), mode=mode))
@@ -80,7 +80,7 @@ def test_momentum_is_reset_or_interpolated_and_a_leader_s_momentum_is_paid_for(m
 
 
 @pytest.mark.parametrize("trigger", ["fixed", "background"])
-def test_a_replaced_worker_loses_its_momentum_and_takes_the_leader_s_statistics(trigger):
+def test_replaced_worker_resets_momentum_and_copies_statistics(trigger):
     from dataclasses import replace
 
     faults = {1: (WorkerFault(kind="nan", from_step=20),)}

@@ -1,4 +1,4 @@
-"""What is read out of a run directory: the committed lineage, presence of workers, counts."""
+"""Loading a run directory and computing its series."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def step(begin: int, end: int, epoch: int = 0) -> dict:
         ([step(0, 8), step(8, 16)], (16, 0, 0)),
         ([step(0, 8), step(6, 16)], (18, 2, 0)),
         ([step(0, 8), step(10, 16)], (14, 0, 2)),
-        # Positions of the whole run, and positions that begin anew in every epoch.
+        # Positions counted per run and per epoch.
         ([step(0, 8), step(8, 10), step(10, 18, 1), step(18, 20, 1)], (20, 0, 0)),
         ([step(0, 8), step(8, 10), step(0, 8, 1), step(8, 10, 1)], (20, 0, 0)),
         ([step(0, 8), step(8, 10), step(3, 10, 1)], (17, 0, 3)),
-        # A run that was resumed: nothing is said about what came before.
+        # Samples before a resume do not count as missed.
         ([step(40, 48), step(48, 56)], (16, 0, 0)),
     ],
 )
@@ -45,7 +45,7 @@ def test_samples_are_counted_from_positions(
     assert tuple(count_samples(chain).values()) == expected
 
 
-def test_rows_without_positions_say_nothing_about_samples() -> None:
+def test_rows_without_positions_give_no_counts() -> None:
     assert count_samples([{"step": 1}]) == {}
     assert count_samples([]) == {}
 
@@ -60,7 +60,7 @@ def test_only_the_committed_lineage_counts(make_run) -> None:
     made = make_run(total=4_000, script=((0.0, "", ("w0", "w1"), 0.0),))
     path = made.directory / "metrics" / "w1.jsonl"
     rows = [json.loads(line) for line in path.read_text().splitlines()]
-    # A worker that committed a step which nobody else kept, and then adopted its peers' state.
+    # This worker committed a step that its peers discarded, then adopted their state.
     lost = {**rows[10], "row": "lost", "commits": 11, "loss": 99.0}
     path.write_text("".join(json.dumps(row) + "\n" for row in [*rows[:10], lost, *rows[11:]]))
     run = load_run(made.directory)
@@ -73,7 +73,7 @@ def test_only_the_committed_lineage_counts(make_run) -> None:
     assert [len(worker.spells) for worker in run.workers] == [1, 2]
 
 
-def test_workers_come_and_go_as_the_events_say(make_run) -> None:
+def test_worker_activity_follows_events(make_run) -> None:
     made = make_run()
     run = load_run(made.directory)
     by_name = {worker.name: worker for worker in run.workers}
@@ -87,7 +87,7 @@ def test_workers_come_and_go_as_the_events_say(make_run) -> None:
     assert sum(worker.samples for worker in run.workers) == made.steps[-1]["samples"]
 
 
-def test_a_torn_line_is_left_out_and_said(make_run) -> None:
+def test_truncated_line_is_skipped_with_a_note(make_run) -> None:
     made = make_run(total=3_000, script=((0.0, "", ("w0",), 0.0),))
     path = made.directory / "metrics" / "w0.jsonl"
     path.write_bytes(path.read_bytes()[:-20])
@@ -107,14 +107,14 @@ def test_broken_documents_become_notes(make_run) -> None:
     assert any("summary.json is not a JSON object" in note for note in run.notes)
 
 
-def test_a_directory_that_is_no_run_is_refused(tmp_path: Path) -> None:
+def test_non_run_directory_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"has no events\.jsonl"):
         load_run(tmp_path)
     with pytest.raises(UsageError, match="no such directory"):
         load_run(tmp_path / "nowhere")
 
 
-def test_held_keeps_the_corners_and_nothing_else(make_run) -> None:
+def test_step_plot_keeps_only_corners(make_run) -> None:
     made = make_run()
     run = load_run(made.directory)
     x, y = to_step_plot(run, run.steps.workers)
@@ -134,7 +134,7 @@ def test_ramps_begin_at_joins_and_end_where_the_target_is_reached(make_run) -> N
         assert end == made.steps[event["ramp_end_step"] - 1]["samples"]
 
 
-def test_thin_keeps_spikes_and_ends() -> None:
+def test_downsampling_keeps_spikes_and_ends() -> None:
     x = np.arange(100_000, dtype=float)
     y = np.sin(x / 9_000)
     y[71_234] = 50.0
@@ -146,7 +146,7 @@ def test_thin_keeps_spikes_and_ends() -> None:
     assert thin_x[-1] == x[-1]
 
 
-def test_smoothed_is_a_mean_of_the_finite_values() -> None:
+def test_smoothing_averages_finite_values() -> None:
     values = np.array([1.0, 2.0, np.nan, 4.0, np.inf, np.nan, np.nan, np.nan])
     mean = smooth(values, 3)
     assert mean[:5].tolist() == [1.5, 1.5, 3.0, 4.0, 4.0]

@@ -1,7 +1,7 @@
-"""What can be shown without a GPU: steps recorded and replayed, and nothing computed elsewhere.
+"""GPU code paths, tested without a GPU.
 
-Recorded steps are replayed on the processor, operation by operation, as a CUDA graph would. Where tensors
-lie is shown on torch's ``meta`` device, which refuses to compute with tensors of another.
+Captured steps are replayed on the CPU. Device placement is checked on the ``meta`` device, which
+rejects tensors from other devices.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ def recorded(name: Any, tape: Tape | None = None) -> Any:
 
 @pytest.mark.parametrize("engine", STACKS)
 @pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_recorded_stacks_keep_the_contract(engine: str, kind: OptimizerName) -> None:
-    """Refilled rows, other numbers of rows, several blocks, own schedules: all on the recorded memory."""
+def test_captured_engine_conformance(engine: str, kind: OptimizerName) -> None:
+    """Covers reused rows, varying row counts, several stacks and per-trial schedules."""
     task = Task(
         workload=workload(mlp), curve=curve(kind, decays=True, weight_decay=0.01), global_batch=6
     )
@@ -48,20 +48,18 @@ def test_recorded_stacks_keep_the_contract(engine: str, kind: OptimizerName) -> 
     ("engine", "model", "inputs"),
     [("vmap", norm_net, (1, 6, 6)), ("layers", image_net, (2, 8, 8))],
 )
-def test_a_recorded_stack_gives_the_bits_of_one_that_is_not(
-    engine: Any, model: Any, inputs: tuple[int, ...]
-) -> None:
+def test_capture_gives_identical_results(engine: Any, model: Any, inputs: tuple[int, ...]) -> None:
     task = Task(workload=workload(model, inputs=inputs), curve=curve("nesterov"), global_batch=5)
     trials, tape = trials_of(task, 6), Tape()
     plain = build_engine(task, EngineConfig(engine=engine, slots=4, sizes=(2, 3, 4)))
     ours, theirs = (trained(e, trials, 9) for e in (recorded(engine, tape)(task), plain))
     assert all(same_bits(ours[n], theirs[n]) for n in theirs)
-    # Two blocks; in each the first step runs as it is, and all others are one recorded step.
+    # In each of two stacks, the first step runs eagerly and the rest replay one graph.
     assert tape.recorded <= 4 and tape.replayed >= 2 * 8
 
 
 class Asking(nn.Module):
-    """It looks at a number that the device would have to hand out."""
+    """Reads a tensor's value, which synchronizes with the device."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -72,7 +70,7 @@ class Asking(nn.Module):
 
 
 @pytest.mark.parametrize("fault", ["raises", "differs"])
-def test_a_recording_that_fails_or_differs_is_not_taken(
+def test_failing_or_incorrect_capture_is_rejected(
     monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     class Faulty(Tape):
@@ -91,7 +89,7 @@ def test_a_recording_that_fails_or_differs_is_not_taken(
     assert ("capturing" if fault == "raises" else "plain loop") in verdict.reason
 
 
-def test_a_model_that_waits_for_the_device_is_refused_before_anything_is_recorded() -> None:
+def test_synchronizing_model_is_rejected_before_capture() -> None:
     task = Task(workload=workload(Asking), curve=curve("sgd"), global_batch=6)
     tape = Tape()
     with pytest.raises(RuntimeError):
@@ -100,7 +98,7 @@ def test_a_model_that_waits_for_the_device_is_refused_before_anything_is_recorde
 
 
 class Reading(TorchFunctionMode):
-    """Tensors without values give zeros where a processor would read them."""
+    """Make reads of meta tensors return zeros."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if args and isinstance(args[0], Tensor) and args[0].is_meta:
@@ -113,14 +111,14 @@ class Reading(TorchFunctionMode):
 
 @pytest.mark.parametrize(
     ("engine", "kind"),
-    # torch's own AdamW reads its count of steps, which has no value there.
+    # torch's AdamW reads its step count, which has no value on the meta device.
     [("pool", "nesterov"), *((name, kind) for name in STACKS for kind in ("nesterov", "adamw"))],
 )
 @pytest.mark.parametrize(("model", "inputs"), [(mlp, (12,)), (image_net, (2, 8, 8))])
 def test_everything_is_computed_on_the_engines_device(
     monkeypatch: pytest.MonkeyPatch, engine: Any, kind: OptimizerName, model: Any, inputs: Any
 ) -> None:
-    # torch's fused optimizers know no device without values.
+    # torch's fused optimizers do not support the meta device.
     for name in ("SGD", "AdamW"):
         own = getattr(torch.optim, name)
         monkeypatch.setattr(torch.optim, name, lambda p, own=own, fused=None, **kw: own(p, **kw))

@@ -1,4 +1,4 @@
-"""The script of a real run, followed by virtual workers."""
+"""Membership scripts in a ``VirtualWorld``."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""A tiny workload and short ways to simulate with it."""
+"""A tiny workload and simulation helpers."""
 
 import torch
 from torch import nn

@@ -1,4 +1,4 @@
-"""The choice of an engine: what is refused and why, what is kept, and that choices survive as JSON."""
+"""Engine verification and autotuning."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Dropping(nn.Module):
 
 
 class Reassigning(nn.Module):
-    """Its buffer is a new tensor after every step, which a stack loses."""
+    """Reassigns its buffer in every step, which a stacked engine misses."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -82,7 +82,7 @@ class Branching(nn.Module):
 
 
 class WrongSlope(torch.autograd.Function):
-    """Another function under vmap."""
+    """Computes a different function under vmap."""
 
     generate_vmap_rule = False
 
@@ -148,7 +148,7 @@ def test_refused_models_fall_back_to_the_plain_loop() -> None:
     assert "cannot be traced" in choice.refusals["layers"]
 
 
-def test_a_choice_goes_through_json() -> None:
+def test_choice_round_trips_through_json() -> None:
     choice = autotune(task(mlp), trials=8)
     assert set(choice.step_seconds) >= {"pool"}
     again = EngineChoice.from_json(json.loads(json.dumps(choice.as_json())))
@@ -159,14 +159,14 @@ def test_a_choice_goes_through_json() -> None:
     assert all(same_bits(one[n], other[n]) for n in one)
 
 
-def test_what_would_take_too_long_is_not_tried(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_engines_over_the_time_budget_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shoal.engines.autotuning.MIN_BUDGET_SECONDS", 0.0)
     choice = autotune(task(mlp))
     assert choice.candidate.engine == "pool"
     assert all("not tried" in reason for reason in choice.refusals.values())
 
 
-def test_a_stack_too_large_for_a_gpu_leaves_the_smaller_ones(
+def test_out_of_memory_falls_back_to_a_smaller_stack(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def build(task: Task, candidate: EngineConfig, **more: Any) -> Any:
@@ -186,7 +186,7 @@ def test_a_small_gain_does_not_replace_the_plain_loop(monkeypatch: pytest.Monkey
     assert autotune(task(mlp), trials=8).candidate.engine == "pool"
 
 
-def test_only_the_quickest_stack_is_held_against_the_plain_loop(
+def test_only_the_fastest_stack_is_verified(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     asked: list[EngineConfig] = []
@@ -206,7 +206,7 @@ def test_only_the_quickest_stack_is_held_against_the_plain_loop(
     assert choice.candidate.sizes[-1] == choice.candidate.slots
 
 
-def test_a_refused_engine_makes_room_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_engine_falls_back_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
     def refusing(
         task_: Task, candidate: EngineConfig, probes: ProbeTrials
     ) -> EngineConfig | EngineRejection:
@@ -222,7 +222,7 @@ def test_a_refused_engine_makes_room_for_the_next(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("row", (0, 2))
-def test_a_size_at_which_bits_change_is_not_used(monkeypatch: pytest.MonkeyPatch, row: int) -> None:
+def test_sizes_that_change_results_are_excluded(monkeypatch: pytest.MonkeyPatch, row: int) -> None:
     right = LayersProgram.step
 
     def wrong(self: LayersProgram, call: StackedStep) -> None:
@@ -235,7 +235,7 @@ def test_a_size_at_which_bits_change_is_not_used(monkeypatch: pytest.MonkeyPatch
     assert isinstance(verdict, EngineConfig) and verdict.sizes == (1, 2, 4, 5)
 
 
-def test_bits_that_depend_on_the_row_refuse_an_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_row_dependent_results_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     right = LayersProgram.step
 
     def wrong(self: LayersProgram, call: StackedStep) -> None:
@@ -247,7 +247,7 @@ def test_bits_that_depend_on_the_row_refuse_an_engine(monkeypatch: pytest.Monkey
     assert verdict == EngineRejection("a trial's bits depend on its row")
 
 
-def test_trials_to_try_start_as_their_seeds_say() -> None:
+def test_probe_trials_are_initialized_from_their_seeds() -> None:
     probes, made = ProbeTrials(task(mlp)), task(mlp)
     trials = probes.trials(2)
     assert [*probes.trials(4)[:2]] == trials == trials_of(made, 2, reach=0.5)
@@ -258,7 +258,7 @@ def test_trials_to_try_start_as_their_seeds_say() -> None:
         assert engine.step(trial.id) == 0
 
 
-def test_sizes_rise_to_the_slots() -> None:
+def test_sizes_ascend_to_the_slot_count() -> None:
     assert _list_sizes(1) == [1]
     assert _list_sizes(8) == [1, 2, 3, 4, 5, 6, 8]
     for slots in range(1, 70):
@@ -266,7 +266,7 @@ def test_sizes_rise_to_the_slots() -> None:
         assert sizes == sorted(set(sizes)) and sizes[0] == 1 and sizes[-1] == slots
 
 
-def test_differences_are_found_where_they_are() -> None:
+def test_largest_difference_names_the_tensor() -> None:
     one = {"a": torch.ones(3), "b": torch.tensor([1.0, float("nan")])}
     other = {"a": torch.ones(3) * 1.01, "b": torch.tensor([1.0, float("nan")])}
     difference, name = largest_difference(one, other)

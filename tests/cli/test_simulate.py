@@ -1,4 +1,4 @@
-"""``shoal simulate``: recipes, their mistakes, and what is written."""
+"""The ``shoal simulate`` command and its recipes."""
 
 import json
 import tomllib
@@ -47,7 +47,7 @@ trigger = "total-count"
 
 
 def invoke(arguments):
-    """The verb as the command line registers it; (exit status, stdout, stderr)."""
+    """Run the command and return (exit status, stdout, stderr)."""
     from typer.testing import CliRunner
 
     app = typer.Typer()
@@ -64,7 +64,7 @@ def recipe(tmp_path):
     return path
 
 
-def test_it_runs_says_so_and_writes_a_page_that_needs_nothing_else(recipe, tmp_path):
+def test_command_writes_a_self_contained_page(recipe, tmp_path):
     out = tmp_path / "out"
     status, said, log = invoke([str(recipe), "--out", str(out)])
     assert status == 0
@@ -83,7 +83,7 @@ def test_it_runs_says_so_and_writes_a_page_that_needs_nothing_else(recipe, tmp_p
     assert "classification error ≤ 0.9" in page
 
 
-def test_json_is_one_document_that_says_it_is_simulated(recipe, tmp_path):
+def test_json_output_is_labeled_as_simulated(recipe, tmp_path):
     status, said, _ = invoke([str(recipe), "--out", str(tmp_path / "out"), "--json"])
     assert status == 0
     document = json.loads(said)
@@ -155,7 +155,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("changes", "message"), BAD, ids=[message for _, message in BAD])
-def test_a_mistake_in_a_recipe_is_one_clear_line(changes, message):
+def test_invalid_recipe_gives_a_one_line_error(changes, message):
     if "workload" in changes or "workload" in message:
         table = changes
     else:
@@ -168,7 +168,7 @@ def test_a_mistake_in_a_recipe_is_one_clear_line(changes, message):
 
 
 @pytest.mark.parametrize("text", ["workers = ", None])
-def test_a_file_that_is_no_recipe_ends_with_status_2_and_nothing_written(text, tmp_path):
+def test_unreadable_recipe_exits_with_2_and_writes_nothing(text, tmp_path):
     path = tmp_path / "bad.toml"
     if text is not None:
         path.write_text(text)
@@ -179,7 +179,7 @@ def test_a_file_that_is_no_recipe_ends_with_status_2_and_nothing_written(text, t
     assert not (tmp_path / "out").exists()
 
 
-def test_a_recipe_names_workers_in_lists_and_its_links():
+def test_worker_lists_and_network_are_parsed():
     table = tomllib.loads(
         SMALL
         + """

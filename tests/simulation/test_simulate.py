@@ -1,4 +1,4 @@
-"""Whole simulated runs: every rule, both ways of computing, membership, faults, and what is counted."""
+"""End-to-end simulations of every rule, with membership changes and faults."""
 
 import math
 import time
@@ -26,7 +26,7 @@ from shoal.sync import (
     LocalSGD,
     PowerSGD,
 )
-from tests.simulation.fleets import BYTES, kinds, plain_without_engine, run, setup
+from tests.simulation.helpers import BYTES, kinds, plain_without_engine, run, setup
 
 SGD = OptimizerConfig(kind="sgd", lr=0.02)
 
@@ -57,7 +57,7 @@ RUNS = {
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_rows_together_tell_what_the_plain_loop_over_workers_tells(name):
+def test_vectorized_run_matches_eager_run(name):
     rule, changes = RUNS[name]
     ours = run(rule, **changes)
     plain = run(rule, **changes, mode="loop")
@@ -76,7 +76,7 @@ def test_rows_together_tell_what_the_plain_loop_over_workers_tells(name):
     ("activation", "local_batch", "engine"),
     [(nn.ReLU, 64, "layers"), (nn.Tanh, 4, "vmap"), (nn.Tanh, 64, "loop")],
 )
-def test_workers_are_trained_one_by_one_where_that_costs_less(activation, local_batch, engine):
+def test_auto_mode_picks_the_faster_trainer(activation, local_batch, engine):
     plain = setup(Leader(), local_batch=local_batch)
     model = nn.Sequential(nn.Linear(8, 6), activation(), nn.Linear(6, 3))
     chosen = replace(plain, workload=replace(plain.workload, model=lambda: model))
@@ -86,7 +86,7 @@ def test_workers_are_trained_one_by_one_where_that_costs_less(activation, local_
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_the_same_setup_gives_the_same_run_whatever_the_wall_clock_says(name, monkeypatch):
+def test_runs_are_deterministic(name, monkeypatch):
     rule, changes = RUNS[name]
     first = run(rule, **changes).to_dict()
 
@@ -101,7 +101,7 @@ def test_the_same_setup_gives_the_same_run_whatever_the_wall_clock_says(name, mo
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_bytes_are_the_same_by_the_rule_s_record_by_the_links_and_by_the_formulas(name):
+def test_rule_link_and_formula_byte_counts_agree(name):
     rule, changes = RUNS[name]
     found = run(rule, **changes)
     assert found.counted_bytes == found.payload_bytes
@@ -110,7 +110,7 @@ def test_bytes_are_the_same_by_the_rule_s_record_by_the_links_and_by_the_formula
     assert (found.formula_bytes == 0) == (name == "independent")
 
 
-def test_bytes_of_a_leader_round_are_those_of_section_5():
+def test_leader_round_bytes():
     found = run(Leader(sync_every=16))
     assert found.rounds == 6
     assert found.counted_bytes["inter"] == found.rounds * (3 * BYTES + 12 * 4 * 3)
@@ -132,7 +132,7 @@ def test_all_reduce_workers_stay_equal():
     assert all(bool((row == cluster.x[0]).all()) for row in cluster.x)
 
 
-def test_a_fleet_learns_and_tells_when_its_target_was_reached():
+def test_target_is_reached_and_recorded():
     found = run(LocalSGD(sync_every=16), samples=9600, target=("classification_error", 0.2))
     assert found.evaluations[-1].scores["mean"]["classification_error"] <= 0.2
     reached = found.reached["mean"]
@@ -141,8 +141,6 @@ def test_a_fleet_learns_and_tells_when_its_target_was_reached():
     never = run(LocalSGD(sync_every=16), target=("classification_error", 0.0))
     assert never.reached["mean"].samples is None
 
-
-# -- E12: stragglers --------------------------------------------------------------------------------
 
 IDLE = {
     ("fixed", 2.0): 0.465,
@@ -155,8 +153,8 @@ IDLE = {
 
 
 @pytest.mark.parametrize(("trigger", "slowdown"), IDLE)
-def test_e12_idle_share_with_one_straggler(trigger, slowdown):
-    """16 workers, period 64, 50 ms steps, jitter 10 %: section 6.3, E12."""
+def test_idle_fraction_with_one_straggler(trigger, slowdown):
+    """16 workers, period 64, 50 ms steps, 10 % jitter."""
     found = run(
         Leader(),
         workers=16,
@@ -176,11 +174,8 @@ def test_e12_idle_share_with_one_straggler(trigger, slowdown):
         assert share == pytest.approx(1 / slowdown, abs=0.05)
 
 
-# -- E11: groups ------------------------------------------------------------------------------------
-
-
-def test_e11_multi_leader_sends_fewer_bytes_between_nodes_and_takes_less_time():
-    """4 groups of 4 on 4 nodes, 10 GB/s inside, 117 MB/s between: section 6.3, E11."""
+def test_multi_leader_reduces_inter_node_traffic_and_time():
+    """4 groups of 4 on 4 nodes, with 10 GB/s within nodes and 117 MB/s between them."""
     common = {
         "workers": 16,
         "local_batch": 1,
@@ -202,9 +197,6 @@ def test_e11_multi_leader_sends_fewer_bytes_between_nodes_and_takes_less_time():
     assert multi.virtual_seconds < single.virtual_seconds
 
 
-# -- background -------------------------------------------------------------------------------------
-
-
 def test_background_workers_never_wait_and_snapshots_have_an_age():
     found = run(Leader(sync_every=16), trigger="background", slowdowns={2: 4.0})
     assert found.idle_share == 0
@@ -214,7 +206,7 @@ def test_background_workers_never_wait_and_snapshots_have_an_age():
     assert found.late_pulls == 0
 
 
-def test_a_snapshot_that_takes_longer_than_a_period_is_late_and_stops_nobody():
+def test_slow_snapshot_is_late_without_blocking():
     slow = NetworkTopology(inter=LinkClass(latency_seconds=2.0, bytes_per_second=1e6))
     found = run(Leader(sync_every=4), trigger="background", network=slow)
     assert found.late_pulls > 0
@@ -222,14 +214,11 @@ def test_a_snapshot_that_takes_longer_than_a_period_is_late_and_stops_nobody():
     assert min(found.snapshot_ages) >= 2.0
 
 
-def test_with_pull_0_background_rounds_are_no_communication():
-    """Weights that nobody moves: the same as if workers had trained alone."""
+def test_zero_pull_matches_independent_training():
     pulled = run(Leader(sync_every=16, pull=0.0), trigger="background", samples=1024)
     assert pulled.snapshot_ages == []
     assert pulled.counted_bytes["inter"] == pulled.rounds * 3 * 12
 
-
-# -- membership -------------------------------------------------------------------------------------
 
 CHANGES = (
     ClusterEvent(kind="join", at_samples=300, workers=2, slowdown=2.0),
@@ -240,7 +229,7 @@ CHANGES = (
 
 
 @pytest.mark.parametrize("name", [n for n in RUNS if n not in ("powersgd", "leader groups")])
-def test_workers_come_and_go_under_every_rule(name):
+def test_membership_changes_under_every_rule(name):
     rule, changes = RUNS[name]
     found = run(rule, **changes, events=CHANGES, samples=2600)
     membership = [kind for kind in kinds(found) if kind in ("join", "leave", "kill")]
@@ -256,7 +245,7 @@ def test_workers_come_and_go_under_every_rule(name):
     assert all(math.isfinite(e.scores["mean"]["cross_entropy_error"]) for e in found.evaluations)
 
 
-def test_a_killed_worker_s_last_samples_are_discarded_and_a_left_one_s_are_used():
+def test_kill_discards_pending_samples_and_leave_commits_them():
     killed = run(
         LocalSGD(sync_every=16), events=(ClusterEvent(kind="kill", at_seconds=1.0, worker=2),)
     )
@@ -268,14 +257,14 @@ def test_a_killed_worker_s_last_samples_are_discarded_and_a_left_one_s_are_used(
     assert left.discarded == 0
 
 
-def test_nobody_left_is_an_end():
+def test_run_ends_when_no_workers_remain():
     events = tuple(ClusterEvent(kind="kill", at_seconds=1.0, worker=w) for w in range(4))
     for trigger in ("fixed", "background"):
         found = run(Leader(sync_every=16), events=events, trigger=trigger)
         assert found.ended == "nobody left"
 
 
-def test_a_death_in_a_leader_round_costs_that_round_only_if_it_was_the_leader_s():
+def test_only_killing_the_leader_aborts_a_leader_round():
     slow = NetworkTopology(inter=LinkClass(latency_seconds=0.1, bytes_per_second=1e6))
     quiet = run(Leader(sync_every=16), network=slow, samples=4 * 4 * 16 * 3)
     rounds = [event for event in quiet.events if event["kind"] == "round"]
@@ -287,15 +276,12 @@ def test_a_death_in_a_leader_round_costs_that_round_only_if_it_was_the_leader_s(
         assert found.ended == "finished"
 
 
-def test_groups_are_rebalanced_when_one_has_died_out():
+def test_groups_are_rebalanced_when_one_is_empty():
     events = tuple(ClusterEvent(kind="kill", at_seconds=0.5, worker=w) for w in (0, 1))
     rule = Leader(sync_every=8, global_sync_every=16, groups=2)
     found = run(rule, events=events)
     assert "rebalanced" in kinds(found)
     assert {w.group for w in found.workers if w.how == "there"} == {0, 1}
-
-
-# -- bad workers ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -309,7 +295,7 @@ def test_groups_are_rebalanced_when_one_has_died_out():
     ],
     ids=lambda fault: fault.kind,
 )
-def test_a_bad_worker_leads_no_round_and_the_leader_learns_all_the_same(fault):
+def test_faulty_worker_never_leads(fault):
     clean = run(Leader(sync_every=16), samples=6400, models=("leader",))
     found = run(Leader(sync_every=16), samples=6400, models=("leader",), faults={1: (fault,)})
     leaders = [event["leader"] for event in found.events if event["kind"] == "round"]
@@ -352,8 +338,7 @@ def test_all_workers_diverged_is_an_outcome():
     assert "no worker can lead" in found.notes[0]
 
 
-def test_workers_wait_for_the_slowest_only_where_they_meet():
-    """Under one rule, by trigger, as in real fleets: whoever need not wait makes more steps."""
+def test_only_synchronous_rounds_wait_for_stragglers():
     steps = {}
     for trigger in ("fixed", "background"):
         found = run(EASGD(sync_every=8), trigger=trigger, slowdowns={1: 4.0}, samples=3200)
@@ -375,9 +360,6 @@ def test_weights_that_are_not_finite_never_reach_the_server(rule):
     assert math.isfinite(found.evaluations[-1].scores["center"]["cross_entropy_error"])
 
 
-# -- what cannot be ---------------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize(
     ("rule", "changes", "message"),
     [
@@ -389,7 +371,7 @@ def test_weights_that_are_not_finite_never_reach_the_server(rule):
         (Leader(anchor=0.1), {"trigger": "background"}, "anchor.*0.1"),
     ],
 )
-def test_a_rule_that_cannot_have_a_trigger_is_named(rule, changes, message):
+def test_unsupported_trigger_is_rejected(rule, changes, message):
     with pytest.raises(UsageError, match=message):
         run(rule, **changes)
 
@@ -411,7 +393,7 @@ def test_a_rule_that_cannot_have_a_trigger_is_named(rule, changes, message):
         ({"seed": -1}, "seed.*-1"),
     ],
 )
-def test_a_setting_out_of_range_is_named(changes, message):
+def test_invalid_settings_are_rejected(changes, message):
     with pytest.raises(UsageError, match=message):
         setup(Leader(), **changes)
 
@@ -425,12 +407,12 @@ def test_a_setting_out_of_range_is_named(changes, message):
         ({"kind": "join", "at_seconds": 1.0, "worker": 1}, "worker.*1"),
     ],
 )
-def test_an_event_out_of_range_is_named(values, message):
+def test_invalid_event_is_rejected(values, message):
     with pytest.raises(UsageError, match=message):
         ClusterEvent(**values)
 
 
-def test_the_record_is_plain_and_labelled():
+def test_result_is_json_and_labeled_as_simulated():
     import json
 
     found = plain_without_engine(run(Leader(sync_every=16)))
@@ -438,7 +420,7 @@ def test_the_record_is_plain_and_labelled():
     assert json.loads(json.dumps(found, allow_nan=False)) == found
 
 
-def test_hundreds_of_workers_come_and_go_in_one_process():
+def test_hundreds_of_workers_with_membership_changes():
     events = tuple(ClusterEvent(kind="kill", at_seconds=0.1 * w, worker=w) for w in range(1, 40, 2))
     found = run(
         Leader(sync_every=8),

@@ -1,4 +1,4 @@
-"""Prices against the table of section 5, and bytes against a count of the messages one by one."""
+"""The cost model against its formulas and against per-message byte counts."""
 
 import math
 
@@ -33,14 +33,14 @@ RESNET50, RESNET20 = 25_557_032 * 4, 269_722 * 4
         ("server", lambda w, n: cost_parameter_server(FLAT, w, n), 28.0, 0.298),
     ],
 )
-def test_prices_are_those_of_the_notes_on_16_workers(name, price, resnet50, resnet20):
+def test_reference_costs_for_16_workers(name, price, resnet50, resnet20):
     assert price(range(16), RESNET50).seconds == pytest.approx(resnet50, rel=0.01)
     assert price(range(16), RESNET20).seconds == pytest.approx(resnet20, rel=0.06)
 
 
 @pytest.mark.parametrize("p", [1, 2, 3, 5, 8, 16])
 @pytest.mark.parametrize("size", [0, 1, 7, 1000, 12345])
-def test_on_one_class_of_links_seconds_and_bytes_are_the_formulas(p, size):
+def test_uniform_links_match_the_formulas(p, size):
     workers = list(range(p))
     rounds = math.ceil(math.log2(p))
     cases = [
@@ -66,7 +66,7 @@ def test_a_broadcast_over_nodes_enters_each_other_node_once():
     assert sorted(reached) == list(range(16))
 
 
-def test_every_worker_of_a_tree_gets_the_bytes_from_one_who_has_them():
+def test_tree_senders_already_have_the_data():
     price = cost_tree(NODES, 6, range(11), 1000)
     have = {6}
     for hop in price.hops:
@@ -75,7 +75,7 @@ def test_every_worker_of_a_tree_gets_the_bytes_from_one_who_has_them():
     assert have == set(range(11))
 
 
-def test_a_ring_inside_a_node_is_quicker_and_crosses_borders_only_if_there_are_any():
+def test_ring_within_a_node_is_faster_and_stays_local():
     inside = cost_ring(NODES, range(4), 1000)
     assert inside.counted_bytes(NODES, "inter") == 0
     across = cost_ring(NODES, range(8), 1000)
@@ -84,7 +84,7 @@ def test_a_ring_inside_a_node_is_quicker_and_crosses_borders_only_if_there_are_a
     assert across.seconds > inside.seconds
 
 
-def test_messages_at_once_wait_for_the_port_they_share():
+def test_concurrent_messages_contend_for_ports():
     one = cost_messages(NODES, [(0, 4, 1_000_000)])
     assert one.seconds == pytest.approx(1e-4 + 1e6 / 117e6)
     both = cost_messages(NODES, [(0, 4, 1_000_000), (1, 8, 1_000_000)])
@@ -94,7 +94,7 @@ def test_messages_at_once_wait_for_the_port_they_share():
     assert cost_messages(NODES, [(3, 3, 10)]) == ZERO_COST
 
 
-def test_transfers_wait_for_their_ports_in_the_order_in_which_they_ask():
+def test_ports_are_reserved_in_request_order():
     links = NetworkState(FLAT)
     first = FLAT.ports(NetworkMessage(0, 1, 10))
     assert links.start(first, 5.0, 2.0) == 5.0
@@ -103,7 +103,7 @@ def test_transfers_wait_for_their_ports_in_the_order_in_which_they_ask():
     assert links.start(first, 6.5, 1.0) == 8.0
 
 
-def test_links_counts_by_class():
+def test_traffic_is_counted_by_link_class():
     links = NetworkState(NODES)
     links.count(cost_chain(NODES, 0, range(8), 100).hops)
     links.count([NetworkMessage(0, SERVER, 5)])
@@ -112,7 +112,7 @@ def test_links_counts_by_class():
 
 
 @pytest.mark.parametrize("kind", ["scores", "mean", "broadcast", "send", "fetch"])
-def test_a_rule_s_transfers_cost_the_messages_that_its_own_record_lists(kind):
+def test_transfer_costs_match_recorded_traffic(kind):
     workers = {"send": (2, 9), "fetch": (SERVER, 9)}.get(kind, tuple(range(3, 14)))
     source = 7 if kind == "broadcast" else None
     transfer = TransferRecord(kind=kind, workers=workers, size=1001, source=source)
@@ -122,14 +122,14 @@ def test_a_rule_s_transfers_cost_the_messages_that_its_own_record_lists(kind):
     assert price.formula_bytes == price.counted_bytes(NODES)
 
 
-def test_a_tree_may_be_asked_for():
+def test_tree_broadcast_can_be_selected():
     transfer = TransferRecord(kind="broadcast", workers=tuple(range(8)), size=10**6, source=0)
     chained, treed = cost_transfer(FLAT, transfer), cost_transfer(FLAT, transfer, broadcast="tree")
     assert treed.seconds == pytest.approx(3 * (A + 1e6 / B))
     assert chained.seconds < treed.seconds
 
 
-def test_links_may_be_tried():
+def test_network_state_copy_is_independent():
     links = NetworkState(FLAT)
     tried = links.copy()
     tried.start(FLAT.ports(NetworkMessage(0, 1, 1)), 0.0, 5.0)
@@ -146,6 +146,6 @@ def test_links_may_be_tried():
         (lambda: NetworkTopology(workers_per_node=0), "workers_per_node.*0"),
     ],
 )
-def test_a_number_out_of_range_is_named(make, message):
+def test_invalid_settings_are_rejected(make, message):
     with pytest.raises(UsageError, match=message):
         make()
