@@ -1,24 +1,26 @@
-"""Checkpoints on disk through torch DCP: whole or not there, free of world size, off the step path.
+"""Write atomic, checksummed checkpoints in a background thread, using torch DCP.
 
-``RUN/checkpoints/step-000001234/`` holds DCP's own files (every tensor under a readable name such as
-``model.0.weight``), ``state.json`` (everything that is not a tensor, with the places of the tensors) and
-``manifest.json`` (sizes and SHA-256 sums of the others). A checkpoint is written beside its place under
-a name of this process, synced, and renamed; one that a kill has cut never has its final name, and one
-that was damaged later is noticed by its sums and passed over for the one before.
+``RUN/checkpoints/step-000000001234/`` holds DCP's files (each tensor under a name such as
+``model.0.weight``), ``state.json`` (everything else, and where the tensors belong) and
+``manifest.json`` (the sizes and SHA-256 sums of the other files). A checkpoint is written under a
+temporary name, synced and renamed. One that is damaged later is skipped in favor of the previous
+one. Checkpoints do not depend on the number of workers, and only the primary writes them.
 
-Only the fleet's primary writes. DCP's metadata file is a pickle: load checkpoints you trust.
+DCP's ``.metadata`` file is a pickle. It is checked against an allowlist of types before DCP loads it.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import os
+import pickle
 import shutil
-import sys
 import threading
 import time
 import warnings
+from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -28,79 +30,79 @@ from torch import Tensor
 
 from shoal.errors import UsageError
 from shoal.fleet.progress import TrainingProgress
+from shoal.transfer.serialization import allocate_tensors, flatten_state, unflatten_state
+
+logger = logging.getLogger(__name__)
 
 KEPT = 3
+_DAMAGE = (OSError, ValueError, KeyError, TypeError, AttributeError)
 
 
 class Checkpointer:
-    """The checkpoints of one run.
+    """Writes and loads the checkpoints of one run.
 
-    Args:
-        directory: ``RUN/checkpoints``; made when the first one is written.
-        every_seconds: least time between two of them, > 0.
+    Attributes:
+        on_event: Receives a ``checkpoint`` event for each completed background write, and a
+            ``checkpoint_failed`` event for any failed write. It is called on the training thread.
     """
 
     def __init__(self, directory: Path, *, every_seconds: float) -> None:
         self._directory = directory
-        self._every = every_seconds
-        self._last = time.monotonic()
+        self._interval_seconds = every_seconds
+        self._last_write = time.monotonic()
         self._thread: threading.Thread | None = None
-        self._refused: set[Path] = set()
-        self.written: list[int] = []
+        self._damaged: set[Path] = set()
+        self._events: deque[dict[str, Any]] = deque()
+        self.on_event: Callable[[dict[str, Any]], None] = lambda event: None
 
     def newest_step(self) -> int:
-        """Step of the newest complete checkpoint, -1 if there is none."""
-        found = self._complete()
+        """Return the step of the newest complete checkpoint, or -1."""
+        found = self._list_complete()
         return _step_of(found[-1]) if found else -1
 
     def load_newest(self) -> dict[str, Any]:
-        """State of the newest checkpoint; of the one before, said aloud, if that is damaged.
-
-        Raises:
-            UsageError: none can be read.
-        """
-        for path in reversed(self._complete()):
+        """Load the newest checkpoint that is not damaged, or raise UsageError if there is none."""
+        for path in reversed(self._list_complete()):
             try:
                 return _read(path)
-            except (OSError, ValueError, KeyError, RuntimeError, EOFError) as error:
-                self._refused.add(path)
-                print(
-                    f"shoal: checkpoint {path.name} is damaged ({error}); falling back to the one before",
-                    file=sys.stderr,
-                    flush=True,
+            except (*_DAMAGE, RuntimeError, EOFError, pickle.UnpicklingError) as error:
+                self._damaged.add(path)
+                logger.warning(
+                    "Checkpoint %s is damaged (%s). Trying the previous one.", path.name, error
                 )
         raise UsageError(
-            f"resume = no checkpoint in {self._directory} can be read; one of them must be whole; restore "
-            "one from a copy, or start a new run with another run directory"
+            f"Cannot resume: no checkpoint in {self._directory} is readable. Either restore one from "
+            "a copy, or start a new run directory."
         )
 
     @property
     def is_due(self) -> bool:
-        """Whether it is time for one, and the last one is done."""
+        """Whether the interval has passed and the previous write has finished."""
+        self._report()
         is_writing = self._thread is not None and self._thread.is_alive()
-        return not is_writing and time.monotonic() - self._last >= self._every
+        return not is_writing and time.monotonic() - self._last_write >= self._interval_seconds
 
     def maybe_write(self, snapshot: Callable[[], Mapping[str, Any]], step: int) -> bool:
-        """Write one if it is due; returns at once after the copy."""
+        """Start a write if one is due, and return whether it was."""
         if not self.is_due:
             return False
         self.write(snapshot, step, wait=False)
         return True
 
     def write(self, snapshot: Callable[[], Mapping[str, Any]], step: int, *, wait: bool) -> None:
-        """Copy the state now and write it in a thread; with ``wait``, until it is on disk."""
+        """Take a snapshot now and write it in a thread. With ``wait``, block until that ends."""
         self._join()
-        self._last = time.monotonic()
+        self._last_write = time.monotonic()
         tree = snapshot()
-        if _stands(self._directory / _name(step), tree):
+        if _is_up_to_date(self._directory / _name(step), tree):
             return
-        # A thread begins on the first GPU, where torch would take memory that is another worker's.
+        # A new thread defaults to GPU 0, where torch would take another worker's memory.
         gpu = torch.cuda.current_device() if torch.cuda.is_initialized() else None
 
         def work() -> None:
             if gpu is not None:
                 torch.cuda.set_device(gpu)
-            self._write(tree, step)
+            self._write(tree, step, is_periodic=not wait)
 
         self._thread = threading.Thread(target=work, name="shoal-checkpoint", daemon=False)
         self._thread.start()
@@ -108,28 +110,33 @@ class Checkpointer:
             self._join()
 
     def close(self) -> None:
-        """Wait for a checkpoint under way."""
+        """Wait for any write in progress."""
         self._join()
 
     def _join(self) -> None:
         if self._thread is not None:
             self._thread.join()
             self._thread = None
+        self._report()
 
-    def _complete(self) -> list[Path]:
+    def _report(self) -> None:
+        while self._events:
+            self.on_event(self._events.popleft())
+
+    def _list_complete(self) -> list[Path]:
         if not self._directory.is_dir():
             return []
         return sorted(
             path
             for path in self._directory.glob("step-*")
             if path.name[5:].isdigit()
-            and path not in self._refused
+            and path not in self._damaged
             and (path / "manifest.json").is_file()
         )
 
-    def _tidy(self, newest: Path) -> None:
-        """Remove older checkpoints, and what killed writers have left of theirs."""
-        old = self._complete()[:-KEPT]
+    def _prune(self, newest: Path) -> None:
+        """Remove old checkpoints, and the partial ones of killed writers."""
+        old = self._list_complete()[:-KEPT]
         for kind in (".", ".old-"):
             parts = self._directory.glob(f"{kind}step-*.part")
             old += [path for path in parts if path.name.removeprefix(kind) < newest.name]
@@ -139,42 +146,39 @@ class Checkpointer:
     def _part(self, step: int) -> Path:
         return self._directory / f".{_name(step)}.{os.getpid()}.part"
 
-    def _write(self, tree: Mapping[str, Any], step: int) -> None:
+    def _write(self, tree: Mapping[str, Any], step: int, *, is_periodic: bool = False) -> None:
         try:
-            if not _finite(tree):
-                print(
-                    f"shoal: no checkpoint at step {step}: the state is not finite; the last good one stays",
-                    file=sys.stderr,
-                    flush=True,
-                )
-                return
+            if name := _find_diverged(tree):
+                raise ValueError(f"{name} is not finite")
             final = self._directory / _name(step)
             part = self._part(step)
             shutil.rmtree(part, ignore_errors=True)
             part.mkdir(parents=True)
             _save(tree, part)
-            if _stands(final, tree):
+            if _is_up_to_date(final, tree):
                 shutil.rmtree(part)
                 return
-            # What is there was damaged, or written before the end of the epoch's body.
+            # An existing one is damaged, or was written before the epoch's loop body ended.
             old = part.with_name(f".old-{part.name[1:]}")
             if final.exists():
                 os.replace(final, old)
             os.replace(part, final)
             shutil.rmtree(old, ignore_errors=True)
-            self._refused.discard(final)
+            self._damaged.discard(final)
             _sync(self._directory)
-            self.written.append(step)
-            self._tidy(final)
+            if is_periodic:
+                self._events.append({"kind": "checkpoint", "step": step})
+            self._prune(final)
         except Exception as error:
-            # What was written of it would keep a full disk full.
+            # A partial checkpoint would keep a full disk full.
             shutil.rmtree(self._part(step), ignore_errors=True)
-            if (self._directory / _name(step) / "manifest.json").is_file():
-                return  # another worker has written the same one
-            print(
-                f"shoal: checkpoint at step {step} was not written ({error}); training goes on",
-                file=sys.stderr,
-                flush=True,
+            if _is_up_to_date(self._directory / _name(step), tree):
+                return  # Another worker wrote the same checkpoint.
+            self._events.append({"kind": "checkpoint_failed", "step": step, "error": str(error)})
+            logger.warning(
+                "The checkpoint at step %d was not written: %s. Earlier checkpoints are kept.",
+                step,
+                error,
             )
 
 
@@ -189,12 +193,9 @@ def _step_of(path: Path) -> int:
 def _save(tree: Mapping[str, Any], part: Path) -> None:
     from torch.distributed.checkpoint.state_dict_saver import save
 
-    tensors: dict[str, Tensor] = {}
-    plain = _split(tree, "", tensors)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        save(dict(tensors), checkpoint_id=str(part), no_dist=True)
-    (part / "state.json").write_text(json.dumps({"tree": plain}, allow_nan=True))
+    skeleton, tensors = flatten_state(tree)
+    _call_dcp(save, tensors, part)
+    (part / "state.json").write_text(json.dumps({"tree": skeleton}, allow_nan=True))
     sums = {}
     for path in sorted(part.iterdir()):
         sums[path.name] = {"bytes": path.stat().st_size, "sha256": _digest(path)}
@@ -207,105 +208,106 @@ def _read(path: Path) -> dict[str, Any]:
     from torch.distributed.checkpoint.state_dict_loader import load
 
     _check_files(path)
-    plain = json.loads((path / "state.json").read_text())["tree"]
-    tensors: dict[str, Tensor] = {}
-    _allocate(plain, tensors)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        load(tensors, checkpoint_id=str(path), no_dist=True)
-    return _join(plain, tensors)
+    skeleton = json.loads((path / "state.json").read_text())["tree"]
+    tensors = allocate_tensors(skeleton)
+    with (path / ".metadata").open("rb") as file:
+        _MetadataUnpickler(file).load()
+    _call_dcp(load, tensors, path)
+    return unflatten_state(skeleton, tensors)
+
+
+def _call_dcp(operation: Callable[..., object], tensors: dict[str, Tensor], path: Path) -> None:
+    from torch.distributed.checkpoint.api import CheckpointException
+
+    # catch_warnings() would hide the training thread's warnings too.
+    warnings.filterwarnings("ignore", message="torch.distributed is .* in a single process")
+    try:
+        operation(tensors, checkpoint_id=str(path), no_dist=True)
+    except CheckpointException as error:  # It derives from BaseException.
+        cause, _ = next(iter(error.failures.values()))
+        if not isinstance(cause, Exception):
+            raise cause from None
+        raise OSError(str(cause.__context__ or cause)) from error
+
+
+class _MetadataUnpickler(pickle.Unpickler):
+    """Rejects a metadata file that refers to anything but the types that DCP stores there."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module in ("torch", "torch.distributed.checkpoint.metadata") and "." not in name:
+            found = super().find_class(module, name)
+            is_dcp_type = isinstance(found, type) and found.__module__ == module != "torch"
+            if is_dcp_type or isinstance(found, torch.dtype) or found is torch.Size:
+                return found
+        if (module.removesuffix("._local"), name) in (
+            ("torch.distributed.checkpoint.filesystem", "_StorageInfo"),
+            ("torch.serialization", "_get_layout"),
+            ("pathlib", "PosixPath"),
+            ("pathlib", "WindowsPath"),
+        ):
+            return super().find_class(module, name)
+        raise pickle.UnpicklingError(f".metadata refers to the unexpected {module}.{name}")
 
 
 def _check_files(path: Path) -> None:
-    """Raise ValueError, or OSError, unless all files of a checkpoint are as they were written."""
+    """Raise ValueError or OSError unless all files match the manifest."""
     manifest = json.loads((path / "manifest.json").read_text())
-    for name, facts in manifest["files"].items():
+    for name, expected in manifest["files"].items():
         file = path / name
-        if not file.is_file() or file.stat().st_size != facts["bytes"]:
-            raise ValueError(f"{name} is missing or cut short")
-        if _digest(file) != facts["sha256"]:
-            raise ValueError(f"{name} has another checksum")
+        if not file.is_file() or file.stat().st_size != expected["bytes"]:
+            raise ValueError(f"{name} is missing or truncated")
+        if _digest(file) != expected["sha256"]:
+            raise ValueError(f"{name} has the wrong checksum")
 
 
-def _intact(path: Path) -> bool:
-    """Whether a whole checkpoint lies at ``path``."""
+def _is_intact(path: Path) -> bool:
     try:
         _check_files(path)
-    except (OSError, ValueError, KeyError):
+    except _DAMAGE:
         return False
     return True
 
 
-def _stands(path: Path, tree: Mapping[str, Any]) -> bool:
-    """Whether a whole checkpoint lies at ``path``, and ``tree``, of the same step, says no more.
-
-    Steps have one checkpoint each, but the body of an epoch can come to its end after its last step.
-    """
-    if not _intact(path):
+def _is_up_to_date(path: Path, tree: Mapping[str, Any]) -> bool:
+    """Check for an intact checkpoint that is as recent. An epoch can complete without a new step."""
+    if not _is_intact(path):
         return False
     entries = json.loads((path / "state.json").read_text())["tree"]["dict"]
-    stored = {key: _join(value, {}) for key, value in entries if key == "progress"}
-    return _bodies(stored) >= _bodies(tree)
+    stored = {key: unflatten_state(value, {}) for key, value in entries if key == "progress"}
+    return _completed_epochs(stored) >= _completed_epochs(tree)
 
 
-def _bodies(tree: Mapping[str, Any]) -> int:
+def _completed_epochs(tree: Mapping[str, Any]) -> int:
     progress = TrainingProgress()
     if "progress" in tree:
         progress.load_state_dict(dict(tree["progress"]))
     return progress.bodies
 
 
-def _split(value: Any, name: str, tensors: dict[str, Tensor]) -> Any:
-    """``value`` as JSON; its tensors go into ``tensors`` under their path."""
+def is_finite(value: Any, *, allow_inf: bool = False) -> bool:
+    """Return whether every dense floating-point tensor in a nested state is finite."""
     if isinstance(value, Tensor):
-        while name in tensors:
-            name += "'"
-        tensors[name] = value.detach().cpu().contiguous()
-        return {"tensor": name, "dtype": str(value.dtype)[6:], "shape": list(value.shape)}
-    if isinstance(value, Mapping):
-        items = [
-            [key, _split(item, f"{name}.{key}" if name else str(key), tensors)]
-            for key, item in value.items()
-        ]
-        return {"dict": items}
-    if isinstance(value, list | tuple):
-        return {"list": [_split(item, f"{name}.{i}", tensors) for i, item in enumerate(value)]}
-    if value is None or isinstance(value, bool | int | float | str):
-        return {"value": value}
-    raise ValueError(
-        f"{name} = {type(value).__name__}; a state holds tensors, numbers, strings, None, and lists and "
-        "dicts of them; convert it in state_dict()"
+        if not value.is_floating_point() or value.layout != torch.strided:
+            return True
+        value = value.float() if value.element_size() == 1 else value
+        return not value.isnan().any() if allow_inf else bool(value.isfinite().all())
+    items = list(value.values()) if isinstance(value, Mapping) else value
+    return not isinstance(items, list | tuple) or all(
+        is_finite(item, allow_inf=allow_inf) for item in items
     )
 
 
-def _allocate(packed: Any, tensors: dict[str, Tensor]) -> None:
-    if "tensor" in packed:
-        dtype = getattr(torch, packed["dtype"])
-        tensors[packed["tensor"]] = torch.empty(packed["shape"], dtype=dtype)
-    for _, item in packed.get("dict", ()):
-        _allocate(item, tensors)
-    for item in packed.get("list", ()):
-        _allocate(item, tensors)
-
-
-def _join(packed: Any, tensors: dict[str, Tensor]) -> Any:
-    if "tensor" in packed:
-        return tensors[packed["tensor"]]
-    if "dict" in packed:
-        return {key: _join(item, tensors) for key, item in packed["dict"]}
-    if "list" in packed:
-        return [_join(item, tensors) for item in packed["list"]]
-    return packed["value"]
-
-
-def _finite(value: Any) -> bool:
-    if isinstance(value, Tensor):
-        return not value.is_floating_point() or bool(torch.isfinite(value).all())
-    if isinstance(value, Mapping):
-        return all(_finite(value[key]) for key in value)
-    if isinstance(value, list | tuple):
-        return all(_finite(item) for item in value)
-    return True
+def _find_diverged(tree: Mapping[str, Any]) -> str | None:
+    """Name the first entry that shows divergence. Masks and best-so-far values may be infinite."""
+    exempt, buffers = set(tree.get("initially_nonfinite", ())), set(tree.get("buffers", ()))
+    for name, value in tree.get("model", {}).items():
+        allow_inf = name in buffers or name.endswith("_extra_state")
+        if name not in exempt and not is_finite(value, allow_inf=allow_inf):
+            return name
+    for name, value in tree.get("extra", {}).items():
+        if name.startswith("shoal.") and not is_finite(value):
+            return "the sync rule's state"
+    return None if is_finite(tree.get("optimizer")) else "the optimizer's state"
 
 
 def _digest(path: Path) -> str:
@@ -314,7 +316,9 @@ def _digest(path: Path) -> str:
 
 
 def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
+    if os.name == "nt" and path.is_dir():
+        return  # Windows cannot open a directory.
+    descriptor = os.open(path, os.O_RDONLY if path.is_dir() else os.O_RDWR)
     try:
         os.fsync(descriptor)
     finally:

@@ -10,12 +10,12 @@ from typing import Any
 
 from shoal import __version__
 from shoal.fleet.progress import TrainingProgress
-from shoal.fleet.replica import on_host
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.plan import Batching
 from shoal.scaling.base import Rule, optimizer_kind
 from shoal.scaling.learning_rate import LearningRate
 from shoal.scaling.schedules import Schedule
+from shoal.transfer.serialization import copy_to_host
 
 
 def learning_rate(
@@ -89,4 +89,4 @@ def describe(
         },
         **settings,
     }
-    return on_host(described, "of the run's description")
+    return copy_to_host(described, "of the run's description")

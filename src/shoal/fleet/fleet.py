@@ -27,7 +27,6 @@ from shoal.fleet.rounds.score import LossSum, ProbeScorer
 from shoal.fleet.scoring import Scoring
 from shoal.fleet.source import TrainingSet
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
-from shoal.fleet.step.guards import check_parameters
 from shoal.fleet.step.plan import Batching
 from shoal.fleet.weights import write_final_weights, write_weights
 from shoal.scaling.schedules import Schedule
@@ -62,6 +61,8 @@ class Fleet:
         self._world = world
         self._recorder = recorder
         self._checkpoints = checkpoints
+        if checkpoints is not None:
+            checkpoints.on_event = recorder.event
         self._policy = policy
         self._schedule = schedule
         self._settings = dict(settings)
@@ -150,6 +151,7 @@ class Fleet:
         if total < 1:
             raise UsageError(f"epochs(total) = {total}; a run has at least one epoch")
         self._epochs = total
+        self._replica.begin_training()
         return self._run_epochs(total)
 
     def _run_epochs(self, total: int) -> Iterator[int]:
@@ -382,6 +384,8 @@ class Fleet:
         self._stepper.close()
         self._loop.vanish()
         self._loop.release()
+        if self._rounds is not None:
+            self._rounds.flat.release()
         self._recorder.close()
 
     def __enter__(self) -> Fleet:
@@ -395,13 +399,6 @@ class Fleet:
     def _prepare(self, cut: Batching) -> None:
         """Tie the run to its data set and resolve what depends on its length."""
         self._training_set.check(cut.samples, resumed=self._replica.is_resumed)
-        stepper = self._stepper
-        check_parameters(
-            self._model,
-            stepper.optimizer,
-            known=stepper.reducer.parameters,
-            groups=len(stepper.base_lrs),
-        )
         self._replica.check_batching(
             {
                 "local_batch": cut.local_batch,

@@ -19,7 +19,6 @@ from torch import nn
 
 from shoal.distributed.base import World
 from shoal.distributed.single import SingleWorld
-from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import ShoalError, UsageError
 from shoal.fleet.arguments import check_init, check_rule, check_seed, check_sync
 from shoal.fleet.batch_policy import BatchPolicy
@@ -33,10 +32,9 @@ from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.build import RoundOptions, round_parts
 from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.step.device import check_precision, install_autocast, warm_up
+from shoal.fleet.step.device import check_precision, move_to_device, warm_up
 from shoal.fleet.step.executor import StepExecutor
-from shoal.fleet.step.norm import install_norm
-from shoal.fleet.step.sync_norm import SyncStatistics
+from shoal.fleet.step.norm import check_batch_norm
 from shoal.scaling import Rule, Schedule, Unscaled, check_optimizer, schedules
 from shoal.sync import AllReduce, SyncRule
 
@@ -141,10 +139,8 @@ def init(
     directory = run_dir or os.environ.get("SHOAL_RUN_DIR")
     link = group_link(chosen)
     checkpoints = _checkpoints(directory, link, every, resume)
-    norm_sync = _sync_norm(batch_norm, chosen)
-    model.to(on)
-    install_norm(model, batch_norm, norm_sync)
-    install_autocast(model, precision, on.type)
+    check_batch_norm(batch_norm, chosen)
+    move_to_device(model, optimizer, on)
     if deterministic:
         torch.use_deterministic_algorithms(True, warn_only=True)
     parts = _parts(
@@ -158,9 +154,11 @@ def init(
         seed=seed,
         checkpoints=checkpoints,
         deterministic=deterministic,
-        norm_sync=norm_sync,
     )
     replica = parts.replica
+    replica.stepper.prepare_model(batch_norm=batch_norm, precision=precision)
+    if parts.rounds is not None:
+        replica.stepper.restrict_training_to(parts.rounds.flat.parameters)
     replica.keeps_lr = keep_lr
     replica.settings = {
         "batch_policy": repr(policy),
@@ -212,7 +210,6 @@ def _parts(
     seed: int,
     checkpoints: Checkpointer | None,
     deterministic: bool,
-    norm_sync: SyncStatistics | None,
 ) -> _Parts:
     """All-reduce over the whole fleet, a rule between workers, or one between groups."""
     if link is None and isinstance(rule, AllReduce):
@@ -230,7 +227,6 @@ def _parts(
             progress=progress,
             sync=rule,
             deterministic=deterministic,
-            norm_sync=norm_sync,
         )
         evaluation = EvaluationState()
         replica = Replica(
@@ -357,17 +353,6 @@ def _check_resume(checkpoints: Checkpointer, directory: Path, resume: bool | Non
             f"run_dir = {directory}; it holds checkpoints of an earlier run; pass resume=True to go on from "
             "them, or choose another directory"
         )
-
-
-def _sync_norm(batch_norm: str, world: World) -> SyncStatistics | None:
-    if batch_norm != "sync":
-        return None
-    if isinstance(world, VirtualWorld):
-        raise UsageError(
-            'batch_norm = "sync" in a virtual world; its workers compute one after the other, so there is '
-            'nothing to synchronise with; use "worker" or "ghost:N"'
-        )
-    return SyncStatistics(world)
 
 
 _previous_hook = sys.excepthook

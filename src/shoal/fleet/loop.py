@@ -88,10 +88,7 @@ class Loop:
         # Evaluations since the last step, and how many there were at the end of the epoch before.
         self._evaluated = 0
         self._usually_evaluated = 0
-        if self._stepper.norm_sync is not None:
-            self._stepper.norm_sync.on_wait = lambda waiting: self.phase(
-                "exchange" if waiting else "compute"
-            )
+        self._stepper.on_wait = lambda waiting: self.phase("exchange" if waiting else "compute")
 
     @property
     def is_primary(self) -> bool:
@@ -288,8 +285,8 @@ class Loop:
             self._recorder.event({"kind": "describe", "config": self._describe(self._cut, done)})
         self.tell("compute", done.plan)
         store = self._checkpoints if self.is_primary else None
-        if store is not None and store.maybe_write(self.replica.snapshot, self._progress.step):
-            self._recorder.event({"kind": "checkpoint", "step": self._progress.step})
+        if store is not None:
+            store.maybe_write(self.replica.snapshot, self._progress.step)
         return True
 
     def _noted(self, done: CommittedStep) -> None:

@@ -1,5 +1,10 @@
-"""Released import path. The code is in :mod:`shoal.fleet.step.norm`."""
+"""Support for unpickling models that were saved whole by the first release."""
 
-from shoal.fleet.step.norm import _rebuilt
+from typing import Any
 
 __all__ = ["_rebuilt"]
+
+
+def _rebuilt(layer_class: Any) -> Any:
+    """Create an empty BatchNorm layer. Old pickles refer to this function by its path."""
+    return layer_class.__new__(layer_class)

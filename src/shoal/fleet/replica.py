@@ -1,47 +1,50 @@
-"""One worker's replica: everything that a joining worker receives and a checkpoint holds."""
+"""A worker's training state: everything that a joiner receives and a checkpoint holds."""
 
 from __future__ import annotations
 
 import dataclasses
-import sys
+import logging
 import uuid
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from shoal.distributed.base import Position, Tree
 from shoal.errors import UsageError
+from shoal.fleet.checkpoint import is_finite
 from shoal.fleet.progress import FORMAT, EvaluationState, TrainingProgress
 from shoal.fleet.step.executor import StepExecutor
-from shoal.fleet.weights import unwrap_compiled
+from shoal.fleet.weights import load_model_state, unwrap_compiled
 from shoal.scaling.base import optimizer_kind
+from shoal.transfer.serialization import copy_to_host
+
+logger = logging.getLogger(__name__)
 
 
 class Stateful(Protocol):
-    """What :meth:`Fleet.register` takes."""
+    """An object that :meth:`Fleet.register` accepts."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Tensors, numbers, strings, None, and lists and dicts of them."""
+        """Return tensors, numbers, strings and None, nested in lists, tuples and dicts."""
         ...
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> object:
-        """The inverse."""
+        """Load the result of :meth:`state_dict`."""
         ...
 
 
 class CheckpointSource(Protocol):
-    """Where a fleet that has nobody left to heal from finds its last state."""
+    """Provides the state to resume from when no peer has one."""
 
     def newest_step(self) -> int:
-        """Step of the newest complete checkpoint, -1 if there is none."""
+        """Return the step of the newest complete checkpoint, or -1."""
         ...
 
     def load_newest(self) -> dict[str, Tree]:
-        """That checkpoint's state; an older one if the newest is damaged."""
+        """Load the newest checkpoint that is not damaged."""
         ...
 
 
@@ -71,10 +74,16 @@ class Replica:
         self._seed = progress.seed
         self._coming = ""
         self._learned: tuple[str, str] = ("", "")
+        self._model = unwrap_compiled(stepper.model)
+        self._initially_trainable = self._trainable()
+        self._initially_nonfinite: list[str] = []
+        self._is_training = False
+        # State that arrived before the training loop began, and the model's version counters then.
+        self._early_state: tuple[dict[str, Any], list[int]] | None = None
 
     @contextmanager
     def announcing(self, kind: str) -> Iterator[None]:
-        """Snapshots taken meanwhile say that the coming exchange is for ``kind``."""
+        """Label the snapshots taken in this context with the ``kind`` of the next collective."""
         self._coming = kind
         try:
             yield
@@ -83,268 +92,290 @@ class Replica:
 
     @property
     def coming(self) -> str:
-        """What the exchange is for that is being announced; else ``""``."""
+        """The kind of collective being announced, or ``""``."""
         return self._coming
 
     @property
     def expected(self) -> str:
-        """What the coming exchange is for, if this worker was healed for it; else ``""``."""
+        """The kind of collective that this worker was just healed for, or ``""``."""
         kind, lineage = self._learned
         return kind if lineage == self.progress.lineage else ""
 
     @property
     def is_resumed(self) -> bool:
-        """Whether the fleet has just come from a checkpoint, whichever worker read it."""
+        """Whether the fleet has resumed from a checkpoint and not stepped since."""
         return self._fleet_resumed_at == self.progress.step > 0
 
     def register(self, name: str, obj: Stateful) -> None:
-        """Carry ``obj``'s state to joiners and into checkpoints under ``name``.
+        """Include the state of ``obj`` in snapshots under ``name``.
 
         Raises:
-            UsageError: the name is taken, or ``obj`` has no state_dict/load_state_dict.
+            UsageError: The name is taken, or the object has no serializable state.
         """
         if name in self._registered:
-            raise UsageError(f"register({name!r}): the name is taken; choose another one")
+            raise UsageError(f"Cannot register {name!r}: the name is taken. Choose another.")
         if not (hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")):
             raise UsageError(
-                f"register({name!r}, {type(obj).__name__}): no state_dict and load_state_dict; give the "
-                "object both, or register one that holds its values"
+                f"Cannot register {name!r}: {type(obj).__name__} has no state_dict() and "
+                "load_state_dict(). Add both methods, or wrap it in an object that has them."
             )
-        on_host(obj.state_dict(), f"register({name!r})")
+        copy_to_host(obj.state_dict(), f"register({name!r})")
         self._registered[name] = obj
         if name in self._unclaimed:
             obj.load_state_dict(self._unclaimed.pop(name))
 
     def position(self) -> Position:
-        """Where this worker's state stands."""
+        """Return how far this state has advanced, for choosing a worker to heal from."""
         offer = -1
         if self.progress.commits < 0 and self._checkpoints is not None:
             offer = self._checkpoints.newest_step()
         return Position(self.progress.commits, self.progress.lineage, offer)
 
     def mark(self) -> tuple[int, int]:
-        """(committed steps, committed samples)."""
+        """Return the committed steps and samples."""
         return self.progress.step, self.progress.cursor
 
     def bootstrap(self) -> None:
-        """Start the run here: from the newest checkpoint, or from this worker's own weights."""
+        """Start the run from the newest checkpoint, or else from this worker's weights."""
         if self._checkpoints is not None and self._checkpoints.newest_step() >= 0:
             self._take_over(self._checkpoints.load_newest(), from_peer=False)
             self.resumed_from = self._fleet_resumed_at = self.progress.step
             self._learned = ("", "")
             return
+        self.stepper.reducer.reset_layout()
         self.stepper.norm.mark()
         self.stepper.buffers.mark()
         self.progress.commits = 0
         self.progress.lineage = uuid.uuid4().hex[:16]
 
     def snapshot(self) -> dict[str, Tree]:
-        """A copy of the whole state at the last commit point, in the host's memory.
+        """Copy the whole state to host memory.
 
-        On a GPU there may be no room for a second one, and whoever writes or sends it is another thread,
-        which knows nothing of streams.
+        A GPU may have no room for a copy, and the threads that write or send it do not use streams.
         """
         rule, state = self.stepper.rule, self.stepper.rule_state
         extra = {name: obj.state_dict() for name, obj in self._registered.items()}
+        model = self._model.state_dict()
+        optimizer = self.stepper.managed_optimizer
         tree = {
             "format": FORMAT,
             "coming": self._coming,
             "resumed": self.is_resumed,
             "progress": self.progress.state_dict(),
             "evaluation": self.evaluation.state_dict(),
-            "model": dict(unwrap_compiled(self.stepper.model).state_dict()),
-            "optimizer_kind": _kind(self.stepper.optimizer),
-            "optimizer": self.stepper.optimizer.state_dict(),
+            "model": model,
+            "model_metadata": _plain_metadata(model),
+            "buffers": [name for name, _ in self._model.named_buffers(remove_duplicate=False)],
+            "initially_nonfinite": self._initially_nonfinite,
+            "initially_trainable": self._initially_trainable,
+            "trainable": self._trainable(),
+            "bucket_layout": self.stepper.reducer.layout,
+            "optimizer_kind": _describe_optimizer(self.stepper.optimizer),
+            "optimizer": optimizer.state_dict(),
+            "added_groups": optimizer.added_groups(),
             "base_lrs": list(self.stepper.base_lrs),
             "rule": {
                 "name": rule.name,
-                "settings": _settings(rule),
+                "settings": _rule_settings(rule),
                 "state": None if state is None else rule.to_dict(state),
             },
             "settings": self.settings,
             "batching": self._batching,
-            "norm_order": self._norm_order(),
             "extra": {**self._unclaimed, **extra},
         }
-        return on_host(tree)
+        if self._early_state is not None:
+            # The run's frozen parameters are restored only when training begins.
+            early = self._early_state[0]
+            tree |= {
+                key: early[key] for key in ("initially_trainable", "trainable") if key in early
+            }
+        return copy_to_host(tree)
 
     def restore(self, tree: dict[str, Tree]) -> None:
-        """Take over a peer's snapshot, whole.
+        """Load a peer's snapshot.
 
         Raises:
-            UsageError: it belongs to another model, optimizer, seed or scaling rule.
+            UsageError: It has another model, optimizer, seed, scaling rule or setting.
         """
         self._take_over(tree, from_peer=True)
 
-    def check_batching(self, own: dict[str, Any]) -> None:
-        """Make sure that this worker cuts the present epoch as the fleet that it joined does.
+    def begin_training(self) -> None:
+        """Undo setup code that ran over the state of a resumed or joined run.
 
-        Raises:
-            UsageError: it does not; nothing has been exchanged yet.
+        Reading ``fleet.is_primary`` already loads the run's state. A script that then loads
+        pretrained weights or freezes layers would reset this worker to the start of the run.
         """
+        if self._is_training:
+            return
+        early, self._early_state, self._is_training = self._early_state, None, True
+        if early is None:
+            self._initially_nonfinite = _nonfinite_entries(self._model)
+            self._initially_trainable = self._trainable()
+            return
+        state, versions = early
+        self._resume_trainable(state)
+        if versions != self._model_versions():
+            load_model_state(self._model, state["model"], state.get("model_metadata"))
+            logger.warning(
+                "Ignored the weights that the script set before training, because the run continues "
+                "from step %d. To change the weights of a run in progress, do so inside the loop.",
+                self.progress.step,
+            )
+
+    def check_batching(self, own: dict[str, Any]) -> None:
+        """Raise UsageError if this worker joined mid-epoch with other batch sizes than its peers."""
+        self.begin_training()
         if self._peers_batching is not None:
-            _compare(own, self._peers_batching)
+            _check_same_settings(own, self._peers_batching)
         self._batching, self._peers_batching = own, None
 
     def _take_over(self, tree: dict[str, Tree], *, from_peer: bool) -> None:
-        """Take over a snapshot; a peer's must come from a fleet with the same settings."""
-        values: Any = tree
-        progress = TrainingProgress()
-        progress.load_state_dict(values["progress"])
-        if progress.seed != self._seed:
-            raise UsageError(
-                f"seed = {self._seed}, but the state was made with seed {progress.seed}; the order of the "
-                "data would change in mid-run; pass that seed, or start a new run directory"
-            )
-        rule = self.stepper.rule
-        if values["rule"]["name"] != rule.name:
-            raise UsageError(
-                f"scaling = {rule.name}, but the state was made with {values['rule']['name']}; pass the "
-                "same rule, or start a new run directory"
-            )
-        if values["rule"]["settings"] != _settings(rule):
-            raise UsageError(
-                f"scaling = {rule.name} with {_settings(rule)}, but the state was made with "
-                f"{values['rule']['settings']}; pass the same settings, or start a new run directory"
-            )
-        self._check_model(values["model"])
+        state: Any = tree
+        executor, progress = self.stepper, self.progress
+        self._check_run(state)
+        self._check_model(state["model"])
         if from_peer:
-            _compare(self.settings, values["settings"])
-        if values["optimizer_kind"] != _kind(self.stepper.optimizer):
-            raise UsageError(
-                f"optimizer = {_kind(self.stepper.optimizer)}, but the state was made with "
-                f"{values['optimizer_kind']} (kind, parameters of each group); its buffers would not fit; pass "
-                "the same optimizer, or start a new run directory"
-            )
-        unwrap_compiled(self.stepper.model).load_state_dict(values["model"])
+            _check_same_settings(self.settings, state["settings"])
+        missing_groups = self._find_missing_groups(state)
+        load_model_state(self._model, state["model"], state.get("model_metadata"))
+        known_groups = len(executor.base_lrs)
         try:
-            self.stepper.optimizer.load_state_dict(values["optimizer"])
+            executor.managed_optimizer.load_state_dict(state["optimizer"], missing_groups)
         except (ValueError, KeyError) as error:
-            raise UsageError(f"optimizer = does not fit the state: {error}") from error
-        self.stepper.norm.mark()
-        self.stepper.buffers.mark()
-        held = values["rule"]["state"]
-        self.stepper.rule_state = None if held is None else rule.from_dict(held)
-        self.stepper.guard.forget()
-        self.progress.load_state_dict(values["progress"])
-        self._settle_rates([float(lr) for lr in values["base_lrs"]], from_peer=from_peer)
-        # Between epochs a loop may cut anew; within one all workers cut alike.
-        inside = progress.samples is not None and progress.cursor % progress.samples != 0
-        self._batching = values["batching"] if from_peer else None
-        self._peers_batching = self._batching if inside else None
-        self._learned = (str(values.get("coming", "")), self.progress.lineage)
-        self._fleet_resumed_at = self.progress.step if values.get("resumed") else -1
-        self.evaluation.load_state_dict(values["evaluation"])
-        if self.stepper.norm_sync is not None:
-            self.stepper.norm_sync.load_state(values["norm_order"])
-        self._unclaimed = dict(values["extra"])
+            raise UsageError(f"The optimizer cannot load the run's state: {error}") from error
+        progress.load_state_dict(state["progress"])
+        self._adopt_base_lrs(state["base_lrs"], known_groups, from_peer=from_peer)
+        if from_peer:
+            executor.reducer.layout = {i: tuple(s) for i, s in state["bucket_layout"].items()}
+        else:
+            executor.reducer.reset_layout(also=list(state.get("bucket_layout", ())))
+        if self._is_training and from_peer:
+            self._initially_trainable = state["initially_trainable"]
+            self._set_trainable(state["trainable"])
+        elif self._is_training:
+            self._resume_trainable(state)
+        elif progress.step:
+            self._early_state = state, self._model_versions()
+        self._initially_nonfinite = sorted(
+            {*self._initially_nonfinite, *state.get("initially_nonfinite", ())}
+        )
+        executor.norm.mark()
+        executor.buffers.mark()
+        rule_state = state["rule"]["state"]
+        executor.rule_state = None if rule_state is None else executor.rule.from_dict(rule_state)
+        # Batch sizes may change between epochs, but within one all workers must agree.
+        mid_epoch = progress.samples is not None and progress.cursor % progress.samples != 0
+        self._batching = state["batching"] if from_peer else None
+        self._peers_batching = self._batching if mid_epoch else None
+        self._learned = (str(state.get("coming", "")), progress.lineage)
+        self._fleet_resumed_at = progress.step if state.get("resumed") else -1
+        self.evaluation.load_state_dict(state["evaluation"])
+        self._unclaimed = dict(state["extra"])
         for name, obj in self._registered.items():
             if name in self._unclaimed:
                 obj.load_state_dict(self._unclaimed.pop(name))
 
-    def _settle_rates(self, fleets: list[float], *, from_peer: bool) -> None:
-        """The base learning rate is part of the run's state, unless a resume is to change it."""
-        own = self.stepper.base_lrs
-        if own == fleets:
+    def _check_run(self, state: Mapping[str, Any]) -> None:
+        progress, rule = TrainingProgress(), self.stepper.rule
+        progress.load_state_dict(state["progress"])
+        _check_unchanged("seed", self._seed, progress.seed)
+        _check_unchanged("scaling rule", rule.name, state["rule"]["name"])
+        _check_unchanged("scaling configuration", _rule_settings(rule), state["rule"]["settings"])
+
+    def _check_model(self, saved: Mapping[str, Any]) -> None:
+        own, other = _shapes(self._model.state_dict()), _shapes(saved)
+        for name in sorted(own.keys() | other.keys()) if own != other else ():
+            shapes = own.get(name, "missing"), other.get(name, "missing")
+            _check_unchanged(f"model's {name}", *shapes)
+
+    def _find_missing_groups(self, state: Mapping[str, Any]) -> list[list[int]]:
+        """Check the optimizer, and return the groups that the run has added and this worker has not."""
+        optimizer, managed = self.stepper.optimizer, self.stepper.managed_optimizer
+        count = len(state["optimizer"]["param_groups"])
+        sizes = [len(group["params"]) for group in optimizer.param_groups]
+        missing = state.get("added_groups", [])[len(sizes) - count :] if len(sizes) < count else []
+        sizes = sizes[: max(count, managed.initial_groups)] + [len(group) for group in missing]
+        own = _describe_optimizer(optimizer, sizes)
+        _check_unchanged("optimizer (kind and group sizes)", own, state["optimizer_kind"])
+        return missing
+
+    def _adopt_base_lrs(self, saved: list[float], known_groups: int, *, from_peer: bool) -> None:
+        base_lrs = self.stepper.base_lrs
+        base_lrs[known_groups : len(saved)] = saved[known_groups:]
+        own = base_lrs[: len(saved)]
+        if own == saved:
             return
-        if not (from_peer or self.keeps_lr):
-            said = f"from step {self.progress.step} on, {fleets} before; keep_lr = False"
+        if from_peer or self.keeps_lr:
+            base_lrs[: len(saved)] = saved
+            advice = "" if from_peer else " To change it, pass keep_lr=False to shoal.init."
+            logger.warning("Ignored the optimizer's lr %s. The run keeps %s.%s", own, saved, advice)
         else:
-            self.stepper.base_lrs = fleets
-            said = f"of the optimizer is not used; the run's base learning rate stays {fleets}"
-            said += (
-                "" if from_peer else "; to change it, resume with shoal.init(..., keep_lr=False)"
-            )
-        print(f"shoal: lr = {own} {said}", file=sys.stderr, flush=True)
+            step = self.progress.step
+            logger.warning("The base lr changes from %s to %s at step %d.", saved, own, step)
 
-    def _norm_order(self) -> list[int]:
-        sync = self.stepper.norm_sync
-        return sync.state() if sync is not None else []
+    def _trainable(self) -> list[int]:
+        return [i for i, p in enumerate(self.stepper.reducer.parameters) if p.requires_grad]
 
-    def _check_model(self, given: Mapping[str, Tensor]) -> None:
-        own = {
-            name: tuple(t.shape)
-            for name, t in unwrap_compiled(self.stepper.model).state_dict().items()
-        }
-        other = {name: tuple(t.shape) for name, t in given.items()}
-        if own == other:
-            return
-        different = sorted(set(own.items()) ^ set(other.items()))[0][0]
+    def _set_trainable(self, indices: list[int]) -> None:
+        trainable = set(indices)
+        for i, parameter in enumerate(self.stepper.reducer.parameters):
+            parameter.requires_grad_(i in trainable)
+
+    def _resume_trainable(self, state: Mapping[str, Any]) -> None:
+        """Restore what the run froze or unfroze, unless the script now starts with another choice."""
+        self._initially_trainable = self._trainable()
+        if self._initially_trainable == state.get("initially_trainable"):
+            self._set_trainable(state["trainable"])
+
+    def _model_versions(self) -> list[int]:
+        return [parameter._version for parameter in self._model.parameters()]
+
+
+def _check_unchanged(what: str, own: object, saved: object) -> None:
+    if own != saved:
         raise UsageError(
-            f"model = another one than the state's: {different} is {own.get(different, 'missing')} here "
-            f"and {other.get(different, 'missing')} there; use the model of that run, or start a new "
-            "run directory"
+            f"The {what} is {own} here, but {saved} in the run's state. Use the same as the run, "
+            "or start a new run directory."
         )
 
 
-def _compare(own: Mapping[str, Any], fleets: Mapping[str, Any]) -> None:
-    """Raise UsageError, naming the first difference between a newcomer and its fleet."""
+def _check_same_settings(own: Mapping[str, Any], peers: Mapping[str, Any]) -> None:
     for name, value in own.items():
-        if fleets.get(name) != value:
+        if peers.get(name) != value:
             raise UsageError(
-                f"{name} = {value}, but the fleet trains with {fleets.get(name)}; all workers exchange "
-                "and cut batches alike; start this worker with the run's own script and arguments"
+                f"This worker has {name} = {value}, but the fleet trains with {peers.get(name)}. "
+                "Start it with the run's own script and arguments."
             )
 
 
-def _kind(optimizer: torch.optim.Optimizer) -> str:
-    """What an optimizer is and how its parameters are grouped, e.g. ``heavy_ball [2, 2]``."""
-    return f"{optimizer_kind(optimizer)} {[len(g['params']) for g in optimizer.param_groups]}"
+def _describe_optimizer(optimizer: torch.optim.Optimizer, sizes: list[int] | None = None) -> str:
+    """Return the optimizer's kind and group sizes, such as ``heavy_ball [2, 2]``."""
+    sizes = sizes or [len(group["params"]) for group in optimizer.param_groups]
+    return f"{optimizer_kind(optimizer)} {sizes}"
 
 
-def _settings(rule: Any) -> dict[str, Any]:
-    """A rule's hyper-parameters, if it is a dataclass as the shipped ones are."""
+def _rule_settings(rule: Any) -> dict[str, Any]:
     if not dataclasses.is_dataclass(rule):
         return {}
     return {field.name: getattr(rule, field.name) for field in dataclasses.fields(rule)}
 
 
-def on_host(value: Any, name: str = "") -> Any:
-    """A copy of a state whose tensors are contiguous and in the host's memory.
-
-    Raises:
-        UsageError: something in it cannot travel.
-    """
-    if isinstance(value, Tensor):
-        if value.layout is not torch.strided:
-            raise UsageError(
-                f"state {name.lstrip('.')} = a tensor of layout {value.layout}; a state holds dense ones; "
-                "convert it, or register a model's buffer with persistent=False"
-            )
-        return value.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
-    if isinstance(value, Mapping):
-        return {_key(key, name): on_host(item, f"{name}.{key}") for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [on_host(item, f"{name}[{i}]") for i, item in enumerate(value)]
-    plain = _plain(value)
-    if plain is None and value is not None:
-        raise UsageError(
-            f"state {name.lstrip('.')} = {type(value).__name__}; a state holds tensors, numbers, strings, "
-            "None, and lists and dicts of them; convert it in state_dict()"
-        )
-    return plain
+def _shapes(state: Mapping[str, Any]) -> dict[str, object]:
+    return {
+        name: tuple(value.shape)
+        if isinstance(value, Tensor) and not name.endswith("_extra_state")
+        else "present"
+        for name, value in state.items()
+    }
 
 
-def _plain(value: Any) -> bool | int | float | str | None:
-    """The number or text that a value is, without its own type; None if it is neither.
-
-    NumPy's numbers come in by a learning rate from ``numpy.logspace``, say. Nothing but plain ones travels.
-    """
-    if isinstance(value, np.generic):
-        value = value.item()
-    if type(value) in (bool, int, float, str):
-        return value
-    for kind in (int, float):
-        if isinstance(value, kind):
-            return kind(value)
-    return str.__str__(value) if isinstance(value, str) else None
+def _plain_metadata(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the serializable part of a state dict's ``_metadata``, such as module versions."""
+    return {
+        module: {key: v for key, v in entries.items() if isinstance(v, int | float | str)}
+        for module, entries in getattr(state, "_metadata", {}).items()
+    }
 
 
-def _key(key: Any, name: str) -> int | str:
-    plain = _plain(key)
-    if isinstance(plain, int | str):
-        return int(plain) if isinstance(plain, bool) else plain
-    raise UsageError(
-        f"state {name.lstrip('.')} = a dict with the key {key!r}; keys of a state are strings or whole "
-        "numbers; convert them in state_dict()"
-    )
+def _nonfinite_entries(model: torch.nn.Module) -> list[str]:
+    return [name for name, value in model.state_dict().items() if not is_finite(value)]

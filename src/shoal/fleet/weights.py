@@ -1,65 +1,78 @@
-"""The delivered model: one safetensors file that opens without shoal."""
+"""Load model state, and write weights as a safetensors file that opens without shoal."""
 
 from __future__ import annotations
 
-import os
+import logging
+from collections import OrderedDict
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import nn
 
-FINAL = {"written_by": "the end of a shoal run"}
+from shoal._support.fs import atomic_path
+
+logger = logging.getLogger(__name__)
+
+_FINAL_METADATA = {"written_by": "the end of a shoal run"}
 
 
 def unwrap_compiled(model: nn.Module) -> nn.Module:
-    """The module that torch.compile has wrapped, so that names are the same with and without it."""
+    """Return the module inside a ``torch.compile`` wrapper, whose state keys have no prefix."""
     inner = getattr(model, "_orig_mod", model)
     return inner if isinstance(inner, nn.Module) else model
+
+
+def load_model_state(
+    model: nn.Module, state: Mapping[str, Any], metadata: Mapping[str, Any] | None = None
+) -> None:
+    """Load a state dict that lost its ``_metadata`` in transit. The default is the model's own."""
+    restored: Any = OrderedDict(state)
+    own = getattr(model.state_dict(), "_metadata", {})
+    restored._metadata = {name: {**own[name], **(metadata or {}).get(name, {})} for name in own}
+    model.load_state_dict(restored)
 
 
 def write_weights(
     model: nn.Module, path: Path, *, metadata: Mapping[str, str] | None = None
 ) -> None:
-    """Write parameters and buffers of ``model`` to ``path``, whole or not at all.
+    """Write the model's state dict atomically, for ``model.load_state_dict(load_file(path))``.
 
-    Tensors that share memory (tied weights) are written once for each of their names.
+    Tied weights are written under each of their names.
 
     Raises:
-        OSError: it cannot be written.
+        OSError: The file cannot be written.
     """
+    state = unwrap_compiled(model).state_dict()
     tensors = {
         name: value.detach().to("cpu", copy=True).contiguous()
-        for name, value in unwrap_compiled(model).state_dict().items()
+        for name, value in state.items()
         if isinstance(value, torch.Tensor)
     }
-    path.parent.mkdir(parents=True, exist_ok=True)
-    part = path.with_name(f".{path.name}.{os.getpid()}.part")
+    if omitted := sorted(state.keys() - tensors.keys()):
+        logger.warning(
+            "%s omits %s, because safetensors stores only tensors. Load it with strict=False, or "
+            "use torch.save(model.state_dict(), ...) to keep everything.",
+            path,
+            ", ".join(omitted),
+        )
     try:
-        save_file(tensors, part, None if metadata is None else dict(metadata))
-        with part.open("rb") as written:
-            os.fsync(written.fileno())
-        os.replace(part, path)
+        with atomic_path(path) as temporary:
+            save_file(tensors, temporary, None if metadata is None else dict(metadata))
     except SafetensorError as error:
         raise OSError(f"{path}: {error}") from error
-    finally:
-        part.unlink(missing_ok=True)
 
 
 def write_final_weights(model: nn.Module, path: Path) -> None:
-    """Write the model of a finished run, unless the script has put a file of its own there.
-
-    Raises:
-        OSError: it cannot be written.
-    """
+    """Write the model of a finished run, unless the script has put its own file at ``path``."""
     if path.exists():
         try:
-            with safe_open(path, "pt") as there:
-                is_ours = (there.metadata() or {}).get("written_by") == FINAL["written_by"]
+            with safe_open(path, "pt") as existing:
+                if not _FINAL_METADATA.items() <= (existing.metadata() or {}).items():
+                    return
         except SafetensorError:
-            is_ours = False
-        if not is_ours:
             return
-    write_weights(model, path, metadata=FINAL)
+    write_weights(model, path, metadata=_FINAL_METADATA)

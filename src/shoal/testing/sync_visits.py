@@ -25,7 +25,7 @@ from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.rounds.parameter_server_client import Visitor
-from shoal.fleet.step.norm import RunningStatistics
+from shoal.fleet.step.buffers import RunningStatistics
 from shoal.sync.asynchronous import AsyncExchange, sync_with_server
 from shoal.sync.base import SyncRule
 from shoal.sync.stacked import Stacked

@@ -32,7 +32,7 @@ from shoal.fleet.rounds.flat import (
     SnapshotAuxiliaryView,
     SnapshotWeights,
 )
-from shoal.fleet.step.norm import RunningStatistics
+from shoal.fleet.step.buffers import RunningStatistics
 from shoal.sync.traffic import TransferRecord
 
 # -- the data -------------------------------------------------------------------------------------------

@@ -17,8 +17,7 @@ from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.transport import ChainCarrier
-from shoal.fleet.step.buffers import ModelBuffers
-from shoal.fleet.step.norm import RunningStatistics
+from shoal.fleet.step.buffers import ModelBuffers, RunningStatistics
 from shoal.sync import SyncRule
 
 T = TypeVar("T")

@@ -26,7 +26,7 @@ from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.leading import Led
 from shoal.fleet.rounds.snapshots import Follower
 from shoal.fleet.rounds.transport import ChainCarrier
-from shoal.fleet.step.norm import RunningStatistics
+from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.step.plan import Batching
 from shoal.sync import Independent, Leader
 from shoal.sync.traffic import SCORE_BYTES

@@ -25,8 +25,8 @@ from shoal.fleet.rounds.parameter_server import ServerSeat
 from shoal.fleet.rounds.score import ProbeScorer
 from shoal.fleet.rounds.transport import ChainCarrier
 from shoal.fleet.rounds.trigger import TotalCount, check_trigger
+from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
-from shoal.fleet.step.norm import RunningStatistics
 from shoal.fleet.step.plan import StepPlan
 from shoal.scaling import Unscaled
 from shoal.sync import (

@@ -18,7 +18,7 @@ from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.http_transport import HttpCarrier
 from shoal.fleet.rounds.parameter_server_client import ServerLost, Visitor
-from shoal.fleet.step.norm import RunningStatistics
+from shoal.fleet.step.buffers import RunningStatistics
 from shoal.sync import EASGD, Downpour
 from shoal.sync.stacked import Wire
 from tests.fleet.rounds.rounds_fleet import Net

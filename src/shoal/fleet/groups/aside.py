@@ -20,7 +20,7 @@ class HeldWeights(FlatWeights):
     is_given = False
 
     def __init__(self, flat: FlatWeights) -> None:
-        self.parameters = flat.parameters
+        self.parameters, self._indices = flat.parameters, flat._indices
         self.flat = flat.x[0]
         self.is_written = False
 

@@ -214,7 +214,7 @@ class Rounds:
         return outcome.events
 
     @torch.no_grad()
-    def reduce(self, exchange: FleetExchange, gradients: Tensor, samples: int) -> Tensor:
+    def reduce(self, exchange: FleetExchange, gradients: Tensor, samples: float) -> Tensor:
         """Exchange ``[1, d]`` gradients through the rule."""
         counts = torch.tensor([float(samples)], dtype=torch.float64)
         signals = replace(self.score.signals, counts=counts)

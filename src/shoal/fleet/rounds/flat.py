@@ -1,4 +1,4 @@
-"""A model's trained parameters as one row, and what it carries beside them."""
+"""Present a live model, or a snapshot, to a sync rule as a weight vector and auxiliary state."""
 
 from __future__ import annotations
 
@@ -9,10 +9,19 @@ import torch
 from torch import Size, Tensor, nn
 
 from shoal.errors import UsageError
-from shoal.fleet.step.buffers import BYTES, ModelBuffers, as_bytes, put_bytes
-from shoal.fleet.step.norm import RunningStatistics, layers_with_statistics
+from shoal.fleet.step.buffers import (
+    BYTES,
+    STATISTICS,
+    ModelBuffers,
+    RunningStatistics,
+    as_bytes,
+    layers_with_statistics,
+    put_bytes,
+)
+from shoal.fleet.step.device import inherit_autocast, match_strides
+from shoal.fleet.step.reducer import find_sparse_weights
 from shoal.fleet.weights import unwrap_compiled
-from shoal.sync.policies import AuxiliaryState
+from shoal.sync.policies import AuxiliaryState, clone_module
 
 _SCALES: Mapping[str, str | float] = {
     "step_size": "lr",
@@ -20,102 +29,141 @@ _SCALES: Mapping[str, str | float] = {
     "mu": 1.0,
     "mu_product": 1.0,
 }
-"""What optimizers (Rprop, ASGD, NAdam) hold and do not begin at zero: the setting or number they begin at.
+"""Optimizer state that does not start at zero (Rprop, ASGD, NAdam), with its initial value or setting.
 
-It is not momentum: rounds leave it alone, except where it is not finite.
+It is not momentum, so rounds leave it alone unless it is not finite.
 """
 
 
 class FlatWeights:
-    """The parameters of a model that are trained, laid into one vector which they are views of.
+    """The parameters that are trainable at construction, as one vector in row-major order.
 
-    Args:
-        model: on its device; parameters that need no gradient are left out.
+    Most parameters become views of the vector. Those that need their own memory layout
+    (``channels_last``, cuDNN's RNN weights) are copied in on each read and out on each write.
 
     Raises:
-        UsageError: none are trained, or they lie on several devices or in several types of number.
+        UsageError: No parameter is trainable, or they differ in device or dtype.
     """
 
     is_given = True
-    """Whether a round may write its result over them, and not only give it to :meth:`write`."""
+    """Whether a round may overwrite :attr:`x` in place instead of calling :meth:`write`."""
+    _copied: Sequence[tuple[Tensor, Tensor]] = ()
 
     def __init__(self, model: nn.Module) -> None:
+        self._indices = [i for i, p in enumerate(model.parameters()) if p.requires_grad]
         self.parameters = [p for p in model.parameters() if p.requires_grad]
         if not self.parameters:
-            raise UsageError("model = no parameter requires a gradient; there is nothing to train")
+            raise UsageError("The model has nothing to train: no parameter requires a gradient.")
         kinds = {(str(p.device), str(p.dtype)) for p in self.parameters}
         if len(kinds) > 1:
             raise UsageError(
-                f"model = parameters in {sorted(kinds)}; a sync rule exchanges them as one vector; bring them "
-                "to one device and one dtype before shoal.init"
+                f"The model has parameters in {sorted(kinds)}, but a sync rule exchanges them as one "
+                "vector. Convert them to one device and one dtype before shoal.init."
             )
-        first = self.parameters[0]
-        total = sum(p.numel() for p in self.parameters)
-        self.flat = torch.empty(total, dtype=first.dtype, device=first.device)
-        self._tie()
+        recurrent = (module for module in model.modules() if isinstance(module, nn.RNNBase))
+        self._cudnn_weights = {p for rnn in recurrent for p in rnn.parameters() if p.is_cuda}
+        self._sparse_weights = find_sparse_weights(model)
+        self._flat = self.parameters[0].new_empty(sum(p.numel() for p in self.parameters))
+        self._attach()
 
     @property
     def layout(self) -> list[Size]:
-        """Shapes of the parameters in order."""
+        """The shapes of the parameters, in order."""
         return [p.shape for p in self.parameters]
 
     @property
-    def x(self) -> Tensor:
-        """``[1, d]``, the weights as they are now; a view.
+    def flat(self) -> Tensor:
+        """The current weights, ``[d]``."""
+        if self._copied:
+            for parameter, view in self._copied:
+                view.copy_(parameter.detach())
+            self._copied_at = self._flat._version
+        return self._flat
 
-        A user's code may have given a parameter other memory; then it is laid in again.
-        """
-        if any(
-            p.data_ptr() != view.data_ptr()
-            for p, view in zip(self.parameters, self._views, strict=True)
-        ):
-            self._tie()
+    @flat.setter
+    def flat(self, value: Tensor) -> None:
+        self._flat = value
+
+    @property
+    def x(self) -> Tensor:
+        """The current weights, ``[1, d]``, even if user code has replaced a parameter's storage."""
+        if any(p.data_ptr() != view.data_ptr() for p, view in self._aliased):
+            self._attach()
         return self.flat.unsqueeze(0)
 
     def write(self, x: Tensor) -> None:
-        """Take over ``[1, d]``."""
-        if x.data_ptr() != self.flat.data_ptr():
-            self.flat.copy_(x[0])
+        """Set the weights to ``x``, ``[1, d]``."""
+        if x.data_ptr() != self._flat.data_ptr():
+            self._flat.copy_(x[0])
+        if self._copied and self._copied_at != self._flat._version:
+            for parameter, view in self._copied:
+                parameter.data.copy_(view)
 
-    def gradients(self) -> Tensor:
-        """``[1, d]``, a copy; zeros where a parameter has none."""
-        pieces = [
-            torch.zeros(p.numel(), dtype=p.dtype, device=p.device)
-            if p.grad is None
-            else p.grad.detach().reshape(-1)
-            for p in self.parameters
-        ]
-        return torch.cat(pieces).unsqueeze(0)
-
-    def write_gradients(self, gradients: Tensor) -> None:
-        """Give every parameter its part of ``[1, d]``."""
-        pieces = gradients[0].split([p.numel() for p in self.parameters])
-        for parameter, piece in zip(self.parameters, pieces, strict=True):
-            if parameter.grad is None:
-                parameter.grad = piece.view(parameter.shape).clone()
-            else:
-                parameter.grad.copy_(piece.view(parameter.shape))
+    def split(self, row: Tensor) -> list[Tensor]:
+        """Split a vector ``[d]`` into views with the shapes of the parameters."""
+        parts = row.split([p.numel() for p in self.parameters])
+        return [part.view(p.shape) for part, p in zip(parts, self.parameters, strict=True)]
 
     @torch.no_grad()
-    def _tie(self) -> None:
-        pieces = self.flat.split([p.numel() for p in self.parameters])
-        self._views = [
-            piece.view(p.shape) for piece, p in zip(pieces, self.parameters, strict=True)
+    def copy_model(self, model: nn.Module, row: Tensor) -> nn.Module:
+        """Return a copy of ``model`` with the weights ``row``, ``[d]``."""
+        copied = copy_for_evaluation(model)
+        parameters = list(copied.parameters())
+        for i, value in zip(self._indices, self.split(row), strict=True):
+            parameters[i].copy_(value)
+        return copied
+
+    def gradients(self) -> Tensor:
+        """Return a dense copy of the gradients, ``[1, d]``, with zeros for missing ones."""
+        parts = [
+            p.new_zeros(p.numel()) if p.grad is None else p.grad.detach().to_dense().reshape(-1)
+            for p in self.parameters
         ]
-        for parameter, view in zip(self.parameters, self._views, strict=True):
-            view.copy_(parameter.detach())
-            parameter.data = view
+        return torch.cat(parts).unsqueeze(0)
+
+    def write_gradients(self, gradients: Tensor) -> None:
+        """Set ``p.grad`` from ``gradients``, ``[1, d]``, except for frozen parameters."""
+        for parameter, value in zip(self.parameters, self.split(gradients[0]), strict=True):
+            own = parameter.grad
+            if own is not None and not own.is_sparse:
+                own.copy_(value)
+            elif own is not None or (parameter.requires_grad and parameter in self._sparse_weights):
+                parameter.grad = value.to_sparse(1)
+            elif parameter.requires_grad:
+                parameter.grad = torch.empty_like(parameter).copy_(value)
+
+    def release(self) -> None:
+        """Give each parameter its own storage again, as ``safetensors.torch.save_model`` requires."""
+        for parameter, view in self._aliased:
+            if parameter.data_ptr() == view.data_ptr():
+                parameter.data = parameter.data.clone()
+
+    @torch.no_grad()
+    def _attach(self) -> None:
+        self._aliased: list[tuple[Tensor, Tensor]] = []
+        copied: list[tuple[Tensor, Tensor]] = []
+        for parameter, view in zip(self.parameters, self.split(self._flat), strict=True):
+            view.copy_(parameter)
+            if parameter.is_contiguous() and parameter not in self._cudnn_weights:
+                # The strides of size-1 dimensions tell convolutions which memory format to use.
+                parameter.data = view.as_strided(parameter.shape, parameter.stride())
+                self._aliased.append((parameter, view))
+            else:
+                copied.append((parameter, view))
+        self._copied, self._copied_at, self.is_given = copied, self._flat._version, not copied
+
+
+def copy_for_evaluation(model: nn.Module) -> nn.Module:
+    """Copy a model that is being trained, in eval mode and with the same precision."""
+    model = unwrap_compiled(model)
+    copied = clone_module(model)
+    copied.zero_grad()
+    inherit_autocast(copied, model)
+    return copied.eval()
 
 
 class AuxiliaryStateView:
-    """Momentum, BatchNorm statistics and other buffers of one worker, as the policies of a rule take them.
-
-    Args:
-        flat: its weights.
-        optimizer: over them.
-        norm: the model's running statistics.
-        buffers: what else it keeps beside parameters, which goes where statistics go; None: nothing.
-    """
+    """Reads and writes a worker's optimizer state, running statistics and buffers for a sync rule."""
 
     def __init__(
         self,
@@ -134,9 +182,9 @@ class AuxiliaryStateView:
         return bool(self._norm.layers)
 
     def carried(self) -> AuxiliaryState:
-        """What there is now, each tensor as one row ``[1, ...]``; views."""
+        """Return views of the current state, each with a leading worker dimension of 1."""
         buffers = {} if self._buffers is None else self._buffers.as_bytes()
-        statistics = dict(statistics_of(self._norm.layers)) | buffers
+        statistics = dict(_named_statistics(self._norm.layers)) | buffers
         return AuxiliaryState(
             momentum={name: buffer.unsqueeze(0) for name, buffer in self._momentum()},
             statistics={name: value.unsqueeze(0) for name, value in statistics.items()},
@@ -145,30 +193,31 @@ class AuxiliaryStateView:
 
     @torch.no_grad()
     def take(self, carried: AuxiliaryState) -> None:
-        """What a round has made of it."""
+        """Write back the result of a round."""
         for name, value in carried.momentum.items():
             number, _, key = name.partition(".")
-            state = self._optimizer.state[self._flat.parameters[int(number)]]
+            parameter = self._flat.parameters[int(number)]
+            state = self._optimizer.state[parameter]
             if isinstance(held := state.get(key), Tensor):
-                if held.data_ptr() != value.data_ptr():
+                if not held.is_sparse and held.data_ptr() != value.data_ptr():
                     held.copy_(value[0])
             else:
-                state[key] = value[0].clone()
+                state[key] = match_strides(value[0].clone(), parameter)
         for group in self._optimizer.param_groups:
             for parameter in group["params"]:
                 state = self._optimizer.state.get(parameter, {})
                 for key in self._expected & _SCALES.keys() - state.keys() if state else ():
-                    state[key] = blank_buffer(key, parameter, self._optimizer)
-                mend_scales(state, group)
-        for name, value in statistics_of(self._norm.layers):
+                    state[key] = _initial_buffer(key, parameter, self._optimizer)
+                _reset_nonfinite_scales(state, group)
+        for name, value in _named_statistics(self._norm.layers):
             value.copy_(carried.statistics[name][0])
         self._norm.mark()
         if self._buffers is not None:
-            self._buffers.take_bytes({name: row[0] for name, row in carried.statistics.items()})
+            self._buffers.load_bytes({name: row[0] for name, row in carried.statistics.items()})
         self._slow = carried.slow_momentum
 
     def buffer_names(self) -> list[str]:
-        """What the optimizer calls all that it has of a parameter and can be begun for another one."""
+        """Return the optimizer's state keys that can be initialized for another parameter."""
         found: set[str] = set()
         for parameter in self._flat.parameters:
             for key, value in self._optimizer.state.get(parameter, {}).items():
@@ -178,43 +227,42 @@ class AuxiliaryStateView:
         return sorted(found)
 
     def expect(self, names: Iterable[str]) -> None:
-        """Buffers that other workers have: here they are zero where the optimizer has not made them yet.
+        """Treat the state keys of other workers as zero where they are missing here.
 
-        It does so at a parameter's first gradient, which some workers may have had and others not.
+        An optimizer creates state at a parameter's first gradient, which may differ between workers.
         """
         self._expected = frozenset(names)
 
     def packed(self, *, momentum: bool) -> dict[str, Tensor]:
-        """Statistics, and momentum if asked, in few vectors, named as by :meth:`part_names`."""
+        """Pack the statistics, and optionally the momentum, into one vector per kind and dtype."""
         found: dict[str, Tensor] = {}
-        for kind, tensors in zip("ms", self._travelling(momentum=momentum), strict=True):
+        for kind, tensors in zip("ms", self._transferred(momentum=momentum), strict=True):
             for dtype in _dtypes(tensors):
                 parts = [t.detach().reshape(-1) for t in tensors.values() if t.dtype == dtype]
                 found[_part_name(kind, dtype)] = torch.cat(parts)
         return found
 
     def part_names(self, *, momentum: bool) -> tuple[list[str], list[str]]:
-        """Names of the vectors of momentum and of statistics, in the order in which they are asked for."""
-        moving, statistics = self._travelling(momentum=momentum)
+        """Return the names of the packed momentum and statistics vectors, in request order."""
+        moving, statistics = self._transferred(momentum=momentum)
         return (
             [_part_name("m", dtype) for dtype in _dtypes(moving)],
             [_part_name("s", dtype) for dtype in _dtypes(statistics)],
         )
 
-    def _travelling(self, *, momentum: bool) -> tuple[Mapping[str, Tensor], Mapping[str, Tensor]]:
-        """Momentum, if asked, and statistics, as they are between workers that do not meet."""
+    def _transferred(self, *, momentum: bool) -> tuple[Mapping[str, Tensor], Mapping[str, Tensor]]:
         if momentum:
-            # They have not told each other of their buffers: each has those of some parameter.
+            # Without a sync point, workers cannot tell each other which buffers they have.
             self.expect(self.buffer_names())
         carried = self.carried()
-        return _moving(carried.momentum) if momentum else {}, carried.statistics
+        return _without_counts(carried.momentum) if momentum else {}, carried.statistics
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Slow momentum, by name; everything else is in the model and the optimizer."""
+        """Return the slow momentum. Everything else is in the model and the optimizer."""
         return dict(self._slow)
 
     def load_state_dict(self, values: Mapping[str, Tensor]) -> None:
-        """The inverse of :meth:`state_dict`; what has travelled lies on the CPU."""
+        """Load the slow momentum and move it to the optimizer's device."""
         momentum = dict(self._momentum())
         self._slow = {
             name: value.to(momentum[name].device) if name in momentum else value
@@ -222,23 +270,23 @@ class AuxiliaryStateView:
         }
 
     def _momentum(self) -> Sequence[tuple[str, Tensor]]:
-        """The optimizer's buffers; names end in what the optimizer calls them, ``step`` for counts."""
+        """List the optimizer's buffers as ``<parameter index>.<state key>``."""
         found: list[tuple[str, Tensor]] = []
         updated = {id(p) for group in self._optimizer.param_groups for p in group["params"]}
         for number, parameter in enumerate(self._flat.parameters):
             state = self._optimizer.state.get(parameter, {})
-            held = {key: value for key, value in state.items() if is_momentum(value, key)}
+            held = {key: value for key, value in state.items() if _is_momentum(value, key)}
             if id(parameter) in updated:
                 for key in self._expected - held.keys() - _SCALES.keys():
-                    held[key] = blank_buffer(key, parameter, self._optimizer)
+                    held[key] = _initial_buffer(key, parameter, self._optimizer)
             found += [(f"{number}.{key}", held[key]) for key in sorted(held)]
         return found
 
 
 @torch.no_grad()
 def put_statistics(model: nn.Module, statistics: Mapping[str, Tensor]) -> None:
-    """Give a bare model what another one of its kind carries beside its weights, each as one row."""
-    own = dict(statistics_of(layers_with_statistics(model)))
+    """Load the statistics and buffers of another replica into an uncompiled model."""
+    own = dict(_named_statistics(layers_with_statistics(model)))
     for name, row in statistics.items():
         if name.endswith(BYTES):
             put_bytes(model.get_buffer(name.removesuffix(BYTES)), row[0])
@@ -247,45 +295,40 @@ def put_statistics(model: nn.Module, statistics: Mapping[str, Tensor]) -> None:
             own[name].copy_(row[0])
 
 
-def is_momentum(value: object, key: str) -> TypeGuard[Tensor]:
-    """Whether an optimizer's entry is a buffer, or a count, that begins at zero."""
-    return isinstance(value, Tensor) and key not in _SCALES
+def _is_momentum(value: object, key: str) -> TypeGuard[Tensor]:
+    """Return whether an optimizer entry is a dense buffer or count that starts at zero."""
+    return isinstance(value, Tensor) and not value.is_sparse and key not in _SCALES
 
 
-def mend_scales(state: Mapping[str, object], group: Mapping[str, Any]) -> None:
-    """Begin anew what an optimizer holds of one parameter beside momentum, where it is not finite.
-
-    Args:
-        state: of the parameter; its tensors are written to.
-        group: the parameter's group in the optimizer.
-    """
+def _reset_nonfinite_scales(state: Mapping[str, object], group: Mapping[str, Any]) -> None:
+    """Reset the non-finite entries of one parameter's state that are not momentum."""
     for key, start in _SCALES.items():
         value = state.get(key)
         if isinstance(value, Tensor) and not bool(value.isfinite().all()):
             value.fill_(float(group[start] if isinstance(start, str) else start))
 
 
-def blank_buffer(key: str, parameter: Tensor, optimizer: torch.optim.Optimizer) -> Tensor:
-    """What an optimizer has of a parameter, as it begins it: a count, a scale, or zeros like the parameter."""
+def _initial_buffer(key: str, parameter: Tensor, optimizer: torch.optim.Optimizer) -> Tensor:
+    """Return the initial value of an entry of a parameter's optimizer state."""
     if not key.endswith("step") and key not in _SCALES:
         return torch.zeros_like(parameter)
     if key == "step_size":
-        made = torch.zeros_like(parameter, requires_grad=False)
+        initial = torch.zeros_like(parameter, requires_grad=False)
     else:
-        # Only kernels that update everything at once read counts where the parameters are.
-        is_there = key in ("eta", "mu") or any(
+        # Only fused and capturable optimizers keep counts on the parameter's device.
+        on_device = key in ("eta", "mu") or any(
             group.get("fused") or group.get("capturable") for group in optimizer.param_groups
         )
-        made = torch.zeros((), device=parameter.device if is_there else None)
+        initial = torch.zeros((), device=parameter.device if on_device else None)
     if key in _SCALES:
-        made.fill_(torch.nan)
+        initial.fill_(torch.nan)
         for group in optimizer.param_groups:
             if any(held is parameter for held in group["params"]):
-                mend_scales({key: made}, group)
-    return made
+                _reset_nonfinite_scales({key: initial}, group)
+    return initial
 
 
-def _moving(momentum: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+def _without_counts(momentum: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
     return {name: value for name, value in momentum.items() if not name.endswith("step")}
 
 
@@ -297,70 +340,57 @@ def _part_name(kind: str, dtype: torch.dtype) -> str:
     return f"{kind}.{str(dtype).removeprefix('torch.')}"
 
 
-def statistics_of(layers: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:
-    """Running statistics of some layers, by the layer's place and their own names."""
+def _named_statistics(layers: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:
+    """List the running statistics as ``<layer index>.<buffer name>``."""
     return [
         (f"{number}.{name}", value)
         for number, layer in enumerate(layers)
-        for name in ("running_mean", "running_var", "num_batches_tracked")
+        for name in STATISTICS
         if isinstance(value := layer._buffers.get(name), Tensor)
     ]
 
 
-"""Weights, momentum and statistics in a worker's snapshot, as rules and policies take them."""
-
-
 class SnapshotWeights(FlatWeights):
-    """The weights in a snapshot.
+    """The weights in the snapshot ``tree`` of a model like ``model``.
 
-    Args:
-        tree: the snapshot; :meth:`store` writes into it.
-        model: of the same kind.
-        flat: of that model.
-        unknown: begin with weights that are not finite, which a leader rule replaces whole.
+    With ``unknown`` they start as NaN, so that a leader rule replaces them entirely.
     """
 
     def __init__(
         self, tree: dict[str, Any], model: nn.Module, flat: FlatWeights, *, unknown: bool
     ) -> None:
-        self.parameters = flat.parameters
+        self.parameters, self._indices = flat.parameters, flat._indices
         self._tree = tree
         self._names: list[list[str]] = [[] for _ in flat.parameters]
         numbers = {id(p): number for number, p in enumerate(flat.parameters)}
         for name, value in unwrap_compiled(model).state_dict(keep_vars=True).items():
             if id(value) in numbers:  # tied weights have several names
                 self._names[numbers[id(value)]].append(name)
-        pieces = [tree["model"][names[0]].reshape(-1) for names in self._names]
-        self.flat = torch.cat(pieces).to(flat.flat.device)
+        parts = [tree["model"][names[0]].reshape(-1) for names in self._names]
+        self.flat = torch.cat(parts).to(flat.flat.device)
         if unknown:
             self.flat.fill_(torch.nan)
 
     @property
     def x(self) -> Tensor:
-        """``[1, d]``."""
+        """The weights, ``[1, d]``."""
         return self.flat.unsqueeze(0)
 
     def write(self, x: Tensor) -> None:
-        """Put ``[1, d]`` aside."""
+        """Hold ``x``, ``[1, d]``, until :meth:`store`."""
         self.flat = x[0]
 
     def store(self) -> None:
-        """Put them into the snapshot, unless they have stayed unknown."""
+        """Write the weights into the snapshot if they are finite."""
         if not bool(torch.isfinite(self.flat).all()):
             return
-        pieces = self.flat.split([p.numel() for p in self.parameters])
-        for names, piece, p in zip(self._names, pieces, self.parameters, strict=True):
+        for names, value in zip(self._names, self.split(self.flat), strict=True):
             for name in names:
-                self._tree["model"][name] = piece.view(p.shape)
+                self._tree["model"][name] = value
 
 
 class SnapshotAuxiliaryView(AuxiliaryStateView):
-    """Momentum and statistics in a snapshot.
-
-    Args:
-        tree: the snapshot; :meth:`take` writes into it.
-        model, flat, optimizer, buffers: of a worker of the same kind.
-    """
+    """The auxiliary state in the snapshot ``tree`` of a model like ``model``."""
 
     def __init__(
         self,
@@ -373,7 +403,7 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
         self._device = device = flat.flat.device
         self._slow = {}
         self._optimizer = optimizer
-        self._statistic_places: list[tuple[str, dict[Any, Any], str]] = []
+        self._statistic_entries: list[tuple[str, dict[Any, Any], str]] = []
         self._parameters = flat.parameters
         held = [p for group in optimizer.param_groups for p in group["params"]]
         indices = {id(p): index for index, p in enumerate(held)}
@@ -384,72 +414,72 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
             for key, value in state.items():
                 if isinstance(value, Tensor) and not key.endswith("step"):
                     state[key] = value.to(device)
-        self._find_places()
+        self._find_entries()
         layers = {id(layer) for layer in layers_with_statistics(unwrap_compiled(model))}
         named = [
             name for name, module in unwrap_compiled(model).named_modules() if id(module) in layers
         ]
         for number, layer in enumerate(named):
-            for key in ("running_mean", "running_var", "num_batches_tracked"):
+            for key in STATISTICS:
                 full = f"{layer}.{key}" if layer else key
                 if full in tree["model"]:
                     tree["model"][full] = tree["model"][full].to(device)
-                    self._statistic_places.append((f"{number}.{key}", tree["model"], full))
+                    self._statistic_entries.append((f"{number}.{key}", tree["model"], full))
         self._model = tree["model"]
-        held_here = unwrap_compiled(model).state_dict(keep_vars=True)
-        # A buffer of several modules has several names.
+        live_state = unwrap_compiled(model).state_dict(keep_vars=True)
+        # A buffer that modules share has several names.
         self._buffer_names = {
-            name: [other for other, value in held_here.items() if value is held_here[first]]
+            name: [other for other, value in live_state.items() if value is live_state[first]]
             for name in (() if buffers is None else buffers.as_bytes())
-            if (first := name.removesuffix(BYTES)) in held_here
+            if (first := name.removesuffix(BYTES)) in live_state
         }
 
     @property
     def has_norm(self) -> bool:
         """Whether the snapshot has running statistics."""
-        return bool(self._statistic_places)
+        return bool(self._statistic_entries)
 
     def expect(self, names: Iterable[str]) -> None:
-        """See :class:`~shoal.fleet.rounds.flat.AuxiliaryStateView`."""
+        """Add the state keys of other workers where the snapshot lacks them."""
         missing = list(names)
         for index, parameter, state in zip(
             self._indices, self._parameters, self._states, strict=True
         ):
             for key in missing if index >= 0 else ():
                 if not isinstance(state.get(key), Tensor):
-                    state[key] = blank_buffer(key, parameter, self._optimizer)
+                    state[key] = _initial_buffer(key, parameter, self._optimizer)
                     self._all[index] = state
-        self._find_places()
+        self._find_entries()
 
-    def _find_places(self) -> None:
-        self._places = [
+    def _find_entries(self) -> None:
+        self._entries = [
             (f"{number}.{key}", state, key)
             for number, state in enumerate(self._states)
-            for key in sorted(k for k, value in state.items() if is_momentum(value, k))
+            for key in sorted(k for k, value in state.items() if _is_momentum(value, k))
         ]
 
     def _momentum(self) -> list[tuple[str, Tensor]]:
-        return [(name, held[key]) for name, held, key in self._places]
+        return [(name, held[key]) for name, held, key in self._entries]
 
     def carried(self) -> AuxiliaryState:
-        """What the snapshot holds."""
-        statistics = {name: held[key] for name, held, key in self._statistic_places}
+        """Return views of the snapshot's state."""
+        statistics = {name: held[key] for name, held, key in self._statistic_entries}
         for name, names in self._buffer_names.items():
             statistics[name] = as_bytes(self._model[names[0]]).to(self._device)
         return AuxiliaryState(
-            momentum={name: held[key].unsqueeze(0) for name, held, key in self._places},
+            momentum={name: held[key].unsqueeze(0) for name, held, key in self._entries},
             statistics={name: value.unsqueeze(0) for name, value in statistics.items()},
             slow_momentum=self._slow,
         )
 
     def take(self, carried: AuxiliaryState) -> None:
-        """Put what a round has made of it into the snapshot."""
-        for name, held, key in self._places:
+        """Write the result of a round into the snapshot."""
+        for name, held, key in self._entries:
             held[key] = carried.momentum[name][0].clone()
         for group in self._groups:
             for index in group["params"]:
-                mend_scales(self._all.get(index, {}), group)
-        for name, held, key in self._statistic_places:
+                _reset_nonfinite_scales(self._all.get(index, {}), group)
+        for name, held, key in self._statistic_entries:
             held[key] = carried.statistics[name][0].clone()
         for name, names in self._buffer_names.items():
             for other in names:

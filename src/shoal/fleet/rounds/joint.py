@@ -24,7 +24,7 @@ class JointSteps:
         self._rounds, self._meetings, self._progress = rounds, meetings, progress
         self._is_open = False
 
-    def reduce(self, loss: float, samples: int) -> bool:
+    def reduce(self, loss: float, samples: float) -> bool:
         """Give the optimizer what the rule makes of all gradients; the meeting stays open.
 
         Returns:

@@ -14,15 +14,15 @@ from shoal.errors import DivergedError, UsageError
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.flat import put_statistics
+from shoal.fleet.rounds.flat import copy_for_evaluation, put_statistics
 from shoal.fleet.rounds.leading import begin_with, lead
 from shoal.fleet.rounds.sync_point import Meetings, whole
 from shoal.fleet.step.buffers import BYTES
 from shoal.fleet.step.local import LocalStepExecutor
-from shoal.fleet.weights import unwrap_compiled
+from shoal.fleet.weights import load_model_state
 from shoal.sync.base import Pull, SyncRule
 from shoal.sync.output_models import compute_output_weights
-from shoal.sync.policies import clone_module, merge_statistics
+from shoal.sync.policies import merge_statistics
 
 Which = Literal["leader", "mean", "near", "center", "own"]
 WHICH: tuple[Which, ...] = ("leader", "mean", "near", "center", "own")
@@ -86,7 +86,8 @@ def serve(
     if which == "leader":
         led = lead(rounds, exchange, step=step)
         assert led.statistics is not None, "they travel with the weights"
-        model = _made(stepper, led.row, led.statistics)
+        model = rounds.flat.copy_model(stepper.model, led.row)
+        put_statistics(model, led.statistics)
     else:
         if which == "center":
             row = rounds.center(exchange)
@@ -96,7 +97,8 @@ def serve(
         # Only statistics that are finite enter: not everybody knows whether somebody's are not.
         pull = Pull(toward="mean", fraction=1.0, rows=(0,), is_repairing=True)
         statistics = merge_statistics("mean", rounds.beside.carried().statistics, pull, exchange)
-        model = _made(stepper, row[0], {**statistics, **_first_buffers(statistics, exchange)})
+        model = rounds.flat.copy_model(stepper.model, row[0])
+        put_statistics(model, {**statistics, **_first_buffers(statistics, exchange)})
     if rounds.rule.statistics_policy == "recompute" and rounds.beside.has_norm:
         assert rounds.score.probe is not None, "refused before the first round"
         rounds.score.probe.measure_norm(model)
@@ -105,11 +107,9 @@ def serve(
 
 def stored(which: Which, step: int, state: Mapping[str, Any], model: nn.Module) -> Served:
     """A delivered model whose state has travelled, as a module like ``model``."""
-    copied = clone_module(unwrap_compiled(model))
-    copied.load_state_dict(state)
-    for parameter in copied.parameters():
-        parameter.grad = None
-    return Served(which=which, step=step, model=copied.eval())
+    copied = copy_for_evaluation(model)
+    load_model_state(copied, state)
+    return Served(which=which, step=step, model=copied)
 
 
 def _first_buffers(
@@ -120,17 +120,6 @@ def _first_buffers(
     sources = (0,) * exchange.workers
     pull = Pull(toward="workers", fraction=1.0, rows=(0,), sources=sources)
     return merge_statistics("leader", buffers, pull, exchange)
-
-
-def _made(stepper: LocalStepExecutor, row: Tensor, statistics: Mapping[str, Tensor]) -> nn.Module:
-    copied = clone_module(unwrap_compiled(stepper.model))
-    trained = [p for p in copied.parameters() if p.requires_grad]
-    pieces = row.split([p.numel() for p in trained])
-    for parameter, piece in zip(trained, pieces, strict=True):
-        parameter.data = piece.view(parameter.shape).clone()
-        parameter.grad = None
-    put_statistics(copied, statistics)
-    return copied.eval()
 
 
 class Delivery:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from shoal.distributed.base import Tree
-from shoal.fleet.replica import Replica, on_host
+from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
+from shoal.transfer.serialization import copy_to_host
 
 
 class RoundReplica(Replica):
@@ -33,4 +34,4 @@ class RoundReplica(Replica):
         beside = SnapshotAuxiliaryView(tree, model, rounds.flat, stepper.optimizer, stepper.buffers)
         beside.take(rounds.led.carried(beside.carried()))
         # What the leader's model put there is where that lies.
-        return tree if rounds.flat.flat.device.type == "cpu" else on_host(tree)
+        return tree if rounds.flat.flat.device.type == "cpu" else copy_to_host(tree)

@@ -1,4 +1,4 @@
-"""What a worker says of its own weights when workers meet: by its last losses, or on common samples."""
+"""Score weights for a leader rule, by recent training losses or on a shared probe set."""
 
 from __future__ import annotations
 
@@ -17,45 +17,41 @@ from torch import Tensor, nn
 from shoal.data.draws import Draws
 from shoal.errors import UsageError
 from shoal.fleet.evaluate import evaluating
-from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
+from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights, copy_for_evaluation
+from shoal.fleet.step.buffers import layers_with_statistics
 from shoal.fleet.step.device import to_device
-from shoal.fleet.step.norm import layers_with_statistics
-from shoal.fleet.weights import unwrap_compiled
-from shoal.sync.base import ScoreName, Signals, SyncRule
-from shoal.sync.policies import clone_module, recompute_statistics
+from shoal.sync.base import Signals, SyncRule
+from shoal.sync.policies import recompute_statistics
 from shoal.sync.scoring import finite_rows, resolve_score, window_score
 
 WINDOW = 10
-# The score of sound weights before any loss is known, those of a checkpoint say: behind all that have one.
+# Finite weights without a loss yet, such as those of a checkpoint, rank behind all scored ones.
 UNKNOWN = sys.float_info.max
 
 
 class WorkerScore:
-    """One worker's score, and the signals that its sync rule sees.
-
-    Args:
-        rule: the sync rule.
-        flat: this worker's weights.
-        beside: its momentum and statistics.
+    """Tracks one worker's score and the signals that its sync rule sees.
 
     Attributes:
-        probe: common samples to score on, if the user has given some.
-        told: what was said in the last meeting; None: nothing.
-        signals: of the last step.
-        losses: of the last steps with samples.
+        probe: The scorer for the user's probe set, if there is one.
+        told: The score reported at the last sync point, if any.
+        signals: The signals of the last step.
+        losses: The losses of the last steps that had samples.
     """
 
-    def __init__(self, rule: SyncRule[Any], flat: FlatWeights, beside: AuxiliaryStateView) -> None:
-        self._rule, self._flat, self._beside = rule, flat, beside
+    def __init__(
+        self, rule: SyncRule[Any], flat: FlatWeights, auxiliary: AuxiliaryStateView
+    ) -> None:
+        self._rule, self._flat, self._auxiliary = rule, flat, auxiliary
         self.probe: ProbeScorer | None = None
         self.told: float | None = None
         self.signals = Signals()
         self.losses: deque[float] = deque(maxlen=WINDOW)
-        # Whether the weights are finite; None: nobody has looked since they changed.
-        self._sound: Tensor | None = None
+        # Caches whether the weights are finite.
+        self._is_finite: Tensor | None = None
 
     def observe(self, *, lr: float, loss: float, samples: int) -> Signals:
-        """One optimizer step, of this many samples; it may be none."""
+        """Record an optimizer step, which may have had no samples."""
         if samples:
             self.losses.append(loss)
         self.weights_changed()
@@ -67,36 +63,31 @@ class WorkerScore:
         return self.signals
 
     def weights_changed(self) -> None:
-        """Look at them anew when somebody asks whether they are finite."""
-        self._sound = None
+        """Invalidate the cached finiteness check."""
+        self._is_finite = None
 
     def forget(self) -> None:
-        """This worker was given another one's weights."""
+        """Drop the history after loading another worker's weights."""
         self.weights_changed()
         self.losses.clear()
         self.signals = Signals()
 
     def tell(self, state: Any, *, shards: str) -> float | None:
-        """What the rule will say in a round now; None if it says nothing.
-
-        Args:
-            state: the rule's; None before the first meeting.
-            shards: ``"fixed"`` where each worker has its own part of the data.
-        """
+        """Compute the score to report, or None if the rule uses none or has no ``state`` yet."""
         self.weights_changed()
         self.told = None if state is None else self._by_rule(state, shards)
         return self.told
 
     def judged(self) -> Signals:
-        """What the rule sees in a round: a probe's word too, if there is one."""
-        signals = replace(self.signals, sound=self._sound)
+        """Return the signals for a round, including the probe's score."""
+        signals = replace(self.signals, sound=self._is_finite)
         if self.probe is None:
             return signals
         scores = None if self.told is None else torch.tensor([self.told])
         return replace(signals, scores=scores, judge=self.probe.judge)
 
     def for_delivery(self, *, shards: str) -> float:
-        """For choosing which model is delivered: as it was told in the meeting."""
+        """Return the score by which the output model is chosen."""
         if not bool(self._finite().all()):
             return inf
         if self.told is not None:
@@ -108,7 +99,7 @@ class WorkerScore:
     def _by_rule(self, state: Any, shards: str) -> float | None:
         signals = replace(self.signals, sound=self._finite())
         if self.probe is None:
-            check_unprobed(self._rule, has_norm=self._beside.has_norm, shards=shards)
+            check_unprobed(self._rule, has_norm=self._auxiliary.has_norm, shards=shards)
         else:
             signals = replace(signals, judge=self.probe.judge)
             if self._rule.capabilities.score != "own":
@@ -121,32 +112,24 @@ class WorkerScore:
         return UNKNOWN if is_unknown else float(found[0])
 
     def _finite(self) -> Tensor:
-        """``[1]`` bool, whether the weights are, with one look at them for all who ask in a round."""
-        if self._sound is None:
-            self._sound = finite_rows(self._flat.x)
-        return self._sound
-
-
-"""A set of samples on which a worker scores weights: its own before a round, a leader's before it follows."""
+        if self._is_finite is None:
+            self._is_finite = finite_rows(self._flat.x)
+        return self._is_finite
 
 
 LossSum = Callable[[nn.Module, Any], tuple[Any, Any]]
 
 
 class ProbeScorer:
-    """Scores weights by their mean loss on common samples; training state stays as it is.
+    """Scores weights by their mean loss on a probe set, without changing the training state.
 
     Args:
-        model: this worker's.
-        flat: its weights.
-        dataset: the samples, the same on all workers; not those that are tested on.
+        dataset: The same on all workers, and disjoint from the test set.
         loss_fn: ``loss_fn(model, batch) -> (sum, count)``.
-        local_batch: samples per forward pass.
-        device: where the model is.
-        kept: gives the model's buffers back after what it is around has changed them.
+        kept: A context that restores the model's buffers on exit.
 
     Raises:
-        UsageError: no samples, or a data set that cannot be read by index.
+        UsageError: The data set is empty or cannot be indexed.
     """
 
     def __init__(
@@ -166,33 +149,33 @@ class ProbeScorer:
             raise UsageError(str(error)) from error
         self._dataset = dataset
         self._model, self._flat, self._loss_fn = model, flat, loss_fn
-        self._chunk, self._device, self._kept = local_batch, device, kept
+        self._local_batch, self._device, self._kept = local_batch, device, kept
 
     def warn_if_tested_on(self, dataset: Any) -> None:
-        """Warn where a model is evaluated on the very samples that choose it."""
+        """Warn if ``dataset`` is the probe set."""
         if _parts(dataset) == _parts(self._dataset):
             warnings.warn(
-                "fleet.evaluate on the probe's own data set; the leader is chosen on these samples, so it "
-                "looks better on them than it is; evaluate on others, or probe on a part of the training set",
+                "fleet.evaluate was called on the probe's own data set. The leader is chosen on these "
+                "samples, so the score is optimistic. Evaluate on other data, or probe on a part of "
+                "the training set.",
                 stacklevel=3,
             )
 
     def score(self) -> float:
-        """The mean loss of this worker's model."""
+        """Return the mean loss of this worker's model."""
         with evaluating(self._model), self._kept():
             return self._mean(self._model)
 
     def judge(self, rows: Tensor) -> list[float]:
-        """The mean loss of each row of weights ``[rows, d]``, to compare one with another.
+        """Return the mean loss of each row of weights, ``[rows, d]``.
 
-        A row may be another worker's, which does badly beside this one's BatchNorm statistics: each is given
-        those of the samples.
+        BatchNorm statistics are recomputed per row, since this worker's would penalize the others.
         """
         return [self._loss_of(row) for row in rows]
 
     @torch.no_grad()
     def measure_norm(self, model: nn.Module) -> None:
-        """Give a model the BatchNorm statistics of these samples."""
+        """Recompute a model's BatchNorm statistics on the probe set."""
         found = recompute_statistics(model, self._batches(), self._loss_fn)
         for name, value in found.items():
             model.get_buffer(name).copy_(value)
@@ -200,18 +183,18 @@ class ProbeScorer:
     def _loss_of(self, row: Tensor) -> float:
         flat = self._flat.flat
         is_own = row.data_ptr() == flat.data_ptr()
-        held = None if is_own else flat.clone()
+        saved = None if is_own else flat.clone()
         try:
-            if held is not None:
-                flat.copy_(row)
+            if saved is not None:
+                self._flat.write(row.unsqueeze(0))
             if not layers_with_statistics(self._model):
                 return self.score()
-            copied = clone_module(unwrap_compiled(self._model)).eval()
+            copied = copy_for_evaluation(self._model)
             self.measure_norm(copied)
             return self._mean(copied)
         finally:
-            if held is not None:
-                flat.copy_(held)
+            if saved is not None:
+                self._flat.write(saved.unsqueeze(0))
 
     @torch.no_grad()
     def _mean(self, model: nn.Module) -> float:
@@ -222,39 +205,30 @@ class ProbeScorer:
         return total / count if count else nan
 
     def _batches(self) -> Iterator[Any]:
-        for start in range(0, self._draws.n, self._chunk):
-            stop = min(self._draws.n, start + self._chunk)
+        for start in range(0, self._draws.n, self._local_batch):
+            stop = min(self._draws.n, start + self._local_batch)
             yield to_device(self._draws.fetch(start, stop), self._device)
 
 
 def _parts(dataset: Any) -> list[int]:
-    """Which objects a data set consists of: a tuple of tensors is often written anew."""
+    """Identify a data set by its tensors, because the tuple around them is often rebuilt."""
     return [id(part) for part in (dataset if isinstance(dataset, tuple | list) else [dataset])]
 
 
 def check_unprobed(rule: SyncRule[Any], *, has_norm: bool, shards: str) -> None:
-    """Refuse a rule that needs common samples where none were given.
-
-    Args:
-        rule: the run's.
-        has_norm: whether the model has BatchNorm statistics.
-        shards: ``"fixed"`` where each worker has its own part of the data.
-
-    Raises:
-        UsageError: it scores on them, lets followers judge, or measures statistics.
-    """
-    call = "call fleet.probe(dataset, loss_fn) before fleet.epochs"
-    asked: ScoreName = rule.capabilities.score
-    if resolve_score(asked, shards=shards) != "own":
-        why = "which scores workers on common samples"
-        if asked == "auto":
-            why = "with shards = 'fixed': by its own loss the worker with the easiest part would always lead"
-        raise UsageError(f"sync = {rule!r}, {why}; {call}")
-    if rule.capabilities.verify:
-        raise UsageError(
-            f"sync = {rule!r}: followers score the leader themselves; {call}, so that they have samples for it"
-        )
-    if has_norm and rule.statistics_policy == "recompute":
-        raise UsageError(
-            f"sync = {rule!r}: BatchNorm statistics are measured anew; {call}, so that there are samples for it"
-        )
+    """Raise UsageError if ``rule`` cannot run without a probe set."""
+    score = rule.capabilities.score
+    if resolve_score(score, shards=shards) != "own":
+        reason = "it scores workers on common samples"
+        if score == "auto":
+            reason = "with shards='fixed' the worker with the easiest part would always lead"
+    elif rule.capabilities.verify:
+        reason = "followers score the leader themselves"
+    elif has_norm and rule.statistics_policy == "recompute":
+        reason = "it recomputes BatchNorm statistics"
+    else:
+        return
+    raise UsageError(
+        f"{rule!r} needs a probe set, because {reason}. Before fleet.epochs, call "
+        "fleet.probe(dataset, loss_fn)."
+    )

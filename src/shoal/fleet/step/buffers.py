@@ -1,214 +1,310 @@
-"""A model's own buffers on a fleet: counters, moving averages, codebooks.
+"""Keep a model's buffers equal on all workers, and roll them back when a step is aborted.
 
-They are what is left of the model's state beside parameters and BatchNorm statistics, which have rules
-of their own (:mod:`shoal.fleet.step.norm`). There is no mean of a counter and no sum of a codebook, so one
-worker's values count: **those of rank 0**, which has samples in every step. A step that changes a
-buffer on any worker makes all of them take over rank 0's, bit for bit; one that is not committed leaves
-no trace. So a buffer that counts forward passes counts rank 0's.
+A step updates running statistics once, by the sample-weighted mean of its micro-batches' updates:
 
-Each worker begins a step with the values that were agreed, and the exchange's header says which
-buffers were changed by anybody. Only these travel, in one more reduction to which all but rank 0
-contribute zeros. What the loop itself changes between two steps counts in the same way.
+    running' = running + sum_i n_i (running_i - running) / sum_i n_i,
 
-Buffers registered with ``persistent=False`` are caches, which each worker makes for itself: they are
-not part of a model's state and are left alone.
+where ``running_i`` is the result of micro-batch i alone. One worker with one micro-batch gets
+torch's result bit for bit.
 
-Where replicas differ each worker has its own values; the leader's go with its weights, as bytes under the
-buffer's name (:func:`as_bytes`).
+Other buffers, such as counters and codebooks, have no meaningful mean. As in DDP, all workers take
+rank 0's values, but only of the buffers that some worker changed. Rank 0 has samples in every step.
+Its share depends on the number of workers, so ``deterministic=True`` does not cover these buffers.
+Changes made between steps, to either kind, also count as rank 0 made them. Buffers registered with
+``persistent=False`` are left alone.
 
-Limits: with ``deterministic=True`` they are no part of what is independent of the number of workers,
-because rank 0's share is not.
+Deviates: a plain loop that accumulates gradients updates running statistics once per micro-batch.
 """
 
 from __future__ import annotations
 
-import sys
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
 
-from shoal.distributed.base import Work
-from shoal.fleet.step.norm import RunningStatistics
+from shoal.fleet.step.overrides import MethodOverrides
+from shoal.fleet.step.reducer import AllReduceCall
 
-# Buffers lie in what travels at multiples of this, so that their bytes can be read as any type.
-_ALIGNED_BYTES = 16
-_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
-_COMPILED = "_orig_mod."
+logger = logging.getLogger(__name__)
+
+STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 BYTES = ":bytes"
-"""Ends the name under which a buffer's bytes travel."""
+"""The suffix of the name under which a sync rule transfers a buffer's raw bytes."""
+
+
+def layers_with_statistics(model: nn.Module) -> list[_NormBase]:
+    """Return the BatchNorm and InstanceNorm layers that track running statistics."""
+    return [
+        module
+        for module in model.modules()
+        if isinstance(module, _NormBase) and isinstance(module.running_mean, Tensor)
+    ]
+
+
+class _PackedBuffers:
+    """Reads and writes several buffers as one vector. The modules keep their own tensors."""
+
+    def __init__(self, layers: Sequence[nn.Module], names: Sequence[str], join: Any) -> None:
+        self._slots: list[tuple[Any, str]] = [
+            (layer._buffers, name)
+            for layer in layers
+            for name in names
+            if layer._buffers.get(name) is not None
+        ]
+        self._join = join
+        self.base = self.read()
+        buffers = self._buffers()
+        parts = self.base.split([b.numel() for b in buffers]) if buffers else []
+        self._views = [part.view(b.shape) for part, b in zip(parts, buffers, strict=True)]
+
+    def read(self) -> Tensor:
+        return self._join(self._buffers()) if self._slots else torch.zeros(0)
+
+    def save_base(self) -> None:
+        if self._slots:
+            torch._foreach_copy_(self._views, self._buffers())  # pyright: ignore[reportPrivateImportUsage]
+
+    def restore_base(self) -> None:
+        if self._slots:
+            torch._foreach_copy_(self._buffers(), self._views)  # pyright: ignore[reportPrivateImportUsage]
+
+    def _buffers(self) -> list[Tensor]:
+        return [buffers[name] for buffers, name in self._slots]
+
+
+class RunningStatistics:
+    """Combines the micro-batches' updates of a model's running means, variances and batch counts.
+
+    Attributes:
+        size: The number of means and variances.
+        slots: The header slots that a step needs: the updates, the counts and an "edited" flag.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self.layers = layers_with_statistics(model)
+        self._values = _PackedBuffers(self.layers, STATISTICS[:2], torch.cat)
+        self._counts = _PackedBuffers(self.layers, STATISTICS[2:], torch.stack)
+        self.size = len(self._values.base)
+        self.slots = self.size + len(self._counts.base) + 1 if self.size else 0
+        self._update: Tensor | None = None
+        self._counted: Tensor | None = None
+        self._in_step = False
+        self.mark()
+
+    def watch_loads(self, overrides: MethodOverrides) -> None:
+        """Keep statistics that are loaded or reset during a step from counting as an update."""
+
+        def rebase(layer: nn.Module, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+            method(*args, **kwargs)
+            if self._in_step:
+                self._save_base()
+
+        for layer in self.layers:
+            overrides.add(layer, "_load_from_state_dict", rebase)
+            overrides.add(layer, "reset_running_stats", rebase)
+
+    def mark(self) -> None:
+        """Record that all workers have the current values."""
+        self._save_base()
+        self._agreed = self._values.base.clone()
+
+    def begin(self) -> None:
+        """Start a step from the current values."""
+        self._save_base()
+        self._in_step, self._update, self._counted = True, None, None
+
+    def end_micro_batch(self, share: float) -> Tensor:
+        """Collect and undo a micro-batch's update, and return it times its ``share`` of the step."""
+        update = self._values.read().sub_(self._values.base).mul_(share)
+        counted = self._counts.read().sub_(self._counts.base)
+        self._update = update if self._update is None else self._update + update
+        self._counted = counted if self._counted is None else self._counted + counted
+        self._restore_base()
+        return update
+
+    def discard_nonfinite(self) -> None:
+        """Undo the current micro-batch's update if it is not finite."""
+        if not bool(self._values.read().isfinite().all()):
+            self._restore_base()
+
+    def write(self, slots: Tensor) -> None:
+        """Write this worker's contribution into the zeroed header ``slots``."""
+        if self._update is not None and self._counted is not None:
+            slots[: self.size] = self._update
+            slots[self.size : -1] = self._counted
+        slots[-1] = (self._values.base != self._agreed).any()
+
+    def broadcast_base(self, all_reduce: AllReduceCall, *, is_source: bool) -> None:
+        """Adopt the values that rank 0 started the step with."""
+        _broadcast([self._values.base, self._counts.base], all_reduce, is_source=is_source)
+
+    def commit(self, slots: Tensor | None, exact_update: Tensor | None = None) -> None:
+        """Apply the summed header ``slots``, or with None keep what the forward pass computed."""
+        if slots is not None:
+            update = slots[: self.size] if exact_update is None else exact_update
+            self._values.base.add_(update.to(self._values.base.dtype))
+            self._counts.base.add_((slots[self.size : -1] > 0).to(self._counts.base))
+            self._restore_base()
+        self._in_step, self._agreed = False, self._values.read()
+
+    def abort(self) -> None:
+        """Restore the values that the step started with."""
+        if self._in_step:
+            self._restore_base()
+        self._in_step = False
+
+    def _save_base(self) -> None:
+        self._values.save_base()
+        self._counts.save_base()
+
+    def _restore_base(self) -> None:
+        self._values.restore_base()
+        self._counts.restore_base()
 
 
 class ModelBuffers:
-    """The persistent buffers of ``model`` that are no running statistics, with a commit point."""
+    """Synchronizes a model's persistent buffers other than its running statistics.
+
+    Attributes:
+        slots: The header slots that a step needs: one "changed" flag per buffer.
+    """
 
     def __init__(self, model: nn.Module, norm: RunningStatistics) -> None:
-        self._places: list[tuple[nn.Module, str]] = []
+        self._norm = norm
+        self._locations: list[tuple[nn.Module, str]] = []
         self._names: list[str] = []
-        self._agreed: list[Tensor] = []
-        seen: set[int] = set()
+        self._base: list[Tensor] = []
+        seen: set[Tensor] = set()
         for prefix, module in model.named_modules():
             for name, buffer in module._buffers.items():
-                statistic = name in _STATISTICS and module in norm.layers
-                cache = name in module._non_persistent_buffers_set
-                if buffer is None or statistic or cache or id(buffer) in seen:
+                if (
+                    buffer is None
+                    or buffer in seen
+                    or buffer.layout is not torch.strided
+                    or name in module._non_persistent_buffers_set
+                    or (name in STATISTICS and module in norm.layers)
+                ):
                     continue
-                if buffer.layout is not torch.strided:
-                    continue
-                seen.add(id(buffer))
-                self._places.append((module, name))
-                self._names.append(f"{prefix}.{name}".lstrip("."))
-                self._agreed.append(buffer.detach().clone())
-        # Whether the commit point holds a change that the others have not been told of.
-        self._changed = [False] * len(self._places)
-        self._first: list[Tensor | None] = []
-        self._odd: set[int] = set()
-
-    @property
-    def slots(self) -> int:
-        """Header slots used by a step: one mark per buffer."""
-        return len(self._places)
+                seen.add(buffer)
+                self._locations.append((module, name))
+                self._names.append(f"{prefix}.{name}".lstrip(".").removeprefix("_orig_mod."))
+                self._base.append(buffer.detach().clone())
+        self.slots = len(self._base)
+        self._edited: set[int] = set()
+        self._first_rank: list[Tensor] = []
+        self._warned: set[int] = set()
 
     def as_bytes(self) -> dict[str, Tensor]:
-        """The present values, by name in the bare model; of one that does not fit those of the last commit."""
-        found: dict[str, Tensor] = {}
-        for i, agreed in enumerate(self._agreed):
-            now = self._now(i)
-            name = self._names[i].removeprefix(_COMPILED) + BYTES
-            found[name] = as_bytes(agreed if now is None else now)
-        return found
+        """Return the raw bytes of each buffer, by name."""
+        pairs = zip(self._names, self._current(), strict=True)
+        return {name + BYTES: as_bytes(buffer) for name, buffer in pairs}
 
-    def take_bytes(self, values: Mapping[str, Tensor]) -> None:
-        """The inverse of :meth:`as_bytes`; names of other things are passed over."""
-        for i in self._all:
-            now, value = self._now(i), values.get(self._names[i].removeprefix(_COMPILED) + BYTES)
-            if now is not None and value is not None:
-                put_bytes(now, value)
+    def load_bytes(self, values: Mapping[str, Tensor]) -> None:
+        """Invert :meth:`as_bytes`, ignoring unknown names."""
+        for name, buffer in zip(self._names, self._current(), strict=True):
+            if name + BYTES in values:
+                put_bytes(buffer, values[name + BYTES])
 
     def mark(self) -> None:
-        """Take the present values as the commit point (after a load)."""
-        self._changed = [False] * len(self._places)
-        for i, agreed in enumerate(self._agreed):
-            now = self._now(i)
-            if now is not None:
-                agreed.copy_(now)
+        """Record that all workers have the current values."""
+        self.begin()
+        self._edited.clear()
 
     def begin(self) -> None:
-        """Start a step: with what the loop has changed since the last one, which is told to the others."""
-        for i, agreed in enumerate(self._agreed):
-            now = self._now(i)
-            if now is not None and not torch.equal(now, agreed):
-                agreed.copy_(now)
-                self._changed[i] = True
+        """Start a step, noting which buffers were edited since the last one."""
+        self._edited.update(_copy_changed(self._base, self._current()))
 
-    def rank_done(self, *, first: bool, last: bool) -> None:
-        """In a process that plays several ranks: one of them is through with its micro-batches."""
+    def end_rank(self, *, first: bool, last: bool) -> None:
+        """Reset the buffers between the ranks of a virtual world, and end with the first rank's."""
         if first:
-            self._first = [
-                None if (now := self._now(i)) is None else now.clone() for i in self._all
-            ]
-        self.abandon()
-        if last:
-            for i, value in enumerate(self._first):
-                now = self._now(i)
-                if value is not None and now is not None:
-                    now.copy_(value)
+            self._first_rank = [buffer.clone() for buffer in self._current()]
+        _copy_changed(self._current(), self._first_rank if last else self._base)
 
-    def write(self, slots: Tensor) -> None:
-        """Put this worker's marks into the header."""
-        marks = [self._changed[i] or self._differs(i) for i in self._all]
-        slots.copy_(torch.tensor(marks, dtype=slots.dtype))
+    def changed(self) -> list[bool]:
+        """Return this worker's header flags."""
+        return [
+            i in self._edited or not torch.equal(buffer, self._base[i])
+            for i, buffer in enumerate(self._current())
+        ]
 
-    def agree(
-        self, marks: Sequence[float], all_reduce: Callable[[Tensor], Work], *, speaks: bool
+    def broadcast(
+        self, changed: Sequence[float], all_reduce: AllReduceCall, *, is_source: bool
     ) -> None:
-        """Take over rank 0's values of the buffers that somebody changed.
+        """Adopt rank 0's values of the buffers whose summed header flag is set."""
+        if indices := [i for i, count in enumerate(changed) if count]:
+            current = self._current()
+            _broadcast([current[i] for i in indices], all_reduce, is_source=is_source)
+            for i in indices:
+                self._base[i].copy_(current[i])
+            self._edited.clear()
 
-        Args:
-            marks: the summed header slots, so the same on all workers.
-            all_reduce: sums a tensor over the fleet in place.
-            speaks: whether rank 0 is in this process.
-
-        Raises:
-            ExchangeFailed: a peer was lost; the step is to be abandoned.
-        """
-        moved = [i for i, mark in enumerate(marks) if mark > 0]
-        if not moved:
-            return
-        views, size = [], 0
-        for i in moved:
-            views.append((size, size + self._agreed[i].nbytes))
-            size = -(-views[-1][1] // _ALIGNED_BYTES) * _ALIGNED_BYTES
-        table = torch.zeros(size // 8, dtype=torch.int64, device=self._agreed[moved[0]].device)
-        raw = table.view(torch.uint8)
-        if speaks:
-            for i, (start, stop) in zip(moved, views, strict=True):
-                now = self._now(i)
-                value = self._agreed[i] if now is None else now.detach()
-                raw[start:stop].copy_(value.contiguous().view(-1).view(torch.uint8))
-        all_reduce(table).wait()
-        for i, (start, stop) in zip(moved, views, strict=True):
-            agreed = self._agreed[i]
-            agreed.copy_(raw[start:stop].view(agreed.dtype).view(agreed.shape))
-            now = self._now(i)
-            if now is not None:
-                now.copy_(agreed)
-            self._changed[i] = False
-
-    def abandon(self) -> None:
-        """Go back to the values the step began with."""
-        for i, agreed in enumerate(self._agreed):
-            now = self._now(i)
-            if now is not None and not torch.equal(now, agreed):
-                now.copy_(agreed)
+    def abort(self) -> None:
+        """Restore the values that the step started with."""
+        _copy_changed(self._current(), self._base)
 
     @contextmanager
     def kept(self) -> Iterator[None]:
-        """Around forward passes that are no training: nothing of them stays."""
-        held = [None if (now := self._now(i)) is None else now.clone() for i in self._all]
+        """Undo any change to the buffers, running statistics included, on exit."""
+        statistics = [b for layer in self._norm.layers for b in layer.buffers(recurse=False)]
+        saved = [buffer.clone() for buffer in self._current() + statistics]
         try:
             yield
         finally:
-            for i, value in enumerate(held):
-                now = self._now(i)
-                if value is not None and now is not None and not torch.equal(now, value):
-                    now.copy_(value)
+            _copy_changed(self._current() + statistics, saved)
 
-    @property
-    def _all(self) -> range:
-        return range(len(self._places))
-
-    def _differs(self, i: int) -> bool:
-        now = self._now(i)
-        return now is not None and not torch.equal(now, self._agreed[i])
-
-    def _now(self, i: int) -> Tensor | None:
-        """The buffer as it is now, which may be another tensor than before; None if it does not fit."""
-        module, name = self._places[i]
-        now, agreed = module._buffers.get(name), self._agreed[i]
-        if now is not None and now.shape == agreed.shape and now.dtype == agreed.dtype:
-            return now.detach()
-        if i not in self._odd:
-            self._odd.add(i)
-            print(
-                f"shoal: buffer {self._names[i]} = another shape or type than at shoal.init; it is not "
-                "kept equal over the workers, and joiners cannot take it over; register it with its "
-                "final shape, or with persistent=False if it is a cache",
-                file=sys.stderr,
-                flush=True,
-            )
-        return None
+    def _current(self) -> list[Tensor]:
+        """Return the live buffers, with the saved value for any that changed shape or dtype."""
+        buffers = []
+        for i, ((module, name), base) in enumerate(zip(self._locations, self._base, strict=True)):
+            buffer = module._buffers.get(name)
+            if buffer is None or buffer.shape != base.shape or buffer.dtype != base.dtype:
+                buffer = base
+                if i not in self._warned:
+                    self._warned.add(i)
+                    logger.warning(
+                        "Buffer %s changed its shape or dtype after shoal.init, so it is not "
+                        "synchronized and joining workers cannot load it. Register it with its "
+                        "final shape, or with persistent=False if it is a cache.",
+                        self._names[i],
+                    )
+            buffers.append(buffer.detach())
+        return buffers
 
 
 def as_bytes(buffer: Tensor) -> Tensor:
-    """A buffer of any type as one row of bytes; a view where that is possible."""
-    return buffer.detach().reshape(-1).view(torch.uint8)
+    """Return a buffer's elements as a vector of bytes, without a copy where possible."""
+    return buffer.detach().contiguous().view(-1).view(torch.uint8)
 
 
 def put_bytes(buffer: Tensor, value: Tensor) -> None:
-    """Write such a row into a buffer, if it is as long and says something else."""
+    """Invert :func:`as_bytes`. A value of another length is ignored."""
     value = value.to(buffer.device)
     if buffer.nbytes == value.numel() and not torch.equal(as_bytes(buffer), value):
-        # Bytes that came beside others may begin where no other type can.
+        # The clone aligns bytes that were cut from a larger vector.
         buffer.copy_(value.clone().view(buffer.dtype).view(buffer.shape))
+
+
+def _copy_changed(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> list[int]:
+    """Copy only the tensors that differ, since constant buffers may be expanded views."""
+    changed = [i for i, source in enumerate(sources) if not torch.equal(targets[i], source)]
+    for i in changed:
+        targets[i].copy_(sources[i])
+    return changed
+
+
+def _broadcast(tensors: Sequence[Tensor], all_reduce: AllReduceCall, *, is_source: bool) -> None:
+    """Broadcast bit for bit, as an integer sum to which the other workers contribute zeros."""
+    sizes = [tensor.nbytes for tensor in tensors]
+    words = torch.zeros(-(-sum(sizes) // 8), dtype=torch.int64, device=tensors[0].device)
+    parts = words.view(torch.uint8)[: sum(sizes)].split(sizes)
+    if is_source:
+        for part, tensor in zip(parts, tensors, strict=True):
+            part.copy_(as_bytes(tensor))
+    all_reduce(words).wait()
+    for part, tensor in zip(parts, tensors, strict=True):
+        put_bytes(tensor, part)

@@ -1,94 +1,58 @@
-"""Moving batches to the fleet's device, whatever the collate function returned."""
+"""Device placement, memory layout and mixed precision."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import copy
+import dataclasses
+import logging
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from shoal.errors import UsageError
+from shoal.fleet.step.overrides import MethodOverrides
+
+logger = logging.getLogger(__name__)
+
+_ENTRY_POINTS = ("forward", "training_step", "validation_step", "test_step", "predict_step")
+_MATMUL_NODES = ("AddmmBackward", "MmBackward", "ConvolutionBackward")
 
 
-def to_device(value: Any, device: torch.device) -> Any:
-    """``value`` with every tensor in it on ``device``.
-
-    Batches of a class of their own (packed sequences, tokens, graphs) say themselves how, by ``to(device)``;
-    other things are left as they are.
-    """
+def to_device(batch: Any, device: torch.device) -> Any:
+    """Move the tensors of a batch, keeping its container types. Objects with ``to`` move themselves."""
     if device.type == "cpu":
-        return value
-    if isinstance(value, torch.Tensor):
-        return value.to(device, non_blocking=True)
-    if callable(own := getattr(value, "to", None)):
-        return own(device)
-    if isinstance(value, Mapping):
-        return {key: to_device(item, device) for key, item in value.items()}
-    if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return type(value)(*(to_device(item, device) for item in value))
-    if isinstance(value, list | tuple):
-        return type(value)(to_device(item, device) for item in value)
-    return value
+        return batch
+    if isinstance(batch, Tensor):
+        return batch.to(device, non_blocking=True)
+    if callable(move := getattr(batch, "to", None)):
+        return move(device)
+    return _map_children(lambda child: to_device(child, device), batch)
 
 
-"""Mixed precision: the model's forward pass runs under autocast, everything else in float32."""
+def move_to_device(
+    model: nn.Module, optimizer: torch.optim.Optimizer, device: torch.device
+) -> None:
+    """Move a model together with any state that its optimizer already has."""
+    moves = any(p.device != device for p in model.parameters())
+    model.to(device)
+    if moves and optimizer.state:
+        # Loading applies the optimizer's own rules, which keep step counts on the CPU.
+        optimizer.load_state_dict(optimizer.state_dict())
 
 
-PRECISIONS = ("fp32", "bf16")
-
-
-def check_precision(precision: str) -> None:
-    """Raise UsageError unless ``precision`` is ``"fp32"`` or ``"bf16"``."""
-    if precision not in PRECISIONS:
-        raise UsageError(
-            f"precision = {precision!r}; known are {', '.join(PRECISIONS)}; float16 is refused because "
-            "it needs a loss scale that every worker would have to agree on: use bf16"
-        )
-
-
-def install_autocast(model: nn.Module, precision: str, device_type: str) -> None:
-    """Run ``model``'s forward under bfloat16 autocast and hand its outputs back in float32.
-
-    Parameters, gradients and the reduction stay in float32, so workers agree as they do without it.
-    """
-    if precision == "fp32":
-        return
-    running: list[torch.autocast] = []
-
-    def enter(module: nn.Module, args: Any) -> None:
-        context = torch.autocast(device_type, dtype=torch.bfloat16)
-        context.__enter__()
-        running.append(context)
-
-    def leave(module: nn.Module, args: Any, output: Any) -> Any:
-        if running:
-            running.pop().__exit__(None, None, None)
-        return _float32(output)
-
-    model.register_forward_pre_hook(enter)
-    model.register_forward_hook(leave, always_call=True)
-
-
-def _float32(value: Any) -> Any:
-    if isinstance(value, torch.Tensor):
-        return value.float() if value.dtype == torch.bfloat16 else value
-    if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return type(value)(*(_float32(item) for item in value))
-    if isinstance(value, list | tuple):
-        return type(value)(_float32(item) for item in value)
-    if isinstance(value, dict):
-        return {key: _float32(item) for key, item in value.items()}
-    return value
-
-
-"""First times, taken before a worker joins: a whole fleet would wait for them in its first step."""
+def match_strides(tensor: Tensor, parameter: Tensor) -> Tensor:
+    """Give a dense tensor of the parameter's shape its strides too, as fused optimizers require."""
+    if tensor.is_sparse or tensor.shape != parameter.shape or tensor.stride() == parameter.stride():
+        return tensor
+    return torch.empty_like(parameter, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
 
 
 def warm_up(device: torch.device) -> None:
-    """Run one tiny step: autograd's threads, kernels and the optimizer's code are loaded after it.
+    """Trigger lazy initialization before joining, so the first step does not stall other workers.
 
-    Touches nothing of the user's: a model of its own, no random numbers, no gradient mode.
+    Leaves the user's model, the random generators and the gradient mode untouched.
     """
     with torch.enable_grad():
         weight = nn.Parameter(torch.ones(4, 4, device=device))
@@ -97,3 +61,97 @@ def warm_up(device: torch.device) -> None:
         loss.backward()
         torch.optim.SGD([weight], lr=0.0, momentum=0.9).step()
         float(loss.detach())
+
+
+def check_precision(precision: str) -> None:
+    """Raise UsageError unless ``precision`` is ``"fp32"`` or ``"bf16"``."""
+    if precision not in ("fp32", "bf16"):
+        raise UsageError(
+            f"precision must be 'fp32' or 'bf16', got {precision!r}. float16 autocast needs loss "
+            "scaling, which shoal does not do, so use bf16 for mixed precision."
+        )
+
+
+def install_autocast(model: nn.Module, device_type: str, overrides: MethodOverrides) -> None:
+    """Run ``forward`` and Lightning-style step methods in bfloat16 autocast, with float32 outputs.
+
+    Parameters, gradients and their reduction keep their dtype.
+    """
+
+    def run(module: nn.Module, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        with torch.autocast(device_type, dtype=torch.bfloat16):
+            output = method(*args, **kwargs)
+        return _to_float32(output)
+
+    for name in _ENTRY_POINTS:
+        if callable(getattr(type(model), name, None)):
+            overrides.add(model, name, run)
+    vars(model)["forward"].__func__.autocast_device_type = device_type
+
+
+def inherit_autocast(copied: nn.Module, model: nn.Module) -> None:
+    """Make a copy of ``model`` compute in the same precision."""
+    if device_type := getattr(model.forward, "autocast_device_type", None):
+        install_autocast(copied, device_type, MethodOverrides())
+
+
+def warn_if_autocast_was_bypassed(loss: Tensor) -> None:
+    """Warn if the graph of ``loss`` has matrix products and nothing in bfloat16."""
+    nodes = list(walk_graph(loss))
+    if any(node.name().startswith(_MATMUL_NODES) for node in nodes) and not any(
+        "Compiled" in node.name() or any(m.dtype == torch.bfloat16 for m in node._input_metadata)
+        for node in nodes
+    ):
+        logger.warning(
+            'precision="bf16" had no effect on this loss, because it applies only inside '
+            "model(...) and model.training_step(...). Call submodules and other methods under "
+            "torch.autocast(%r, dtype=torch.bfloat16).",
+            loss.device.type,
+        )
+
+
+def walk_graph(loss: Tensor) -> Iterator[Any]:
+    """Yield each autograd node that ``loss`` depends on."""
+    pending: list[Any] = [loss.grad_fn]
+    seen: set[Any] = {None}
+    while pending:
+        if (node := pending.pop()) not in seen:
+            seen.add(node)
+            pending += [parent for parent, _ in node.next_functions]
+            yield node
+
+
+def _to_float32(value: Any) -> Any:
+    if isinstance(value, Tensor):
+        return value.float() if value.dtype == torch.bfloat16 else value
+    return _map_children(_to_float32, value)
+
+
+def _map_children(function: Callable[[Any], Any], value: Any) -> Any:
+    """Apply ``function`` to the items of a container, keeping its type. Return other values as is."""
+    kind: Any = type(value)
+    if isinstance(value, Mapping):
+        items = {key: function(item) for key, item in value.items()}
+        if kind is dict:
+            return items
+        if not isinstance(value, MutableMapping):
+            try:
+                return kind(items)
+            except TypeError:
+                return items
+        if dataclasses.is_dataclass(kind):
+            return kind(**items)
+        mapping = copy.copy(value)
+        for key, item in items.items():
+            mapping[key] = item
+        return mapping
+    if isinstance(value, tuple) and hasattr(value, "_fields"):
+        return kind(*[function(item) for item in value])
+    if isinstance(value, (list, tuple)):
+        return kind([function(item) for item in value])
+    if dataclasses.is_dataclass(kind):
+        instance = copy.copy(value)
+        for field in dataclasses.fields(kind):
+            object.__setattr__(instance, field.name, function(getattr(value, field.name)))
+        return instance
+    return value

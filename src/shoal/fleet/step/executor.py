@@ -1,55 +1,58 @@
-"""One optimizer step of the fleet, from the first micro-batch to the commit.
+"""Run one optimizer step, from its first micro-batch to the commit.
 
-The data's way: a plan of the step (who takes which positions) -> gradients of this worker's
-micro-batches, each weighted by its share of the step -> one exchange -> commit -> learning rate and
-optimizer. A step that is not committed leaves no trace.
+Each micro-batch's gradient is weighted by its share of the step. The last one waits for the
+all-reduce, so ``p.grad`` then holds the global gradient and the loop may edit it. A step that is not
+committed leaves the model and the optimizer unchanged.
+
+A float32 header is summed with the gradients. It holds the fixed slots below, a usage count per
+parameter, a flag per buffer, the update of the running statistics, and the world's flags.
 """
 
 from __future__ import annotations
 
+import logging
 import math
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from shoal.distributed.base import World
+from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError, ExchangeFailed, UsageError
 from shoal.fleet.progress import TrainingProgress
-from shoal.fleet.step.buffers import ModelBuffers
-from shoal.fleet.step.clipping import Clipping
+from shoal.fleet.step.buffers import ModelBuffers, RunningStatistics
+from shoal.fleet.step.device import install_autocast, walk_graph, warn_if_autocast_was_bypassed
 from shoal.fleet.step.exact import ExactGradients
-from shoal.fleet.step.guards import OptimizerGuard
-from shoal.fleet.step.header import (
-    EXACT_FLOAT32,
-    FIXED_SLOTS,
-    LOSS,
-    NONFINITE,
-    PIECES,
-    SAMPLES,
-    SQUARES,
-    VOID,
-    add_weight,
-    summed_weight,
-)
-from shoal.fleet.step.noise import NoiseMeter, measured
-from shoal.fleet.step.norm import RunningStatistics
+from shoal.fleet.step.norm import BatchNormSynchronizer, install_norm
+from shoal.fleet.step.optimizer import ManagedOptimizer
+from shoal.fleet.step.overrides import MethodOverrides
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.step.reducer import GradientReducer
-from shoal.scaling.base import At, Rule
+from shoal.fleet.weights import unwrap_compiled
+from shoal.scaling.base import At, GradientNoise, Rule
 from shoal.scaling.learning_rate import LearningRate
 from shoal.sync import AllReduce
+
+logger = logging.getLogger(__name__)
+
+_FIXED_SLOTS = 8
+_SAMPLES, _WEIGHT_LO, _WEIGHT_HI, _LOSS, _NONFINITE, _ABORTED, _SQUARES, _MICRO_BATCHES = range(8)
+# float32 is exact for integers up to 2**24. Weights travel as two digits, which reach 2**36.
+_EXACT_FLOAT32 = 2**24
+_WEIGHT_RADIX = 4096.0
 
 
 @dataclass(frozen=True)
 class CommittedStep:
-    """What a committed step looked like, for events, metrics and the progress line."""
+    """The record of a committed step. ``loss`` is a mean over ``weight`` units, and NaN without any."""
 
     plan: StepPlan
     loss: float
+    weight: float
     lr: float
     lr_target: float
     multiplier: float
@@ -58,7 +61,15 @@ class CommittedStep:
 
 
 class StepExecutor:
-    """Carries out steps on one replica; see the module text."""
+    """Runs the steps of one replica: :meth:`open`, :meth:`add` per micro-batch, then :meth:`finish`.
+
+    Attributes:
+        launched: Whether this worker has sent its contribution to the current step.
+        on_wait: Called with True before a forward or backward pass waits for peers, and with False
+            afterwards.
+    """
+
+    _steps_with_peers = True
 
     def __init__(
         self,
@@ -70,341 +81,404 @@ class StepExecutor:
         progress: TrainingProgress,
         sync: AllReduce,
         deterministic: bool,
-        norm_sync: Any = None,
     ) -> None:
-        self.model = model
-        self.optimizer = optimizer
-        self.world = world
-        self.rule = rule
-        self.rate: LearningRate[Any] | None = None
-        self.progress = progress
-        self.guard = OptimizerGuard(optimizer)
-        self.base_lrs = [float(group["lr"]) for group in optimizer.param_groups]
-        self.rule_state: Any = None
-        self.norm = RunningStatistics(model)
-        self.buffers = ModelBuffers(model, self.norm)
-        self.norm_sync = norm_sync
-        if norm_sync is not None:
-            layers = [m for m in model.modules() if isinstance(m, _BatchNorm)]
-            norm_sync.know(layers, next(model.parameters()).device)
-        self.reducer = GradientReducer(
-            list(model.parameters()), bucket_bytes=sync.bucket_bytes, all_reduce=world.all_reduce
-        )
-        self._norm_start = FIXED_SLOTS + len(self.reducer.parameters)
-        self._buffer_start = self._norm_start + self.norm.slots
-        self._slots = self._buffer_start + self.buffers.slots
-        self.reducer.reserve(self._slots)
         if deterministic and rule.needs_noise:
             raise UsageError(
-                f"deterministic = True with scaling = {rule.name}; the rule's noise estimate depends on "
-                "the order of a sum; use another scaling rule"
+                f"deterministic=True cannot be used with the {rule.name} scaling rule, whose noise "
+                "estimate depends on summation order. Use another scaling rule."
             )
-        self._noise = NoiseMeter(self.reducer) if rule.needs_noise else None
-        self._exact = ExactGradients(self.reducer, self.norm.size) if deterministic else None
+        self.model, self.optimizer, self.world, self.progress = model, optimizer, world, progress
+        self.rule = rule
+        self.rule_state: Any = None
+        self.rate: LearningRate[Any] | None = None
+        self.norm = RunningStatistics(model)
+        self.buffers = ModelBuffers(model, self.norm)
+        self.reducer = GradientReducer(
+            model, bucket_bytes=sync.bucket_bytes, all_reduce=world.all_reduce
+        )
+        try:
+            self.managed_optimizer = ManagedOptimizer(optimizer, self.reducer.parameters)
+        except UsageError:
+            self.reducer.close()
+            raise
         self.launched = False
+        self.on_wait: Callable[[bool], None] = lambda waiting: None
+        self._buffers_start = _FIXED_SLOTS + len(self.reducer.parameters)
+        self._norm_start = self._buffers_start + self.buffers.slots
+        self._flags_start = self._norm_start + self.norm.slots
+        self._deterministic = deterministic
+        self._overrides = MethodOverrides()
+        self._norm_sync: BatchNormSynchronizer | None = None
+        self._verify_autocast = False
+        self._checked_epoch = -1
+        self._unsynchronized: dict[int, str] = {}
         self._plan: StepPlan | None = None
-        self._summed: list[float] | None = None
-        self._failed = False
-        self._good: bool | None = None
-        self._clipping = Clipping(world, self.reducer.device)
-        self._mean_square = 0.0
-        self._seed: tuple[tuple[float, torch.dtype, torch.device], Tensor] | None = None
+        self._grad_output: tuple[tuple[float, torch.dtype, torch.device], Tensor] | None = None
 
-    # -- one step -----------------------------------------------------------------------------
+    @property
+    def base_lrs(self) -> list[float]:
+        """The learning rate of each parameter group before scheduling and scaling."""
+        return self.managed_optimizer.base_lrs
+
+    def prepare_model(self, *, batch_norm: str, precision: str) -> None:
+        """Apply the BatchNorm mode and the precision to the model until :meth:`close`."""
+        model = unwrap_compiled(self.model)
+        has_peers = self._steps_with_peers and not isinstance(self.world, VirtualWorld)
+        world = self.world if has_peers else None
+        self._norm_sync = install_norm(model, batch_norm, world, self._overrides)
+        if self._norm_sync is not None:
+            self._norm_sync.on_wait = lambda waiting: self.on_wait(waiting)
+        self.norm.watch_loads(self._overrides)
+        if precision == "bf16":
+            install_autocast(model, self.reducer.device.type, self._overrides)
+            self._verify_autocast = True
+        if any(p.requires_grad and p.dtype == torch.float16 for p in model.parameters()):
+            logger.warning(
+                "The model trains float16 parameters without loss scaling, so small gradients "
+                'underflow. Keep it in float32 and pass precision="bf16" for mixed precision.'
+            )
+
+    def restrict_training_to(self, parameters: Iterable[nn.Parameter]) -> None:
+        """Reject gradients outside ``parameters``, which are the ones that a sync rule exchanges."""
+        allowed = set(parameters)
+        named = enumerate(unwrap_compiled(self.model).named_parameters())
+        self._unsynchronized = {i: name for i, (name, p) in named if p not in allowed}
 
     def open(self, plan: StepPlan) -> None:
-        """Begin the step ``plan``; gradients and statistics start from the last commit."""
+        """Start a step."""
         self._plan = plan
         self._at = At(
             step=self.progress.step,
             samples=self.progress.cursor,
             global_batch=plan.nominal,
-            momentum=_momentum(self.optimizer),
+            momentum=self.managed_optimizer.momentum,
             epoch_samples=self.progress.samples or 1,
         )
-        self._flags = self.world.flag_slots
-        self.reducer.begin(
-            self._slots + self._flags, overlap=not (self._noise or self._exact or self.norm_sync)
-        )
-        self.norm.begin()
-        self.buffers.begin()
-        self._pieces_done = 0
-        if self._exact is not None:
-            self._exact.zero()
-        if self.norm_sync is not None:
-            self.norm_sync.begin(plan.membership.workers)
-        self._sums = [0.0] * FIXED_SLOTS
-        self._summed, self._failed, self._good = None, False, None
-        self._clipping.begin()
+        if (epoch := plan.start // self._at.epoch_samples) != self._checked_epoch:
+            self._check_for_new_parameters()
+            self._checked_epoch = epoch
+        self._flag_slots = self.world.flag_slots
+        overlap = not (self.rule.needs_noise or self._deterministic or self._norm_sync)
+        self.reducer.begin(self._flags_start + self._flag_slots, overlap=overlap)
+        self._exact = ExactGradients(self.reducer, self.norm.size) if self._deterministic else None
+        # A step that is a single forward pass keeps torch's running statistics bit for bit.
+        is_single = plan.membership.workers == len(plan.pieces) == 1 and not self._deterministic
+        self._averages_statistics = bool(self.norm.size) and not is_single
+        if self.norm.size:
+            self.norm.begin()
+        if self.buffers.slots:
+            self.buffers.begin()
+        if self._norm_sync is not None:
+            self._norm_sync.begin(plan.membership.workers)
+        self._micro_batches_done = 0
+        self._local_sums = [0.0] * _FIXED_SLOTS
+        self._sums: list[float] | None = None
+        self._reduced: bool | None = None
+        self._unedited: list[Tensor | None] | None = None
         self.launched = False
 
     def add(self, loss: Tensor, *, samples: int, weight: float, summed: bool, last: bool) -> None:
-        """Backward of one micro-batch of ``samples``; the ``last`` one of the step starts the exchange."""
+        """Run backward for one micro-batch. After the ``last``, ``p.grad`` is the global gradient.
+
+        Args:
+            loss: The mean over ``weight`` units, or their sum if ``summed``.
+        """
         assert self._plan is not None
-        total = self._plan.stop - self._plan.start
-        factor = (1.0 if summed else weight) / total
+        if self._verify_autocast:
+            self._verify_autocast = False
+            warn_if_autocast_was_bypassed(loss)
+        total, sums = self._plan.stop - self._plan.start, self._local_sums
         value = float(loss.detach())
-        finite = math.isfinite(value)
-        self._sums[SAMPLES] += samples
-        add_weight(self._sums, weight)
-        self._sums[LOSS] += value if summed else value * weight
-        self._sums[NONFINITE] += not finite
-        if self._noise is not None:
-            self._noise.before()
-        # With synchronised statistics the others' backward waits for this one's, finite or not.
-        backward = finite or self.norm_sync is not None
-        with self.reducer.collecting(last=last and backward):
-            if backward:
-                # What a product would hand to backward, without a node for it in the graph.
-                loss.backward(None if factor == 1.0 else self._seed_of(loss, factor))
-        if self.norm_sync is not None:
-            self.norm_sync.piece_done()
-        moved = self.norm.after_piece(samples / total) if self.norm.size else None
-        if self.buffers.slots:
-            self._end_rank(self._plan.shares)
-        if self._noise is not None:
-            self._sums[SQUARES] += self._noise.weighted_square(
-                samples=samples, weight=weight, total=total
-            )
-            self._sums[PIECES] += 1
+        is_finite = math.isfinite(value)
+        is_empty = weight == 0 and not (summed and is_finite)
+        high, low = divmod(weight, _WEIGHT_RADIX)
+        sums[_SAMPLES] += samples
+        sums[_WEIGHT_HI] += high
+        sums[_WEIGHT_LO] += low
+        if is_empty:
+            self.norm.discard_nonfinite()
+        else:
+            sums[_LOSS] += value if summed else value * weight
+            sums[_NONFINITE] += not is_finite
+        before = self._bucketed_gradients() if self.rule.needs_noise else None
+        factor = (1.0 if summed else weight) / total
+        self._backward(loss, factor, skip=is_empty or not is_finite, last=last)
+        update = self.norm.end_micro_batch(samples / total) if self._averages_statistics else None
+        if self.buffers.slots and len(self._plan.shares) > 1:
+            self._end_virtual_rank(self._plan.shares)
+        if before is not None:
+            # The micro-batch's own gradient g entered the sum as weight / total * g.
+            added = float(torch.linalg.vector_norm(self._bucketed_gradients() - before))
+            added = math.hypot(added, _squared_norm(self.reducer.last_unbucketed.values()) ** 0.5)
+            sums[_SQUARES] += samples * (added * total / weight) ** 2 if weight else 0.0
+            sums[_MICRO_BATCHES] += 1
         if self._exact is not None:
-            self._sums[NONFINITE] += not self._exact.take(moved)
+            sums[_NONFINITE] += not self._exact.add_micro_batch(update)
         if last:
             self.launch(void=False)
+            self.conclude()
         else:
             self.reducer.seal()
 
     def launch(self, *, void: bool) -> None:
-        """Send whatever has not been sent; ``void`` tells all others to forget the step."""
+        """Send the rest of this worker's contribution. With ``void``, all workers abort the step."""
         self.launched = True
-        if self.norm_sync is not None and self._plan is not None:
-            self.norm_sync.phantom(self._plan.rounds)
-        self._sums[VOID] = float(void)
+        if self._norm_sync is not None:
+            self._norm_sync.end()
+        self._local_sums[_ABORTED] = float(void)
         header = self.reducer.header
-        self.reducer.write_header([*self._sums, *self.reducer.used])
-        if self.norm.size:
-            self.norm.write(header[self._norm_start : self._buffer_start])
-        if self.buffers.slots:
-            self.buffers.write(header[self._buffer_start : self._slots])
-        if self._flags:
-            slots = header[self._slots :]
-            flags = slots if header.device.type == "cpu" else torch.zeros(self._flags)
+        changed = self.buffers.changed() if self.buffers.slots else ()
+        self.reducer.write_header([*self._local_sums, *self.reducer.usage, *changed])
+        if self._averages_statistics:
+            self.norm.write(header[self._norm_start : self._flags_start])
+        if self._flag_slots:
+            slots = header[self._flags_start :]
+            flags = slots if header.device.type == "cpu" else torch.zeros(self._flag_slots)
             self.world.write_flags(flags)
             if flags is not slots:
                 slots.copy_(flags)
         if self._exact is not None:
-            self.reducer.send(self._exact.parts)
+            self._exact.send()
         self.reducer.send_rest()
-        self.reducer.seal()
 
     def conclude(self) -> bool:
-        """Wait for the exchange; True if it succeeded and the gradients are the fleet's mean.
-
-        Asked again it answers the same: those who clip ask twice, those without samples once, and
-        all of them must come to the same reductions after it.
-        """
-        if self._good is None:
-            self._good = self._exchanged()
-        return self._good
-
-    def _exchanged(self) -> bool:
-        assert self._plan is not None
-        self.reducer.check_seal()
-        try:
-            self.reducer.wait()
-            if self.norm_sync is not None:
-                self.norm_sync.check()
-        except ExchangeFailed:
-            self._failed = True
-            return False
-        self._summed = self.reducer.header.tolist()
-        if self._void():
-            return False
-        if self._exact is not None:
-            self._exact.give_back()
-        total = self._plan.stop - self._plan.start
-        assert total >= EXACT_FLOAT32 or self._summed[SAMPLES] == total, (
-            "every share was trained once"
-        )
-        weight = summed_weight(self._summed)
-        if weight > 0 and weight != total and math.isfinite(weight):
-            self.reducer.scale(total / weight)
-        if self._noise is not None:
-            # Before clipping, which would hide the step's own gradient from the rule.
-            self._mean_square = self.reducer.square_norm()
-        return True
+        """Wait for the exchange, once, and return whether the gradients are the global mean."""
+        if self._reduced is None:
+            self._reduced = self._reduce()
+        return self._reduced
 
     def clip(self, max_norm: float, norm_type: float) -> Tensor | None:
-        """Clip the fleet's gradient; None if the step will not be committed."""
+        """Clip the global gradient and return its norm, or None if the step will not commit."""
         if not self.conclude():
             return None
-        return self._clipping.clip(self._used_parameters(), max_norm, norm_type)
+        parameters = [p for p in self.reducer.parameters if p.grad is not None]
+        values = [_values(p.grad) for p in parameters if p.grad is not None]
+        norm = nn.utils.get_total_norm(values, norm_type)
+        nn.utils.clip_grads_with_norm_(parameters, max_norm, norm)
+        return norm
 
     def finish(self) -> CommittedStep | None:
-        """Commit the step and update, or forget it (None).
+        """Commit the step and update the weights, or abort it and return None.
 
         Raises:
-            DivergedError: the loss of some worker was non-finite; raised on all of them.
+            DivergedError: Some worker's loss was not finite. All workers raise it.
         """
-        good = self.conclude()
-        if good and self._plan is not None and self._plan.someone_idle:
-            good = self._share_clipping()
-        if good and self.buffers.slots:
-            good = self._agree_on_buffers()
-        if self._summed is None or self._failed:
-            self.world.settle(None)
-            self._abandon()
-            return None
-        flags = torch.tensor(self._summed[self._slots :])
-        self.world.settle(flags)
-        if self._summed[NONFINITE] > 0:
-            self._abandon()
+        can_commit = self.conclude() and self._broadcast_changes()
+        sums = self._sums
+        self.world.settle(None if sums is None else torch.tensor(sums[self._flags_start :]))
+        if can_commit:
+            return self._commit()
+        self._roll_back()
+        if sums is not None and sums[_NONFINITE]:
             raise DivergedError(
-                f"loss = not finite at step {self.progress.step} (sample {self.progress.cursor:,}) on "
-                f"{int(self._summed[NONFINITE])} micro-batch(es); all workers stopped before the update "
-                "and the last good checkpoint is kept; try a smaller lr (with keep_lr=False in a resume), a "
-                "longer warm-up, or fleet.clip_grad_norm_"
+                f"The loss is not finite at step {self.progress.step} (sample "
+                f"{self.progress.cursor:,}) in {int(sums[_NONFINITE])} micro-batch(es). All workers "
+                "stopped before the update, and the last good checkpoint is kept. Try a smaller lr "
+                "(with keep_lr=False when resuming), a longer warm-up, or fleet.clip_grad_norm_."
             )
-        if not good:
-            self._abandon()
-            return None
-        return self._update()
+        return None
 
     def leave_void(self) -> None:
-        """Take part in one exchange only to say goodbye; nobody commits it."""
+        """Abort the step on all workers, exchanging only the world's flags."""
         self.launch(void=True)
         try:
             self.reducer.wait()
-            flags = torch.tensor(self.reducer.header.tolist()[self._slots :])
-            self.world.settle(flags)
+            self.world.settle(torch.tensor(self.reducer.header[self._flags_start :].tolist()))
         except ExchangeFailed:
             self.world.settle(None)
-        self._abandon()
+        self._roll_back()
 
     def forget(self) -> None:
-        """Give the step up where nobody else takes part in it."""
+        """Abort a step that no other worker takes part in."""
         self.world.settle(None)
-        self._abandon()
-
-    # -- parts of it ----------------------------------------------------------------------------
-
-    def _void(self) -> bool:
-        assert self._summed is not None
-        return self._summed[VOID] > 0 or self._summed[NONFINITE] > 0
-
-    def _update(self) -> CommittedStep:
-        assert self._plan is not None and self._summed is not None and self.rate is not None
-        # The rule's state begins with the first step that is committed, not with the first attempt.
-        held = self.rule.init(self._at) if self.rule_state is None else self.rule_state
-        state, factor, multiplier, momentum_factor = self.rate.before_step(held, self._at)
-        if momentum_factor != 1.0:
-            for buffers in self.optimizer.state.values():
-                buffer = buffers.get("momentum_buffer")
-                if buffer is not None:
-                    buffer.mul_(momentum_factor)
-        rates = [base * factor * multiplier for base in self.base_lrs]
-        used = self._used_mask()
-        with self.reducer.only_used(used), self.guard.stepping(rates):
-            self.optimizer.step()
-        noise = None
-        if self._noise is not None:
-            noise = measured(self._summed, mean_square=self._mean_square)
-        self._commit_norm()
-        rule = self.rule
-        target = rule.target(state, self._at)
-        ramp_end = rule.ramp_end(state, self._at)
-        self.rule_state = rule.commit(state, self._at, noise)
-        parent = self.progress.row
-        self.progress.commit(token=self._plan.membership.token, cursor=self._plan.stop)
-        weight = summed_weight(self._summed)
-        done = CommittedStep(
-            plan=self._plan,
-            loss=self._summed[LOSS] / weight if weight else math.nan,
-            lr=rates[0],
-            lr_target=self.base_lrs[0] * factor * target,
-            multiplier=multiplier,
-            ramp_end=ramp_end,
-            parent_row=parent,
-        )
-        self._over()
-        return done
-
-    def _abandon(self) -> None:
-        self.norm.abandon()
-        self.buffers.abandon()
-        self._over()
-
-    def _over(self) -> None:
-        self._plan, self.launched = None, False
-        if self.norm_sync is not None:
-            self.norm_sync.end()
-
-    def _used_mask(self) -> list[bool]:
-        assert self._summed is not None
-        marks = self._summed[FIXED_SLOTS : self._norm_start]
-        return [mark > 0 for mark in marks]
-
-    def _used_parameters(self) -> list[nn.Parameter]:
-        pairs = zip(self.reducer.parameters, self._used_mask(), strict=True)
-        return [p for p, used in pairs if used]
-
-    def _commit_norm(self) -> None:
-        if not self.norm.size:
-            return
-        assert self._plan is not None and self._summed is not None
-        header, start = self.reducer.header, self._norm_start
-        moved = header[start : start + self.norm.size]
-        if self._exact is not None:
-            moved = self._exact.read_moved(torch.empty_like(self.norm.flat))
-        touched = header[start + self.norm.size : self._buffer_start]
-        alone = self._plan.membership.workers == 1 and self._exact is None
-        self.norm.commit(moved, touched, alone=alone and len(self._plan.pieces) == 1)
-
-    def _seed_of(self, loss: Tensor, factor: float) -> Tensor:
-        """``factor`` like ``loss``; most steps take the same one."""
-        kind = (factor, loss.dtype, loss.device)
-        if self._seed is None or self._seed[0] != kind:
-            self._seed = (kind, torch.full_like(loss, factor, requires_grad=False))
-        return self._seed[1]
-
-    def _end_rank(self, shares: tuple[int, ...]) -> None:
-        """Where this process plays several ranks, each of them begins with the agreed buffers."""
-        self._pieces_done += 1
-        ends = [end for end, share in zip(accumulate(shares), shares, strict=True) if share]
-        if len(shares) > 1 and self._pieces_done in ends:
-            done = self._pieces_done
-            self.buffers.rank_done(first=done == ends[0], last=done == ends[-1])
-
-    def _agree_on_buffers(self) -> bool:
-        assert self._plan is not None and self._summed is not None
-        marks = self._summed[self._buffer_start : self._slots]
-        try:
-            speaks = 0 in self._plan.membership.ranks
-            self.buffers.agree(marks, self.world.all_reduce, speaks=speaks)
-        except ExchangeFailed:
-            self._failed = True
-            return False
-        return True
-
-    def _share_clipping(self) -> bool:
-        """Workers without samples clip as the others did."""
-        assert self._plan is not None
-        plan, used = self._plan, self._used_parameters()
-        try:
-            self._clipping.share(used, speaks=0 in plan.membership.ranks, idle=not plan.pieces)
-        except ExchangeFailed:
-            self._failed = True
-            return False
-        return True
+        self._roll_back()
 
     def close(self) -> None:
-        """Take the hooks off the model and the optimizer."""
+        """Remove everything that was installed on the model and the optimizer."""
         self.reducer.close()
-        self.guard.close()
+        self.managed_optimizer.close()
+        self._overrides.remove_all()
+
+    def _backward(self, loss: Tensor, factor: float, *, skip: bool, last: bool) -> None:
+        with self.reducer.collecting(last=last and not skip):
+            if not skip:
+                loss.backward(None if factor == 1.0 else self._make_grad_output(loss, factor))
+            if self._norm_sync is not None:
+                self._norm_sync.end_micro_batch(skipped=skip)
+            if skip:
+                leaves = {node.variable for node in walk_graph(loss) if hasattr(node, "variable")}
+                self.reducer.add_zeros(leaves)
+
+    def _make_grad_output(self, loss: Tensor, factor: float) -> Tensor:
+        """Scale the gradient without adding a node to the graph. Most steps reuse the tensor."""
+        key = (factor, loss.dtype, loss.device)
+        if self._grad_output is None or self._grad_output[0] != key:
+            self._grad_output = (key, torch.full_like(loss, factor, requires_grad=False))
+        return self._grad_output[1]
+
+    def _reduce(self) -> bool:
+        assert self._plan is not None
+        plan, reducer = self._plan, self.reducer
+        if not self._wait_for_sums():
+            # The loop may still touch p.grad before it learns that the step is aborted.
+            reducer.publish(reducer.usage)
+            return False
+        assert self._sums is not None
+        total, weight = plan.stop - plan.start, self._weight
+        assert total >= _EXACT_FLOAT32 or self._sums[_SAMPLES] == total, "each sample counts once"
+        if weight > 0 and weight != total and math.isfinite(weight):
+            for gradient in reducer.gradients():
+                gradient.mul_(total / weight)
+        if self.rule.needs_noise:
+            # The scaling rule needs the gradient before any clipping.
+            self._mean_square = _squared_norm(reducer.gradients())
+        reducer.publish(self._usage)
+        if plan.someone_idle and self._has_peers and 0 in plan.membership.ranks:
+            self._unedited = reducer.clone_gradients()
+        return True
+
+    def _wait_for_sums(self) -> bool:
+        if has_peers := self._has_peers:
+            self.on_wait(True)
+        try:
+            self.reducer.wait()
+            if self._norm_sync is not None and self._norm_sync.failed:
+                return False
+            self._sums = self.reducer.header.tolist()
+            self._usage = self._sums[_FIXED_SLOTS : self._buffers_start]
+            if self._sums[_ABORTED] or self._sums[_NONFINITE]:
+                return False
+            if has_peers:
+                self.reducer.reduce_unbucketed(self._usage)
+            if self._exact is not None:
+                self._exact.write_back()
+        except ExchangeFailed:
+            self._sums = None
+            return False
+        finally:
+            if has_peers:
+                self.on_wait(False)
+        return True
+
+    def _broadcast_changes(self) -> bool:
+        """Give all workers rank 0's changed buffers, and idle workers its gradient edits."""
+        assert self._plan is not None and self._sums is not None
+        is_source, all_reduce = 0 in self._plan.membership.ranks, self.world.all_reduce
+        try:
+            if self._plan.someone_idle and self._has_peers:
+                self.reducer.broadcast_edits(self._unedited)
+            if self._averages_statistics and self._sums[self._flags_start - 1]:
+                self.norm.broadcast_base(all_reduce, is_source=is_source)
+            if self.buffers.slots:
+                changed = self._sums[self._buffers_start : self._norm_start]
+                self.buffers.broadcast(changed, all_reduce, is_source=is_source)
+        except ExchangeFailed:
+            self._sums = None
+            return False
+        return True
+
+    def _commit(self) -> CommittedStep:
+        assert self._plan is not None and self._sums is not None
+        for i, name in self._unsynchronized.items():
+            if self._usage[i]:
+                raise UsageError(
+                    f"Parameter {name} was frozen at shoal.init, so the sync rule does not exchange "
+                    "it. To unfreeze it during the run, freeze it just after shoal.init instead of "
+                    "before."
+                )
+        state, factor, multiplier, momentum_factor = self._schedule()
+        base_lrs = self.base_lrs
+        lrs = [base * factor * multiplier for base in base_lrs]
+        self.managed_optimizer.step(lrs, momentum_factor=momentum_factor)
+        self.reducer.update_layout(self._usage)
+        if self._averages_statistics:
+            exact = None if self._exact is None else self._exact.statistics_update()
+            self.norm.commit(self.reducer.header[self._norm_start : self._flags_start], exact)
+        elif self.norm.size:
+            self.norm.commit(None)
+        committed = CommittedStep(
+            plan=self._plan,
+            loss=self._mean_loss,
+            weight=self._weight,
+            lr=lrs[0],
+            lr_target=base_lrs[0] * factor * self.rule.target(state, self._at),
+            multiplier=multiplier,
+            ramp_end=self.rule.ramp_end(state, self._at),
+            parent_row=self.progress.row,
+        )
+        noise = None
+        if self.rule.needs_noise:
+            noise = GradientNoise(
+                weighted_squares=self._sums[_SQUARES],
+                pieces=round(self._sums[_MICRO_BATCHES]),
+                samples=round(self._sums[_SAMPLES]),
+                mean_square=self._mean_square,
+            )
+        self.rule_state = self.rule.commit(state, self._at, noise)
+        self.progress.commit(token=self._plan.membership.token, cursor=self._plan.stop)
+        self._end_step()
+        return committed
+
+    def _schedule(self) -> tuple[Any, float, float, float]:
+        """Return the rule's state, the schedule's factor, and the lr and momentum multipliers."""
+        assert self.rate is not None
+        # The rule's state starts with the first committed step, not with the first attempt.
+        state = self.rule.init(self._at) if self.rule_state is None else self.rule_state
+        return self.rate.before_step(state, self._at)
+
+    def _roll_back(self) -> None:
+        self.norm.abort()
+        self.buffers.abort()
+        self._end_step()
+
+    def _end_step(self) -> None:
+        self._plan = self._exact = self._unedited = None
+        self.launched = False
+
+    @property
+    def _has_peers(self) -> bool:
+        """Whether other processes take part in the current step's all-reduce."""
+        assert self._plan is not None
+        membership = self._plan.membership
+        return self._steps_with_peers and membership.workers > len(membership.ranks)
+
+    @property
+    def _weight(self) -> float:
+        assert self._sums is not None
+        return self._sums[_WEIGHT_HI] * _WEIGHT_RADIX + self._sums[_WEIGHT_LO]
+
+    @property
+    def _mean_loss(self) -> float:
+        assert self._sums is not None
+        weight = self._weight
+        return self._sums[_LOSS] / weight if weight else math.nan
+
+    def _bucketed_gradients(self) -> Tensor:
+        parts = [bucket.flat[: bucket.size].float() for bucket in self.reducer.buckets]
+        return torch.cat(parts) if parts else torch.zeros(0)
+
+    def _end_virtual_rank(self, shares: tuple[int, ...]) -> None:
+        self._micro_batches_done += 1
+        done = self._micro_batches_done
+        ends = [end for end, share in zip(accumulate(shares), shares, strict=True) if share]
+        if done in ends:
+            self.buffers.end_rank(first=done == ends[0], last=done == ends[-1])
+
+    def _check_for_new_parameters(self) -> None:
+        known = set(self.reducer.parameters)
+        for name, parameter in self.model.named_parameters():
+            if parameter.requires_grad and parameter not in known:
+                raise UsageError(
+                    f"Parameter {name} was added or replaced after shoal.init, so its gradient "
+                    "would not be synchronized. Finish building the model before shoal.init, and "
+                    "load weights without assign=True."
+                )
 
 
-def _momentum(optimizer: torch.optim.Optimizer) -> float:
-    group = optimizer.param_groups[0]
-    if "betas" in group:
-        return float(group["betas"][0])
-    return float(group.get("momentum", 0.0))
+def _values(gradient: Tensor) -> Tensor:
+    return gradient.coalesce().values() if gradient.is_sparse else gradient
+
+
+def _squared_norm(gradients: Iterable[Tensor]) -> float:
+    norms = (torch.linalg.vector_norm(_values(g), dtype=torch.float64) for g in gradients)
+    return sum(float(norm) ** 2 for norm in norms)

@@ -1,4 +1,4 @@
-"""A worker's own optimizer step, between the rounds of a sync rule."""
+"""Run a worker's local optimizer steps between the rounds of a sync rule."""
 
 from __future__ import annotations
 
@@ -13,22 +13,18 @@ from torch import nn
 from shoal.distributed.single import SingleWorld
 from shoal.fleet.progress import TrainingProgress, extend_lineage
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
-from shoal.fleet.step.header import LOSS, SAMPLES, summed_weight
 from shoal.fleet.step.plan import StepPlan
 from shoal.scaling.base import Rule
 from shoal.sync import AllReduce
 
 
 class LocalProgress:
-    """The progress that a worker's own step sees: the fleet's at the last meeting, and what came since.
-
-    Args:
-        progress: the fleet's.
+    """Estimates the fleet's progress between two sync points.
 
     Attributes:
-        since: samples that the fleet is taken to have trained since the last meeting.
-        nominal: samples that the fleet is taken to train while this worker makes a step.
-        token: of the present membership.
+        since: The estimated samples that the fleet has trained since the last sync point.
+        nominal: The estimated samples that the fleet trains during one local step.
+        token: The token of the current membership.
     """
 
     def __init__(self, progress: TrainingProgress) -> None:
@@ -40,53 +36,56 @@ class LocalProgress:
 
     @property
     def step(self) -> int:
-        """Optimizer steps of this worker's history."""
+        """The optimizer steps in this worker's history."""
         return self._progress.step
 
     @property
     def cursor(self) -> int:
-        """Samples trained by the fleet, as far as can be known between two meetings."""
+        """The estimated samples that the fleet has trained, capped at the end of the epoch."""
         limit = self._progress.samples or 1
         left = limit - self._progress.cursor % limit
         return self._progress.cursor + min(self.since, left)
 
     @property
     def samples(self) -> int | None:
-        """Length of the training set."""
+        """The length of the training set."""
         return self._progress.samples
 
     @property
     def row(self) -> str:
-        """Id of the last step."""
+        """The id of the last step."""
         return self._progress.row
 
     def commit(self, *, token: str, cursor: int | None = None) -> None:
-        """Count one optimizer step."""
+        """Count one local step."""
         self.since += self.nominal
         self._steps += 1
         self._progress.step += 1
         self._progress.row = extend_lineage(self._progress.row, self.token, self._progress.step)
 
     def met(self, token: str, nominal: int) -> None:
-        """A meeting is over."""
+        """Restart the estimate after a sync point."""
         self.since, self.token, self.nominal, self._steps = 0, token, nominal, 0
 
     def heard(self, drawn: int) -> None:
-        """The fleet has drawn so many samples in all; it goes on at the pace that it had since the meeting.
-
-        The clock never goes back, though a quick worker may have been ahead of the others.
-        """
+        """Correct the estimate with the total samples ``drawn``, without ever moving it back."""
         since = drawn - self._progress.cursor
         if since > 0 and self._steps:
             self.since, self.nominal = max(self.since, since), round(since / self._steps)
 
 
 class LocalStepExecutor(StepExecutor):
-    """Steps of one replica by itself; its gradients go to nobody unless the rule reduces them.
+    """Steps one replica on its own gradients, unless the sync rule reduces them.
 
-    A loss that is not finite changes nothing here: the step is counted and skipped, and the next round
-    decides what becomes of the worker.
+    A step with a non-finite loss is counted and skipped. The next round deals with the worker.
+
+    Attributes:
+        reduce: If set, exchanges the gradients, given the step's loss and weight. It returns False
+            to abort the step.
+        own_batch: The samples behind a full update: this worker's, or with ``reduce`` all workers'.
     """
+
+    _steps_with_peers = False
 
     def __init__(
         self,
@@ -101,72 +100,55 @@ class LocalStepExecutor(StepExecutor):
             optimizer,
             world=SingleWorld(started=True),
             rule=rule,
-            progress=clock,  # pyright: ignore[reportArgumentType] - it stands in for the fleet's
+            progress=clock,  # pyright: ignore[reportArgumentType] - it has all that a step uses
             sync=AllReduce(),
             deterministic=False,
         )
         self.clock = clock
-        self.reduce: Callable[[float, int], bool] | None = None
-        """Given the loss and the samples of the step, exchanges its gradients; False: give it up."""
+        self.reduce: Callable[[float, float], bool] | None = None
         self.own_batch = 1
-        """Samples of a full step behind one update: this worker's, or all workers' under a rule that
-        reduces gradients."""
 
     @property
     def present_plan(self) -> StepPlan | None:
-        """The step under way."""
+        """The plan of the current step."""
         return self._plan
 
     def open(self, plan: StepPlan) -> None:
-        """Begin a step; the batch that scaling rules see is the one behind this worker's gradient."""
+        """Start a step whose scaling rule sees ``own_batch`` as the batch size."""
         super().open(plan)
         self._at = replace(self._at, global_batch=self.own_batch)
 
-    def launch(self, *, void: bool) -> None:
-        """End backward; with gradients that are exchanged, every parameter takes part."""
-        if self.reduce is not None:
-            self.reducer.used = [True] * len(self.reducer.parameters)
-        super().launch(void=void)
-
-    def _exchanged(self) -> bool:
-        good = super()._exchanged()
-        assert self._summed is not None
-        if self.reduce is None:
-            return good
-        samples = int(self._summed[SAMPLES])
-        loss = math.nan if not good else self._mean_loss() if samples else 0.0
-        return self.reduce(loss, samples)
-
     def finish(self) -> CommittedStep | None:
-        """Update, or skip the step; None if its exchange was given up."""
-        good = self.conclude()
+        """Commit or skip the step. Return None if its gradient exchange was aborted."""
+        can_commit = self.conclude()
         self.world.settle(torch.zeros(0))
-        if good:
-            return self._update()
-        if self.reduce is not None:
-            self._abandon()
-            return None
-        return self._skip()
+        if can_commit:
+            return self._commit()
+        skipped = self._skip() if self.reduce is None else None
+        self._roll_back()
+        return skipped
+
+    def _reduce(self) -> bool:
+        is_finite = super()._reduce()
+        if self.reduce is None:
+            return is_finite
+        loss = self._mean_loss if self._weight else 0.0
+        reduced = self.reduce(loss if is_finite else math.nan, self._weight)
+        self.on_wait(False)
+        return reduced
 
     def _skip(self) -> CommittedStep:
-        assert self._plan is not None and self.rate is not None
-        held = self.rule.init(self._at) if self.rule_state is None else self.rule_state
-        _, factor, multiplier, _ = self.rate.before_step(held, self._at)
-        parent = self.progress.row
-        plan = self._plan
+        assert self._plan is not None
+        _, factor, multiplier, _ = self._schedule()
+        lr, parent_row = self.base_lrs[0] * factor * multiplier, self.progress.row
         self.progress.commit(token="")
-        self._abandon()
         return CommittedStep(
-            plan=plan,
+            plan=self._plan,
             loss=math.nan,
-            lr=self.base_lrs[0] * factor * multiplier,
-            lr_target=self.base_lrs[0] * factor * multiplier,
+            weight=self._weight,
+            lr=lr,
+            lr_target=lr,
             multiplier=multiplier,
             ramp_end=None,
-            parent_row=parent,
+            parent_row=parent_row,
         )
-
-    def _mean_loss(self) -> float:
-        assert self._summed is not None
-        weight = summed_weight(self._summed)
-        return self._summed[LOSS] / weight if weight else math.nan

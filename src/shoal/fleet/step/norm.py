@@ -1,251 +1,308 @@
-"""BatchNorm on a fleet: whose statistics normalise, and how running statistics stay equal.
+"""BatchNorm modes: which samples a layer computes its batch statistics over.
 
-Normalisation uses one micro-batch (``"worker"``), pieces of a stated size of it (``"ghost:32"``), or the
-micro-batches that all workers process at the same moment (``"sync"``).
-
-Running statistics are part of the fleet's state and equal on all workers: a step moves them once, by
-the sample-weighted mean of what its micro-batches would have moved them,
-
-    running' = running + sum_i n_i (running_i - running) / sum_i n_i,
-
-with ``running_i`` the result of micro-batch i alone, started from ``running``. One worker with one
-micro-batch keeps torch's result bit for bit.
-
-Deviates: a plain loop that accumulates gradients moves the statistics once per micro-batch, so its
-result depends on how a batch was cut; this one does not.
+``"worker"`` uses one micro-batch, ``"ghost:N"`` chunks of N samples of it, and ``"sync"`` the
+micro-batches that all workers process at the same time. ``nn.SyncBatchNorm`` layers are synchronized
+under ``"worker"`` too. A layer always runs its own ``forward``; a mode replaces only the call to
+``torch.nn.functional.batch_norm`` inside it.
 """
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.overrides import TorchFunctionMode
 
-from shoal.errors import UsageError
+from shoal.distributed.base import World
+from shoal.distributed.virtual import VirtualWorld
+from shoal.errors import ExchangeFailed, UsageError
+from shoal.fleet.step.overrides import MethodOverrides
 
-
-class RunningStatistics:
-    """The running means and variances of a model as one flat tensor with a commit point.
-
-    InstanceNorm layers that keep running statistics are among them.
-
-    Raises:
-        UsageError: the layers keep them in different types of number.
-    """
-
-    def __init__(self, model: nn.Module) -> None:
-        self.layers = layers_with_statistics(model)
-        buffers = [b for m in self.layers for b in (m.running_mean, m.running_var)]
-        self.size = sum(b.numel() for b in buffers)  # type: ignore[union-attr]
-        device = buffers[0].device if buffers else torch.device("cpu")  # type: ignore[union-attr]
-        kinds = {b.dtype for b in buffers}  # type: ignore[union-attr]
-        if len(kinds) > 1:
-            raise UsageError(
-                f"model = running statistics in {', '.join(sorted(map(str, kinds)))}; a fleet keeps them "
-                "as one tensor; convert the normalisation layers to one dtype before shoal.init"
-            )
-        self.flat = torch.zeros(self.size, device=device, dtype=next(iter(kinds), torch.float32))
-        self.tracked = torch.zeros(len(self.layers), dtype=torch.int64, device=device)
-        start = 0
-        for i, layer in enumerate(self.layers):
-            for name in ("running_mean", "running_var"):
-                buffer = layer._buffers[name]
-                assert buffer is not None
-                view = self.flat[start : start + buffer.numel()].view(buffer.shape)
-                view.copy_(buffer)
-                layer._buffers[name] = view
-                start += buffer.numel()
-            counter = layer._buffers.get("num_batches_tracked")
-            if counter is not None:
-                self.tracked[i] = counter
-                layer._buffers["num_batches_tracked"] = self.tracked[i]
-        self._base = self.flat.clone()
-        self._tracked_base = self.tracked.clone()
-        self._moved = torch.zeros_like(self.flat)
-        self._touched = torch.zeros(len(self.layers), device=device)
-        self._single: tuple[Tensor, Tensor] | None = None
-        self._pieces = 0
-
-    @property
-    def slots(self) -> int:
-        """Header slots used by a step: the movement and one mark per layer."""
-        return self.size + len(self.layers)
-
-    def mark(self) -> None:
-        """Take the present values as the commit point (after a load)."""
-        self._base.copy_(self.flat)
-        self._tracked_base.copy_(self.tracked)
-
-    def begin(self) -> None:
-        """Start a step from the commit point."""
-        if not self.size:
-            return
-        self._reset()
-        self._moved.zero_()
-        self._touched.zero_()
-        self._single = None
-        self._pieces = 0
-
-    def after_piece(self, share: float) -> Tensor:
-        """Collect what one micro-batch moved (``share`` = its samples / the step's) and go back.
-
-        Returns: the share-weighted movement of this micro-batch alone, flat.
-        """
-        self._pieces += 1
-        alone = self._pieces == 1
-        self._single = (self.flat.clone(), self.tracked.clone()) if alone else None
-        moved = (self.flat - self._base).mul_(share)
-        self._moved += moved
-        self._touched += (self.tracked != self._tracked_base).to(self._touched.dtype)
-        self._reset()
-        return moved
-
-    def write(self, slots: Tensor) -> None:
-        """Put this worker's part of the step into the header."""
-        slots[: self.size].copy_(self._moved)
-        slots[self.size :].copy_(self._touched)
-
-    def commit(self, moved: Tensor, touched: Tensor, *, alone: bool) -> None:
-        """Apply the fleet's movement. ``alone``: this worker's one piece was the whole step."""
-        if alone and self._single is not None:
-            self.flat.copy_(self._single[0])
-            self.tracked.copy_(self._single[1])
-        else:
-            self.flat.copy_(self._base).add_(moved.to(self.flat.dtype))
-            self.tracked.copy_(self._tracked_base).add_((touched > 0).to(torch.int64))
-        self.mark()
-
-    def abandon(self) -> None:
-        """Forget the step."""
-        if self.size:
-            self._reset()
-
-    def _reset(self) -> None:
-        self.flat.copy_(self._base)
-        self.tracked.copy_(self._tracked_base)
+logger = logging.getLogger(__name__)
 
 
-def layers_with_statistics(model: nn.Module) -> list[_NormBase]:
-    """The layers of ``model`` that keep running statistics, in order."""
-    return [
-        m
-        for m in model.modules()
-        if isinstance(m, _NormBase) and isinstance(m.running_mean, Tensor)
-    ]
+def check_batch_norm(mode: str, world: World) -> None:
+    """Raise UsageError unless ``mode`` is a BatchNorm mode that ``world`` supports."""
+    _parse_ghost_size(mode)
+    if mode == "sync" and isinstance(world, VirtualWorld):
+        raise UsageError(
+            'batch_norm="sync" does not work in a VirtualWorld, whose workers compute one after the '
+            'other. Use "worker" or "ghost:N".'
+        )
 
 
-def install_norm(model: nn.Module, mode: str, sync: Any = None) -> None:
-    """Prepare the BatchNorm layers of ``model`` for ``mode``.
+def _parse_ghost_size(mode: str) -> int:
+    """Validate a ``batch_norm`` setting and return its ghost batch size, or 0 if it has none."""
+    if mode in ("worker", "sync"):
+        return 0
+    name, _, size = str(mode).partition(":")
+    if name != "ghost" or not size.isdecimal() or int(size) < 2:
+        raise UsageError(
+            f"batch_norm must be 'worker', 'sync' or 'ghost:N' with N >= 2, got {mode!r}."
+        )
+    return int(size)
+
+
+def install_norm(
+    model: nn.Module, mode: str, world: World | None, overrides: MethodOverrides
+) -> BatchNormSynchronizer | None:
+    """Apply ``mode`` to the BatchNorm layers, and return their synchronizer if they need one.
+
+    A batch with one value per channel, which torch rejects, is normalized with the running
+    statistics and does not update them. It occurs when a worker's share is a single sample.
 
     Args:
-        mode: ``"worker"``, ``"ghost:N"`` (N samples, >= 2) or ``"sync"``.
-        sync: with ``"sync"``, the object that sums statistics over the fleet.
-
-    A channel with a single value (a share of one sample) is normalised with the running statistics and
-    does not move them, where torch raises an error; with ``"sync"`` only if the whole fleet has one.
-
-    Raises:
-        UsageError: another mode, or a ghost size below 2.
+        world: The workers to synchronize with, or None if they do not step concurrently.
     """
-    name, _, number = mode.partition(":")
-    ghost = 0
-    if name == "ghost" and number.isdigit():
-        ghost = int(number)
-        if ghost < 2:
-            raise UsageError(
-                f"batch_norm = {mode!r}; a ghost batch has at least 2 samples; try ghost:32"
-            )
-    elif mode not in ("worker", "sync"):
-        raise UsageError(
-            f"batch_norm = {mode!r}; known are worker, sync and ghost:N (N samples, at least 2)"
+    ghost_size = _parse_ghost_size(mode)
+    layers = [module for module in model.modules() if isinstance(module, _BatchNorm)]
+    synced = [m for m in layers if mode == "sync" or isinstance(m, nn.SyncBatchNorm)]
+    synchronizer = None
+    if synced and world is not None and not ghost_size:
+        synchronizer = BatchNormSynchronizer(world, synced, next(model.parameters()).device)
+    elif synced:
+        logger.warning(
+            "The model's SyncBatchNorm layers will use each worker's own samples. They synchronize "
+            "only between real workers that all-reduce every step, and without ghost batches."
         )
-    index = 0
-    for layer in model.modules():
-        if isinstance(layer, _BatchNorm):
-            layer.__class__ = _fleet_class(type(layer))
-            layer.__dict__.update(
-                shoal_ghost=ghost, shoal_sync=sync if mode == "sync" else None, shoal_index=index
-            )
-            index += 1
+
+    def forward(layer: Any, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        x = args[0] if args else None
+        if not layer.training:
+            return original(*args, **kwargs)
+        if mode == "sync" or isinstance(layer, nn.SyncBatchNorm):
+            return run_eagerly(layer, original, args, kwargs, ghost_size, synchronizer)
+        if ghost_size or (isinstance(x, Tensor) and x.numel() == layer.num_features):
+            with _ReplaceBatchNorm(partial(_normalize_locally, layer, ghost_size)):
+                return original(*args, **kwargs)
+        return original(*args, **kwargs)
+
+    run_eagerly: Any = torch.compiler.disable(_run_synchronized) if synced else None
+    for layer in layers:
+        overrides.add(layer, "forward", forward)
+    return synchronizer
 
 
-_classes: dict[type, type] = {}
+class _ReplaceBatchNorm(TorchFunctionMode):
+    """Redirects calls to ``functional.batch_norm``."""
+
+    def __init__(self, replacement: Callable[..., Tensor]) -> None:
+        super().__init__()
+        self._replacement = replacement
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        target = self._replacement if func is functional.batch_norm else func
+        return target(*args, **(kwargs or {}))
 
 
-def _fleet_class(original: type) -> type:
-    """A subclass of a BatchNorm class with the fleet's forward; the module's state dict is unchanged."""
-    if original in _classes.values():
-        return original
-    if original not in _classes:
-        members = {"forward": _forward, "__reduce_ex__": _reduce}
-        _classes[original] = type(original.__name__, (original,), members)
-    return _classes[original]
+def _run_synchronized(
+    layer: Any,
+    forward: Callable[..., Any],
+    args: Any,
+    kwargs: Any,
+    ghost_size: int,
+    synchronizer: BatchNormSynchronizer | None,
+) -> Any:
+    # Given a default process group, SyncBatchNorm reaches functional.batch_norm only in eval mode.
+    as_eval = isinstance(layer, nn.SyncBatchNorm) and dist.is_available() and dist.is_initialized()
+
+    def normalize(x: Tensor, mean: Any, var: Any, **options: Any) -> Tensor:
+        if as_eval:
+            options["training"] = True
+            if layer.track_running_stats:
+                layer.num_batches_tracked.add_(1)
+                if layer.momentum is None:
+                    options["momentum"] = 1.0 / float(layer.num_batches_tracked)
+            else:
+                mean = var = None
+        if options["training"] and synchronizer is not None and synchronizer.is_active:
+            return synchronizer.normalize(layer, x, mean, var, options)
+        return _normalize_locally(layer, ghost_size, x, mean, var, **options)
+
+    layer.training = not as_eval
+    try:
+        with _ReplaceBatchNorm(normalize):
+            return forward(*args, **kwargs)
+    finally:
+        layer.training = True
 
 
-def _reduce(self: Any, protocol: int) -> Any:
-    """A copied or pickled layer is the plain one again, which needs no fleet."""
-    state = {k: v for k, v in self.__dict__.items() if not k.startswith("shoal_")}
-    return _rebuilt, (type(self).__mro__[1],), state
+def _normalize_locally(
+    layer: Any,
+    ghost_size: int,
+    x: Tensor,
+    mean: Any,
+    var: Any,
+    weight: Tensor | None = None,
+    bias: Tensor | None = None,
+    training: bool = False,
+    momentum: float = 0.1,
+    eps: float = 1e-5,
+) -> Tensor:
+    if training and mean is not None and x.numel() == x.shape[1]:
+        _uncount_batch(layer)
+        training = False
+    options = (weight, bias, training, momentum, eps)
+    if not training or not 0 < ghost_size < len(x):
+        return functional.batch_norm(x, mean, var, *options)
+    chunks = list(x.split(ghost_size))
+    if chunks[-1].numel() == x.shape[1]:
+        chunks[-2:] = [torch.cat(chunks[-2:])]
+    if mean is None:
+        return torch.cat([functional.batch_norm(chunk, None, None, *options) for chunk in chunks])
+    outputs, new_mean, new_var = [], torch.zeros_like(mean), torch.zeros_like(var)
+    for chunk in chunks:
+        # Autograd saves the statistics that it is given, so each chunk gets copies.
+        chunk_mean, chunk_var = mean.clone(), var.clone()
+        outputs.append(functional.batch_norm(chunk, chunk_mean, chunk_var, *options))
+        new_mean += chunk_mean * (len(chunk) / len(x))
+        new_var += chunk_var * (len(chunk) / len(x))
+    mean.copy_(new_mean)
+    var.copy_(new_var)
+    return torch.cat(outputs)
 
 
-def _rebuilt(original: Any) -> Any:
-    return original.__new__(original)
-
-
-def _forward(self: Any, x: Tensor) -> Tensor:
-    self._check_input_dim(x)
-    if not self.training:
-        return _normalise(self, x, self.running_mean, self.running_var, training=False)
-    if self.shoal_sync is not None and self.shoal_sync.active:
-        return self.shoal_sync.normalise(self, x)
-    values = x.numel() // max(1, x.shape[1])
-    if values <= 1 and self.running_mean is not None:
-        return _normalise(self, x, self.running_mean, self.running_var, training=False)
-    if self.shoal_ghost and x.shape[0] > self.shoal_ghost:
-        return _ghost(self, x)
-    if self.num_batches_tracked is not None:
-        self.num_batches_tracked.add_(1)
-    return _normalise(self, x, self.running_mean, self.running_var, training=True)
-
-
-def momentum_of(layer: Any) -> float:
-    """By how much a batch moves the running statistics of ``layer``."""
-    if layer.momentum is not None:
-        return layer.momentum
-    return 1.0 / max(1.0, float(layer.num_batches_tracked))
-
-
-def _normalise(layer: Any, x: Tensor, mean: Any, var: Any, *, training: bool) -> Tensor:
-    return functional.batch_norm(
-        x,
-        mean,
-        var,
-        layer.weight,
-        layer.bias,
-        training or mean is None,
-        momentum_of(layer),
-        layer.eps,
-    )
-
-
-def _ghost(layer: Any, x: Tensor) -> Tensor:
-    pieces = list(x.split(layer.shoal_ghost))
-    if pieces[-1].numel() // x.shape[1] <= 1:
-        pieces[-2:] = [torch.cat(pieces[-2:])]
-    if layer.running_mean is None:
-        return torch.cat([_normalise(layer, p, None, None, training=True) for p in pieces])
+def _uncount_batch(layer: Any) -> None:
+    """Undo the increment that the layer's forward made for a batch that updates no statistics."""
     if layer.num_batches_tracked is not None:
-        layer.num_batches_tracked.add_(1)
-    out, mean, var = [], torch.zeros_like(layer.running_mean), torch.zeros_like(layer.running_var)
-    for piece in pieces:
-        # Copies: autograd keeps what it is given, so the layer's own buffers stay untouched here.
-        piece_mean, piece_var = layer.running_mean.clone(), layer.running_var.clone()
-        out.append(_normalise(layer, piece, piece_mean, piece_var, training=True))
-        mean += piece_mean * (len(piece) / len(x))
-        var += piece_var * (len(piece) / len(x))
-    layer.running_mean.copy_(mean)
-    layer.running_var.copy_(var)
-    return torch.cat(out)
+        layer.num_batches_tracked.sub_(1)
+
+
+class BatchNormSynchronizer:
+    """Sums the batch statistics of ``layers`` across workers.
+
+    Forward sums (x, x^2, count) and backward sums (dy, dy * x_hat), in float64 because the variance
+    is a small difference of large numbers. All reductions have one size, so a worker that has run
+    out of micro-batches can contribute zeros without knowing which layer the others are in.
+
+    Losing a peer does not raise inside the user's forward pass. The layer uses its local
+    statistics instead, and the step is retried.
+
+    Attributes:
+        is_active: Whether this worker is in a step with peers.
+        failed: Whether a reduction of this step failed.
+        on_wait: Called with True before waiting for peers and with False afterwards.
+    """
+
+    def __init__(self, world: World, layers: Sequence[_BatchNorm], device: torch.device) -> None:
+        self._world, self._device = world, device
+        self._indices = {layer: i for i, layer in enumerate(layers)}
+        self._size = 2 * max(layer.num_features for layer in layers) + 3
+        self._outputs: list[Tensor] = []
+        self.is_active = self.failed = False
+        self.on_wait: Callable[[bool], None] = lambda waiting: None
+
+    def begin(self, workers: int) -> None:
+        """Start a step."""
+        self.is_active, self.failed = workers > 1, False
+
+    def end_micro_batch(self, *, skipped: bool) -> None:
+        """If the micro-batch's own backward was ``skipped``, still serve the peers' backward."""
+        outputs, self._outputs = self._outputs, []
+        if skipped and outputs:
+            torch.autograd.backward(outputs, [torch.zeros_like(y) for y in outputs])
+        self._outputs = []
+
+    def end(self) -> None:
+        """Contribute zeros until every worker has finished its micro-batches."""
+        while self.is_active and not self.failed:
+            self.is_active = bool(self._all_reduce(self._zeros())[-1])
+        self.is_active, self._outputs = False, []
+
+    def normalize(
+        self, layer: Any, x: Tensor, running_mean: Any, running_var: Any, options: dict[str, Any]
+    ) -> Tensor:
+        """Compute ``functional.batch_norm`` in training mode over all workers' micro-batches."""
+        reduce = partial(self._sum, self._indices[layer])
+        result: Any = _SyncBatchNorm.apply(
+            x, options["weight"], options["bias"], options["eps"], reduce
+        )
+        y, mean, var, count = result
+        if y.requires_grad:
+            self._outputs.append(y)
+        if running_mean is not None and count > 1:
+            momentum = options["momentum"]
+            running_mean.mul_(1 - momentum).add_(mean, alpha=momentum)
+            running_var.mul_(1 - momentum).add_(var * (count / (count - 1)), alpha=momentum)
+        elif running_mean is not None:
+            _uncount_batch(layer)
+        return y
+
+    def _sum(self, layer_index: int, values: Tensor) -> Tensor:
+        if self.failed or not self.is_active:
+            return values
+        packed = self._zeros()
+        packed[: len(values)] = values
+        packed[-2], packed[-1] = layer_index, 1
+        index_sum, contributors = self._all_reduce(packed)[-2:].tolist()
+        if self.failed:
+            return values
+        if index_sum != layer_index * contributors:
+            raise UsageError(
+                f"Synchronized BatchNorm layer {layer_index} ran while a peer was in another layer. "
+                "Call the layers in the same order on all workers, or use plain BatchNorm layers "
+                'with batch_norm="worker".'
+            )
+        return packed[: len(values)]
+
+    def _zeros(self) -> Tensor:
+        return torch.zeros(self._size, dtype=torch.float64, device=self._device)
+
+    def _all_reduce(self, packed: Tensor) -> Tensor:
+        self.on_wait(True)
+        try:
+            self._world.all_reduce(packed).wait()
+        except ExchangeFailed:
+            self.failed = True
+        finally:
+            self.on_wait(False)
+        return packed
+
+
+class _SyncBatchNorm(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Any, bias: Any, eps: float, reduce: Any) -> Any:
+        features = x.shape[1]
+        dims, shape = [0, *range(2, x.dim())], [1, features, *[1] * (x.dim() - 2)]
+        wide = x.to(torch.promote_types(x.dtype, torch.float32))
+        local_count = x.numel() // features
+        local_mean = wide.mean(dims) if local_count else wide.sum(dims)
+        squares = (wide - local_mean.view(shape)).square().sum(dims).double()
+        local_mean = local_mean.double()
+        squares += local_count * local_mean.square()
+        counts = squares.new_full((1,), local_count)
+        sums = reduce(torch.cat([local_mean * local_count, squares, counts]))
+        count = max(1.0, float(sums[-1]))
+        mean = sums[:features] / count
+        var = (sums[features:-1] / count - mean.square()).clamp_(min=0).to(wide.dtype)
+        mean = mean.to(wide.dtype)
+        inverse_std = torch.rsqrt(var + eps).view(shape)
+        x_hat = (wide - mean.view(shape)) * inverse_std
+        ctx.save_for_backward(x_hat, weight, inverse_std)
+        ctx.reduce, ctx.count, ctx.shape, ctx.dims = reduce, count, shape, dims
+        # An in-place activation must not overwrite the saved tensor.
+        y = x_hat.clone() if weight is None else x_hat * weight.view(shape)
+        if bias is not None:
+            y += bias.view(shape)
+        ctx.mark_non_differentiable(mean, var)
+        return y.to(x.dtype), mean, var, count
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Any) -> Any:
+        x_hat, weight, inverse_std = ctx.saved_tensors
+        dy = grads[0].to(x_hat.dtype)
+        dbias, dweight = dy.sum(ctx.dims), (dy * x_hat).sum(ctx.dims)
+        # Each loss is already weighted by its share of the step, so plain sums are correct.
+        sums = ctx.reduce(torch.cat([dbias, dweight]).double()).to(dy.dtype)
+        mean_dy, mean_dy_x_hat = (sums / ctx.count).view(2, *ctx.shape)
+        scale = inverse_std if weight is None else inverse_std * weight.view(ctx.shape)
+        dx = ((dy - mean_dy - x_hat * mean_dy_x_hat) * scale).to(grads[0].dtype)
+        _, needs_weight, needs_bias, *_ = ctx.needs_input_grad
+        return dx, dweight if needs_weight else None, dbias if needs_bias else None, None, None

@@ -1,16 +1,17 @@
-"""Flat gradient buckets, reduced while backward is still running.
+"""Sum gradients across workers in flat buckets while backward is still running.
 
-The first gradient a step brings for a parameter is moved into its bucket, later ones are added there;
-so nothing has to be zeroed but the places of parameters that this worker did not use. Buckets hold
-parameters in reverse order of registration, the order in which backward fills them; each is sent as
-soon as it is full, always in bucket order, the last one after backward has ended. The exchange's header
-(sample count, loss, flags, statistics) rides at the end of the last bucket. A worker without samples
-sends the same buckets, all zero, in the same order.
+Buckets hold parameters in reverse registration order, which is the order backward fills them.
+Each is sent once it is full, always in bucket order, and the last one after backward ends. The
+step's header travels at the end of the last bucket. A worker without samples sends zeros.
+
+Sparse gradients, and those of parameters that were just unfrozen, have no place in a bucket. The
+header tells every worker about them, and they are summed afterwards. The bucket layout changes only
+when a step commits and is part of the replicated state, so it is the same on all workers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -18,168 +19,176 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from shoal.distributed.base import Work
 from shoal.errors import ExchangeFailed, UsageError
+from shoal.fleet.step.device import match_strides
 
 AllReduceCall = Callable[[Tensor], Work]
-# Each member has a slot in the header: room for some more, so that a change allocates nothing.
+BucketLayout = Mapping[int, tuple[int, ...]]
+"""The gradient strides of each bucketed parameter, by its index in ``model.parameters()``."""
+
+# A usage slot counts dense gradients in units of 1 and sparse gradients in these units.
+_SPARSE = 4096
+# Each worker has a header slot. Spare ones let workers join without a reallocation.
 _SPARE_SLOTS = 64
 
 
 @dataclass
 class GradientBucket:
-    """One flat tensor and the parameters whose gradients live in it; ``indices`` count all of them."""
+    """A flat tensor whose first ``size`` elements hold the gradients of parameters ``indices``."""
 
     flat: Tensor
     size: int
-    parameters: list[nn.Parameter]
     indices: list[int]
-    views: list[Tensor]
 
 
 class GradientReducer:
-    """Owns the gradients of one model.
+    """Accumulates the gradients of one model and sums them across workers.
 
-    Args:
-        parameters: the parameters to train, on one device, floating point, dense.
-        bucket_bytes: size at which a bucket is closed.
-        all_reduce: sums a tensor over the fleet in place, in the background.
+    Attributes:
+        parameters: All parameters of the model, including frozen ones.
+        layout: The bucket layout of the next step.
+        usage: For each parameter, which kinds of gradient this worker produced in the step.
+        unbucketed: The step's gradients that are not in a bucket, by parameter index.
+        last_unbucketed: What the latest micro-batch added to ``unbucketed``.
 
     Raises:
-        UsageError: no parameter requires a gradient, or they lie on several devices.
+        UsageError: No parameter requires a gradient, or they are on several devices.
     """
 
-    def __init__(
-        self, parameters: Sequence[nn.Parameter], *, bucket_bytes: int, all_reduce: AllReduceCall
-    ) -> None:
-        self.parameters = [p for p in parameters if p.requires_grad]
-        if not self.parameters:
-            raise UsageError("model = no parameter requires a gradient; there is nothing to train")
-        devices = {p.device for p in self.parameters}
+    def __init__(self, model: nn.Module, *, bucket_bytes: int, all_reduce: AllReduceCall) -> None:
+        self.parameters = list(model.parameters())
+        devices = {p.device for p in self.parameters if p.requires_grad}
+        if not devices:
+            raise UsageError("The model has nothing to train: no parameter requires a gradient.")
         if len(devices) > 1:
             raise UsageError(
-                f"model = parameters on {sorted(map(str, devices))}; a worker holds its replica on "
-                "one device; move the model to one device before shoal.init"
+                f"The model has parameters on {sorted(map(str, devices))}. Move it to one device "
+                "before shoal.init."
             )
-        self.device = self.parameters[0].device
+        self.device = devices.pop()
+        self._sparse_weights = find_sparse_weights(model)
+        self._bucket_bytes = bucket_bytes
         self._all_reduce = all_reduce
-        self._overlap = True
-        self._collecting = False
-        self._last = False
-        self._next = 0
-        self._works: list[Work] = []
-        self._header_slots = self._header_room = 0
-        self.header = self._header_home = torch.zeros(0, device=self.device)
-        self._header_array: Any = None
-        self.used = [False] * len(self.parameters)
-        self._filled = [False] * len(self.parameters)
-        self.buckets = _cut(self.parameters, bucket_bytes)
-        self._waiting: list[int] = []
-        self._seen: set[int] = set()
-        self._late: list[tuple[int, int]] = []
-        self._versions: list[int] = []
-        self._hooks = [
-            parameter.register_post_accumulate_grad_hook(partial(hook, i, b, v))
-            for b, bucket in enumerate(self.buckets)
-            for v, (i, parameter) in enumerate(zip(bucket.indices, bucket.parameters, strict=True))
-            for hook in [self._came_late if bucket is self.buckets[-1] else self._accumulated]
-        ]
-        self._point_gradients()
+        self._collecting = self._sending = False
+        self._hooks: list[RemovableHandle] = []
+        self.layout: BucketLayout = {}
+        self.reset_layout()
+        self._build(0)
 
-    def begin(self, header_slots: int, *, overlap: bool = True) -> None:
-        """Start a step: forget gradients, header and reductions of an earlier one.
+    def reset_layout(self, also: Sequence[int] = ()) -> None:
+        """Bucket the dense trainable parameters, and parameters ``also``, with their current strides."""
+        trainable = [
+            i
+            for i, p in enumerate(self.parameters)
+            if p.requires_grad and p not in self._sparse_weights
+        ]
+        self.layout = {i: _dense_strides(self.parameters[i]) for i in (*trainable, *also)}
+
+    def update_layout(self, usage: Sequence[float]) -> None:
+        """After a commit, move new dense gradients into the buckets and sparse ones out."""
+        if not self.unbucketed:
+            return
+        layout = dict(self.layout)
+        for i in self.unbucketed:
+            if usage[i] % _SPARSE:
+                layout.setdefault(i, _dense_strides(self.parameters[i]))
+            else:
+                layout.pop(i, None)
+        if layout != self.layout:
+            self.layout = layout
+
+    def begin(self, header_slots: int, *, overlap: bool) -> None:
+        """Start a step.
 
         Args:
-            header_slots: float32 numbers that travel beside the gradients.
-            overlap: whether buckets may be sent during backward. Otherwise they hold the sum of the
-                gradients so far at any time, zeros included, for those who look at it.
+            header_slots: How many float32 values travel with the gradients.
+            overlap: Whether to send buckets during backward. If False, the buckets hold the local
+                sum so far after every micro-batch, with zeros for unused parameters.
         """
+        for parameter in self.parameters:
+            parameter.grad = None
+        if self.layout is not self._built_layout or header_slots > self._header_capacity:
+            self._build(header_slots + _SPARE_SLOTS)
         if header_slots != self._header_slots:
-            self._resize_header(header_slots)
-        self._overlap = overlap
-        self._works = []
-        self._next = 0
-        self.used = [False] * len(self.parameters)
-        if overlap:
-            self.header.zero_()
-            for parameter in self.parameters:
-                parameter.grad = None
-        else:
+            self._header_slots = header_slots
+            self.header = self._header_storage[:header_slots]
+            self._header_array: Any = self.header.numpy() if self.device.type == "cpu" else None
+        self.header.zero_()
+        if not overlap:
             for bucket in self.buckets:
                 bucket.flat.zero_()
-            if self._header_apart:
-                self.header.zero_()
-            self._point_gradients()
+        self._overlap = overlap
+        self._works: list[Work] = []
+        self._next_bucket = 0
         self._filled = [not overlap] * len(self.parameters)
-        self._versions = []
+        self._sealed: list[int] | None = None
+        self.usage = [0] * len(self.parameters)
+        self.unbucketed: dict[int, Tensor] = {}
 
     @contextmanager
     def collecting(self, *, last: bool) -> Iterator[None]:
-        """Around one backward pass. During the ``last`` of a step full buckets are sent at once.
+        """Collect one backward pass. In the ``last`` of a step, send each bucket once it is full.
 
         Raises:
-            UsageError: somebody changed the gradients since the micro-batch before.
+            UsageError: The gradients were modified since the previous micro-batch.
         """
-        if self._versions and self._versions != [b.flat._version for b in self.buckets]:
-            raise UsageError(
-                "gradients = changed between two micro-batches of a step, by "
-                "zero_grad(set_to_none=False) perhaps; what the first ones added would be lost; leave "
-                "zeroing to fleet.step()"
-            )
-        self._collecting, self._last = True, last
-        self._waiting = [len(bucket.parameters) for bucket in self.buckets]
-        self._seen.clear()
-        self._late = []
+        if self._sealed is not None:
+            self._check_unmodified()
+        for i in self.unbucketed:
+            self.parameters[i].grad = None
+        self._collecting, self._sending = True, last and self._overlap
+        self._missing = [len(bucket.indices) for bucket in self.buckets]
+        self._seen: set[int] = set()
+        self._deferred: list[int] = []
+        self.last_unbucketed: dict[int, Tensor] = {}
         try:
             yield
         finally:
             self._collecting = False
-        self._take_late()
+        self._store(self._deferred)
+        self._store(self._outside_buckets)
+
+    def add_zeros(self, parameters: set[Tensor]) -> None:
+        """Within :meth:`collecting`, give ``parameters`` a zero gradient without running backward."""
+        for i, parameter in enumerate(self.parameters):
+            if parameter in parameters and parameter.grad is None:
+                is_sparse = parameter in self._sparse_weights
+                zeros = torch.zeros_like(parameter)
+                parameter.grad = zeros.to_sparse(1) if is_sparse else zeros
+                self._deferred.append(i)
 
     def seal(self) -> None:
-        """Until the next micro-batch, or the end of the exchange, nobody else may change the gradients."""
-        self._versions = [b.flat._version for b in self.buckets]
-
-    def check_seal(self) -> None:
-        """Make sure that nobody changed the gradients since they were sent, and own them again.
-
-        Raises:
-            UsageError: somebody did, so workers may have different sums.
-        """
-        if self._versions and self._versions != [b.flat._version for b in self.buckets]:
-            raise UsageError(
-                "gradients = changed between fleet.backward() and fleet.step(), while the fleet sums them; "
-                "to clip, call fleet.clip_grad_norm_ instead of torch.nn.utils.clip_grad_norm_; leave "
-                "zeroing to fleet.step()"
-            )
-        self._versions = []
-        # A zero_grad() left in the loop took gradients off parameters that this worker did not use.
-        self._point_gradients()
+        """Expose the partial sums for reading, and detect writes before the next micro-batch."""
+        for i, gradient in self.unbucketed.items():
+            self.parameters[i].grad = gradient
+        self._sealed = self._versions()
 
     def write_header(self, values: Sequence[float]) -> None:
-        """Write the first slots of the header; on the CPU without the detour over a tensor."""
+        """Write the first slots of the header."""
         if self._header_array is not None:
             self._header_array[: len(values)] = values
         else:
             self.header[: len(values)].copy_(torch.tensor(values, dtype=torch.float32))
 
-    def send_rest(self) -> None:
-        """Send every bucket that has not been sent, in order; the header must be filled by now."""
-        while self._next < len(self.buckets):
-            self._send_next()
-        if self._header_apart:
-            self._works.append(self._all_reduce(self.header))
-
     def send(self, tensor: Tensor) -> None:
-        """Sum one more tensor within this exchange."""
+        """Start summing a tensor as part of this step."""
         self._works.append(self._all_reduce(tensor))
 
+    def send_rest(self) -> None:
+        """Send the remaining buckets and the header, which must be filled by now."""
+        while self._next_bucket < len(self.buckets):
+            self._send_next()
+        if self._header_bucket is None:
+            self.send(self.header)
+
     def wait(self) -> None:
-        """Wait for all reductions of the step.
+        """Wait for everything that was sent.
 
         Raises:
-            ExchangeFailed: a peer was lost; every reduction has ended by then.
+            ExchangeFailed: A peer was lost. Every reduction has ended by then.
         """
         failure: ExchangeFailed | None = None
         for work in self._works:
@@ -191,174 +200,228 @@ class GradientReducer:
         if failure is not None:
             raise failure
 
-    def scale(self, factor: float) -> None:
-        """Multiply all gradients."""
-        for bucket in self.buckets:
-            bucket.flat[: bucket.size].mul_(factor)
+    def reduce_unbucketed(self, usage: Sequence[float]) -> None:
+        """Sum the gradients outside the buckets, given the summed ``usage`` of all workers."""
+        for i, count in enumerate(usage):
+            if count >= _SPARSE or (count and i not in self._views):
+                sparse = i in self._views or not count % _SPARSE
+                self.unbucketed[i] = self._sum(i, self.unbucketed.get(i), sparse=sparse)
 
-    def square_norm(self) -> float:
-        """The squared norm of all gradients together, in float64."""
-        return sum(
-            float(torch.linalg.vector_norm(b.flat[: b.size], dtype=torch.float64)) ** 2
-            for b in self.buckets
-        )
+    def gradients(self) -> list[Tensor]:
+        """Return the tensors that hold the step's gradients."""
+        unbucketed = [self.unbucketed[i] for i in sorted(self.unbucketed)]
+        return [bucket.flat[: bucket.size] for bucket in self.buckets] + unbucketed
 
-    @contextmanager
-    def only_used(self, used: Sequence[bool]) -> Iterator[None]:
-        """Hide gradients of parameters no worker used, so that the optimizer leaves those alone."""
-        for parameter, was_used in zip(self.parameters, used, strict=True):
-            if not was_used:
+    def publish(self, usage: Sequence[float]) -> None:
+        """Set ``p.grad`` to the reduced gradient, for each parameter that some worker used."""
+        for i, view in self._views.items():
+            if usage[i] % _SPARSE:
+                parameter = self.parameters[i]
+                if i in self.unbucketed:
+                    view.add_(self.unbucketed[i])
+                if parameter.stride() != self._built_layout[i]:
+                    parameter.grad = match_strides(view, parameter)
+                elif parameter.grad is not view:
+                    parameter.grad = view
+        for i, gradient in self.unbucketed.items():
+            if i not in self._views or not usage[i] % _SPARSE:
+                self.parameters[i].grad = match_strides(gradient, self.parameters[i])
+
+    def clone_gradients(self) -> list[Tensor | None]:
+        """Copy every ``p.grad``. Version counters would miss edits made through ``.data``."""
+        return [None if p.grad is None else p.grad.clone() for p in self.parameters]
+
+    def broadcast_edits(self, unedited: Sequence[Tensor | None] | None) -> None:
+        """Copy the gradients that the source worker's loop edited to all workers.
+
+        Args:
+            unedited: On the source, its :meth:`clone_gradients` before the edits. Elsewhere None.
+        """
+        removed, dense, sparse = 1, 2, 3
+        edits = [0] * len(self.parameters)
+        for i, before in enumerate(unedited or ()):
+            gradient = self.parameters[i].grad
+            if gradient is None:
+                edits[i] = 0 if before is None else removed
+            elif gradient.is_sparse:
+                edits[i] = sparse
+            elif before is None or before.is_sparse or not torch.equal(gradient, before):
+                edits[i] = dense
+        shared = torch.tensor(edits, device=self.device)
+        self._all_reduce(shared).wait()
+        for i, edit in enumerate(shared.tolist()):
+            parameter = self.parameters[i]
+            if edit == removed:
                 parameter.grad = None
-        try:
-            yield
-        finally:
-            self._point_gradients()
+            elif edit:
+                local = None if unedited is None else parameter.grad
+                total = self._sum(i, local, sparse=edit == sparse)
+                parameter.grad = match_strides(total, parameter)
 
     def close(self) -> None:
-        """Remove the hooks; gradients stay where they are."""
+        """Remove the hooks and leave the gradients in place."""
         for hook in self._hooks:
             hook.remove()
         self._hooks = []
 
-    @property
-    def _header_apart(self) -> bool:
-        return self.buckets[-1].flat.dtype != torch.float32
+    def _build(self, header_capacity: int) -> None:
+        """Allocate the buckets and the header for the current layout, and register the hooks."""
+        self.close()
+        self._built_layout = self.layout
+        self._header_capacity, self._header_slots = header_capacity, -1
+        self._header_bucket: GradientBucket | None = None
+        self._header_storage = torch.zeros(header_capacity, dtype=torch.float32, device=self.device)
+        self.buckets: list[GradientBucket] = []
+        self._views: dict[int, Tensor] = {}
+        self._outside_buckets = [i for i in range(len(self.parameters)) if i not in self.layout]
+        groups = self._partition()
+        for number, indices in enumerate(groups):
+            dtype = self.parameters[indices[0]].dtype
+            size = sum(self.parameters[i].numel() for i in indices)
+            has_header = indices is groups[-1] and dtype == torch.float32
+            flat = torch.empty(size + has_header * header_capacity, dtype=dtype, device=self.device)
+            self.buckets.append(GradientBucket(flat, size, indices))
+            if has_header:
+                self._header_bucket, self._header_storage = self.buckets[-1], flat[size:]
+            offset = 0
+            for i in indices:
+                parameter = self.parameters[i]
+                # Fused optimizers assume that a gradient has its parameter's strides.
+                self._views[i] = flat.as_strided(parameter.shape, self.layout[i], offset)
+                offset += parameter.numel()
+                # A hook survives freezing, but cannot be registered on a frozen parameter.
+                requires_grad = parameter.requires_grad
+                parameter.requires_grad_(True)
+                hook = partial(self._on_gradient, i, number, indices is groups[-1])
+                self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))
+                parameter.requires_grad_(requires_grad)
 
-    def reserve(self, header_slots: int) -> None:
-        """Make room for headers of so many slots, and a few more."""
-        self._header_room = header_slots + _SPARE_SLOTS
-        last = self.buckets[-1]
-        if self._header_apart:
-            self._header_home = torch.zeros(self._header_room, device=self.device)
-        else:
-            size = last.size + self._header_room
-            last.flat = torch.zeros(size, dtype=last.flat.dtype, device=self.device)
-            last.views = _views(last.flat, last.parameters)
-            self._header_home = last.flat[last.size :]
+    def _partition(self) -> list[list[int]]:
+        # As in DDP, a bucket closes after it reaches the limit. Closing it before the parameter
+        # that does not fit would often leave a bias with a collective of its own.
+        groups: list[list[int]] = []
+        filled_bytes, dtype = 0, None
+        for i in sorted(self.layout, reverse=True):
+            parameter = self.parameters[i]
+            if parameter.dtype != dtype or filled_bytes >= self._bucket_bytes:
+                groups.append([])
+                filled_bytes, dtype = 0, parameter.dtype
+            groups[-1].append(i)
+            filled_bytes += parameter.nbytes
+        return groups
 
-    def _resize_header(self, slots: int) -> None:
-        if slots > self._header_room:
-            self.reserve(slots)
-        self._header_slots = slots
-        self.header = self._header_home[:slots]
-        self._header_array = self.header.numpy() if self.device.type == "cpu" else None
-
-    def _point_gradients(self) -> None:
-        for bucket in self.buckets:
-            for parameter, view in zip(bucket.parameters, bucket.views, strict=True):
-                if parameter.grad is not view:
-                    parameter.grad = view
-
-    def _accumulated(self, i: int, b: int, v: int, parameter: Tensor) -> None:
-        """The gradient of parameter ``i``, the ``v``-th of bucket ``b``, is there."""
-        self._check_collecting()
-        view = self.buckets[b].views[v]
-        gradient = parameter.grad
-        if gradient is not view:
-            # The step's first for this parameter, or one after the loop's own zero_grad().
-            assert gradient is not None
-            if self._filled[i]:
-                view.add_(gradient)
-            else:
-                view.copy_(gradient)
-            parameter.grad = view
-        self.used[i] = self._filled[i] = True
-        if not self._last or not self._overlap:
-            return
-        self._check_once(i, under_way=b < self._next)
-        self._waiting[b] -= 1
-        while self._next < len(self.buckets) - 1 and self._waiting[self._next] == 0:
-            self._send_next()
-
-    def _came_late(self, i: int, b: int, v: int, parameter: Tensor) -> None:
-        """As above in the last bucket, which waits for the end of backward anyway."""
-        self._check_collecting()
-        self.used[i] = True
-        self._late.append((i, v))
-        if self._last and self._overlap:
-            self._check_once(i, under_way=False)
-
-    def _take_late(self) -> None:
-        """Move the last bucket's gradients there, all at once: a copy each is what a small model feels."""
-        bucket = self.buckets[-1]
-        views: list[Tensor] = []
-        gradients: list[Tensor] = []
-        for i, v in self._late:
-            parameter, view = bucket.parameters[v], bucket.views[v]
-            gradient = parameter.grad
-            if gradient is view or gradient is None:
-                continue
-            if self._filled[i]:
-                view.add_(gradient)
-            else:
-                views.append(view)
-                gradients.append(gradient)
-            parameter.grad = view
-            self._filled[i] = True
-        if views:
-            torch._foreach_copy_(views, gradients)  # pyright: ignore - what torch.optim uses
-
-    def _check_once(self, i: int, *, under_way: bool) -> None:
-        if under_way or i in self._seen:
-            raise UsageError(
-                "loss.backward() brings a parameter's gradient in several parts (reentrant activation "
-                "checkpointing does); its bucket may be under way already; use use_reentrant=False"
-            )
-        self._seen.add(i)
-
-    def _check_collecting(self) -> None:
+    def _on_gradient(self, i: int, bucket: int, in_last_bucket: bool, parameter: Tensor) -> None:
         if not self._collecting:
             raise UsageError(
-                "loss.backward() was called beside the fleet; the gradient would be counted twice "
-                "or not exchanged; call fleet.backward(loss) instead"
+                "loss.backward() was called directly, so its gradient would not be synchronized. "
+                "Call fleet.backward(loss) instead."
             )
+        if in_last_bucket:
+            # This bucket waits for the end of backward anyway, and one batched copy is faster.
+            self._deferred.append(i)
+            return
+        if self._sending and i in self._seen:
+            raise UsageError(
+                "A parameter received its gradient in several parts, and its bucket may already "
+                "have been sent. If you use activation checkpointing, pass use_reentrant=False."
+            )
+        self._store((i,))
+        if self._sending:
+            self._seen.add(i)
+            self._missing[bucket] -= 1
+            while self._missing[self._next_bucket] == 0:
+                self._send_next()
+
+    def _store(self, indices: Sequence[int]) -> None:
+        """Move the new gradients of some parameters into the step's sums."""
+        targets: list[Tensor] = []
+        sources: list[Tensor] = []
+        for i in indices:
+            parameter, view = self.parameters[i], self._views.get(i)
+            gradient = parameter.grad
+            if gradient is None or gradient is view:
+                continue
+            is_sparse = gradient.is_sparse
+            if is_sparse and gradient.sparse_dim() != 1:
+                gradient, is_sparse = gradient.to_dense(), False
+            self.usage[i] |= _SPARSE if is_sparse else 1
+            if view is None or is_sparse:
+                self.last_unbucketed[i] = gradient
+                if (earlier := self.unbucketed.get(i)) is not None:
+                    gradient = earlier + gradient if is_sparse else gradient + earlier
+                self.unbucketed[i], parameter.grad = gradient, None
+                continue
+            # Copying the first gradient of a step saves zeroing the bucket.
+            if self._filled[i]:
+                view.add_(gradient)
+            else:
+                targets.append(view)
+                sources.append(gradient)
+                self._filled[i] = True
+            parameter.grad = view
+        if targets:
+            torch._foreach_copy_(targets, sources)  # pyright: ignore[reportPrivateImportUsage]
 
     def _send_next(self) -> None:
-        bucket = self.buckets[self._next]
-        for i, view in zip(bucket.indices, bucket.views, strict=True):
+        bucket = self.buckets[self._next_bucket]
+        for i in bucket.indices:
             if not self._filled[i]:
-                view.zero_()
-        ends_here = self._next == len(self.buckets) - 1 and not self._header_apart
-        size = bucket.size + self._header_slots if ends_here else bucket.size
-        self._works.append(self._all_reduce(bucket.flat[:size]))
-        self._next += 1
+                self._views[i].zero_()
+        size = bucket.size + (self._header_slots if bucket is self._header_bucket else 0)
+        self.send(bucket.flat[:size])
+        self._next_bucket += 1
 
-
-def _cut(parameters: Sequence[nn.Parameter], bucket_bytes: int) -> list[GradientBucket]:
-    """A bucket is closed once it holds ``bucket_bytes``, as DDP's are.
-
-    Closed before the parameter that does not fit, it would often leave a bias an exchange of its own.
-    """
-    groups: list[list[int]] = []
-    filled = 0
-    for i in reversed(range(len(parameters))):
-        parameter = parameters[i]
-        size = parameter.numel() * parameter.element_size()
-        fresh = (
-            not groups
-            or parameters[groups[-1][0]].dtype != parameter.dtype
-            or filled >= bucket_bytes
+    def _sum(self, i: int, local: Tensor | None, *, sparse: bool) -> Tensor:
+        """Sum one gradient across workers. Of a sparse one, only the rows in use travel."""
+        parameter = self.parameters[i]
+        if not sparse:
+            total = parameter.new_zeros(parameter.shape)
+            if local is not None:
+                total.add_(local.detach())
+            self._all_reduce(total).wait()
+            return total
+        in_use = torch.zeros(len(parameter), device=self.device)
+        if local is not None:
+            local = local.coalesce()
+            in_use[local.indices()[0]] = 1.0
+        self._all_reduce(in_use).wait()
+        rows = in_use.nonzero().flatten()
+        values = parameter.new_zeros(len(rows), *parameter.shape[1:])
+        if local is not None:
+            values[torch.searchsorted(rows, local.indices()[0])] = local.values()
+        if len(rows):
+            self._all_reduce(values).wait()
+        return torch.sparse_coo_tensor(
+            rows[None], values, parameter.shape, is_coalesced=True, check_invariants=False
         )
-        if fresh:
-            groups.append([])
-            filled = 0
-        groups[-1].append(i)
-        filled += size
-    buckets = []
-    for indices in groups:
-        group = [parameters[i] for i in indices]
-        size = sum(p.numel() for p in group)
-        flat = torch.zeros(size, dtype=group[0].dtype, device=group[0].device)
-        views = _views(flat, group)
-        buckets.append(
-            GradientBucket(flat=flat, size=size, parameters=group, indices=indices, views=views)
+
+    def _versions(self) -> list[int]:
+        return [t._version for t in (*(b.flat for b in self.buckets), *self.unbucketed.values())]
+
+    def _check_unmodified(self) -> None:
+        # A gradient set to None is harmless: the step's sum is still here.
+        replaced = any(
+            (gradient := p.grad) is not None
+            and gradient is not self._views.get(i)
+            and gradient is not self.unbucketed.get(i)
+            for i, p in enumerate(self.parameters)
         )
-    return buckets
+        if replaced or self._sealed != self._versions():
+            raise UsageError(
+                "Gradients were modified between two micro-batches of a step, while they held only "
+                "a partial sum. Edit them under `if fleet.sync_gradients:`, and remove any "
+                "zero_grad(set_to_none=False), because shoal clears the gradients itself."
+            )
 
 
-def _views(flat: Tensor, parameters: Sequence[nn.Parameter]) -> list[Tensor]:
-    views, start = [], 0
-    for parameter in parameters:
-        views.append(flat[start : start + parameter.numel()].view(parameter.shape))
-        start += parameter.numel()
-    return views
+def find_sparse_weights(model: nn.Module) -> set[Tensor]:
+    """Return the weights of the embeddings that produce sparse gradients."""
+    return {
+        module.weight
+        for module in model.modules()
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse
+    }
+
+
+def _dense_strides(parameter: Tensor) -> tuple[int, ...]:
+    return torch.empty_like(parameter, device="meta").stride()

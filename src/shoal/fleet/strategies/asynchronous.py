@@ -190,8 +190,7 @@ class BackgroundLoop(MeetingLoop):
         is_marked = self._board_accounts.renew_mark()
         if not is_marked or not self.is_primary:
             return
-        if self._checkpoints.maybe_write(self.replica.snapshot, self._progress.step):
-            self._recorder.event({"kind": "checkpoint", "step": self._progress.step})
+        self._checkpoints.maybe_write(self.replica.snapshot, self._progress.step)
 
     # -- steps ----------------------------------------------------------------------------------------
 

@@ -70,7 +70,6 @@ class RoundLoop(MeetingLoop):
         if self.is_primary and meeting.notes[membership.names[0]].get("keeps"):
             assert self._checkpoints is not None
             self._checkpoints.write(self.replica.snapshot, progress.step, wait=False)
-            self._recorder.event({"kind": "checkpoint", "step": progress.step})
 
     def _deal(self, cut: Batching) -> None:
         """Take this worker's next lease."""
