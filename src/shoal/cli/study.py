@@ -1,4 +1,4 @@
-"""``shoal study ...``: steps to a goal against batch size, every batch size tuned on its own."""
+"""The ``shoal study`` commands that plan, run, monitor and analyze a study."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ INTERRUPTED = 75
 
 study = typer.Typer(
     name="study",
-    help="Measure steps to a goal against batch size, every batch size tuned on its own.",
+    help="Measure steps to a goal against batch size, tuning each batch size separately.",
     no_args_is_help=True,
 )
 
 StudyArgument = Annotated[
     Path,
-    typer.Argument(metavar="STUDY", help="A study's TOML file, or the directory of one."),
+    typer.Argument(metavar="STUDY", help="A study's TOML file or directory."),
 ]
 DirectoryArgument = Annotated[
     Path, typer.Argument(metavar="STUDY", help="The directory of a study.")
@@ -36,7 +36,8 @@ OutOption = Annotated[
     typer.Option("--out", metavar="DIR", help="The study's directory; studies/NAME by default."),
 ]
 FullOption = Annotated[
-    bool, typer.Option("--full", help="Train every trial to the budget, whatever was reached.")
+    bool,
+    typer.Option("--full", help="Train every trial to the budget, even after the goal is reached."),
 ]
 JsonOption = Annotated[
     bool, typer.Option("--json", help="Print one JSON document; logs go to stderr.")
@@ -45,7 +46,7 @@ JsonOption = Annotated[
 
 @study.callback()
 def _study() -> None:
-    """Measure steps to a goal against batch size, every batch size tuned on its own."""
+    """Measure steps to a goal against batch size, tuning each batch size separately."""
 
 
 @study.command("plan")
@@ -57,7 +58,7 @@ def plan(
     full: FullOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Say what a study would train and how long it would take, before anything runs."""
+    """Estimate a study's time and disk use, and check its design."""
     with one_line("plan"):
         from shoal.study.execution.device import places
         from shoal.study.planning.pilot import Pilot, read_pilot
@@ -93,20 +94,22 @@ def run(
         typer.Option(
             "--device",
             metavar="auto|cpu|cuda",
-            help="That trains; by default what the study began with, and the processor for a new one.",
+            help="Training device. Defaults to the recorded device, or the CPU for a new study.",
         ),
     ] = None,
     full: FullOption = False,
     confirm: Annotated[
         int,
-        typer.Option("--confirm", metavar="SEEDS", help="Fresh seeds of each winner; 0: none."),
+        typer.Option(
+            "--confirm", metavar="SEEDS", help="Fresh seeds per winner; 0 disables confirmation."
+        ),
     ] = 10,
     open_page: Annotated[
-        bool, typer.Option("--open", help="Show the page in a browser, where there is a screen.")
+        bool, typer.Option("--open", help="Open the report in a browser if a display is available.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Run a study, or go on with it: after Ctrl-C or a kill the same command continues."""
+    """Run a study. Repeat the command to resume after an interruption."""
     with one_line("run"):
         from shoal.study.directory import StudyDirectory
         from shoal.study.execution.device import places, settled
@@ -138,7 +141,7 @@ def run(
 
 @study.command("status")
 def status(study: DirectoryArgument, as_json: JsonOption = False) -> None:
-    """Say how far a study is, without disturbing who works on it."""
+    """Show the progress of a study. Safe to use while it runs."""
     with one_line("status"):
         from shoal.study.progress import lines, title
         from shoal.study.run import open_study
@@ -167,35 +170,47 @@ def curve(
         typer.Option(
             "--goal",
             metavar="METRIC<VALUE",
-            help="Another goal within what was measured; repeatable.",
+            help="Analyze a different goal within the measured range. Repeatable.",
         ),
     ] = None,
     name: Annotated[
-        str | None, typer.Option("--study", metavar="NAME", help="Which one of an archive.")
+        str | None,
+        typer.Option("--study", metavar="NAME", help="The study to analyze in an archive."),
     ] = None,
     trials: Annotated[
-        int | None, typer.Option("--trials", metavar="N", help="Of an archive's searches.")
+        int | None,
+        typer.Option("--trials", metavar="N", help="Trials per search to use from an archive."),
     ] = None,
     split_by: Annotated[
         str | None,
-        typer.Option("--split-by", metavar="PARAMETER", help="One curve per value, in an archive."),
+        typer.Option(
+            "--split-by",
+            metavar="PARAMETER",
+            help="Split an archive into one curve per value of this parameter.",
+        ),
     ] = None,
     train_samples: Annotated[
         int | None,
         typer.Option(
-            "--train-samples", metavar="N", help="An archive's, if drawn without replacement."
+            "--train-samples",
+            metavar="N",
+            help="An archive's training set size, if it sampled without replacement.",
         ),
     ] = None,
     out: Annotated[
-        Path | None, typer.Option("--out", metavar="DIR", help="Where an archive's page goes.")
+        Path | None,
+        typer.Option("--out", metavar="DIR", help="Output directory for an archive's report."),
     ] = None,
     noise_scale: Annotated[
         bool,
-        typer.Option("--noise-scale", help="Replay a winner of plain SGD; needs the workload."),
+        typer.Option(
+            "--noise-scale",
+            help="Measure the gradient noise scale of a plain SGD winner. Loads the workload.",
+        ),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Analyse what a study has measured so far, and write its page, figures and tables."""
+    """Analyze the measurements so far and write the report, figures and tables."""
     with one_line("curve"):
         from shoal.errors import UsageError
         from shoal.study.run import open_study
@@ -213,8 +228,8 @@ def curve(
             )
         elif any(given is not None for given in (name, trials, split_by, train_samples, out)):
             raise UsageError(
-                f"study = {study}; --study, --trials, --split-by, --train-samples and --out are for imported "
-                "archives; leave them out"
+                "--study, --trials, --split-by, --train-samples and --out are for imported "
+                f"archives, and {study} is not one. Omit them."
             )
         else:
             goals = [parse_goal(text) for text in goal or ()]
@@ -225,7 +240,7 @@ def curve(
 
 
 def _spec(path: Path, *, full: bool) -> tuple[StudySpec, Path | None]:
-    """The study's spec, and its directory if that was given."""
+    """Load a spec from a TOML file or a study directory; also return the directory, if any."""
     from dataclasses import replace
 
     from shoal.study.run import open_study
@@ -242,7 +257,7 @@ def _spec(path: Path, *, full: bool) -> tuple[StudySpec, Path | None]:
 
 
 def has_screen() -> bool:
-    """Whether a browser could be seen: elsewhere one without windows would take the terminal."""
+    """Return whether a display exists. Without one, a text browser would take over the terminal."""
     is_x = sys.platform.startswith(("linux", "freebsd"))
     return not is_x or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY"))
 
@@ -253,7 +268,7 @@ def _print(document: dict[str, object], lines: list[str], *, as_json: bool) -> N
 
 @contextlib.contextmanager
 def one_line(verb: str) -> Iterator[None]:
-    """A user's mistake, a stop or a full disk ends as one line and its exit status."""
+    """Turn usage errors, interrupts and I/O errors into a one-line message and an exit code."""
     from shoal.errors import ShoalError
 
     try:
@@ -263,20 +278,20 @@ def one_line(verb: str) -> Iterator[None]:
         raise typer.Exit(error.exit_code) from None
     except KeyboardInterrupt:
         print(
-            f"shoal study {verb}: interrupted; nothing is lost, the same command goes on where it was",
+            f"shoal study {verb}: interrupted. Run the same command to resume.",
             file=sys.stderr,
             flush=True,
         )
         raise typer.Exit(INTERRUPTED) from None
     except OSError as error:
         print(
-            f"shoal study {verb}: {error}; everything measured so far is kept",
+            f"shoal study {verb}: {error}. Everything measured so far is kept.",
             file=sys.stderr,
             flush=True,
         )
         raise typer.Exit(1) from None
     except Exception as error:
-        # DuckDB has errors of its own for files that it cannot read or write.
+        # DuckDB's I/O errors do not derive from OSError.
         duckdb = sys.modules.get("duckdb")
         if duckdb is None or not isinstance(
             error, duckdb.IOException | duckdb.InvalidInputException
@@ -284,8 +299,8 @@ def one_line(verb: str) -> Iterator[None]:
             raise
         said = str(error).partition("\n")[0]
         print(
-            f"shoal study {verb}: {said}; what is in rows/ is as it was; if a file of tables/ is damaged, "
-            "remove the folder tables/ of the study, and the same command makes it again from rows/",
+            f"shoal study {verb}: {said}. If a file in tables/ is corrupt, remove the folder "
+            "tables/ and run the command again to rebuild it from rows/, which is unchanged.",
             file=sys.stderr,
             flush=True,
         )
@@ -293,7 +308,7 @@ def one_line(verb: str) -> Iterator[None]:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line's application."""
+    """Add the study commands to the application."""
     import shoal.cli.study_data  # noqa: F401  (adds its commands)
 
     app.add_typer(study)

@@ -1,4 +1,4 @@
-"""The study: steps to a goal against batch size, every batch size tuned on its own."""
+"""Measure steps to a goal against batch size, tuning each batch size separately."""
 
 from shoal.study.grid import Grid
 from shoal.study.run import run_study

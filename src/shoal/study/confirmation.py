@@ -1,11 +1,10 @@
-"""The winning setting run again with fresh seeds, since the best of many trials was also lucky.
+"""Rerun winning settings with fresh seeds to correct for the winner's curse.
 
-A search's steps to result are a minimum over trials, so its winner's luck is part of them (winner's
-curse). Here its setting alone is trained with fresh seeds; the median of their steps to the goal, S_conf,
-is what a later run may expect. It stands beside S everywhere, and every prediction of time uses it.
+S is a minimum over trials, so it includes the winner's luck. S_conf, the median over fresh seeds,
+predicts a later run better; it measured 1.27 to 1.49 times S. Reports show both, and time
+predictions use S_conf.
 
-Source: section 9.6 of the project's notes on Shallue et al. 2019 (the repeated runs took 1.27 to 1.49
-times S in the median); the paper itself keeps S.
+Source: Shallue et al. 2019 report only S.
 """
 
 from __future__ import annotations
@@ -21,18 +20,12 @@ from shoal.trials.records import Curve, Evaluation, Goal, Outcome, Trial, easies
 
 FEWEST_SEEDS = 10
 REACH = 10.0
-"""A seed is given up at this multiple of S: far beyond what a confirmation is asked about."""
+"""A seed stops at this multiple of S."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Winner:
-    """A setting that needed the fewest steps to a goal, or to several.
-
-    Args:
-        trial: that won.
-        steps: of the hardest of its goals.
-        goals: those that it won.
-    """
+    """The trial that won ``goals``, and its steps to the hardest of them."""
 
     trial: Trial
     steps: int
@@ -40,22 +33,19 @@ class Winner:
 
 
 class Confirmation:
-    """Trains each winner's setting with several seeds, each until it has met the hardest of the winner's goals.
+    """Schedule fresh seeds for each winner until they reach its hardest goal.
 
-    Args:
-        winners: at least one; trials 0 to seeds - 1 are of the first, and so on.
-        seeds: how many fresh seeds each of them gets, >= 1.
-        grid: the evaluation steps in rising order, from 0 to the most a seed may take.
+    Winner k has the trial ids from k * seeds to (k + 1) * seeds - 1.
 
     Raises:
-        UsageError: no seeds or no grid.
+        UsageError: ``seeds`` is below 1 or the grid is empty.
     """
 
     def __init__(self, winners: Sequence[Winner], *, seeds: int, grid: Sequence[int]) -> None:
         if seeds < 1:
-            raise UsageError(f"confirm_seeds = {seeds}; a confirmation takes at least 1 seed")
+            raise UsageError(f"A confirmation needs at least 1 seed, got {seeds}.")
         if not grid:
-            raise UsageError("grid = empty; a confirmation evaluates at least at step 0")
+            raise UsageError("The grid is empty. It must contain at least step 0.")
         self._winners = list(winners)
         self._hardest = [hardest(winner.goals) for winner in winners for _ in range(seeds)]
         self._seeds = seeds
@@ -64,11 +54,11 @@ class Confirmation:
 
     @property
     def finished(self) -> bool:
-        """Whether every seed has met its hardest goal, diverged, or come to the end."""
+        """Whether every seed has reached its goal, diverged or run out of steps."""
         return not self.wanted()
 
     def wanted(self) -> Mapping[int, int]:
-        """The next grid point of every seed that is not through."""
+        """Return the next grid point of each unfinished seed."""
         return {
             number: self._grid[bisect_right(self._grid, curve.step)]
             for number, curve in enumerate(self._curves)
@@ -76,26 +66,22 @@ class Confirmation:
         }
 
     def add(self, trial: int, evaluation: Evaluation) -> None:
-        """Hear of one seed's next evaluation."""
+        """Record a seed's next evaluation."""
         self._curves[trial].evaluations.append(evaluation)
 
     def forget(self, trial: int) -> None:
-        """A seed begins anew from step 0."""
+        """Restart a seed from step 0."""
         self._curves[trial] = Curve()
 
     def outcome(self, trial: int) -> Outcome:
-        """How a seed ended. One that met the goal did not diverge before."""
+        """Return the outcome of a seed."""
         curve = self._curves[trial]
         if curve.crossing(self._hardest[trial]) is not None:
             return Outcome.REACHED
         return Outcome.DIVERGED if curve.diverged_at is not None else Outcome.NOT_REACHED
 
     def summary(self) -> dict[str, Any]:
-        """Per goal, from the easiest, how its winner fared.
-
-        Each seed's steps (null: not reached), S_conf, their median (null: not that many), and the address of
-        the trial whose setting it is.
-        """
+        """Return each goal's winning address, per-seed steps and S_conf, easiest goal first."""
         places = {goal: place for place, w in enumerate(self._winners) for goal in w.goals}
         goals: list[dict[str, Any]] = []
         for goal in easiest_first(list(places)):
@@ -123,10 +109,7 @@ class Confirmation:
 
 
 def median_with_misses(steps: Sequence[int | None]) -> float | None:
-    """The median steps where a miss counts as longer than everything; None if it is a miss itself.
-
-    Args:
-        steps: of each seed; None where the goal was not reached. At least one.
+    """Return the median with None counted as infinite, or None if the median is infinite.
 
     Example:
         >>> median_with_misses([30, 10, None])

@@ -1,8 +1,7 @@
-"""Which trials a search consists of: quasi-random points, seeds and addresses, all pure functions.
+"""Derive the quasi-random points, seeds and addresses of trials.
 
-The points of a search are one scrambled low-discrepancy sequence. Point i does not depend on how many
-are drawn, so a search can ask for more, and a study can grow; another repeat, batch size or curve has a
-scramble of its own, so nothing is transferred between batch sizes.
+Each search has its own scrambled low-discrepancy sequence, so batch sizes, repeats and curves are
+independent. Point i does not depend on how many are drawn, so a study can be extended.
 
 Source: quasi-random search after Bousquet et al. 2017, independent for every batch size, as in Shallue
 et al. 2019; scrambling after Owen 2017 (Halton) and Matousek 1998 (Sobol), as SciPy implements them.
@@ -24,27 +23,18 @@ _SEEDS = 2**63
 
 
 def draws(spec: StudySpec, key: SearchKey, start: int, stop: int) -> list[Trial]:
-    """Trials ``start ... stop - 1`` of a search, in the order in which they are drawn.
-
-    Args:
-        spec: the study.
-        key: one of its searches.
-        start: first trial id, >= 0.
-        stop: one past the last.
-
-    Returns:
-        Equal trials in every process; trial i is the same whatever ``start`` and ``stop`` are.
+    """Draw the trials with ids in [start, stop). They are identical in every process.
 
     Raises:
-        UsageError: ``key`` names no curve of the study; SciPy is not installed.
-        ValueError: not 0 <= start <= stop.
+        UsageError: The curve is unknown, or SciPy is not installed.
+        ValueError: 0 <= start <= stop does not hold.
     """
     if not 0 <= start <= stop:
-        raise ValueError(f"start = {start}, stop = {stop}; draws are counted from 0, start <= stop")
+        raise ValueError(f"Expected 0 <= start <= stop, got start={start} and stop={stop}.")
     curve = spec.curves.get(key.curve)
     if curve is None:
         raise UsageError(
-            f"curve = {key.curve!r}; the study {spec.name} has {', '.join(spec.curves)}"
+            f"Unknown curve {key.curve!r}. The study {spec.name} has {', '.join(spec.curves)}."
         )
     space = curve.space_at(key.global_batch)
     points = unit_points(spec.sampler, len(space), search_seed(spec, key), start, stop)
@@ -67,17 +57,7 @@ def draws(spec: StudySpec, key: SearchKey, start: int, stop: int) -> list[Trial]
 
 
 def confirmations(spec: StudySpec, winner: Trial, start: int, stop: int) -> list[Trial]:
-    """The winning setting again, with fresh seeds ``start ... stop - 1``.
-
-    Args:
-        spec: the study.
-        winner: a trial of it; its parameters are taken over, its seed is not.
-        start: first, >= 0.
-        stop: one past the last.
-
-    Returns:
-        Trials of the winner's search with ``CONFIRM`` in place of the repeat.
-    """
+    """Return confirmation trials [start, stop) with the winner's parameters and fresh seeds."""
     key = SearchKey(
         curve=winner.search.curve, global_batch=winner.search.global_batch, repeat=CONFIRM
     )
@@ -100,30 +80,16 @@ def confirmations(spec: StudySpec, winner: Trial, start: int, stop: int) -> list
 def unit_points(
     sampler: str, dimensions: int, seed: int, start: int, stop: int
 ) -> NDArray[np.float64]:
-    """Points ``start ... stop - 1`` of a scrambled sequence in the unit cube.
-
-    Args:
-        sampler: ``"halton"`` or ``"sobol"``.
-        dimensions: >= 1.
-        seed: of the scramble, >= 0.
-        start: first point, >= 0.
-        stop: one past the last.
-
-    Returns:
-        Shape (stop - start, dimensions), in [0, 1).
-
-    Raises:
-        UsageError: SciPy is not installed.
-    """
+    """Return scrambled Halton or Sobol points in [0, 1), shape (stop - start, dimensions)."""
     try:
         from scipy.stats import qmc
     except ImportError as error:
         raise UsageError(
-            "a study draws its trials with SciPy, which is not installed; pip install 'shoal[study]'"
+            "Studies require SciPy. Install it with pip install 'shoal[study]'."
         ) from error
     generator = np.random.default_rng(seed)
     if sampler == "sobol":
-        # Sobol points are balanced, and drawn without a warning, in powers of two.
+        # SciPy warns unless the number of Sobol points is a power of two.
         engine = qmc.Sobol(dimensions, rng=generator)
         points = engine.random_base2(max(0, stop - 1).bit_length())[start:stop]
     else:
@@ -132,24 +98,23 @@ def unit_points(
 
 
 def search_seed(spec: StudySpec, key: SearchKey) -> int:
-    """The seed of a search's scramble: a hash of study seed, curve, optimizer, repeat and batch.
+    """Derive the seed of a search's scramble.
 
-    The curve's name is in it so that two curves of one optimizer (two schedules, say) are drawn
-    independently and their comparison may treat them so.
+    It includes the curve name, so two curves with the same optimizer are independent.
     """
     return _hashed("scramble", *_search_facts(spec, key))
 
 
 def trial_seed(spec: StudySpec, key: SearchKey, trial: int) -> int:
-    """The seed of a trial's weights and data order, in [0, 2**63)."""
+    """Derive the seed of a trial's weights and data order, in [0, 2**63)."""
     return _hashed("trial", *_search_facts(spec, key), trial)
 
 
 def address(spec: StudySpec, key: SearchKey, parameters: Mapping[str, float], seed: int) -> str:
-    """SHA-256 of everything that decides a trial's curve, in hexadecimal.
+    """Return the SHA-256 of everything that determines a trial's learning curve.
 
-    Two trials of one address measure the same thing, in whatever study they stand. What only decides how
-    far a trial is trained (budget, goals, repeats) is not in it, nor which engine trains it.
+    Equal addresses mean equal experiments, even across studies. The budget, goals, repeats and
+    engine are not included.
     """
     curve = spec.curves[key.curve]
     facts = {

@@ -1,9 +1,11 @@
-"""A study's directory: where everything lies, and which of its files says what.
+"""The layout of a study directory.
 
-``study.json`` is written by whoever starts the study, or lets it grow; ``searches/SEARCH/done.N.json``
-by the owner of claim N when the search is finished; ``engines/CURVE-bB.json`` by the first who
-measured, ``engines/CURVE-bB.PLACE.json`` by the first on another kind of machine. All of them appear
-whole, by renaming or linking, and none is written by two processes.
+    study.json                     written when the study starts or is extended
+    searches/SEARCH/done.N.json    written by the owner of claim N when it finishes
+    engines/CURVE-bB.json          written by the first runner to choose an engine
+    engines/CURVE-bB.PLACE.json    the same, for another kind of machine
+
+Every file appears atomically, by rename or hard link, and has a single writer.
 """
 
 from __future__ import annotations
@@ -21,120 +23,95 @@ FORMAT = 1
 
 
 class StudyDirectory:
-    """Paths and small files of one study.
-
-    Args:
-        path: the directory; it need not exist.
-    """
+    """The paths and metadata files of a study. The directory need not exist yet."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     @property
     def claims(self) -> Path:
-        """Where the claims lie."""
+        """The directory of claim files."""
         return self.path / "claims"
 
     @property
     def engines(self) -> Path:
-        """Where the chosen engines are noted."""
+        """The directory of recorded engine choices."""
         return self.path / "engines"
 
     def rows(self, runner: str) -> Path:
-        """The journal of one runner process."""
+        """Return the path of a runner's journal."""
         return self.path / "rows" / f"{runner}.jsonl"
 
     def search(self, key: SearchKey) -> Path:
-        """The directory of one search: what was put aside, its progress, its end."""
+        """Return the directory of a search's checkpoint, progress and result."""
         return self.path / "searches" / str(key)
 
-    # -- the spec ---------------------------------------------------------------------------------
-
     def spec(self) -> dict[str, object]:
-        """What ``study.json`` holds.
-
-        Raises:
-            UsageError: there is none, or it cannot be read.
-        """
+        """Read ``study.json``, or raise ``UsageError`` if it is missing or invalid."""
         try:
             content = json.loads((self.path / "study.json").read_text())
         except (FileNotFoundError, NotADirectoryError):
             raise UsageError(
-                f"study = {self.path}; it holds no study.json, so no study was begun there; give the "
-                "directory that `shoal study run` wrote"
+                f"{self.path} has no study.json. Pass a directory written by `shoal study run`."
             ) from None
         except ValueError as error:
-            raise UsageError(
-                f"study = {self.path}; its study.json cannot be read: {error}"
-            ) from None
+            raise UsageError(f"{self.path}/study.json cannot be read: {error}") from None
         if not isinstance(content, dict) or content.get("format") != FORMAT:
             raise UsageError(
-                f"study = {self.path}; its study.json is not of format {FORMAT}; use the version of "
-                "shoal that wrote it"
+                f"{self.path}/study.json is not in format {FORMAT}. Use the version of shoal that "
+                "wrote it."
             )
         if not isinstance(content.get("spec"), dict) or "hash" not in content:
             raise UsageError(
-                f"study = {self.path}; its study.json holds no spec, so something else than shoal wrote it; "
-                "restore it"
+                f"{self.path}/study.json has no spec or hash. Restore it from a backup."
             )
         return content
 
     def begin(self, content: Mapping[str, object]) -> bool:
-        """Write ``study.json``, if it is not there.
-
-        Returns:
-            Whether this call wrote it.
+        """Create ``study.json`` unless it exists, and return whether this call created it.
 
         Raises:
-            UsageError: the directory cannot be written.
+            UsageError: The directory is not writable.
         """
         try:
             self.path.mkdir(parents=True, exist_ok=True)
             return _link_fresh(self.path / "study.json", {"format": FORMAT, **content})
         except OSError as error:
             raise UsageError(
-                f"out = {self.path}; it cannot be written ({error.strerror}); give another directory"
+                f"{self.path} cannot be written ({error.strerror}). Choose another directory."
             ) from error
 
     def replace_spec(self, content: Mapping[str, object]) -> None:
-        """Put a grown study in the place of the one it began as."""
+        """Replace ``study.json`` when the study is extended."""
         _replace(self.path / "study.json", {"format": FORMAT, **content})
 
-    # -- searches ---------------------------------------------------------------------------------
-
     def end_of(self, key: SearchKey) -> dict[str, object] | None:
-        """What was found out by a finished search; None while it is not finished."""
+        """Return a search's result, or None if it is unfinished."""
         end = _newest(self.search(key), "done")
-        # One that says nothing about goals is damaged, and the search is carried out again.
+        # A result without goals is corrupt, so the search runs again.
         return end if end is not None and "goals" in end else None
 
     def write_end(self, key: SearchKey, segment: int, content: Mapping[str, object]) -> None:
-        """Say that a search is finished."""
+        """Store the result of a finished search."""
         _replace(self.search(key) / f"done.{segment}.json", content)
 
     def progress_of(self, key: SearchKey) -> dict[str, object] | None:
-        """What the search's owner last said about it; None before the first word."""
+        """Return a search's latest progress record, if any."""
         return _newest(self.search(key), "progress")
 
     def write_progress(self, key: SearchKey, segment: int, content: Mapping[str, object]) -> None:
-        """Tell those who look on how far the search is. A full disk is not this file's business."""
+        """Store a search's progress. It is only informational, so write errors are ignored."""
         with contextlib.suppress(OSError):
             _replace(self.search(key) / f"progress.{segment}.json", content)
 
-    # -- engines ----------------------------------------------------------------------------------
-
     def engine_of(self, curve: str, global_batch: int, place: str = "") -> dict[str, object] | None:
-        """The engine chosen for a curve and global batch, first or at a place; None before it was."""
+        """Return the recorded engine choice, if any. ``place`` selects a kind of machine."""
         return _read(self._engine_note(curve, global_batch, place))
 
     def write_engine(
         self, curve: str, global_batch: int, content: Mapping[str, object], place: str = ""
     ) -> dict[str, object]:
-        """Note the chosen engine, unless somebody was faster.
-
-        Returns:
-            What stands there now.
-        """
+        """Record an engine choice unless one exists, and return the recorded choice."""
         self.engines.mkdir(parents=True, exist_ok=True)
         _link_fresh(self._engine_note(curve, global_batch, place), content)
         noted = self.engine_of(curve, global_batch, place)
@@ -186,7 +163,7 @@ def _replace(path: Path, content: Mapping[str, object]) -> None:
 
 
 def _link_fresh(path: Path, content: Mapping[str, object]) -> bool:
-    """Make ``path`` appear with its content, unless it exists; two who try do not mix."""
+    """Create ``path`` atomically with its content; return False if it already exists."""
     if path.exists():
         return False
     fresh = _written(path, content)

@@ -1,7 +1,7 @@
-"""At which steps trials are evaluated: one integer geometric grid, the same for every batch size.
+"""The geometric grid of steps at which trials are evaluated.
 
-The grid is part of what steps to result mean (a crossing between two points is seen at the second), so
-there is one rule and no choice per batch size.
+A crossing is detected at the next grid point, so the grid is part of the definition of S. All batch
+sizes share it.
 """
 
 from __future__ import annotations
@@ -17,18 +17,17 @@ from shoal.errors import UsageError
 
 @dataclass(frozen=True, kw_only=True)
 class Grid:
-    """The points t_0 = 0, t_{k+1} = max(t_k + 1, floor(ratio t_k)), or every ``stride``-th of them.
+    """The points t_0 = 0, t_{k+1} = max(t_k + 1, floor(ratio t_k)).
 
-    Every step at first, then points no more than ``ratio`` apart: with 1.05 every step to 40, 111 points
-    to 1,000 and 159 to 10,000. Points are infinite in number and never depend on where a run ends.
+    The grid is infinite and independent of the budget. A ratio of 1.05 gives every step up to 40,
+    111 points up to 1,000 and 159 up to 10,000.
 
     Args:
-        ratio: of neighbouring points, in (1, 2]; taken as the decimal number that is printed for it, so
-            that the grid is the same on every machine.
-        stride: 1 for all points, 2 for every second one from 0.
+        ratio: In (1, 2]. It is read as an exact decimal, so all machines agree.
+        stride: Keep every ``stride``-th point, starting at 0.
 
     Raises:
-        UsageError: a ratio or stride outside its range.
+        UsageError: The ratio or stride is out of range.
     """
 
     ratio: float = 1.05
@@ -38,35 +37,31 @@ class Grid:
     def __post_init__(self) -> None:
         if not (math.isfinite(self.ratio) and 1 < self.ratio <= 2):
             raise UsageError(
-                f"grid.ratio = {self.ratio}; neighbouring points lie a factor in (1, 2] apart; 1.05 "
-                "keeps the grid's error at 5 %"
+                f"grid.ratio must be in (1, 2], got {self.ratio}. A ratio of 1.05 resolves steps "
+                "to 5 %."
             )
         if self.stride < 1:
-            raise UsageError(f"grid.stride = {self.stride}; it counts points, at least 1")
+            raise UsageError(f"grid.stride must be at least 1, got {self.stride}.")
 
     def points(self, limit: int) -> tuple[int, ...]:
-        """All points up to and including ``limit`` >= 0, rising from 0."""
+        """Return the points from 0 to ``limit`` inclusive."""
         points = self._grown_beyond(limit)
         return points[: bisect_right(points, limit)]
 
     def floor(self, step: int) -> int:
-        """The largest point <= ``step``, which is >= 0."""
+        """Return the largest point <= ``step``, for ``step`` >= 0."""
         points = self._grown_beyond(step)
         return points[bisect_right(points, step) - 1]
 
     def next(self, step: int) -> int:
-        """The smallest point > ``step``; 0 for a negative one."""
+        """Return the smallest point > ``step``."""
         points = self._grown_beyond(step)
         return points[bisect_right(points, step)]
 
     def previous(self, step: int) -> int:
-        """The largest point < ``step``.
-
-        Raises:
-            ValueError: there is none before step 0.
-        """
+        """Return the largest point < ``step``, or raise ``ValueError`` if ``step`` <= 0."""
         if step <= 0:
-            raise ValueError(f"step = {step}; the grid begins at 0, before which there is nothing")
+            raise ValueError(f"No grid point precedes step {step}, because the grid begins at 0.")
         points = self._grown_beyond(step)
         return points[bisect_left(points, step) - 1]
 
@@ -74,11 +69,11 @@ class Grid:
         return step >= 0 and self.floor(step) == step
 
     def every_second(self) -> Grid:
-        """The coarser grid of every second point, to see what the grid does to a result."""
+        """Return the grid of every second point, for checking sensitivity to the grid."""
         return Grid(ratio=self.ratio, stride=2 * self.stride)
 
     def _grown_beyond(self, step: int) -> tuple[int, ...]:
-        """The points, at least one of them beyond ``step``."""
+        """Extend the cached points beyond ``step``."""
         if self._points[-1] > step:
             return self._points
         ratio = Fraction(Decimal(repr(float(self.ratio))))
@@ -89,6 +84,6 @@ class Grid:
             for _ in range(self.stride):
                 point = max(point + 1, point * up // down)
             points.append(point)
-        # Kept for the next call; replaced whole, so that threads may ask at once.
+        # Replace the cache in one assignment, for thread safety.
         object.__setattr__(self, "_points", tuple(points))
         return self._points

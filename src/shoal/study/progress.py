@@ -1,4 +1,4 @@
-"""How a study's progress looks: a live table on a terminal, plain lines elsewhere."""
+"""Display study progress as a live table on a terminal and as plain lines elsewhere."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ COLUMNS = (
 
 
 def cells(row: BatchStatus) -> tuple[str, ...]:
-    """One curve and batch as the words of :data:`COLUMNS`."""
+    """Format one row of :data:`COLUMNS`."""
     searches = f"{row.done}/{row.searches}"
     if row.running:
         searches += f" +{row.running}"
@@ -54,7 +54,7 @@ def cells(row: BatchStatus) -> tuple[str, ...]:
 
 
 def table(rows: Sequence[BatchStatus], title: str) -> Table:
-    """The same as a table for a terminal."""
+    """Build the table for a terminal."""
     from rich.table import Table
 
     shown = Table(title=title, title_justify="left")
@@ -66,7 +66,7 @@ def table(rows: Sequence[BatchStatus], title: str) -> Table:
 
 
 def title(rows: Sequence[BatchStatus], name: str) -> str:
-    """One line about the whole study."""
+    """Summarize the study's progress in one line."""
     done, searches = sum(r.done for r in rows), sum(r.searches for r in rows)
     left = seconds_left(rows)
     rest = "" if done == searches or left is None else f", about {_time(left)} left"
@@ -74,7 +74,7 @@ def title(rows: Sequence[BatchStatus], name: str) -> str:
 
 
 def lines(rows: Sequence[BatchStatus]) -> list[str]:
-    """The table as plain lines."""
+    """Format the table as plain text."""
     content = [COLUMNS, *(cells(row) for row in rows)]
     widths = [max(len(line[i]) for line in content) for i in range(len(COLUMNS))]
     return [
@@ -84,11 +84,7 @@ def lines(rows: Sequence[BatchStatus]) -> list[str]:
 
 
 def words(row: BatchStatus) -> str:
-    """One curve and batch in a line of text, for where there is no table.
-
-    Returns:
-        E.g. ``sgd at batch 64: step 900, goal reached by 1 of 1, S 214, 3 of 40 trials diverged, ~12 s left``.
-    """
+    """Describe one curve and batch size in a line of text."""
     place = f"{row.curve} at batch {row.global_batch:,}"
     if row.is_confirming:
         return f"{place}: confirming winners with fresh seeds"
@@ -103,18 +99,13 @@ def words(row: BatchStatus) -> str:
 
 
 def _now(row: BatchStatus) -> str:
-    """What is done here now, as far as it was told."""
     if row.is_confirming:
         return "confirming"
     return f"step {row.step:,}" if row.running and row.step else ""
 
 
 class Onlooker:
-    """Shows a running study, as a context; give :meth:`look` to ``run_study``.
-
-    Args:
-        out: where to.
-    """
+    """A context manager that displays progress. Pass :meth:`look` to ``run_study``."""
 
     def __init__(self, out: TextIO | None = None) -> None:
         self._out = out or sys.stderr
@@ -141,7 +132,7 @@ class Onlooker:
             self._close()
 
     def look(self, running: Running, *, at_once: bool = False) -> None:
-        """Read how far the study is and show it, now and then."""
+        """Refresh the display if an update is due or ``at_once`` is set."""
         now = time.monotonic()
         if now < self._next and not at_once:
             return

@@ -1,8 +1,4 @@
-"""A study begun or gone on with, by runner processes of this machine or in this process.
-
-The directory decides: what is finished there stays finished, what was put aside is taken up, and a killed
-run goes on with the same command.
-"""
+"""Start or resume a study. All state lives in the study directory."""
 
 from __future__ import annotations
 
@@ -32,13 +28,7 @@ Look = Callable[["Running"], None]
 
 @dataclass(frozen=True, kw_only=True)
 class Running:
-    """What those who look on are told.
-
-    Args:
-        directory: of the study.
-        spec: of the study.
-        processes: runners at work on this machine; 1 in the user's own process.
-    """
+    """The argument of the ``look`` callback. ``processes`` counts this machine's runners."""
 
     directory: StudyDirectory
     spec: StudySpec
@@ -54,41 +44,36 @@ def run_study(
     confirm_seeds: int = FEWEST_SEEDS,
     look: Look | None = None,
 ) -> StudyDirectory:
-    """Carry a study out, from its start or from where it is.
+    """Run or resume a study and return its directory. ``shoal study curve`` writes the report.
 
     Args:
-        spec: the study, or its TOML file. A spec that holds a ``Workload`` rather than the name of one is
-            carried out in this process, since others could not make it.
-        out: the study's directory.
-        processes: runner processes of this machine, one thread each, >= 1; on GPUs at most one for each.
-        device: ``"cpu"``, ``"cuda"``, or ``"auto"`` for a GPU where there is one; None goes on with what the
-            study began with, and begins on the processor.
-        confirm_seeds: fresh seeds with which winners are run again; 0 leaves that out.
-        look: called several times a second while runner processes work.
-
-    Returns:
-        The finished study's directory.
+        spec: A spec or its TOML file. A spec that holds a ``Workload`` object runs in this process.
+        out: The study directory.
+        processes: Single-threaded runners on this machine; at most one per GPU on CUDA.
+        device: "cpu", "cuda" or "auto". None uses the recorded device, or the CPU for a new study.
+        confirm_seeds: Fresh seeds per winning setting; 0 disables confirmation.
+        look: Progress callback, called several times per second while runner processes work.
 
     Raises:
-        UsageError: a directory of another study (the difference is named), or a workload that cannot be
-            trained; before anything is written, where that can be known.
-        RunnersStopped: it was interrupted and has put its work aside.
-        RunnersFailed: runner processes failed again and again.
+        UsageError: ``out`` holds a different study, or the workload cannot be trained.
+        RunnersStopped: The study was interrupted and can be resumed.
+        RunnersFailed: Runner processes failed repeatedly.
     """
     if isinstance(spec, Path | str):
         spec = load_spec(spec)
     if processes < 1:
-        raise UsageError(f"processes = {processes}; a study needs at least 1 runner process")
+        raise UsageError(f"A study needs at least 1 runner process, got {processes}.")
     if processes > 1 and not isinstance(spec.workload, str):
         raise UsageError(
-            f"processes = {processes} with a Workload made here; other processes cannot make it; give it "
-            "by name, as file.py:function, or use processes = 1"
+            f"Cannot share a Workload object among {processes} processes. Refer to it as "
+            "file.py:function, or use processes=1."
         )
     directory = StudyDirectory(Path(out))
     on = settled(device, directory)
     if on == "cuda" and processes > places(on):
         raise UsageError(
-            f"processes = {processes} on {places(on)} GPUs; each runner takes a whole one; use at most as many"
+            f"Cannot run {processes} processes on {places(on)} GPUs. Use at most one process per "
+            "GPU."
         )
     spec = begin(directory, spec, confirm_seeds=confirm_seeds, device=on)
     if isinstance(spec.workload, str):
@@ -101,16 +86,19 @@ def run_study(
 def begin(
     directory: StudyDirectory, spec: StudySpec, *, confirm_seeds: int, device: str = "cpu"
 ) -> StudySpec:
-    """Make sure that ``directory`` is of this study, and begin it there if it is empty.
+    """Create, verify or extend the study in ``directory``.
 
-    A study may grow: more curves, batch sizes, repeats, trials or steps are taken over, and so is
-    another number of confirming seeds; anything else is another study.
+    An extension may add curves, batch sizes, repeats, trials or steps, and may change
+    ``confirm_seeds``.
+
+    Returns:
+        The spec to run, with the workload fingerprint that the study began with.
 
     Raises:
-        UsageError: it is of another study; the text lists the differences.
+        UsageError: The directory holds a different study. The message lists the differences.
     """
     if confirm_seeds < 0:
-        raise UsageError(f"confirm_seeds = {confirm_seeds}; a number of seeds, 0 for none")
+        raise UsageError(f"confirm_seeds must be 0 or more, got {confirm_seeds}.")
     # This loads and validates the workload before anything is written.
     if directory.begin(_describe_study(directory, spec, confirm_seeds, device)):
         return spec
@@ -126,8 +114,8 @@ def begin(
         return spec
     lines = "; ".join(spec.difference(other))
     raise UsageError(
-        f"out = {directory.path}, which holds another study ({lines}); take another directory for this one, "
-        "or the spec that began that one"
+        f"{directory.path} holds another study ({lines}). Choose another directory, or use the "
+        "original spec."
     )
 
 
@@ -162,7 +150,7 @@ def _in_processes(
 
         def looking() -> None:
             if interrupted():
-                raise RunnersStopped("interrupted; the same command goes on where it was")
+                raise RunnersStopped("The study was interrupted. Run the same command to resume.")
             if look is not None:
                 look(running)
 
@@ -181,12 +169,12 @@ def _in_this_process(directory: StudyDirectory, spec: StudySpec) -> None:
             stopped=interrupted,
         )
         if not runner.work():
-            raise RunnersStopped("interrupted; the same command goes on where it was")
+            raise RunnersStopped("The study was interrupted. Run the same command to resume.")
 
 
 @contextlib.contextmanager
 def _interruptible() -> Iterator[Callable[[], bool]]:
-    """Within it SIGINT and SIGTERM are noted instead of raised; a second SIGINT is raised."""
+    """Record SIGINT and SIGTERM for polling. A second SIGINT raises ``KeyboardInterrupt``."""
     seen: list[int] = []
 
     def note(number: int, _frame: FrameType | None) -> None:
@@ -199,7 +187,7 @@ def _interruptible() -> Iterator[Callable[[], bool]]:
         for number in (signal.SIGINT, signal.SIGTERM):
             before[number] = signal.signal(number, note)
     except ValueError:
-        # Not the main thread: signals are somebody else's business.
+        # Only the main thread can install signal handlers.
         pass
     try:
         yield lambda: bool(seen)

@@ -1,4 +1,4 @@
-"""What a study measures, as one value; :mod:`shoal.study.spec_file` reads it from TOML."""
+"""The specification of a study. :mod:`shoal.study.spec_file` reads it from TOML."""
 
 from __future__ import annotations
 
@@ -21,34 +21,31 @@ from shoal.workloads.study_workload import Workload
 __all__ = ["FORMAT", "StudySpec", "canonical_json"]
 
 FORMAT = 1
-"""Of the canonical spec and of what an address is made of; raised when either changes meaning."""
+"""Version of the canonical spec. Changing it changes every trial seed and address."""
 
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 
 
 @dataclass(frozen=True, kw_only=True)
 class StudySpec:
-    """A study: one workload, curves, batch sizes, goals and budgets.
+    """The workload, curves, batch sizes, goals and budget of a study.
 
     Args:
-        name: of the study.
-        workload: a :class:`~shoal.workloads.study_workload.Workload`, or what names one for
-            :func:`~shoal.workloads.load.load_workload`.
-        workload_parameters: keyword arguments where ``workload`` is a name.
-        curves: by name.
-        global_batches: samples per step, rising; steps of at most 2x where a regime is claimed.
-        goals: of one metric, measured on ``val``; the hardest decides when a search ends.
-        budget: trials, draws and steps of every search.
-        repeats: R, independently drawn searches per point; intervals come from them.
-        seed: of everything random, >= 0.
-        grid: at which steps trials are evaluated.
-        sampler: ``"halton"`` or ``"sobol"``, scrambled.
-        allow_batch_norm: go on with BatchNorm in the model.
-        base: what relative paths in ``workload`` start from; not part of the study's identity.
-        recorded_fingerprint: of the workload, in a spec read back from a study directory.
+        workload: A ``Workload``, or a reference for ``load_workload``.
+        workload_parameters: Keyword arguments for a referenced workload.
+        global_batches: Ascending samples per step. Locating a regime needs ratios of at most 2.
+        goals: Goals on one validation metric. The hardest determines when a search ends.
+        repeats: Independent searches per curve and batch size, used for intervals.
+        seed: Seeds all randomness; in [0, 2**63).
+        grid: The evaluation steps.
+        sampler: The scrambled quasi-random sequence.
+        allow_batch_norm: Accept a model with BatchNorm.
+        base: Directory for a relative ``workload`` path. It is not part of the study's identity.
+        recorded_fingerprint: The workload fingerprint stored in a study directory.
+        migrated_fingerprint: The current equivalent of a recorded legacy fingerprint.
 
     Raises:
-        UsageError: a value outside its range; goals of several metrics or not of ``val``.
+        UsageError: A value is out of range, or the goals do not share one validation metric.
     """
 
     name: str
@@ -77,27 +74,27 @@ class StudySpec:
 
     @cached_property
     def resolved(self) -> Workload:
-        """The workload itself, checked against batches and goals; its data is read on first use.
+        """The workload, loaded and validated on first use.
 
         Raises:
-            UsageError: it cannot be had; a batch is larger than the data; BatchNorm that was not
-                allowed; a goal whose metric it does not measure; another fingerprint than recorded.
+            UsageError: It cannot be loaded, differs from the recorded workload, or does not support
+                the batch sizes or goals.
         """
         workload = self.workload
         if isinstance(workload, str):
             workload = load_workload(workload, self.workload_parameters, base=self.base)
         if not self.matches_workload(workload):
             raise UsageError(
-                f"workload = {workload.name}, which is not what this study began with: its data or source "
-                "changed, or its function makes other data each time; restore it (and seed what it draws), "
-                "or begin another study in another directory"
+                f"The workload {workload.name} is not what this study began with. Its data or "
+                "source changed, or it generates unseeded random data. Restore the workload, or "
+                "start a new study in another directory."
             )
         workload.check_batches(self.global_batches, allow_batch_norm=self.allow_batch_norm)
         metric = self.goals[0].metric.partition("/")[2]
         if metric not in workload.metrics:
             raise UsageError(
-                f"goals.metric = 'val/{metric}'; the workload {workload.name} measures "
-                f"{', '.join(sorted(workload.metrics))}; use val/ and one of these"
+                f"Unknown goal metric 'val/{metric}'. The workload {workload.name} measures "
+                f"{', '.join(sorted(workload.metrics))}."
             )
         return workload
 
@@ -120,21 +117,21 @@ class StudySpec:
 
     @property
     def fingerprint(self) -> str:
-        """Of the workload: recorded, or computed from data and source."""
+        """The recorded workload fingerprint, or else the computed one."""
         return self.recorded_fingerprint or self.resolved.fingerprint
 
     @property
     def hardest_goal(self) -> Goal:
-        """The goal whose reaching implies all others."""
+        """The goal that implies all the others."""
         return hardest(self.goals)
 
     @property
     def steps(self) -> int:
-        """T on the grid: the last step a trial can be evaluated at."""
+        """The step budget T, rounded down to the grid."""
         return self.grid.floor(self.budget.steps)
 
     def searches(self) -> list[SearchKey]:
-        """Every search, repeat by repeat, so that a study that is stopped has whole curves first."""
+        """List the searches repeat by repeat, so an interrupted study has complete curves."""
         return [
             SearchKey(curve=curve, global_batch=batch, repeat=repeat)
             for repeat in range(self.repeats)
@@ -143,7 +140,7 @@ class StudySpec:
         ]
 
     def canonical(self) -> dict[str, object]:
-        """The study as plain JSON values, equal for equal studies; what ``study.json`` holds."""
+        """Return the JSON form stored in ``study.json``."""
         budget = self.budget
         workload = self.workload if isinstance(self.workload, str) else self.workload.name
         return {
@@ -171,11 +168,11 @@ class StudySpec:
 
     @property
     def hash(self) -> str:
-        """SHA-256 of what identifies the study; curves and goals count in any order."""
+        """The study's SHA-256, independent of the order of curves and goals."""
         return hashlib.sha256(canonical_json(self._identity()).encode()).hexdigest()
 
     def difference(self, other: StudySpec) -> list[str]:
-        """One line for each thing that differs: ``repeats: 5 here, 3 there``; empty when none does."""
+        """List the differences, in the form ``repeats: 5 here, 3 there``."""
         here, there = _flat(self._identity()), _flat(other._identity())
         lines = []
         for key in [*here, *(k for k in there if k not in here)]:
@@ -185,14 +182,11 @@ class StudySpec:
             elif mine != theirs:
                 lines.append(f"{key}: {mine} here, {theirs} there")
         if not lines and self.hash != other.hash:
-            lines.append("the order of the searched parameters: it decides what a draw means")
+            lines.append("the order of the searched parameters, which determines the trials")
         return lines
 
     def grows_into(self, other: StudySpec) -> bool:
-        """Whether ``other`` is this study with more curves, batches, repeats, trials or steps.
-
-        Every search of this study is then a search of ``other``, or the beginning of one, draw for draw.
-        """
+        """Return whether ``other`` only adds curves, batch sizes, repeats, trials or steps."""
         less = (
             other.repeats < self.repeats
             or other.budget.feasible < self.budget.feasible
@@ -208,14 +202,14 @@ class StudySpec:
         )
 
     def _fixed(self) -> str:
-        """What stays as it is when the study grows."""
+        """Serialize the settings that an extension must not change."""
         facts = self._identity()
         for key in ("repeats", "global_batches", "curves", "budget"):
             del facts[key]
         return canonical_json([facts, float(self.budget.kappa), self.budget.full])
 
     def _identity(self) -> dict[str, object]:
-        """The canonical values with curves and goals, whose order decides nothing, sorted."""
+        """Return the canonical form with curves and goals sorted."""
         facts = self.canonical()
         facts["curves"] = {name: self.curves[name].canonical() for name in sorted(self.curves)}
         facts["goals"] = [_goal_facts(g) for g in sorted(self.goals, key=lambda g: g.value)]
@@ -223,52 +217,49 @@ class StudySpec:
 
     def _check_names(self) -> None:
         if not self.name.strip():
-            raise UsageError("name = ''; a study has a name; give one")
+            raise UsageError("The study name must not be empty.")
         if "/" in self.name or self.name in (".", ".."):
             raise UsageError(
-                f"name = {self.name!r}; it also names the study's directory below studies/; leave out slashes "
-                "and dots, and choose the place with --out"
+                f"The study name {self.name!r} is not a valid directory name. Remove slashes and "
+                "dots, and set the location with --out."
             )
         if not self.curves:
-            raise UsageError("curves = none; a study measures at least one; add [curves.sgd]")
+            raise UsageError("A study needs at least one curve. Add one, such as [curves.sgd].")
         for name in self.curves:
             if not _NAME.fullmatch(name):
                 raise UsageError(
-                    f"curves = {name!r}; a curve's name is letters, digits, _ and -; rename it"
+                    f"The curve name {name!r} may contain only letters, digits, _ and -."
                 )
         if self.workload_parameters and not isinstance(self.workload, str):
             raise UsageError(
-                "workload_parameters = given beside a Workload, which has taken its own already; remove "
-                "them, or give the workload by name"
+                "workload_parameters cannot be applied to a Workload object. Remove them, or "
+                "refer to the workload by name."
             )
         if self.sampler not in ("halton", "sobol"):
-            raise UsageError(f"sampler = {self.sampler!r}; known are halton and sobol; choose one")
+            raise UsageError(f"Unknown sampler {self.sampler!r}. Expected halton or sobol.")
 
     def _check_numbers(self) -> None:
         batches = self.global_batches
         if not batches:
-            raise UsageError("global_batches = none; list the batch sizes to measure")
+            raise UsageError("global_batches is empty. List the batch sizes to measure.")
         for batch in batches:
             if type(batch) is not int or batch < 1:
-                raise UsageError(
-                    f"global_batches = {batch!r}; samples per step, whole and at least 1; correct it"
-                )
+                raise UsageError(f"global_batches must be integers of at least 1, got {batch!r}.")
         if list(batches) != sorted(set(batches)):
             raise UsageError(
-                f"global_batches = {list(batches)}; each once and rising; use {sorted(set(batches))}"
+                f"global_batches must be distinct and ascending, got {list(batches)}. Use "
+                f"{sorted(set(batches))}."
             )
         if type(self.repeats) is not int or self.repeats < 1:
-            raise UsageError(
-                f"repeats = {self.repeats!r}; searches per point, at least 1; 5 give an interval"
-            )
+            raise UsageError(f"repeats must be an integer of at least 1, got {self.repeats!r}.")
         if type(self.seed) is not int or not 0 <= self.seed < 2**63:
-            raise UsageError(f"seed = {self.seed!r}; a whole number in [0, 2**63); for example 0")
+            raise UsageError(f"seed must be an integer in [0, 2**63), got {self.seed!r}.")
         for name, curve in self.curves.items():
             for batch in curve.spaces:
                 if batch not in batches:
                     raise UsageError(
-                        f"curves.{name}.space_at = {batch}, which is none of global_batches = "
-                        f"{list(batches)}; it would have no effect; add it there or remove it here"
+                        f"curves.{name}.space_at has batch size {batch}, which is not in "
+                        f"global_batches {list(batches)}. Add it there or remove the override."
                     )
 
     def _check_goals(self) -> None:
@@ -277,36 +268,33 @@ class StudySpec:
             split, _, name = goal.metric.partition("/")
             if split != "val" or not name:
                 raise UsageError(
-                    f"goals.metric = {goal.metric!r}; a goal is measured on validation data, val/name; "
-                    "train and test are stored beside it and never selected on"
+                    f"Goals must be measured on validation data (val/NAME), got {goal.metric!r}."
                 )
             if goal.larger_is_better:
                 raise UsageError(
-                    f"goals.larger_is_better = true for {goal.metric}; metrics of a run are errors, smaller "
-                    "is better; use 1 - accuracy"
+                    f"Studies do not support larger_is_better, which is set for {goal.metric}. "
+                    "Use an error such as 1 - accuracy."
                 )
             if goal.value <= 0:
                 raise UsageError(
-                    f"goals.value = {goal.value:g}; a metric is never negative and a goal must be beaten "
-                    "strictly, so nothing reaches it; raise it above 0"
+                    f"The goal {goal.value:g} is unreachable, because metrics are non-negative "
+                    "and must be strictly below it. Use a value above 0."
                 )
         if len({goal.value for goal in self.goals}) < len(self.goals):
             raise UsageError(
-                f"goals = {[g.value for g in self.goals]}; one is there twice; remove it"
+                f"The goals {[g.value for g in self.goals]} contain a value twice. Remove the "
+                "duplicate."
             )
 
 
 def canonical_json(value: object) -> str:
-    """JSON in one form for equal values: keys as given, no spaces, no NaN.
-
-    Raises:
-        UsageError: a value that JSON cannot hold.
-    """
+    """Serialize compactly in key order. NaN and non-JSON values raise ``UsageError``."""
     try:
         return json.dumps(value, allow_nan=False, ensure_ascii=True, separators=(",", ":"))
     except (TypeError, ValueError) as error:
         raise UsageError(
-            f"workload_parameters = a value that JSON cannot hold ({error}); use numbers, texts, lists"
+            f"workload_parameters has a value that JSON cannot hold ({error}). Use numbers, "
+            "strings and lists."
         ) from error
 
 
@@ -315,7 +303,6 @@ def _goal_facts(goal: Goal) -> dict[str, object]:
 
 
 def _flat(value: object, prefix: str = "") -> dict[str, str]:
-    """Leaves of nested mappings and of lists of mappings, by dotted key; other lists whole."""
     if isinstance(value, Mapping):
         items = list(value.items())
     elif isinstance(value, list) and any(isinstance(entry, Mapping) for entry in value):

@@ -1,4 +1,4 @@
-"""A study's spec from a TOML file, or from the ``study.json`` of a study directory."""
+"""Read a study spec from a TOML file or a study directory."""
 
 from __future__ import annotations
 
@@ -49,17 +49,14 @@ _DRAWS_PER_FEASIBLE = 4
 def load_spec(path: Path | str) -> StudySpec:
     """Read a study from a TOML file.
 
-    The keys are the fields of :class:`~shoal.study.spec.StudySpec`; ``budget`` has ``trials``,
-    ``draw_limit`` (default 4 x trials), ``max_steps``, ``kappa`` and ``full``; a scale is a table with
-    ``scale`` (linear, log, reverse_log, integer, discrete) and its fields; ``space_at`` holds other spaces
-    for single batch sizes. A curve without ``optimizer`` is named after it.
-
-    Args:
-        path: the file; a relative path in ``workload`` starts at its folder.
+    The keys are the fields of ``StudySpec``. ``budget`` has ``trials``, ``draw_limit`` (default 4 x
+    trials), ``max_steps``, ``kappa`` and ``full``. A range is a table with ``scale`` (linear, log,
+    reverse_log, integer or discrete) and that scale's fields. ``space_at`` overrides the space for
+    single batch sizes. A curve's ``optimizer`` defaults to its name. Workload paths are relative to
+    the file.
 
     Raises:
-        UsageError: it cannot be read, a key is unknown or missing, or a value does not fit; the line
-            begins with the file.
+        UsageError: The file is unreadable or invalid. The message starts with its path.
     """
     path = Path(path)
     table = read_toml(path, "the study's TOML file")
@@ -70,15 +67,7 @@ def load_spec(path: Path | str) -> StudySpec:
 
 
 def spec_from(table: Mapping[str, object], *, base: Path | None = None) -> StudySpec:
-    """A study from the plain values of its TOML file.
-
-    Args:
-        table: as :func:`load_spec` describes.
-        base: what a relative path in ``workload`` starts from.
-
-    Raises:
-        UsageError: a key that is unknown or missing, or a value that does not fit.
-    """
+    """Build a spec from parsed TOML. Workload paths are relative to ``base``."""
     _known(table, _STUDY, "")
     _present(table, _REQUIRED, "")
     global_batches = _integers(table["global_batches"], "global_batches")
@@ -107,22 +96,15 @@ def spec_from(table: Mapping[str, object], *, base: Path | None = None) -> Study
 
 
 def spec_from_canonical(facts: Mapping[str, object], *, base: Path | None = None) -> StudySpec:
-    """The study of a ``study.json``: what :meth:`StudySpec.canonical` gave.
-
-    It keeps the workload's recorded fingerprint, so that neither data nor the user's code is needed to
-    read a study.
-
-    Args:
-        facts: the values read from JSON.
-        base: what a relative path in ``workload`` starts from.
+    """Invert :meth:`StudySpec.canonical`, keeping the recorded fingerprint.
 
     Raises:
-        UsageError: another format, or values that are no spec.
+        UsageError: The format is unknown or the values are invalid.
     """
     if facts.get("format") != FORMAT:
         raise UsageError(
-            f"study.json: format = {facts.get('format')!r}; this shoal reads {FORMAT}; use the version "
-            "that wrote it"
+            f"study.json has format {facts.get('format')!r}, but this version reads format "
+            f"{FORMAT}. Use the version of shoal that wrote it."
         )
     table = {
         key: value for key, value in facts.items() if key not in ("format", "workload_fingerprint")

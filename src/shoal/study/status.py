@@ -1,4 +1,9 @@
-"""How far a study is, read from what its runners leave behind, without touching it."""
+"""Read a study's progress and estimate the remaining time.
+
+Estimates come from finished searches of the same curve and batch size. Until there is one, S is
+extrapolated from the nearest batch size or taken from the plan. Speed then comes from a running
+search, the autotuner or the nearest measured point.
+"""
 
 from __future__ import annotations
 
@@ -20,26 +25,20 @@ from shoal.trials.records import CONFIRM, Goal, SearchKey, hardest
 
 @dataclass(frozen=True, kw_only=True)
 class BatchStatus:
-    """One curve at one global batch.
+    """The progress of one curve and batch size toward the hardest goal.
 
-    Args:
-        curve: the optimizer's entry.
-        global_batch: samples per step.
-        searches: how many there are to be, confirmations not counted.
-        done: how many of them are finished.
-        running: how many somebody works on now, confirmations included.
-        reached: searches that met the hardest goal, finished or still at work.
-        missed: finished searches that did not meet it, short ones included.
-        short: finished searches that found too few feasible trials.
-        diverged: trials that diverged, in all of them so far.
-        trials: trials drawn so far.
-        steps: geometric mean of the steps to the hardest goal over those that reached it; those of a search
-            are final as soon as it has.
-        confirmed: S_conf of the hardest goal, once there is one.
-        engine: that trains here; empty before it was chosen.
-        step: how far the running ones are.
-        seconds_left: from the finished ones of the same kind, or a guess; None before anything was measured.
-        is_guess: whether the seconds left are guessed from speed and budget, as no search is finished here.
+    Attributes:
+        searches: Planned searches, excluding confirmations.
+        running: Claimed searches, including confirmations.
+        reached: Searches that reached the goal, finished or not.
+        missed: Finished searches that did not, including ``short`` ones.
+        diverged: Diverged trials among the ``trials`` drawn so far.
+        steps: Geometric mean of S over the searches that reached the goal.
+        confirmed: S_conf, once known.
+        engine: Empty until an engine is chosen.
+        step: Furthest step of the running searches.
+        seconds_left: None until something has been timed.
+        is_guess: The estimate is extrapolated, because no search has finished here.
     """
 
     curve: str
@@ -61,23 +60,20 @@ class BatchStatus:
 
     @property
     def is_confirming(self) -> bool:
-        """Whether somebody runs winners again with fresh seeds, all searches being finished."""
+        """Whether only the confirmation is still running."""
         return self.running > 0 and self.done == self.searches
 
     def to_dict(self) -> dict[str, object]:
-        """As JSON values."""
+        """Convert to JSON values."""
         return dict(vars(self))
 
 
 def status_of(
     directory: StudyDirectory, keys: Sequence[SearchKey], *, processes: int = 1
 ) -> list[BatchStatus]:
-    """How every curve and global batch stands.
+    """Read the status of each curve and batch size.
 
-    Args:
-        directory: the study's.
-        keys: all searches of the study, without confirmations.
-        processes: runners among which the time left is shared.
+    ``keys`` excludes confirmations. The remaining time is divided among ``processes``.
     """
     claims = Claims(directory.claims, runner="status") if directory.claims.is_dir() else None
     groups: dict[tuple[str, int], list[SearchKey]] = {}
@@ -99,7 +95,7 @@ def status_of(
 
 
 def seconds_left(rows: Iterable[BatchStatus]) -> float | None:
-    """Of all together; None before anything was measured."""
+    """Sum the remaining time, or return None if any part is unknown."""
     parts = [row.seconds_left for row in rows]
     return None if any(part is None for part in parts) else math.fsum(p for p in parts if p)
 
@@ -111,12 +107,12 @@ def _status(
     keys: list[SearchKey],
     spec: StudySpec,
 ) -> tuple[BatchStatus, Point]:
-    """How one curve and batch stands, but for the time left, and what that is told from."""
+    """Return a point's status and the timings from which to estimate its remaining time."""
     curve, batch = keys[0].curve, keys[0].global_batch
     confirm = SearchKey(curve=curve, global_batch=batch, repeat=CONFIRM)
     ends: list[Any] = [finished.end_of(key) for key in keys]
     done = [end for end in ends if end is not None]
-    # While a search is finished its progress file says the same; newest word first.
+    # Prefer the final result to the progress record.
     heard: list[Any] = [
         end or directory.progress_of(key) or {} for key, end in zip(keys, ends, strict=True)
     ]
@@ -129,7 +125,7 @@ def _status(
     steps = [steps_to_hardest(end) for end in done]
     note: Any = directory.engine_of(curve, batch) or {}
     begun = [word for word, end in zip(heard, ends, strict=True) if end is None and word]
-    # What fewer trials found, before the study grew, is not its S.
+    # Ignore S found with fewer trials, before the study was extended.
     asked = spec.budget.feasible
     early = [steps_to_hardest(word) for word in begun if word.get("trials_asked") == asked]
     reached = [step for step in (*steps, *early) if step is not None]
@@ -177,7 +173,7 @@ def _status(
 
 
 def _step_seconds(note: Any) -> float | None:
-    """Of the engine that was chosen, by its contest."""
+    """Return the autotuner's step time for the chosen engine."""
     measured = note.get("step_seconds") or {}
     if not measured:
         return None
@@ -185,36 +181,21 @@ def _step_seconds(note: Any) -> float | None:
 
 
 def _steps_confirmed(end: Any, goal: Goal) -> float | None:
-    """S_conf of a goal by a confirmation's end, which speaks only of the goals that were reached."""
+    """Look up S_conf in a confirmation result, which lists only the goals reached."""
     goals = end["goals"] if end is not None else ()
     return next((g["steps_confirmed"] for g in goals if g["value"] == goal.value), None)
 
 
 def steps_to_hardest(end: Any) -> int | None:
-    """The steps to the hardest goal by a search's end or progress; None if it was not reached, or not yet."""
+    """Return S of the hardest goal from a result or progress record, if reached."""
     goals = end.get("goals") or []
     steps = goals[-1].get("steps") if goals else None
     return None if steps is None else int(steps)
 
 
-"""How long a study's searches still take: from finished ones, before there are any from speed and budget.
-
-A search of N trials whose hardest goal is reached at S trains them to kappa S, at most to the budget. Before
-a point has a finished search, its S is taken from the nearest batch of its curve that has one, falling as the
-plan assumes, or from the plan; its speed from what its running search has done, from its engine's contest,
-or from the nearest point that has either. It is a guess, said to be one, and replaced by the first end.
-"""
-
-
 @dataclass(frozen=True, kw_only=True)
 class Ended:
-    """A finished search.
-
-    Args:
-        steps: to the hardest goal; None if it was not reached.
-        trial_steps: trained.
-        seconds: that it took.
-    """
+    """The cost of a finished search. ``steps`` is S, or None if the goal was missed."""
 
     steps: int | None
     trial_steps: int
@@ -223,13 +204,7 @@ class Ended:
 
 @dataclass(frozen=True, kw_only=True)
 class Begun:
-    """A search that is not finished.
-
-    Args:
-        step: how far its trials are.
-        trial_steps: trained.
-        seconds: that it took so far.
-    """
+    """The cost so far of a search that has trained to ``step``."""
 
     step: int
     trial_steps: int
@@ -238,16 +213,7 @@ class Begun:
 
 @dataclass(frozen=True, kw_only=True)
 class Point:
-    """What is known of one curve at one batch size.
-
-    Args:
-        curve: the optimizer's entry.
-        global_batch: samples per step.
-        searches: how many there are to be.
-        ended: the finished ones.
-        begun: those that somebody has begun and not finished.
-        step_seconds: of a step of one trial, as the engine's contest measured it; None before.
-    """
+    """Timings of one curve and batch size. ``step_seconds`` comes from the autotuner."""
 
     curve: str
     global_batch: int
@@ -258,7 +224,7 @@ class Point:
 
     @property
     def speed(self) -> float | None:
-        """Seconds that a step of one trial takes, evaluations included where a search has told."""
+        """Seconds per trial step, including evaluation once a search has reported."""
         told = [entry for entry in (*self.ended, *self.begun) if entry.trial_steps]
         if told:
             return math.fsum(e.seconds for e in told) / sum(e.trial_steps for e in told)
@@ -267,24 +233,14 @@ class Point:
 
 @dataclass(frozen=True, kw_only=True)
 class TimeLeft:
-    """Of one point.
-
-    Args:
-        seconds: of one process; None where nothing was measured anywhere.
-        is_guess: whether it comes from speed and budget rather than from finished searches.
-    """
+    """A point's remaining single-process time. ``is_guess`` means no search has finished."""
 
     seconds: float | None
     is_guess: bool = False
 
 
 def time_left(spec: StudySpec, points: Sequence[Point]) -> list[TimeLeft]:
-    """What each point's searches still take, in the order given.
-
-    Args:
-        spec: of the study.
-        points: all of them.
-    """
+    """Estimate the remaining time of each point."""
     return [_of(spec, point, points) for point in points]
 
 
@@ -299,7 +255,7 @@ def _of(spec: StudySpec, point: Point, points: Sequence[Point]) -> TimeLeft:
         if speed is None:
             return TimeLeft(seconds=None)
         each = spec.budget.feasible * _end(spec, point, points) * speed
-    # One that has taken its time already goes on for some more, nobody knows how much.
+    # Assume that an overdue search needs another tenth of the usual time.
     begun = [max(each - entry.seconds, each / 10) for entry in point.begun[:left]]
     return TimeLeft(seconds=math.fsum(begun) + each * (left - len(begun)), is_guess=not point.ended)
 
@@ -312,12 +268,12 @@ def _speed(point: Point, points: Sequence[Point]) -> float | None:
         return None
     nearest = min(known, key=lambda other: _distance(point, other))
     assert nearest.speed is not None
-    # A step of a larger batch takes longer, at most in proportion.
+    # Step time grows at most linearly with the batch size.
     return nearest.speed * max(1.0, point.global_batch / nearest.global_batch)
 
 
 def _end(spec: StudySpec, point: Point, points: Sequence[Point]) -> int:
-    """The step to which one of its searches trains."""
+    """Estimate the horizon of the point's searches."""
     steps = float(assumed_steps(spec, point.global_batch))
     alike = [other for other in points if other.curve == point.curve and other.ended]
     reached = [other for other in alike if any(end.steps for end in other.ended)]

@@ -1,4 +1,4 @@
-"""What a study says, finished or not: its rows into columns, its analysis, its page, and a few lines."""
+"""Analyze study and archive directories, and summarize their findings and warnings."""
 
 from __future__ import annotations
 
@@ -25,16 +25,7 @@ from shoal.trials.records import Goal, SearchKey
 
 @dataclass(frozen=True, kw_only=True)
 class Conclusion:
-    """What is said in the end.
-
-    Args:
-        directory: of the study.
-        analysis: everything.
-        report: the page.
-        searches: of the study.
-        done: how many of them are finished.
-        warnings: what a reader must know, one line each.
-    """
+    """A study's analysis with its warnings. ``done`` of its ``searches`` are finished."""
 
     directory: Path
     analysis: StudyAnalysis
@@ -45,11 +36,11 @@ class Conclusion:
 
     @property
     def not_to_be_used(self) -> bool:
-        """Whether some result must not be used as it is: an optimum at the boundary of its range."""
+        """Whether an optimum is at a boundary, which makes the result unreliable."""
         return self.analysis.exit_status != 0
 
     def lines(self) -> list[str]:
-        """For people: per goal and curve what to do and how sure it is, then warnings and the page."""
+        """Format the findings, the warnings and the report's path as lines of text."""
         said: list[str] = []
         for goal in self.analysis.goals:
             head = f"{goal.goal.metric} below {goal.goal.value:g}"
@@ -57,12 +48,13 @@ class Conclusion:
                 said += [f"{curve}, {head}: {lead}", f"  {sureness}"]
         if self.done < self.searches:
             said.append(
-                f"{self.done} of {self.searches} searches are finished; the rest may change this"
+                f"{self.done} of {self.searches} searches are finished, so these results may "
+                "change."
             )
         return [*said, *self.warnings, str(self.report)]
 
     def to_dict(self) -> dict[str, object]:
-        """As one JSON document."""
+        """Convert to a JSON document that includes the report's path."""
         return {
             "study": self.analysis.name,
             "directory": str(self.directory),
@@ -101,17 +93,14 @@ class Conclusion:
 def conclude(
     directory: StudyDirectory, *, goals: Sequence[Goal] = (), noise_scale: bool = False
 ) -> Conclusion:
-    """Compact what runners have written, analyse it, and write the page with its figures and tables.
+    """Compact a study's journals and analyze them.
 
     Args:
-        directory: of the study.
-        goals: others than the study's, between its easiest and its hardest: its rows answer them exactly.
-        noise_scale: replay a winner of each curve of plain SGD to measure the gradient noise scale beside
-            B_crit; needs the workload and its data.
+        goals: Replacement goals between the study's easiest and hardest.
+        noise_scale: Also replay a winner of each plain SGD curve. This loads the workload.
 
     Raises:
-        UsageError: nothing was measured yet, or a part is not installed.
-        OSError: the page cannot be written.
+        UsageError: There are no measurements, or an optional dependency is missing.
     """
     from shoal.report.study_page import write_study_report
     from shoal.storage.compaction import compact
@@ -133,10 +122,10 @@ def conclude(
 
 
 def noise_scales(spec: StudySpec, analysis: StudyAnalysis) -> dict[str, NoiseScale]:
-    """The noise scale along one winner of each curve of plain SGD: of the batch next to its B_crit.
+    """Measure the noise scale of each plain SGD curve at the batch size nearest B_crit.
 
     Raises:
-        UsageError: there is no such curve with a search that reached the first goal.
+        UsageError: No such curve reached the first goal.
     """
     from shoal.study.analysis.noise_scale import noise_scale_of_winner
 
@@ -151,8 +140,8 @@ def noise_scales(spec: StudySpec, analysis: StudyAnalysis) -> dict[str, NoiseSca
         found[name] = noise_scale_of_winner(spec.resolved, curve, nearest)
     if not found:
         raise UsageError(
-            "noise_scale = nothing to measure it along; it takes a curve of plain sgd that reached the first "
-            "goal; add [curves.sgd], or leave it out"
+            "The noise scale needs a curve of plain sgd that reached the first goal. Add "
+            "[curves.sgd] or omit --noise-scale."
         )
     return found
 
@@ -167,20 +156,7 @@ def conclude_archive(
     train_samples: int | None = None,
     out: Path | None = None,
 ) -> Conclusion:
-    """Analyse one study of an imported archive, and write its page with figures and tables.
-
-    Args:
-        directory: what ``shoal study import`` made.
-        goals: all of one metric; the first is the headline's.
-        study: which, ``[group/]dataset/model``; None where there is only one.
-        trials: N per search; see :func:`~shoal.study.archive.imported.analyse_archive`.
-        split_by: a parameter whose values become curves of their own.
-        train_samples: n, where samples were drawn without replacement.
-        out: where the page goes; ``directory`` when None.
-
-    Raises:
-        UsageError: no goal, no such study, or too few trials.
-    """
+    """Summarize an imported study. The arguments are those of :func:`analyse_archive`."""
     from shoal.report.study_page import write_study_report
     from shoal.study.archive.imported import analyse_archive
 
@@ -194,8 +170,8 @@ def conclude_archive(
     )
     searches = len(analysis.main.summaries)
     short = [
-        f"{summary.key}: short: {summary.result.feasible} complete trials, and {summary.feasible} are "
-        "compared; it is left out"
+        f"{summary.key}: short: {summary.result.feasible} complete trials of the "
+        f"{summary.feasible} required. The search is excluded."
         for summary in analysis.main.summaries
         if summary.is_short
     ]
@@ -210,15 +186,12 @@ def conclude_archive(
 
 
 def is_archive(directory: Path) -> bool:
-    """Whether ``directory`` holds an import rather than a study."""
+    """Return whether ``directory`` holds an imported archive."""
     return (directory / "tables" / "import.json").is_file()
 
 
 def parse_goal(text: str) -> Goal:
-    """``METRIC<VALUE``, or ``METRIC>VALUE`` where larger is better.
-
-    Raises:
-        UsageError: anything else.
+    """Parse ``METRIC<VALUE`` or ``METRIC>VALUE``, or raise ``UsageError``.
 
     Example:
         >>> parse_goal("val/classification_error<0.1").value
@@ -233,21 +206,18 @@ def parse_goal(text: str) -> Goal:
                 if isinstance(error, UsageError):
                     raise
     raise UsageError(
-        f"goal = {text!r}; write METRIC<VALUE, for example 'val/classification_error<0.1'"
+        f"Cannot parse the goal {text!r}. Write METRIC<VALUE, for example "
+        "'val/classification_error<0.1'."
     )
 
 
 def analysed(
     path: Path, *, goals: Sequence[Goal] = ()
 ) -> tuple[StudyDirectory, StudySpec, StudyAnalysis]:
-    """A study and what its rows say so far.
-
-    Args:
-        path: of the study.
-        goals: others than its own; see :func:`conclude`.
+    """Open and analyze a study, optionally for other goals.
 
     Raises:
-        UsageError: there is no study, nothing was measured yet, or its rows cannot answer a goal.
+        UsageError: The study is missing or empty, or its measurements do not cover a goal.
     """
     directory, spec = open_study(path)
     content: Any = directory.spec()
@@ -266,18 +236,19 @@ def analysed(
 
 
 def cautions(analysis: StudyAnalysis) -> list[str]:
-    """Lines about what must not be used as it is: optima at a boundary, and too few steps to the first goal."""
+    """Warn about optima at a boundary and about S too small to resolve."""
     places: dict[tuple[str, str], set[int]] = {}
     for (curve, batch), edges in analysis.main.edges.items():
         for edge in edges:
             if edge.place is Place.BOUNDARY:
                 what = (
-                    f"{edge.words}; S there may be too large; move the range (shoal study recenter)"
+                    f"{edge.words}. S may be overestimated. Move the range with `shoal study "
+                    "recenter`."
                 )
                 places.setdefault((curve, what), set()).add(batch)
     for summary in analysis.main.summaries:
         if summary.result.is_too_coarse and summary.steps:
-            what = f"fewer than {FEW_STEPS} steps, too few to resolve; give a harder goal"
+            what = f"fewer than {FEW_STEPS} steps, too few to resolve. Choose a harder goal."
             places.setdefault((summary.key.curve, what), set()).add(summary.key.global_batch)
     return [
         f"{curve} at batch {', '.join(f'{batch:,}' for batch in sorted(batches))}: {what}"
@@ -286,12 +257,7 @@ def cautions(analysis: StudyAnalysis) -> list[str]:
 
 
 def missing_rows(ends: Mapping[SearchKey, Any], analysis: StudyAnalysis) -> list[str]:
-    """Lines about finished searches whose rows no longer give what their runner found: rows were lost.
-
-    Args:
-        ends: of the finished searches.
-        analysis: from the rows, of any goals; those that a search was run for are compared.
-    """
+    """Warn about finished searches whose stored rows no longer reproduce their result."""
     said: list[str] = []
     for goal in analysis.goals:
         for summary in goal.summaries:
@@ -299,35 +265,32 @@ def missing_rows(ends: Mapping[SearchKey, Any], analysis: StudyAnalysis) -> list
             for found in end["goals"] if end is not None else ():
                 if found["value"] == goal.goal.value and found.get("steps") != summary.steps:
                     said.append(
-                        f"{summary.key}: its runner found {found.get('steps')} steps to {goal.goal.value:g}, "
-                        f"the stored rows give {summary.steps}; rows are missing; restore rows/ from a copy or "
-                        f"remove searches/{summary.key} and run the study again"
+                        f"{summary.key}: rows are missing. The runner found {found.get('steps')} "
+                        f"steps to {goal.goal.value:g}, but the stored rows give {summary.steps}. "
+                        f"Restore rows/ from a backup, or remove searches/{summary.key} and run the "
+                        "study again."
                     )
     return said
 
 
 def _check_answerable(spec: StudySpec, goal: Goal) -> None:
-    """Evaluations were cut short above the easiest goal, and trials at the hardest one."""
+    """Check the range: validation stops above the easiest goal, and training at the hardest."""
     own = [g.value for g in spec.goals]
     low, high = min(own), max(own)
     if goal.metric != spec.goals[0].metric or goal.larger_is_better:
         raise UsageError(
-            f"goal = {goal.metric}; the study was run for {spec.goals[0].metric}, smaller is better; give a "
-            "value of that"
+            f"Cannot analyze this goal on {goal.metric}: the study was run for "
+            f"{spec.goals[0].metric}. Use '{spec.goals[0].metric}<VALUE'."
         )
     if not spec.budget.full and not low <= goal.value <= high:
         raise UsageError(
-            f"goal = {goal.value:g}; the study's rows answer goals from {low:g} to {high:g}; run one with "
-            "that goal among its own, or with --full"
+            f"Cannot analyze the goal {goal.value:g}: the measurements cover goals from {low:g} "
+            f"to {high:g}. Run a study with that goal or with --full."
         )
 
 
 def warnings(ends: dict[SearchKey, Any]) -> list[str]:
-    """Lines about searches whose result is none or no use.
-
-    Args:
-        ends: of the finished searches.
-    """
+    """Warn about finished searches that are short, missed a goal or met one at step 0."""
     said: list[str] = []
     for key, end in ends.items():
         closest = end.get("closest")
@@ -339,20 +302,20 @@ def warnings(ends: dict[SearchKey, Any]) -> list[str]:
                 else "lower the largest lr or raise draw_limit"
             )
             said.append(
-                f"{key}: short: {end['diverged']} of {end['trials']} trials diverged and the draw limit came "
-                f"first; {remedy}"
+                f"{key}: short: {end['diverged']} of {end['trials']} trials diverged, which "
+                f"exhausted the draw limit. To fix this, {remedy}."
             )
         elif missed and closest:
             said.append(
-                f"{key}: nothing came below {max(missed):g}; the best ended at {closest['value']:.4g} at "
-                f"step {closest['step']:,} (trial {closest['trial']}); give an easier goal or more steps"
+                f"{key}: no trial got below {max(missed):g}. The best ended at "
+                f"{closest['value']:.4g} at step {closest['step']:,} (trial {closest['trial']}). "
+                "Choose an easier goal or more steps."
             )
         if any(goal.get("steps") == 0 for goal in end["goals"]):
-            said.append(f"{key}: a goal was met at step 0, before any training; give a harder one")
+            said.append(
+                f"{key}: a goal was met at step 0, before any training. Choose a harder goal."
+            )
     return said
-
-
-"""Studies read for a comparison: our own and imported ones, all searched with equally many trials."""
 
 
 @dataclass(frozen=True)
@@ -382,33 +345,31 @@ def read_side_by_side(
     train_samples: Sequence[int] = (),
     resamples: int = RESAMPLES,
 ) -> dict[str, StudyAnalysis]:
-    """Analyse several studies so that they can be compared.
+    """Analyze several studies and archives for comparison.
 
     Args:
-        paths: directories of studies and of imports, each once.
-        goals: of all; imports need one, other studies have their own.
-        studies: those meant in the imports; may be empty where each import has only one.
-        trials: N per search of the imported studies; by default the largest that all studies here have.
-        train_samples: n of the imported studies, where samples were drawn without replacement: one for all, or
-            one for each, in the order of ``paths`` and ``studies``.
-        resamples: of the bootstrap of the imports' fits.
+        goals: Required for archives. Studies default to their own.
+        studies: Names within the archives; optional if each archive has only one.
+        trials: N for imported studies. Defaults to the largest N that all studies have.
+        train_samples: n for imported studies that sampled without replacement: one value for all,
+            or one each in the order of ``paths`` and ``studies``.
 
     Returns:
-        By name; two of one name are told apart by where they are.
+        Analyses by name. Duplicate names get their path appended.
 
     Raises:
-        UsageError: a path is there twice, a study is in no import, or something is given that only imports
-            need and there is none.
+        UsageError: A path is repeated, a name is unknown, or archive options are given without an
+            archive.
     """
     if len({path.resolve() for path in paths}) < len(paths):
         raise UsageError(
-            f"studies = {', '.join(map(str, paths))}; one is there twice; leave it out once"
+            f"A study is listed twice in {', '.join(map(str, paths))}. Remove the duplicate."
         )
     imported = _imported(paths, goals, studies, train_samples)
     if not imported and (studies or trials is not None or train_samples):
         raise UsageError(
-            f"studies = {', '.join(map(str, paths))}; --study, --trials and --train-samples are for imported "
-            "archives; leave them out"
+            "--study, --trials and --train-samples are for imported archives, and there is none "
+            f"among {', '.join(map(str, paths))}. Omit them."
         )
     found = [(path, analysed(path, goals=goals)[2]) for path in paths if not is_archive(path)]
     if trials is None and imported:
@@ -429,25 +390,24 @@ def _imported(
     studies: Sequence[str],
     train_samples: Sequence[int],
 ) -> list[_Imported]:
-    """The studies meant in those paths that are imports."""
     places: list[tuple[Path, str | None]] = []
     for path in filter(is_archive, paths):
         there = archived_studies(path)
-        # Without a name it has to be the only one.
+        # None selects the archive's only study.
         places += [(path, name) for name in studies if name in there] or [(path, None)]
     unknown = set(studies) - {name for _, name in places}
     if unknown and places:
         raise UsageError(
-            f"study = {', '.join(sorted(unknown))}; no archive here has it; --study takes "
-            "[GROUP/]DATASET/MODEL as it was imported"
+            f"No archive contains {', '.join(sorted(unknown))}. Pass --study as "
+            "[GROUP/]DATASET/MODEL."
         )
     samples: list[int | None] = [*train_samples] or [None]
     if len(samples) == 1:
         samples *= len(places)
     if len(samples) != len(places):
         raise UsageError(
-            f"train_samples = {len(samples)} numbers for {len(places)} imported studies; give one for all, or "
-            "one for each"
+            f"--train-samples has {len(samples)} numbers for {len(places)} imported studies. Pass "
+            "one for all, or one for each."
         )
     return [
         _Imported(path, name, count, goals)

@@ -1,1 +1,1 @@
-"""The words of training runs as values: goals, trials, their parameters, what was measured of them."""
+"""Value types for goals, trials, search spaces and measurements."""

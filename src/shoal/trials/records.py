@@ -1,11 +1,10 @@
-"""The words of a study as values: goals, searches, trials, evaluations, outcomes.
+"""Goals, searches, trials, evaluations and outcomes.
 
-A *study* holds one workload and one or several *curves* (one per optimizer); a *search* is the set of
-trials of one curve at one global batch and one repeat; a *trial* is one training run. The paper calls
-our search a "study" and our curve a "workload".
+A *study* has one workload and one *curve* per optimizer. A *search* tunes one curve at one global
+batch size, and may be repeated. A *trial* is one training run.
 
-Source: Shallue et al. 2019, sections 4.1 and 4.2, as restated in the project's notes (steps to
-result, feasible trials). The exact early stop and the attempt rule are ours.
+Source: Shallue et al. 2019, sections 4.1 and 4.2. The paper calls a search a "study" and a curve a
+"workload".
 """
 
 from __future__ import annotations
@@ -20,28 +19,28 @@ from shoal.errors import UsageError
 
 
 class Outcome(StrEnum):
-    """How a trial ended; a value, never an exception."""
+    """How a trial ended."""
 
     REACHED = "reached"
-    """It was strictly better than the hardest goal at some evaluation."""
+    """An evaluation was strictly better than the hardest goal."""
     NOT_REACHED = "not_reached"
-    """It was trained to the end its search gave it and never was."""
+    """The trial trained to the horizon without reaching the goal."""
     DIVERGED = "diverged"
-    """Its loss became non-finite or more than ten times that of step 0; it is not feasible."""
+    """The loss became non-finite or exceeded ten times its initial value."""
     PREEMPTED = "preempted"
-    """It was stopped in order before its end and can be continued."""
+    """The trial stopped gracefully and can resume."""
     CRASHED = "crashed"
-    """An error ended it."""
+    """The trial raised an error."""
 
 
 Bound = Literal["=", ">="]
 
 CONFIRM = -1
-"""In place of a repeat: the winning setting run again with fresh seeds."""
+"""The repeat number of a confirmation, which reruns a winner with fresh seeds."""
 
 
 class Measured(NamedTuple):
-    """A metric's value; ``bound`` is ">=" where an evaluation ended early and the true value is no less."""
+    """A metric value. ``bound`` is ">=" if the evaluation stopped early with a lower bound."""
 
     value: float
     bound: Bound = "="
@@ -49,12 +48,10 @@ class Measured(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Goal:
-    """Be strictly better than ``value`` in ``metric``. A tie does not count.
+    """A metric value that a trial must strictly beat.
 
     Args:
-        metric: ``split/name`` as in the ledger, e.g. ``"val/classification_error"``.
-        value: the goal, finite.
-        larger_is_better: whether better means above (average precision) instead of below.
+        metric: ``split/name``, such as ``"val/classification_error"``.
 
     Raises:
         UsageError: ``value`` is not finite or ``metric`` has no split.
@@ -66,15 +63,15 @@ class Goal:
 
     def __post_init__(self) -> None:
         if not math.isfinite(self.value):
-            raise UsageError(f"goal = {self.value}; a goal is a finite number; give one")
+            raise UsageError(f"A goal must be a finite number, got {self.value}.")
         if self.metric.split("/")[0] not in ("train", "val", "test"):
             raise UsageError(
-                f"goal.metric = {self.metric!r}; a metric is named split/name with split one of "
-                "train, val, test; for example val/classification_error"
+                f"The goal metric {self.metric!r} must start with train/, val/ or test/, as in "
+                "val/classification_error."
             )
 
     def is_met_by(self, measured: Measured) -> bool:
-        """Whether ``measured`` is strictly better. A bound cannot meet a goal, nor can NaN."""
+        """Return whether ``measured`` is strictly better. Bounds and NaN never are."""
         if measured.bound != "=" or math.isnan(measured.value):
             return False
         if self.larger_is_better:
@@ -82,7 +79,7 @@ class Goal:
         return measured.value < self.value
 
     def is_harder_than(self, other: Goal) -> bool:
-        """Whether whoever meets this one meets ``other``, of the same metric."""
+        """Return whether this goal is stricter than another on the same metric."""
         if self.larger_is_better:
             return self.value > other.value
         return self.value < other.value
@@ -90,13 +87,7 @@ class Goal:
 
 @dataclass(frozen=True, kw_only=True, order=True)
 class SearchKey:
-    """Names a search within its study.
-
-    Args:
-        curve: name of the optimizer's entry in the study's spec; letters, digits, ``_`` and ``-``.
-        global_batch: samples per step, >= 1.
-        repeat: number of the repeated search, >= 0; ``CONFIRM`` for the winner's fresh seeds.
-    """
+    """Identifies a search within a study. ``repeat`` counts from 0, or is ``CONFIRM``."""
 
     curve: str
     global_batch: int
@@ -111,13 +102,13 @@ class SearchKey:
 class Trial:
     """One training run of a search.
 
-    Args:
-        search: the search it belongs to.
-        id: its place in the search's draws, from 0. Ties in steps to result go to the lowest.
-        unit: its point in the unit cube, one coordinate per parameter of the space, in its order.
-        parameters: what the point means: ``lr``, ``momentum``, schedule parameters, ...
-        seed: seeds initial weights and data order; 0 <= seed < 2**63.
-        address: hash of everything that decides its curve, equal in every process and version.
+    Attributes:
+        id: Position in the draw order, from 0. The lowest id wins a tie.
+        unit: Point in the unit cube, in the order of the space's parameters.
+        parameters: Hyperparameter values by name.
+        seed: Seeds the initial weights and data order; in [0, 2**63).
+        address: Hash of everything that determines the learning curve. It is stable across
+            processes and versions.
     """
 
     search: SearchKey
@@ -130,13 +121,7 @@ class Trial:
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluation:
-    """What was measured at one grid point of one trial.
-
-    Args:
-        step: optimizer steps done, on the study's grid.
-        metrics: by ``split/name``.
-        diverged: whether the divergence rule fired at this point.
-    """
+    """A trial's metrics, keyed by ``split/name``, after ``step`` optimizer steps."""
 
     step: int
     metrics: Mapping[str, Measured]
@@ -145,7 +130,7 @@ class Evaluation:
 
 @dataclass(kw_only=True)
 class Curve:
-    """A trial's evaluations in rising step order, of one attempt."""
+    """The evaluations of one attempt at a trial, in step order."""
 
     evaluations: list[Evaluation] = field(default_factory=list[Evaluation])
 
@@ -160,7 +145,7 @@ class Curve:
         return next((e.step for e in self.evaluations if e.diverged), None)
 
     def crossing(self, goal: Goal) -> int | None:
-        """C_i(g): the first evaluated step strictly better than ``goal``; step 0 included."""
+        """Return C_i(g), the first step that strictly beats ``goal``. It may be 0."""
         for evaluation in self.evaluations:
             measured = evaluation.metrics.get(goal.metric)
             if measured is not None and goal.is_met_by(measured):
@@ -170,18 +155,18 @@ class Curve:
 
 @dataclass(frozen=True, kw_only=True)
 class Budget:
-    """How long and how widely every search of a study looks; equal for all, or they cannot be compared.
+    """The budget of every search in a study. Only equal budgets are comparable.
 
     Args:
-        feasible: N, trials that must not have diverged, >= 1.
-        draws: most trials drawn to find them, >= ``feasible``; a search that needs more is *short*.
-        steps: T, most steps of a trial, on the grid or rounded down to it.
-        kappa: trials are trained on to ``kappa`` times the steps to the hardest goal, >= 1. 1 is enough
-            for the steps to result alone, 3 for the edge check and intervals.
-        full: train every trial to ``steps``, whatever was reached.
+        feasible: N, the required number of non-diverged trials, at least 1.
+        draws: Maximum trials drawn, at least N. A search that needs more is *short*.
+        steps: T, the maximum steps per trial, rounded down to the grid.
+        kappa: Trials continue to ``kappa`` times the steps to the hardest goal. 1 suffices for S;
+            boundary checks and intervals need 3.
+        full: Train every trial to ``steps``.
 
     Raises:
-        UsageError: a number outside its range.
+        UsageError: A value is out of range.
     """
 
     feasible: int
@@ -192,31 +177,28 @@ class Budget:
 
     def __post_init__(self) -> None:
         if self.feasible < 1:
-            raise UsageError(f"trials = {self.feasible}; a search needs at least 1 feasible trial")
+            raise UsageError(f"trials must be at least 1, got {self.feasible}.")
         if self.draws < self.feasible:
             raise UsageError(
-                f"draw_limit = {self.draws}; it must allow the {self.feasible} feasible trials; raise it"
+                f"draw_limit must be at least the number of trials ({self.feasible}), got "
+                f"{self.draws}."
             )
         if self.steps < 1:
-            raise UsageError(f"max_steps = {self.steps}; a trial takes at least 1 step")
+            raise UsageError(f"max_steps must be at least 1, got {self.steps}.")
         if not (math.isfinite(self.kappa) and self.kappa >= 1):
-            raise UsageError(
-                f"kappa = {self.kappa}; it multiplies steps to the goal and is at least 1"
-            )
+            raise UsageError(f"kappa must be finite and at least 1, got {self.kappa}.")
 
 
 def hardest(goals: Sequence[Goal]) -> Goal:
-    """The goal whose reaching implies all others.
+    """Return the goal that implies all the others.
 
     Raises:
-        UsageError: there is none, or they differ in metric or direction.
+        UsageError: There are no goals, or they differ in metric or direction.
     """
     if not goals:
-        raise UsageError("goals = none; a study needs at least one goal; give val/... and a value")
+        raise UsageError("A study needs at least one goal.")
     if len({(g.metric, g.larger_is_better) for g in goals}) > 1:
-        raise UsageError(
-            "goals = of several metrics; one search stops at one metric; use one study per metric"
-        )
+        raise UsageError("The goals use several metrics or directions. Run one study per metric.")
     best = goals[0]
     for goal in goals[1:]:
         if goal.is_harder_than(best):
@@ -225,6 +207,6 @@ def hardest(goals: Sequence[Goal]) -> Goal:
 
 
 def easiest_first(goals: Sequence[Goal]) -> list[Goal]:
-    """Goals of one metric in the order in which a trial meets them."""
+    """Sort goals on one metric from easiest to hardest."""
     rises = any(goal.larger_is_better for goal in goals)
     return sorted(goals, key=lambda goal: goal.value if rises else -goal.value)

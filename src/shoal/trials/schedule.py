@@ -1,10 +1,9 @@
-"""How the learning rate of a study's trial falls: not at all, or linearly over its own number of steps.
+"""Constant and linearly decaying learning rates for trials.
 
-In a study the batch is fixed, so a decay is counted in optimizer steps, and its length and end are
-searched like the learning rate itself. A length derived from the budget would make the steps to a goal
-follow the budget.
+The decay's length, in optimizer steps, and its final factor are searched like the learning rate.
+Deriving the length from the budget would make S depend on the budget.
 
-Source: the schedules of Shallue et al. 2019 as restated in sections 1.6 and 9.1 of the notes.
+Source: Shallue et al. 2019.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ SCHEDULE_PARAMETERS: Mapping[str, tuple[str, ...]] = {
     "constant": (),
     "linear_decay": ("decay_steps", "end_factor"),
 }
-"""By schedule, the parameters that a curve must search or fix for it."""
+"""The parameters that each schedule requires."""
 
 
 @overload
@@ -32,15 +31,9 @@ def linear_decay(step: int | Tensor, decay_steps: Tensor, end_factor: Tensor) ->
 def linear_decay(
     step: int | Tensor, decay_steps: float | Tensor, end_factor: float | Tensor
 ) -> float | Tensor:
-    """The factor of the learning rate, 1 - (1 - a) t / T for t <= T and a beyond.
+    """Return the learning rate factor 1 - (1 - end_factor) min(1, step / decay_steps).
 
-    Args:
-        step: t, updates done before this one, >= 0; a tensor gives each trial its own.
-        decay_steps: T, > 0; per trial when a tensor.
-        end_factor: a, in [0, 1] as a rule; per trial when a tensor.
-
-    Returns:
-        A number, or a tensor of the tensors' shape.
+    ``step`` counts completed updates. Tensor arguments hold one value per trial.
     """
     if isinstance(decay_steps, Tensor):
         done = torch.as_tensor(step, dtype=decay_steps.dtype, device=decay_steps.device)
@@ -49,13 +42,7 @@ def linear_decay(
 
 
 def lr_factor(schedule: str, step: int, parameters: Mapping[str, float]) -> float:
-    """The factor of one trial's learning rate at the update after ``step`` done ones.
-
-    Args:
-        schedule: a name of :data:`SCHEDULE_PARAMETERS`.
-        step: updates done, >= 0.
-        parameters: the trial's, with those of the schedule among them.
-    """
+    """Return a trial's learning rate factor after ``step`` completed updates."""
     if schedule == "constant":
         return 1.0
     assert schedule == "linear_decay", schedule
@@ -64,14 +51,7 @@ def lr_factor(schedule: str, step: int, parameters: Mapping[str, float]) -> floa
 
 @dataclass(frozen=True, kw_only=True)
 class Decay:
-    """The range of a linear decay's length in steps, as a study searches it.
-
-    Args:
-        low: shortest.
-        high: longest.
-        is_log: whether it is drawn log-uniformly.
-        is_fixed: whether it is not searched at all.
-    """
+    """The searched range of a linear decay's length, in steps."""
 
     low: float
     high: float
@@ -79,26 +59,23 @@ class Decay:
     is_fixed: bool = False
 
     def warnings(self, budget_steps: int) -> list[str]:
-        """What to say about this range in a study with ``budget_steps`` steps, before anything runs.
-
-        A trial cannot be better than its schedule lets it: where the steps to the goal come near the
-        shortest length, they measure the range and not the batch size.
-        """
+        """Warn if S may come near the shortest decay, where it would only reflect the range."""
         if self.is_fixed:
             return [
-                f"decay_steps is fixed at {self.low:g}: steps to the goal near it measure the schedule; "
-                "search it log-uniformly"
+                f"decay_steps is fixed at {self.low:g}, so results near that value reflect the "
+                "schedule. Search it log-uniformly."
             ]
         found: list[str] = []
         if not self.is_log:
             found.append(
-                f"decay_steps is drawn uniformly from {self.low:g} to {self.high:g}: most draws are long, "
-                "and large batches look flat; draw it log-uniformly (scale = 'log')"
+                f"decay_steps is drawn uniformly from {self.low:g} to {self.high:g}. Most decays "
+                "will be long, which hides the gain from large batches. Draw it log-uniformly "
+                "(scale = 'log')."
             )
         if self.low > budget_steps / 20:
             found.append(
-                f"decay_steps begins at {self.low:g}, which ties steps to the goal to the budget of "
-                f"{budget_steps}: wherever they come out below {2 * self.low:g} they are void (a false "
-                "plateau); lower it below half the fewest steps expected"
+                f"decay_steps begins at {self.low:g}, which is large for a budget of "
+                f"{budget_steps} steps. Results below {2 * self.low:g} steps will be void (a "
+                "false plateau). Lower it to under half the fewest steps you expect."
             )
         return found

@@ -1,17 +1,19 @@
-"""Search spaces: how a point of the unit cube becomes a learning rate, a momentum, a decay length.
+"""Map points of the unit cube to hyperparameter values.
 
-With u in [0, 1), every scale's value rises with u, so that "the upper side" of a range means the same
-in units and in values:
+For u in [0, 1), each range increases with u, so its upper side is the same in both coordinates:
 
     Linear       v = min + u (max - min)
     Log          v = min (max / min)^u
     ReverseLog   v = 1 - (1 - min) ((1 - max) / (1 - min))^u          1 - v is log-uniform
-    Integer      v = floor(min + u (max + 1 - min)), at most max      uniform; or log-uniform
+    Integer      v = floor(min + u (max + 1 - min)), at most max      or log-uniform
     Discrete     v = values[floor(u n)]
 
-Source: the released search spaces of Shallue et al. 2019 (types DOUBLE, INTEGER, DISCRETE with scales
-LINEAR_SCALE, LOG_SCALE, REVERSE_LOG_SCALE) as restated in section 1.7 of the notes.
-Deviates: Integer can draw ``max`` itself, where truncating a uniform draw below ``max`` never does.
+Invalid ranges raise ``UsageError``.
+
+Source: The search spaces released with Shallue et al. 2019 (types DOUBLE, INTEGER and DISCRETE;
+scales LINEAR_SCALE, LOG_SCALE and REVERSE_LOG_SCALE).
+
+Deviates: Integer can draw ``max``, which a truncated uniform draw never does.
 """
 
 from __future__ import annotations
@@ -29,32 +31,29 @@ _BELOW_ONE = 1 - 2.0**-53
 def _check_ends(scale: str, low: float, high: float, *, whole: bool = False) -> None:
     for name, value in (("min", low), ("max", high)):
         if not math.isfinite(value):
-            raise UsageError(f"{name} = {value}; a {scale} range has finite ends; give a number")
+            raise UsageError(f"{name} of the {scale} range must be finite, got {value}.")
     for name, value in (("min", low), ("max", high)):
         if whole and value != int(value):
             raise UsageError(
-                f"{name} = {value}; an {scale} range has whole ends; round it or use the linear scale"
+                f"{name} of an {scale} range must be an integer, got {value}. Round it or use the "
+                "linear scale."
             )
     if low >= high:
         raise UsageError(
-            f"min = {low:g}, max = {high:g}; a {scale} range needs min < max; swap them, or move a value "
-            "that is not searched to the curve's `fixed`"
+            f"The {scale} range needs min < max, got {low:g} and {high:g}. Swap them, or put a "
+            "constant in the curve's `fixed`."
         )
 
 
 def _inside(u: float) -> float:
     if not 0 <= u <= 1:
-        raise ValueError(f"u = {u}; a unit coordinate lies in [0, 1]")
+        raise ValueError(f"A unit coordinate must be in [0, 1], got {u}.")
     return min(u, _BELOW_ONE)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Linear:
-    """Uniform between ``min`` and ``max``.
-
-    Raises:
-        UsageError: ends that are not finite or not min < max.
-    """
+    """A uniform range with finite ``min < max``."""
 
     kind: ClassVar[str] = "linear"
     min: float
@@ -64,26 +63,22 @@ class Linear:
         _check_ends(self.kind, self.min, self.max)
 
     def value(self, u: float) -> float:
-        """The value at ``u`` in [0, 1]."""
+        """Return the value at ``u`` in [0, 1]."""
         return min(self.min + _inside(u) * (self.max - self.min), self.max)
 
     def unit(self, value: float) -> float:
-        """The coordinate of ``value``; outside [0, 1] for a value outside the range."""
+        """Return the unit coordinate of ``value``, extrapolating outside the range."""
         return (value - self.min) / (self.max - self.min)
 
     def window(self, low: float, high: float) -> Linear:
-        """The scale from coordinate ``low`` to ``high`` of this one, which may lie outside [0, 1]."""
+        """Return the range between two unit coordinates, which may lie outside [0, 1]."""
         width = self.max - self.min
         return replace(self, min=self.min + low * width, max=self.min + high * width)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Log:
-    """Uniform in the logarithm; for learning rates.
-
-    Raises:
-        UsageError: ends that are not finite, not positive or not min < max.
-    """
+    """A log-uniform range with finite ``0 < min < max``, for learning rates."""
 
     kind: ClassVar[str] = "log"
     min: float
@@ -93,35 +88,32 @@ class Log:
         _check_ends(self.kind, self.min, self.max)
         if self.min <= 0:
             raise UsageError(
-                f"min = {self.min:g}; a log range is positive; raise it or use the linear scale"
+                f"min of a log range must be positive, got {self.min:g}. Raise it or use the "
+                "linear scale."
             )
 
     def value(self, u: float) -> float:
-        """The value at ``u`` in [0, 1]."""
+        """Return the value at ``u`` in [0, 1]."""
         return min(max(self.min * (self.max / self.min) ** _inside(u), self.min), self.max)
 
     def unit(self, value: float) -> float:
-        """The coordinate of ``value`` > 0; outside [0, 1] for a value outside the range."""
+        """Return the unit coordinate of ``value`` > 0, extrapolating outside the range."""
         return math.log(value / self.min) / math.log(self.max / self.min)
 
     def window(self, low: float, high: float) -> Log:
-        """The scale from coordinate ``low`` to ``high`` of this one, which may lie outside [0, 1]."""
+        """Return the range between two unit coordinates, which may lie outside [0, 1]."""
         ratio = self.max / self.min
         return replace(self, min=self.min * ratio**low, max=self.min * ratio**high)
 
     @property
     def decade(self) -> float:
-        """A factor of ten, in units."""
+        """The width of a factor of ten in unit coordinates."""
         return 1 / math.log10(self.max / self.min)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReverseLog:
-    """Uniform in the logarithm of 1 - v; for momentum.
-
-    Raises:
-        UsageError: ends that are not finite, not below 1 or not min < max.
-    """
+    """A range that is log-uniform in 1 - v, with finite ``min < max < 1``, for momentum."""
 
     kind: ClassVar[str] = "reverse_log"
     min: float
@@ -131,24 +123,20 @@ class ReverseLog:
         _check_ends(self.kind, self.min, self.max)
         if self.max >= 1:
             raise UsageError(
-                f"max = {self.max:g}; a reverse_log range ends below 1, where 1 - v has no logarithm; "
-                "for example 0.9999"
+                f"max of a reverse_log range must be below 1, got {self.max:g}. Try 0.9999."
             )
 
     def value(self, u: float) -> float:
-        """The value at ``u`` in [0, 1]."""
+        """Return the value at ``u`` in [0, 1]."""
         rest = (1 - self.min) * ((1 - self.max) / (1 - self.min)) ** _inside(u)
         return min(max(1 - rest, self.min), self.max)
 
     def unit(self, value: float) -> float:
-        """The coordinate of ``value`` < 1; outside [0, 1] for a value outside the range."""
+        """Return the unit coordinate of ``value`` < 1, extrapolating outside the range."""
         return math.log((1 - value) / (1 - self.min)) / math.log((1 - self.max) / (1 - self.min))
 
     def window(self, low: float, high: float) -> ReverseLog:
-        """The scale from coordinate ``low`` to ``high`` of this one, which may lie outside [0, 1].
-
-        The lower end stays at 0 or above when this one's does: a momentum is not negative.
-        """
+        """Return the range between two unit coordinates. A non-negative range stays non-negative."""
         ratio = (1 - self.max) / (1 - self.min)
         lowest = 1 - (1 - self.min) * ratio**low
         if self.min >= 0:
@@ -157,22 +145,13 @@ class ReverseLog:
 
     @property
     def decade(self) -> float:
-        """A factor of ten in 1 - v, in units."""
+        """The width of a factor of ten in 1 - v, in unit coordinates."""
         return 1 / math.log10((1 - self.min) / (1 - self.max))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Integer:
-    """Whole numbers from ``min`` to ``max``, both included.
-
-    Args:
-        min: smallest.
-        max: largest.
-        log: uniform in the logarithm instead; then ``min`` >= 1.
-
-    Raises:
-        UsageError: ends that are not whole, not min < max, or below 1 with ``log``.
-    """
+    """An inclusive integer range with ``min < max``. With ``log``, ``min`` must be at least 1."""
 
     kind: ClassVar[str] = "integer"
     min: int
@@ -184,10 +163,10 @@ class Integer:
         object.__setattr__(self, "min", int(self.min))
         object.__setattr__(self, "max", int(self.max))
         if self.log and self.min < 1:
-            raise UsageError(f"min = {self.min}; a log range is positive; use at least 1")
+            raise UsageError(f"min of an integer log range must be at least 1, got {self.min}.")
 
     def value(self, u: float) -> int:
-        """The value at ``u`` in [0, 1]."""
+        """Return the value at ``u`` in [0, 1]."""
         u = _inside(u)
         if self.log:
             drawn = self.min * ((self.max + 1) / self.min) ** u
@@ -196,14 +175,14 @@ class Integer:
         return min(max(math.floor(drawn), self.min), self.max)
 
     def unit(self, value: float) -> float:
-        """The middle of the coordinates that give ``value``; outside [0, 1] outside the range."""
+        """Return the midpoint of the unit coordinates that map to ``value``."""
         if self.log:
             middle = math.sqrt(value * (value + 1))
             return math.log(middle / self.min) / math.log((self.max + 1) / self.min)
         return (value + 0.5 - self.min) / (self.max + 1 - self.min)
 
     def window(self, low: float, high: float) -> Integer:
-        """The scale from coordinate ``low`` to ``high`` of this one, which may lie outside [0, 1]."""
+        """Return the range between two unit coordinates, which may lie outside [0, 1]."""
         if self.log:
             ratio = (self.max + 1) / self.min
             ends = self.min * ratio**low, self.min * ratio**high - 1
@@ -216,11 +195,7 @@ class Integer:
 
 @dataclass(frozen=True, kw_only=True)
 class Discrete:
-    """One of a list of numbers, each equally often.
-
-    Raises:
-        UsageError: no values, a value twice, or one that is not finite.
-    """
+    """A uniform choice among one or more distinct, finite numbers."""
 
     kind: ClassVar[str] = "discrete"
     values: tuple[float, ...]
@@ -228,12 +203,15 @@ class Discrete:
     def __post_init__(self) -> None:
         object.__setattr__(self, "values", tuple(self.values))
         if not self.values:
-            raise UsageError("values = none; a discrete parameter needs at least one; list them")
+            raise UsageError("A discrete parameter needs at least one value.")
         for value in self.values:
             if not math.isfinite(value):
-                raise UsageError(f"values = {value}; each is a finite number; remove it")
+                raise UsageError(f"Discrete values must be finite, got {value}.")
         if len(set(self.values)) < len(self.values):
-            raise UsageError(f"values = {list(self.values)}; one is there twice; list each once")
+            raise UsageError(
+                f"The discrete values {list(self.values)} contain a value twice. Remove the "
+                "duplicate."
+            )
 
     @property
     def min(self) -> float:
@@ -246,19 +224,15 @@ class Discrete:
         return max(self.values)
 
     def value(self, u: float) -> float:
-        """The value at ``u`` in [0, 1]."""
+        """Return the value at ``u`` in [0, 1]."""
         return self.values[min(int(_inside(u) * len(self.values)), len(self.values) - 1)]
 
     def unit(self, value: float) -> float:
-        """The middle of the coordinates that give ``value``, which is one of the values.
-
-        Raises:
-            ValueError: it is not.
-        """
+        """Return the midpoint of the coordinates that map to ``value``, or raise ``ValueError``."""
         return (self.values.index(value) + 0.5) / len(self.values)
 
     def window(self, low: float, high: float) -> Discrete:
-        """Itself: a list has no beyond."""
+        """Return this scale, since a list cannot be extrapolated."""
         return self
 
 
@@ -270,27 +244,23 @@ SCALES: Mapping[str, Callable[..., Scale]] = {
 
 
 class Limits:
-    """Where a parameter makes sense: ``least`` <= v (or < v with ``open_below``), v < ``below``."""
+    """A parameter's valid range [least, below), which excludes ``least`` with ``open_below``."""
 
     def __init__(self, least: float, below: float = math.inf, *, open_below: bool = False) -> None:
         self.least, self.below, self.open_below = least, below, open_below
 
     def check(self, name: str, low: float, high: float) -> None:
-        """Refuse a range [low, high] of the parameter ``name``.
-
-        Raises:
-            UsageError: it reaches outside, or is not finite.
-        """
+        """Raise ``UsageError`` unless [low, high] is finite and within the limits."""
         if not (math.isfinite(low) and math.isfinite(high)):
-            raise UsageError(f"{name} = {high}; {name} is a finite number; correct it")
+            raise UsageError(f"{name} must be finite, got {high}.")
         if high >= self.below:
             raise UsageError(
-                f"{name} = {high:g}; {name} must stay below {self.below:g}, where it never forgets; "
-                f"for example {0.9999 if self.below == 1 else self.below / 2:g}"
+                f"{name} must stay below {self.below:g}, got {high:g}. Try "
+                f"{0.9999 if self.below == 1 else self.below / 2:g}."
             )
         if low < self.least or (self.open_below and low == self.least):
             rule = "above" if self.open_below else "at least"
-            raise UsageError(f"{name} = {low:g}; {name} is {rule} {self.least:g}; raise it")
+            raise UsageError(f"{name} must be {rule} {self.least:g}, got {low:g}.")
 
 
 LIMITS: Mapping[str, Limits] = {
@@ -303,27 +273,21 @@ LIMITS: Mapping[str, Limits] = {
     "decay_steps": Limits(1.0),
     "end_factor": Limits(0.0),
 }
-"""Every parameter that an optimizer or schedule here can have."""
+"""The valid range of every optimizer and schedule parameter."""
 
 
 class Space(Mapping[str, Scale]):
-    """What is searched: an ordered mapping from parameter names to scales.
-
-    The order is part of it: coordinate k of a unit point belongs to the k-th parameter.
-
-    Args:
-        scales: by name.
+    """An ordered mapping from parameter names to scales. Coordinate k is parameter k.
 
     Raises:
-        UsageError: nothing to search, or a range outside a parameter's :data:`LIMITS`.
+        UsageError: The space is empty, or a range exceeds its parameter's :data:`LIMITS`.
     """
 
     def __init__(self, scales: Mapping[str, Scale]) -> None:
         self._scales = dict(scales)
         if not self._scales:
             raise UsageError(
-                "space = empty; a search tunes something; give lr a range, for example "
-                "lr = {scale = 'log', min = 1e-3, max = 1.0}"
+                "The search space is empty. Add a range, such as lr = {scale = 'log', min = 1e-3, max = 1.0}."
             )
         for name, scale in self._scales.items():
             if name in LIMITS:
@@ -348,29 +312,25 @@ class Space(Mapping[str, Scale]):
         return f"Space({self._scales!r})"
 
     def values(self) -> Sequence[Scale]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """The scales, in order."""
+        """Return the scales in order."""
         return list(self._scales.values())
 
     def parameters(self, unit: Sequence[float]) -> dict[str, float]:
-        """What the point ``unit`` means, by name.
-
-        Raises:
-            ValueError: another number of coordinates, or one outside [0, 1].
-        """
+        """Map a point of the unit cube to values. An invalid point raises ``ValueError``."""
         pairs = zip(self._scales.items(), unit, strict=True)
         return {name: scale.value(u) for (name, scale), u in pairs}
 
     def unit(self, parameters: Mapping[str, float]) -> tuple[float, ...]:
-        """The point of ``parameters``, which may hold more than is searched."""
+        """Map values to a point of the unit cube, ignoring parameters that are not searched."""
         return tuple(scale.unit(parameters[name]) for name, scale in self._scales.items())
 
     def canonical(self) -> dict[str, dict[str, object]]:
-        """Plain values that make the same space again, in order."""
+        """Convert to JSON values, keeping the order."""
         return {name: scale_facts(scale) for name, scale in self._scales.items()}
 
 
 def scale_facts(scale: Scale) -> dict[str, object]:
-    """A scale as plain values: its kind under ``scale``, then its fields."""
+    """Convert a scale to JSON values, with its kind under ``scale``."""
     if isinstance(scale, Discrete):
         return {"scale": scale.kind, "values": list(scale.values)}
     facts: dict[str, object] = {"scale": scale.kind, "min": scale.min, "max": scale.max}

@@ -1,8 +1,7 @@
-"""The workload that a name, ``package.module:function`` or ``file.py:function`` stands for."""
+"""Load a workload by built-in name, ``package.module:function`` or ``file.py:function``."""
 
 from __future__ import annotations
 
-import difflib
 import hashlib
 import importlib
 import importlib.util
@@ -12,6 +11,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import ModuleType
 
+from shoal._support.config import suggest
 from shoal.errors import UsageError
 from shoal.workloads.study_registry import REGISTRY, registered_factory
 from shoal.workloads.study_workload import (
@@ -26,20 +26,16 @@ def load_workload(
     *,
     base: Path | None = None,
 ) -> Workload:
-    """The workload that ``reference`` names.
+    """Create a workload and load its data.
 
     Args:
-        reference: a name of :data:`~shoal.workloads.study_registry.REGISTRY`, or the function that makes
-            it: ``package.module:function`` or ``path/file.py:function``. Such a file may import what lies
-            beside it.
-        parameters: keyword arguments of that function.
-        base: what a relative path starts from; the working directory when None.
-
-    Returns:
-        A new workload; its data is read.
+        reference: A built-in name, ``package.module:function`` or ``path/file.py:function``. A file
+            may import its sibling modules.
+        parameters: Keyword arguments for the function.
+        base: Directory for a relative path. Defaults to the working directory.
 
     Raises:
-        UsageError: nothing of that name, arguments it does not take, or a result that is no workload.
+        UsageError: The reference or arguments are invalid, or the result is not a ``Workload``.
     """
     given = dict(parameters or {})
     if ":" in reference:
@@ -47,19 +43,18 @@ def load_workload(
     elif reference in REGISTRY:
         factory, preset = registered_factory(reference)
     else:
-        near = difflib.get_close_matches(reference, REGISTRY, n=1)
-        hint = f"did you mean {near[0]}?" if near else f"known are {', '.join(sorted(REGISTRY))}"
+        hint = suggest(reference, sorted(REGISTRY))
         raise UsageError(
-            f"workload = {reference!r}; {hint} Your own is given as package.module:function or "
-            "file.py:function"
+            f"Unknown workload {reference!r}. {hint} Refer to your own as package.module:function "
+            "or file.py:function."
         )
     _check_arguments(reference, factory, {**preset, **given})
     with users_code(f"workload {reference!r}"):
         workload = factory(**{**preset, **given})
     if not isinstance(workload, Workload):
         raise UsageError(
-            f"workload = {reference!r}, which returned {type(workload).__name__}; the function returns a "
-            "shoal.study.Workload"
+            f"The workload function {reference!r} returned {type(workload).__name__}. It must "
+            "return a shoal.study.Workload."
         )
     return workload
 
@@ -70,21 +65,20 @@ def _users_factory(reference: str, base: Path) -> Callable[..., object]:
     factory = getattr(module, name, None)
     if not callable(factory):
         have = [n for n, v in vars(module).items() if inspect.isfunction(v)]
-        near = difflib.get_close_matches(name, have, n=1)
-        hint = f"did you mean {near[0]}?" if near else f"it has {', '.join(have) or 'no functions'}"
-        raise UsageError(f"workload = {reference!r}; {where} has no function {name!r}; {hint}")
+        hint = suggest(name, have) if have else "It defines no functions."
+        raise UsageError(f"{where} has no function {name!r}. {hint}")
     return factory
 
 
 def _module(reference: str, where: str) -> ModuleType:
     try:
-        # An import that fails has its own line; whatever else the module raises is the user's.
+        # ImportError gets its own advice below.
         with users_code(f"workload {where!r}", but=ImportError):
             return importlib.import_module(where)
     except ImportError as error:
         raise UsageError(
-            f"workload = {reference!r}; the module {where!r} cannot be imported ({error}); install it, "
-            "set PYTHONPATH, or give file.py:function"
+            f"Cannot load the workload {reference!r}: the module {where!r} cannot be imported "
+            f"({error}). Install it, set PYTHONPATH, or use file.py:function."
         ) from error
 
 
@@ -92,9 +86,10 @@ def _file_module(path: Path) -> ModuleType:
     path = path.resolve()
     if not path.is_file():
         raise UsageError(
-            f"workload = {path}; there is no such file; a relative path starts at the study's file"
+            f"Cannot load the workload {path}: no such file. Paths are relative to the study's "
+            "TOML file."
         )
-    # One module per file and process, under a name no package can have.
+    # Import each file once, under a name that cannot collide with a package.
     name = f"shoal_workload_{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:12]}"
     if name in sys.modules:
         return sys.modules[name]
@@ -103,7 +98,7 @@ def _file_module(path: Path) -> ModuleType:
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module
     if str(path.parent) not in sys.path:
-        # As when the file is run by itself: what lies beside it can be imported.
+        # Make sibling modules importable, as when the file runs as a script.
         sys.path.insert(0, str(path.parent))
     try:
         with users_code(f"workload {path.name!r}"):
@@ -123,5 +118,5 @@ def _check_arguments(
     except TypeError as error:
         takes = ", ".join(signature.parameters) or "nothing"
         raise UsageError(
-            f"workload_parameters = {dict(given)}; {reference} takes {takes} ({error})"
+            f"Invalid workload_parameters {dict(given)}: {reference} takes {takes} ({error})."
         ) from error

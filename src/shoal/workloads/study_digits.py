@@ -1,4 +1,4 @@
-"""Workloads of a study on scikit-learn's digits: seconds a search, no network needed."""
+"""Study workloads on scikit-learn's digits. Searches take seconds and need no download."""
 
 from __future__ import annotations
 
@@ -18,20 +18,18 @@ from shoal.workloads.study_workload import Split, Workload, cross_entropy
 PIXELS = 64
 CLASSES = 10
 TRAIN, VAL, TEST = 1024, 386, 387
-"""The split's sizes: a full batch that is a power of two, the rest halved."""
+"""The full batch is a power of two; the remaining samples are split in half."""
 
 _LARGEST_VALUE = 16.0
-# The split is part of the workload: nothing that a study sets moves it.
+# The split is part of the workload, so it does not depend on the study's seed.
 _SPLIT_SEED = 20181108
 
 
 @versioned("relu_net", version=1)
 def relu_net(inputs: int, widths: Sequence[int]) -> nn.Sequential:
-    """A fully connected ReLU net: weights N(0, 2 / fan_in), biases 0.
+    """Build a ReLU MLP with N(0, 2 / fan_in) weights and zero biases.
 
-    Args:
-        inputs: size of a flat sample.
-        widths: of the hidden layers and of the output, at least one.
+    ``widths`` lists the hidden layers and then the output layer.
 
     Source: He, Zhang, Ren, Sun 2015, equation 10.
     """
@@ -45,28 +43,19 @@ def relu_net(inputs: int, widths: Sequence[int]) -> nn.Sequential:
 
 
 def check_widths(widths: Sequence[int]) -> list[int]:
-    """``widths`` as a list.
-
-    Raises:
-        UsageError: a width that is not a whole number >= 1.
-    """
+    """Return ``widths`` as a list, or raise ``UsageError`` unless all are positive integers."""
     if isinstance(widths, str) or not all(type(w) is int and w >= 1 for w in widths):
         raise UsageError(
-            f"widths = {widths!r}; hidden layers have whole sizes of at least 1; for example [32, 32]"
+            f"widths must be integers of at least 1, such as [32, 32], got {widths!r}."
         )
     return list(widths)
 
 
 def digits_mlp(*, widths: Sequence[int] = (32, 32)) -> Workload:
-    """The digits and an MLP 64-32-32-10: 3,466 parameters, split 1,024 / 386 / 387.
-
-    Args:
-        widths: of the hidden layers.
+    """Create an MLP on digits, by default 64-32-32-10 (3,466 parameters).
 
     Raises:
-        UsageError: scikit-learn is not installed, or a width below 1.
-
-    Source: section 6.4 of the notes on Shallue et al. 2019; its split's rows are our own draw.
+        UsageError: scikit-learn is not installed, or a hidden width is below 1.
     """
     sizes = check_widths(widths)
     train, val, test = digits_splits()
@@ -86,7 +75,7 @@ def digits_mlp(*, widths: Sequence[int] = (32, 32)) -> Workload:
 
 
 def digits_tiny() -> Workload:
-    """A quarter of the digits and an MLP 64-16-10, split 256 / 128 / 128: for tests and first looks."""
+    """Create a 64-16-10 MLP on 256 / 128 / 128 digits, for tests and quick trials."""
     train, val, test = digits_splits()
 
     @versioned("digits_tiny", version=1)
@@ -104,11 +93,7 @@ def digits_tiny() -> Workload:
 
 
 def digits_splits() -> tuple[Split, Split, Split]:
-    """Pixels in [0, 1], shape (n, 64) float32, and labels, of train, validation and test.
-
-    Raises:
-        UsageError: scikit-learn is not installed.
-    """
+    """Load the train, validation and test splits. Inputs are (n, 64) float32 in [0, 1]."""
     data = load_digits()
     x: Tensor = data.images.reshape(-1, PIXELS).float() / _LARGEST_VALUE
     order = Order(n=len(x), seed=_SPLIT_SEED, epoch=0).take(0, len(x))

@@ -1,4 +1,4 @@
-"""Workloads of a study on Fashion-MNIST, 55,000 / 5,000 / 10,000, at sizes that fit a few cores."""
+"""Study workloads on Fashion-MNIST (55,000 / 5,000 / 10,000), sized for a few CPU cores."""
 
 from __future__ import annotations
 
@@ -23,17 +23,13 @@ def fashion_cnn(
     train_samples: int | None = None,
     val_samples: int | None = None,
 ) -> Workload:
-    """Two 3x3 convolutions, each pooled, and one hidden layer: 20,338 parameters, no normalisation.
+    """Create a CNN with two pooled 3x3 convolutions and one hidden layer (20,338 parameters).
 
-    Args:
-        channels: of the two convolutions.
-        hidden: width of the hidden layer.
-        train_samples: train on the first of them only, to see what the size of the data does.
-        val_samples: validate on the first of them only; evaluation costs in proportion.
+    ``train_samples`` and ``val_samples`` keep only the first samples of their split.
 
     Raises:
-        DataMissing: Fashion-MNIST is nowhere and could not be fetched.
-        UsageError: a size below 1, or more samples than there are.
+        DataMissing: Fashion-MNIST is not cached and cannot be downloaded.
+        UsageError: A size is below 1 or exceeds its split.
     """
     first, second = _two(channels)
     check_widths([first, second, hidden])
@@ -71,16 +67,9 @@ def fashion_fc(
     train_samples: int | None = None,
     val_samples: int | None = None,
 ) -> Workload:
-    """Fashion-MNIST and a fully connected ReLU net; 784-256-10 (203,530 parameters) by default.
+    """Create a ReLU MLP, by default 784-256-10 (203,530 parameters).
 
-    Args:
-        widths: of the hidden layers, for example ``[64, 64, 64]``.
-        train_samples: as :func:`fashion_cnn`.
-        val_samples: as :func:`fashion_cnn`.
-
-    Raises:
-        DataMissing: Fashion-MNIST is nowhere and could not be fetched.
-        UsageError: a size below 1, or more samples than there are.
+    ``widths`` lists the hidden layers. See :func:`fashion_cnn` for the other arguments and errors.
     """
     sizes = check_widths(widths)
     train, val, test = ((_flat(x), y) for x, y in _splits(train_samples, val_samples))
@@ -102,7 +91,7 @@ def fashion_fc(
 def _two(channels: Sequence[int]) -> tuple[int, int]:
     sizes = check_widths(channels)
     if len(sizes) != 2:
-        raise UsageError(f"channels = {channels!r}; there are two convolutions; give two numbers")
+        raise UsageError(f"channels must list the sizes of the two convolutions, got {channels!r}.")
     return sizes[0], sizes[1]
 
 
@@ -123,5 +112,5 @@ def _first(split: Split, count: int | None, name: str) -> Split:
     if count is None:
         return split
     if not 1 <= count <= len(split[0]):
-        raise UsageError(f"{name} = {count}; there are {len(split[0])}; use 1 to {len(split[0])}")
+        raise UsageError(f"{name} must be from 1 to {len(split[0])}, got {count}.")
     return split[0][:count].clone(), split[1][:count].clone()

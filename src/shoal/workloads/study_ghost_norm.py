@@ -1,4 +1,4 @@
-"""Batch normalisation over groups of a fixed size, so that the objective does not follow the batch size."""
+"""Ghost batch normalization, which keeps the objective independent of the batch size."""
 
 from __future__ import annotations
 
@@ -12,28 +12,26 @@ from shoal.workloads.fingerprint import versioned
 
 @versioned("GhostBatchNorm", version=1)
 class GhostBatchNorm(nn.Module):
-    """Batch normalisation in groups of ``ghost_batch`` samples, whatever the batch.
+    """Batch normalization over consecutive groups of ``ghost_batch`` samples.
 
-    With the samples of a batch cut in order into groups, each group g is normalised by its own mean
-    m_g and biased variance v_g; the running statistics move once per batch, by the mean over groups,
+    In training, each group g is normalized by its mean m_g and biased variance. The running
+    statistics, used in evaluation, are updated once per batch:
 
         running_mean <- (1 - momentum) running_mean + momentum mean_g(m_g)
 
-    and alike with the unbiased variances. In evaluation the running statistics normalise. With a batch
-    of one group this is ``nn.BatchNorm``.
+    The running variance uses the unbiased variances. With one group this equals ``nn.BatchNorm``,
+    whose other arguments it shares.
 
     Args:
-        channels: size of axis 1.
-        ghost_batch: samples in a group, >= 2; it must divide every batch that is trained on.
-        eps: added to the variance.
-        momentum: share of the new statistics, in (0, 1].
-        affine: whether each channel has a learnt factor and shift.
+        channels: Size of axis 1.
+        ghost_batch: Group size. It must divide every training batch.
 
     Raises:
-        UsageError: ``ghost_batch`` below 2.
+        UsageError: ``ghost_batch`` is below 2.
 
     Source: Hoffer, Hubara, Soudry 2017, "Train longer, generalize better", algorithm 1.
-    Deviates: there the running statistics are updated group after group; here once, by the mean.
+
+    Deviates: The paper updates the running statistics once per group.
     """
 
     def __init__(
@@ -47,9 +45,7 @@ class GhostBatchNorm(nn.Module):
     ) -> None:
         super().__init__()
         if ghost_batch < 2:
-            raise UsageError(
-                f"ghost_batch = {ghost_batch}; statistics need at least 2 samples; try 32"
-            )
+            raise UsageError(f"ghost_batch must be at least 2 samples, got {ghost_batch}.")
         self.ghost_batch, self.eps, self.momentum = ghost_batch, eps, momentum
         self.weight = nn.Parameter(torch.ones(channels)) if affine else None
         self.bias = nn.Parameter(torch.zeros(channels)) if affine else None
@@ -60,17 +56,17 @@ class GhostBatchNorm(nn.Module):
     running_var: Tensor
 
     def extra_repr(self) -> str:
-        """The settings, as in torch's own layers."""
+        """Describe the settings. This text is part of workload fingerprints; do not change it."""
         return (
             f"{len(self.running_mean)}, ghost_batch={self.ghost_batch}, eps={self.eps}, "
             f"momentum={self.momentum}, affine={self.weight is not None}"
         )
 
     def forward(self, x: Tensor) -> Tensor:
-        """Normalise ``x`` of shape (samples, channels, ...).
+        """Normalize ``x`` of shape (samples, channels, ...).
 
         Raises:
-            ValueError: in training, a number of samples that ``ghost_batch`` does not divide.
+            ValueError: ``ghost_batch`` does not divide a training batch.
         """
         shape = [1, -1] + [1] * (x.dim() - 2)
         if self.training:
@@ -85,7 +81,7 @@ class GhostBatchNorm(nn.Module):
     def _by_groups(self, x: Tensor) -> Tensor:
         if x.shape[0] % self.ghost_batch:
             raise ValueError(
-                f"batch = {x.shape[0]} samples; ghost_batch = {self.ghost_batch} must divide it"
+                f"ghost_batch ({self.ghost_batch}) must divide the batch size ({x.shape[0]})."
             )
         groups = x.reshape(-1, self.ghost_batch, *x.shape[1:])
         axes = [1, *range(3, groups.dim())]
@@ -102,18 +98,14 @@ class GhostBatchNorm(nn.Module):
 
 @versioned("ghost_batch_norm", version=1)
 def ghost_batch_norm(model: nn.Module, *, ghost_batch: int = 32) -> nn.Module:
-    """Replace every BatchNorm layer of ``model`` by a :class:`GhostBatchNorm` with its weights.
-
-    Args:
-        model: changed in place, unless it is a BatchNorm layer itself.
-        ghost_batch: samples in a group, >= 2.
+    """Replace every BatchNorm layer in place with :class:`GhostBatchNorm`, keeping its state.
 
     Returns:
-        The model.
+        The model, or its replacement if it is itself a BatchNorm layer.
 
     Raises:
-        UsageError: ``ghost_batch`` below 2; a layer without running statistics or whose size is not
-            known yet; a cumulative average (``momentum=None``), which has no counterpart.
+        UsageError: ``ghost_batch`` is below 2, or a layer is uninitialized, has no running
+            statistics or has ``momentum=None``.
     """
     if isinstance(model, _BatchNorm):
         return _replacement(model, ghost_batch)
@@ -125,11 +117,13 @@ def ghost_batch_norm(model: nn.Module, *, ghost_batch: int = 32) -> nn.Module:
 def _replacement(layer: _BatchNorm, ghost_batch: int) -> GhostBatchNorm:
     if layer.running_mean is None or layer.running_var is None or layer.momentum is None:
         raise UsageError(
-            f"model = {layer}; ghost normalisation keeps running statistics by a fixed momentum; build the "
-            "layer with track_running_stats=True and a momentum"
+            f"Cannot convert {layer} to GhostBatchNorm. Build it with track_running_stats=True "
+            "and a numeric momentum."
         )
     if layer.num_features == 0:
-        raise UsageError(f"model = {layer}; its size is not known yet; run one batch first")
+        raise UsageError(
+            f"Cannot convert {layer}, because its size is not known yet. Run one batch first."
+        )
     ghost = GhostBatchNorm(
         layer.num_features,
         ghost_batch=ghost_batch,

@@ -1,4 +1,4 @@
-"""The workloads of a study that have a short name."""
+"""The names of the built-in study workloads."""
 
 from __future__ import annotations
 
@@ -26,15 +26,11 @@ REGISTRY: Mapping[str, tuple[str, str, Mapping[str, object]]] = {
     "fashion_fc": (_FASHION, "fashion_fc", {}),
     **{name: (_FASHION, "fashion_fc", {"widths": widths}) for name, widths in _FC_WIDTHS.items()},
 }
-"""By name: module, factory and what it is called with before the study's own parameters."""
+"""Maps each name to its module, factory and default arguments."""
 
 
 def registered_factory(name: str) -> tuple[Callable[..., Workload], dict[str, object]]:
-    """The factory of a registered workload and its preset arguments.
-
-    Raises:
-        KeyError: there is none of that name.
-    """
+    """Return a built-in workload's factory and default arguments, or raise ``KeyError``."""
     module, function, preset = REGISTRY[name]
     factory = getattr(importlib.import_module(module), function)
     return cast(Callable[..., Workload], factory), dict(preset)

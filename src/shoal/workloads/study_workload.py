@@ -1,7 +1,7 @@
-"""What a study trains: a model, a loss, metrics and data, everything measured per sample.
+"""The model, loss, metrics and data that a study trains with.
 
-Per sample, because a trial's evaluation may then stop as soon as its result is decided, outcomes can be
-resampled jointly over batch sizes, and the loss of a step is the plain mean over whatever batch is asked.
+Losses and metrics are per sample. That allows validation to stop early, outcomes to be resampled
+across batch sizes, and the training loss to be a plain mean at any batch size.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Split: TypeAlias = tuple[Tensor, Tensor]
 """Inputs [n, ...] and targets [n, ...] of the same samples."""
 
 PerSample: TypeAlias = Callable[[Tensor, Tensor], Tensor]
-"""(output, target) of B samples -> one value for each, shape [B]."""
+"""Maps (output, target) for B samples to a tensor of shape [B]."""
 
 SPLITS = ("train", "val", "test")
 _PROBE_SAMPLES = 2
@@ -33,7 +33,7 @@ _COMPARED_SAMPLES = 8
 
 
 class MapDataset(Protocol):
-    """What is taken for a data set: a length, and (input, target) at every index."""
+    """A map-style dataset of (input, target) pairs."""
 
     def __len__(self) -> int: ...
 
@@ -42,48 +42,34 @@ class MapDataset(Protocol):
 
 @versioned("cross_entropy", version=1)
 def cross_entropy(output: Tensor, target: Tensor) -> Tensor:
-    """Cross entropy of each sample.
-
-    Args:
-        output: logits, shape (samples, classes).
-        target: classes, int64, shape (samples,).
-
-    Returns:
-        Shape (samples,), >= 0.
-    """
+    """Return the per-sample cross entropy of logits (samples, classes) and int64 targets."""
     return nn.functional.cross_entropy(output, target, reduction="none")
 
 
 @versioned("classification_error", version=1)
 def classification_error(output: Tensor, target: Tensor) -> Tensor:
-    """1 where the largest logit is not the target's, else 0; shapes as :func:`cross_entropy`."""
+    """Return 1 for each misclassified sample and 0 for the others."""
     return (output.argmax(1) != target).to(output.dtype)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Workload:
-    """A model to train and how to judge it; what is tuned and the batch size are not part of it.
-
-    Compare two of them by :attr:`fingerprint`.
+    """A model with its loss, metrics and data. Compare workloads by :attr:`fingerprint`.
 
     Args:
-        name: of the workload; part of its fingerprint.
-        model: makes a fresh model. It is called after ``torch.manual_seed`` with the global generator
-            forked, so it may draw its weights in any way. The model gets batches of ``x`` and gives
-            what ``loss`` and ``metrics`` take.
-        loss: (output, target) -> loss of each sample, shape [B]; training minimises its mean over the
-            step's batch.
-        train: ``(x, y)`` tensors, or a map data set, which is read whole into tensors once.
-        val: the same; goals and selection use it.
-        test: the same; measured beside, never selected on. None when there is none.
-        metrics: by name, each (output, target) -> non-negative values of shape [B], of which the mean is
-            reported; the smaller the better. The default is the loss, as ``cross_entropy_error`` beside
-            ``classification_error`` when it is :func:`cross_entropy`, else as ``loss``.
-        allow_batch_norm: go on with BatchNorm in the model although its statistics, and with them the
-            objective, change with the batch size.
+        model: Builds a new model. It runs with torch's global generator forked and seeded.
+        loss: Maps (output, target) to losses of shape [B]. Training minimizes their mean.
+        train: ``(x, y)`` tensors, or a map-style dataset that is read into tensors once.
+        val: Like ``train``. Goals and selection use this split.
+        test: Like ``train``. It is reported but never used for selection.
+        metrics: Functions like ``loss`` with non-negative values, where smaller is better. With
+            :func:`cross_entropy` the defaults are ``cross_entropy_error`` and
+            ``classification_error``; otherwise the default is ``loss``.
+        allow_batch_norm: Accept BatchNorm, although it makes the objective depend on the batch
+            size.
 
     Raises:
-        UsageError: splits or shapes that do not fit; a loss or metric that is not per sample.
+        UsageError: The splits are inconsistent, or a loss or metric is not per sample.
     """
 
     name: str
@@ -97,7 +83,7 @@ class Workload:
 
     def __post_init__(self) -> None:
         if not self.name:
-            raise UsageError("workload.name = ''; results are stored under it; give it a name")
+            raise UsageError("workload.name must not be empty.")
         for name in SPLITS:
             given: Split | MapDataset | None = getattr(self, name)
             if given is not None:
@@ -107,31 +93,27 @@ class Workload:
         for name in self.metrics:
             if not name or "/" in name:
                 raise UsageError(
-                    f"workload.metrics = {name!r}; shoal puts the split before it (val/{name or 'error'}); "
-                    "give a name without a slash"
+                    f"Invalid metric name {name!r}. Use a non-empty name without a slash; shoal "
+                    "adds the split as a prefix."
                 )
         self._check_functions()
 
     def split(self, name: str) -> Split:
-        """``(x, y)`` of ``"train"``, ``"val"`` or ``"test"``.
-
-        Raises:
-            UsageError: another name, or this workload has no test split.
-        """
+        """Return ``(x, y)`` for "train", "val" or "test"; raise ``UsageError`` if it is missing."""
         data: Split | None = getattr(self, name) if name in SPLITS else None  # pyright: ignore
         if data is None:
             have = ", ".join(split for split in SPLITS if getattr(self, split) is not None)
-            raise UsageError(f"split = {name!r}; the workload {self.name} has {have}")
+            raise UsageError(f"Unknown split {name!r}. The workload {self.name} has {have}.")
         return data
 
     def samples(self, name: str) -> int:
-        """How many samples a split has."""
+        """Return the size of a split."""
         return len(self.split(name)[0])
 
     def build(self, seed: int) -> nn.Module:
-        """A fresh model whose weights are a function of ``seed``; torch's generator is left as it was."""
+        """Build a model from ``seed`` without changing torch's CPU generator."""
         with torch.random.fork_rng(devices=[]):
-            # What torch.manual_seed does, which takes milliseconds to look for devices.
+            # Avoid torch.manual_seed, which spends milliseconds looking for devices.
             torch.default_generator.manual_seed(seed)
             if torch.cuda.is_initialized():
                 torch.cuda.manual_seed_all(seed)
@@ -139,11 +121,10 @@ class Workload:
 
     @cached_property
     def fingerprint(self) -> str:
-        """SHA-256 over name, data, architecture, and the source of the model's classes and functions.
+        """The SHA-256 of the name, data, architecture and the user's model, loss and metric code.
 
-        It changes with anything in them, or in what they use of the user's files, that may change what a trial
-        of this workload measures; comments, docstrings and empty lines do not, nor do installed packages.
-        Source that cannot be read (typed at a prompt) counts by its name.
+        Comments, docstrings and blank lines are ignored. shoal's components count by version.
+        Installed packages and code without readable source count by name.
         """
         return self._hash(legacy=False)
 
@@ -170,41 +151,35 @@ class Workload:
     def check_batches(
         self, global_batches: Sequence[int], *, allow_batch_norm: bool = False
     ) -> None:
-        """Refuse batch sizes that this workload cannot be trained with.
-
-        Args:
-            global_batches: the sizes, >= 1.
-            allow_batch_norm: as the field; either is enough.
+        """Check that the workload can train at these batch sizes.
 
         Raises:
-            UsageError: a batch larger than the training data; BatchNorm in the model that was not
-                allowed; ghost normalisation whose size does not divide a batch.
+            UsageError: A batch exceeds the training set or is not a multiple of a ghost batch, or
+                the model has BatchNorm and neither the argument nor the field allows it.
         """
         count = self.samples("train")
         for batch in global_batches:
             if batch > count:
                 raise UsageError(
-                    f"global_batches = {batch}; the training data of {self.name} has {count} samples, and a "
-                    f"batch draws each at most once; use at most {count}"
+                    f"The global batch {batch} is too large: the training set of {self.name} has "
+                    f"{count} samples, drawn without replacement. Use at most {count}."
                 )
         model = self.build(0)
         for name, module in model.named_modules():
             if isinstance(module, _BatchNorm) and not (allow_batch_norm or self.allow_batch_norm):
                 raise UsageError(
-                    f"model = has batch normalisation ({name or 'the model itself'}: "
-                    f"{type(module).__name__}); its statistics are those of the batch, so every batch size "
-                    "trains another objective and steps cannot be compared; normalise in groups of a fixed "
-                    "size with shoal.study.ghost_batch_norm(model, ghost_batch=32), or set "
-                    "allow_batch_norm = true to go on all the same"
+                    f"The model has batch normalization ({name or 'the model itself'}: "
+                    f"{type(module).__name__}), so its objective depends on the batch size and "
+                    "steps are not comparable. Use shoal.study.ghost_batch_norm(model, "
+                    "ghost_batch=32), or set allow_batch_norm = true."
                 )
             if isinstance(module, GhostBatchNorm):
                 size = module.ghost_batch
                 odd = [batch for batch in global_batches if batch % size]
                 if odd:
                     raise UsageError(
-                        f"global_batches = {odd}; the model normalises in groups of ghost_batch = {size} "
-                        f"samples, which must divide every batch; use multiples of {size} or a smaller "
-                        "ghost_batch"
+                        f"The global batches {odd} are not multiples of ghost_batch = {size}. Change "
+                        "the batch sizes or ghost_batch."
                     )
 
     def _default_metrics(self) -> dict[str, PerSample]:
@@ -223,13 +198,13 @@ class Workload:
             x, y = self.split(name)
             if len(x) != len(y) or len(x) == 0:
                 raise UsageError(
-                    f"workload.{name} = {len(x)} inputs, {len(y)} targets; every sample has one of each and "
-                    "there is at least one"
+                    f"workload.{name} has {len(x)} inputs and {len(y)} targets. The counts must "
+                    "be equal and at least 1."
                 )
             if x.shape[1:] != shape or x.dtype != dtype:
                 raise UsageError(
-                    f"workload.{name} = inputs of shape {tuple(x.shape[1:])}, {x.dtype}; those of train are "
-                    f"{tuple(shape)}, {dtype}; prepare all splits alike"
+                    f"workload.{name} has inputs of shape {tuple(x.shape[1:])}, {x.dtype}, but "
+                    f"train has {tuple(shape)}, {dtype}. Preprocess all splits the same way."
                 )
 
     def _check_functions(self) -> None:
@@ -238,9 +213,7 @@ class Workload:
         with users_code("workload.model"):
             model = self.build(0).eval()
         if not any(p.requires_grad for p in model.parameters()):
-            raise UsageError(
-                "workload.model = a model without trainable parameters; a study trains them; give one"
-            )
+            raise UsageError("workload.model returned a model without trainable parameters.")
         with torch.no_grad():
             with users_code("workload.model, called with a batch of x,"):
                 output = model(x[rows])
@@ -250,8 +223,9 @@ class Workload:
             _check_per_sample("loss", loss, output, y[rows])
             if not bool(torch.isfinite(loss).all()):
                 raise UsageError(
-                    f"workload.loss = {loss.tolist()} for two samples before any training; every trial would "
-                    "count as diverged; look for values that are not finite in the data, the model or the loss"
+                    f"workload.loss returned {loss.tolist()} before any training, so every trial "
+                    "would count as diverged. Check the data, model and loss for values that are "
+                    "not finite."
                 )
             for name, metric in self.metrics.items():
                 with users_code(f"workload.metrics[{name!r}]"):
@@ -259,11 +233,11 @@ class Workload:
                 _check_per_sample(f"metrics[{name!r}]", values, output, y[rows])
                 if bool((values < 0).any()):
                     raise UsageError(
-                        f"workload.metrics[{name!r}] = {values.min():g} for a sample; a metric is an error, "
-                        "never negative, so that an evaluation may stop early; measure 1 - accuracy instead "
-                        "of accuracy"
+                        f"workload.metrics[{name!r}] returned {values.min():g} for a sample. Metrics "
+                        "must be non-negative errors, such as 1 - accuracy, so that evaluation can "
+                        "stop early."
                     )
-            # Far apart: neighbours often have the same target.
+            # Spread the samples out, since neighbors often share a target.
             rows = torch.linspace(0, len(x) - 1, min(len(x), _COMPARED_SAMPLES)).long()
             with users_code("workload.model, called with a batch of x,"):
                 output = model(x[rows])
@@ -273,35 +247,29 @@ class Workload:
 
 
 def materialised(data: Split | MapDataset, name: str = "data") -> Split:
-    """``(x, y)`` tensors of a split that is either that already or a map data set.
+    """Read a map-style dataset into ``(x, y)`` tensors. A tensor pair is returned as is.
 
-    Args:
-        data: as :class:`Workload` takes it.
-        name: for error messages.
-
-    Returns:
-        The tensors themselves when given; otherwise new ones: float64 becomes float32, and whole targets int64,
-        as losses want them.
+    A dataset's float64 values become float32, and its signed integer targets int64.
 
     Raises:
-        UsageError: it is neither, or its samples differ in shape.
+        UsageError: The data has another type, or its samples differ in shape.
     """
     if isinstance(data, tuple):
         if len(data) != 2 or not all(isinstance(part, Tensor) for part in data):
             kinds = ", ".join(type(part).__name__ for part in data)
             raise UsageError(
-                f"{name} = ({kinds}); a split is (x, y), two tensors; give these (torch.as_tensor makes one of "
-                "an array) or a map data set"
+                f"{name} must be two tensors (x, y) or a map-style dataset, got ({kinds}). "
+                "Convert arrays with torch.as_tensor."
             )
         return data
     try:
         pairs = [data[index] for index in range(len(data))]
         columns = [torch.stack([torch.as_tensor(p[c]) for p in pairs]) for c in (0, 1)]
-    except Exception as error:  # The data set is the user's code and may raise anything.
+    except Exception as error:  # A user's dataset may raise anything.
         reason = " ".join(str(error).split()) or type(error).__name__
         raise UsageError(
-            f"{name} = {type(data).__name__}, which cannot be read as (input, target) tensors of one shape "
-            f"({reason}); give (x, y) tensors or a map data set with a fixed transform"
+            f"{name} ({type(data).__name__}) cannot be read as (input, target) tensors of one "
+            f"shape: {reason}. Pass (x, y) tensors or a map-style dataset with a fixed transform."
         ) from error
     x, y = (c.float() if c.dtype == torch.float64 else c for c in columns)
     return x, y.long() if y.dtype in (torch.int8, torch.int16, torch.int32) else y
@@ -310,7 +278,6 @@ def materialised(data: Split | MapDataset, name: str = "data") -> Split:
 def _describe_model(
     model: nn.Module, factory: object, describe: Callable[[object], str]
 ) -> list[str]:
-    """What decides the model: its printed structure, its state's shapes, the source of its own classes."""
     facts = [repr(model), describe(factory)]
     for name, tensor in model.state_dict().items():
         facts.append(f"{name} {tensor.dtype} {tuple(tensor.shape)}")
@@ -328,8 +295,8 @@ def _check_output(output: object) -> None:
         else type(output).__name__
     )
     raise UsageError(
-        f"workload.model = gives {what} for {_PROBE_SAMPLES} samples; a study measures one tensor whose first "
-        "axis is the samples; wrap the model so that it gives that"
+        f"workload.model returned {what} for {_PROBE_SAMPLES} samples. Wrap it to return one "
+        "tensor with the batch on the first axis."
     )
 
 
@@ -338,23 +305,22 @@ def _check_per_sample(name: str, values: object, output: Tensor, target: Tensor)
     if shape == (_PROBE_SAMPLES,):
         return
     hint = (
-        "a single number is the mean (or sum) already; use reduction='none'"
+        "Use reduction='none'."
         if shape == ()
-        else "reduce everything but the sample axis, for example values.flatten(1).mean(1)"
+        else "Reduce all but the batch axis, for example with values.flatten(1).mean(1)."
     )
     if shape == _broadcast(output, target) != tuple(output.shape):
         hint = (
-            f"every output {tuple(output.shape)} was held against every target {tuple(target.shape)}; give "
-            "both one shape, for example output.squeeze(1)"
+            f"The output {tuple(output.shape)} was broadcast against the target "
+            f"{tuple(target.shape)}. Match their shapes, for example with output.squeeze(1)."
         )
     raise UsageError(
-        f"workload.{name} = a result of shape {shape} for {_PROBE_SAMPLES} samples; it is needed per sample, "
-        f"shape ({_PROBE_SAMPLES},); {hint}"
+        f"workload.{name} returned shape {shape} for {_PROBE_SAMPLES} samples. Expected one value "
+        f"per sample, shape ({_PROBE_SAMPLES},). {hint}"
     )
 
 
 def _broadcast(output: Tensor, target: Tensor) -> tuple[int, ...] | None:
-    """The shape of ``output - target``; None where they do not fit."""
     try:
         return tuple(torch.broadcast_shapes(output.shape, target.shape))
     except RuntimeError:
@@ -362,13 +328,14 @@ def _broadcast(output: Tensor, target: Tensor) -> tuple[int, ...] | None:
 
 
 def _check_independent(name: str, function: PerSample, output: Tensor, target: Tensor) -> None:
-    """Refuse values of a sample that change with the samples beside it."""
+    """Reject a function whose value for a sample depends on the rest of the batch."""
     with users_code(f"workload.{name}"):
         together = function(output, target)[:1].double()
         alone = function(output[:1], target[:1]).double()
     if not torch.allclose(alone, together, rtol=1e-3, atol=1e-5, equal_nan=True):
         raise UsageError(
-            f"workload.{name} = {float(alone):.4g} for a sample alone, {float(together):.4g} for the same one "
-            f"among {len(output)}; each sample's value is its own; look for outputs {tuple(output.shape)} held "
-            f"against targets {tuple(target.shape)} of another shape, or a mean over the samples"
+            f"workload.{name} returned {float(alone):.4g} for a sample alone but "
+            f"{float(together):.4g} for the same sample in a batch of {len(output)}. Check for a "
+            f"mean over the batch, or for broadcasting between outputs {tuple(output.shape)} and "
+            f"targets {tuple(target.shape)}."
         )

@@ -1,14 +1,16 @@
-"""Whether the best settings lie inside their ranges, per parameter; and the range to search next.
+"""Detect optima at the boundary of a search range, and propose a new range.
 
-A range is *at its edge* where the median coordinate of the five best trials of a search lies outside
-0.1 ... 0.9 of the unit cube. It is called a *stability limit* instead where most draws beyond the five
-best diverged: no wider range would help. A parameter is *insensitive* where the best trials are spread
-like all draws. S of a search whose linear decay is at the lower edge is void: it measures the range.
+A parameter is at a *boundary* if the median unit coordinate of the five best trials is outside
+[0.1, 0.9]. If most trials beyond that median diverged, it is at a *stability limit* instead, and a
+wider range would not help. A parameter is *insensitive* if the best trials are spread uniformly. A
+search whose decay length is at the lower boundary is *void*: its S reflects the range rather than
+the batch size.
 
-Source: sections 6.1 (item 7), 9.1 and 9.11 of the project's notes on Shallue et al. 2019; the paper checks
-by eye. The tuning playbook of the same group tells edges from stability limits.
-Deviates: the winner's own coordinate is not used; in a flat dimension it lies outside 0.05 ... 0.95 by
-chance every tenth time.
+Source: Shallue et al. 2019 check boundaries visually. The same group's tuning playbook
+distinguishes boundaries from stability limits.
+
+Deviates: The winner's coordinate alone is not used. For an insensitive parameter it falls outside
+[0.05, 0.95] by chance in one search out of ten.
 """
 
 from __future__ import annotations
@@ -43,28 +45,25 @@ Side = Literal["lower", "upper"]
 
 
 class Place(StrEnum):
-    """Where the best settings of one parameter lie."""
+    """The location of a parameter's best values within its range."""
 
     INSIDE = "inside"
     BOUNDARY = "boundary"
-    """At an edge of the range: a better setting may lie outside."""
+    """A better value may lie outside the range."""
     STABILITY = "stability limit"
-    """Next to where training diverges; a wider range would not help."""
+    """Training diverges beyond these values, so a wider range would not help."""
     UNKNOWN = "unknown"
-    """Fewer than five trials crossed."""
+    """Fewer than five trials reached the goal."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Edge:
-    """One parameter of one search, or of all repeats at one batch together.
+    """The boundary check of one parameter, for one search or all repeats at a batch size.
 
-    Args:
-        parameter: its name.
-        place: where the best lie.
-        side: of the range, where they lie at one.
-        median: the median coordinate of the best; NaN if unknown.
-        crossers: how many feasible trials crossed.
-        is_insensitive: the best are spread like all draws; None where too few say so.
+    Attributes:
+        median: Median unit coordinate of the best trials, or NaN if unknown.
+        crossers: Number of feasible trials that reached the goal.
+        is_insensitive: None if there are too few trials to tell.
     """
 
     parameter: str
@@ -76,7 +75,7 @@ class Edge:
 
     @property
     def words(self) -> str:
-        """In a few words, e.g. ``boundary: lr at its upper side``."""
+        """A short description, such as ``boundary: lr at its upper side``."""
         if self.side is None:
             return f"{self.parameter} {self.place}" + (
                 " (insensitive)" if self.is_insensitive else ""
@@ -85,12 +84,7 @@ class Edge:
 
 
 def search_edges(search: SearchSummary, parameters: Sequence[str]) -> list[Edge]:
-    """The edges of one search.
-
-    Args:
-        search: with at least five crossing trials, or every place is unknown.
-        parameters: names in the order of the trials' unit coordinates.
-    """
+    """Check each parameter of a search. ``parameters`` is in unit-coordinate order."""
     best = search.best(BEST)
     crossers = len(search.best(len(search.trials)))
     found: list[Edge] = []
@@ -115,7 +109,6 @@ def search_edges(search: SearchSummary, parameters: Sequence[str]) -> list[Edge]
 
 
 def _unit(trial: TrialSummary, axis: int) -> float:
-    """A trial's coordinate; NaN where it is not known."""
     unit = trial.trial.unit
     return unit[axis] if axis < len(unit) else math.nan
 
@@ -136,13 +129,10 @@ def _place(
 def cell_edges(
     summaries: Iterable[SearchSummary], parameters: Mapping[str, Sequence[str]]
 ) -> dict[tuple[str, int], list[Edge]]:
-    """The edges at each curve and batch, over its repeats.
+    """Check each curve and batch size over its repeats, for one goal.
 
-    The median is that of the searches' medians, so one odd search decides nothing.
-
-    Args:
-        summaries: of one goal.
-        parameters: by curve, names in the order of the unit coordinates.
+    The median of the per-search medians makes the check robust to one outlier. ``parameters`` lists
+    each curve's parameter names in unit-coordinate order.
     """
     found: dict[tuple[str, int], list[Edge]] = {}
     for place, searches in cells(summaries).items():
@@ -183,7 +173,7 @@ def _together(searches: Sequence[SearchSummary], edges: Sequence[Edge], axis: in
 
 
 def _is_insensitive(coordinates: Sequence[float]) -> bool:
-    """Whether coordinates are spread over [0, 1) as evenly as chance would have them, and widely."""
+    """Test whether the coordinates are widely spread and consistent with U[0, 1)."""
     from scipy.stats import kstest
 
     low, high = np.quantile(coordinates, [0.25, 0.75])
@@ -193,10 +183,10 @@ def _is_insensitive(coordinates: Sequence[float]) -> bool:
 def edge_limited(
     summaries: Iterable[SearchSummary], parameters: Mapping[str, Sequence[str]]
 ) -> dict[SearchKey, str]:
-    """Searches at a boundary and why: no bound on S, so the fit leaves them out.
+    """Return the searches at a boundary, with reasons. The fit excludes them.
 
-    A search counts where its own median and that over the repeats lie at the same side; one search alone
-    is flagged by chance in a flat dimension.
+    A search counts only if the median over all repeats is on the same side, because a single search
+    can be flagged by chance.
     """
     rows = list(summaries)
     together = cell_edges(rows, parameters)
@@ -217,7 +207,7 @@ def edge_limited(
 def void(
     summaries: Iterable[SearchSummary], parameters: Mapping[str, Sequence[str]]
 ) -> list[SearchKey]:
-    """Searches whose linear decay is at the lower edge of its range: their S measures the range."""
+    """Return the searches whose best decay length is at the lower boundary."""
     found: list[SearchKey] = []
     for search in summaries:
         edges = search_edges(search, parameters[search.key.curve])
@@ -235,14 +225,9 @@ def void_goals(
     curves: Sequence[Curve],
     end: int | None,
 ) -> list[float]:
-    """Values of the goals for which a search is void, from its curves as its runner has them.
+    """Return the goal values for which a search is void.
 
-    Args:
-        spec: of the study.
-        key: of the search.
-        trials: in id order.
-        curves: of the same trials.
-        end: h; None where the search ran short.
+    ``trials`` and ``curves`` are in id order. ``end`` is the horizon, or None for a short search.
     """
     names = list(spec.curves[key.curve].space)
     if not set(names) & set(DECAYS):
@@ -260,21 +245,18 @@ def void_goals(
 
 
 def exit_status(edges: Mapping[tuple[str, int], Sequence[Edge]]) -> int:
-    """What a command that used the study ends with: 3 if some optimum lies at a boundary, else 0."""
+    """Return exit code 3 if any optimum is at a boundary, else 0."""
     flagged = any(e.place is Place.BOUNDARY for row in edges.values() for e in row)
     return BOUNDARY_EXIT if flagged else 0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Proposal:
-    """The space to search next at one batch.
+    """A proposed search space for one curve and batch size.
 
-    Args:
-        curve: whose.
-        global_batch: at which batch.
-        space: the new one.
-        changes: what was done, one line per changed parameter; empty if the space is kept.
-        kept: why other flagged parameters were not changed.
+    Attributes:
+        changes: One line per changed parameter.
+        kept: Reasons why other flagged parameters are unchanged.
     """
 
     curve: str
@@ -291,18 +273,13 @@ def recenter(
     *,
     how: Literal["move", "widen"] = "move",
 ) -> Proposal:
-    """A space around what was found; data of the old one stay, the new one is a new study version.
+    """Propose new ranges for the parameters at a boundary. Discrete parameters never change.
 
     Args:
-        place: curve and global batch.
-        space: what was searched there.
-        edges: of :func:`cell_edges` there, one per parameter of the space.
-        how: "move": a range of the same width in log units, centred on the median of the best;
-            "widen": a decade more on the side they lie at (for a linear range, as much again).
-
-    Returns:
-        A proposal that changes only parameters at a boundary: an inside optimum needs no other range, at a
-        stability limit none would help, and a list of values cannot be moved.
+        place: Curve name and global batch size.
+        edges: One check per parameter of ``space``.
+        how: "move" centers a range of the same width on the median of the best trials. "widen" adds
+            a decade on the boundary side, or doubles a linear range.
     """
     scales: dict[str, Scale] = {}
     changes: list[str] = []
@@ -311,7 +288,8 @@ def recenter(
         scales[name] = scale
         if edge.place is Place.STABILITY:
             kept.append(
-                f"{name}: most draws beyond its best diverged; a wider range would not help"
+                f"{name}: most trials beyond the best values diverged, so a wider range would not "
+                "help"
             )
         if edge.place is not Place.BOUNDARY or edge.side is None:
             continue
@@ -338,7 +316,7 @@ def recenter(
 
 
 def _decade(scale: Scale) -> float:
-    """A factor of ten in the unit of a scale; its whole width where it has no logarithm."""
+    """Return the width of a decade in unit coordinates, or 1 for a linear scale."""
     if isinstance(scale, (Linear, Integer)) or not hasattr(scale, "decade"):
         if isinstance(scale, Integer) and scale.log:
             return 1 / math.log10((scale.max + 1) / scale.min)

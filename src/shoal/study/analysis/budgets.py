@@ -1,14 +1,11 @@
-"""What a fixed budget buys: the best error after so many steps, or so many samples; and who reached the goal.
+"""The best error and the outcome of each trial under a fixed step or sample budget.
 
-    step budget t      least metric over all trials and all evaluations with step <= t
-    sample budget m    the same with B step <= m
+The best error is the minimum over all trials and all evaluations with step <= t (step budget) or B
+step <= m (sample budget). It requires a ``full`` study, because other studies stop their trials
+soon after the goal.
 
-Only searches whose trials were all trained to the budget can answer (``full``): where trials were
-stopped at the goal, later and better errors were never measured.
-
-Source: sections 2.1 and 2.2 of the project's notes on Shallue et al. 2019 (figures of best error under step
-and epoch budgets, and scatter of learning rate and momentum); the released selector likewise takes the best
-over trials and over time.
+Source: Shallue et al. 2019, the figures of best error under step and epoch budgets and the scatter
+plots of learning rate and momentum.
 """
 
 from __future__ import annotations
@@ -31,15 +28,7 @@ Unit = Literal["steps", "samples"]
 
 @dataclass(frozen=True, kw_only=True)
 class BestError:
-    """The best that one search had by a budget.
-
-    Args:
-        key: the search.
-        metric: which error.
-        unit: of the budget.
-        budget: so many of it.
-        value: the best of the metric; None where the budget ends before the first evaluation after step 0.
-    """
+    """A search's best metric within a budget; None if no evaluation after step 0 fits in it."""
 
     key: SearchKey
     metric: str
@@ -50,13 +39,12 @@ class BestError:
 
 @dataclass(frozen=True, kw_only=True)
 class BudgetAudit:
-    """S of one search by both ways to count trials: those that last to S, and those that last to the end.
+    """S of one search under both definitions of a feasible trial.
 
-    Args:
-        key: the search.
-        steps: S over the first N trials that had not diverged by S; None if not reached.
-        steps_of_lasting: S over the first N that never diverged within the budget; None if none crossed.
-        lasting: how many of those there are; fewer than N where trials diverged after S.
+    Attributes:
+        steps: S over the first N trials that had not diverged by S.
+        steps_of_lasting: S over the first N trials that never diverged.
+        lasting: Number of the latter, which is below N if trials diverged after S.
     """
 
     key: SearchKey
@@ -66,11 +54,7 @@ class BudgetAudit:
 
 
 def audit(search: SearchSummary) -> BudgetAudit:
-    """How S would differ if a trial that diverges after S did not count.
-
-    Args:
-        search: trained to the budget.
-    """
+    """Recompute S of a fully trained search without the trials that diverged after S."""
     lasting = [t for t in search.trials if t.diverged is None][: search.feasible]
     return BudgetAudit(
         key=search.key,
@@ -81,10 +65,7 @@ def audit(search: SearchSummary) -> BudgetAudit:
 
 
 def lasting_trials(data: SearchData, settings: AnalysisSettings) -> list[int]:
-    """Ids of the first N trials that never diverged; of all of them where there are fewer.
-
-    A finished search can have fewer: it counts trials that had not diverged by S.
-    """
+    """Return the ids of the first N trials that never diverged. There may be fewer than N."""
     return [
         trial.id
         for trial, curve, outcome in zip(data.trials, data.curves, data.outcomes, strict=True)
@@ -93,30 +74,23 @@ def lasting_trials(data: SearchData, settings: AnalysisSettings) -> list[int]:
 
 
 def complete_trials(data: SearchData, settings: AnalysisSettings) -> list[int]:
-    """Ids of the first N trials that never diverged, as the paper counts them.
-
-    Raises:
-        UsageError: there are fewer.
-    """
+    """Return the ids of the first N trials that never diverged, or raise ``UsageError``."""
     complete = lasting_trials(data, settings)
     if len(complete) < settings.budget.feasible:
         raise UsageError(
-            f"{data.key}: {len(complete)} trials that did not diverge; a budget compares the best of "
-            f"{settings.budget.feasible}; finish the search or lower the number of trials"
+            f"{data.key} has only {len(complete)} trials that did not diverge, but a budget "
+            f"compares the best of {settings.budget.feasible}. Finish the search or lower the "
+            "number of trials."
         )
     return complete
 
 
 def require_full(settings: AnalysisSettings) -> None:
-    """Refuse budgets for studies that stop at the goal.
-
-    Raises:
-        UsageError: the study was not run with ``full``.
-    """
+    """Raise ``UsageError`` unless the trials were trained to the full budget."""
     if settings.grid is not None and not settings.budget.full:
         raise UsageError(
-            "full = false; trials were stopped soon after the goal, so their best error under a budget was "
-            "never measured; run the study with --full"
+            "The best error under a budget is unknown, because trials stopped soon after the "
+            "goal. Run the study with --full."
         )
 
 
@@ -130,17 +104,7 @@ def best_errors(
     *,
     larger_is_better: bool = False,
 ) -> list[BestError]:
-    """The best error of one search under each budget.
-
-    Args:
-        column: the metric of this search.
-        key: the search; its batch turns steps into samples.
-        metric: the column's name.
-        members: ids of the trials that count; see :func:`lasting_trials`.
-        budgets: in ``unit``.
-        unit: "steps" or "samples".
-        larger_is_better: the best is then the largest (average precision).
-    """
+    """Return the best metric over the trial ids in ``members`` for each budget."""
     counted = np.isin(column.trial, np.fromiter(members, dtype=np.int64)) & column.exact
     counted &= np.isfinite(column.value) & (column.step > 0)
     spent = column.step[counted] * (key.global_batch if unit == "samples" else 1)
@@ -164,14 +128,9 @@ def best_errors(
 
 
 def usual_budgets(summaries: Sequence[SearchSummary], count: int = 4) -> dict[Unit, list[int]]:
-    """Budgets that tell batches apart: between the least cost of the goal and the largest measured.
+    """Choose up to ``count`` geometrically spaced budgets per unit.
 
-    Args:
-        summaries: of one goal; those that reached it set the range.
-        count: how many of each unit, geometrically spaced.
-
-    Returns:
-        Rising lists; empty where no search reached the goal.
+    They start at the lowest cost of reaching the goal. The lists are empty if no search reached it.
     """
     reached = [s for s in summaries if s.steps]
     if not reached:
@@ -185,7 +144,7 @@ def usual_budgets(summaries: Sequence[SearchSummary], count: int = 4) -> dict[Un
     found: dict[Unit, list[int]] = {}
     for unit, pairs in ends.items():
         low = min(cost for cost, _ in pairs)
-        # Beyond the smallest end some batch was not trained so far.
+        # Stop where the shortest search ends, so every batch size has data.
         high = max(min(end for _, end in pairs), low + 1)
         points = {round(value) for value in np.geomspace(low, high, count)}
         found["steps" if unit == "steps" else "samples"] = sorted(points)
@@ -194,18 +153,7 @@ def usual_budgets(summaries: Sequence[SearchSummary], count: int = 4) -> dict[Un
 
 @dataclass(frozen=True, kw_only=True)
 class ScatterPoint:
-    """One trial under one budget.
-
-    Args:
-        key: its search.
-        trial: its id.
-        lr: its learning rate.
-        one_minus_momentum: 1 - its momentum.
-        effective_lr: lr / (1 - momentum).
-        outcome: reached, not reached or diverged by the budget.
-        steps: C_i if reached.
-        is_best: it gave the search's S.
-    """
+    """A trial's hyperparameters and outcome under a budget. ``steps`` is its first crossing."""
 
     key: SearchKey
     trial: int
@@ -220,13 +168,7 @@ class ScatterPoint:
 def scatter(
     search: SearchSummary, *, budget: int | None = None, unit: Unit = "steps"
 ) -> list[ScatterPoint]:
-    """Every drawn trial of one search with its outcome under a budget.
-
-    Args:
-        search: what it has not trained it cannot tell: the budget is cut at the search's end.
-        budget: in ``unit``; the search's end by default.
-        unit: "steps" or "samples".
-    """
+    """Classify every trial under a budget, which is capped at the search's horizon."""
     limit: float = search.end
     if budget is not None:
         limit = min(limit, budget / search.key.global_batch if unit == "samples" else budget)
@@ -252,7 +194,7 @@ def scatter(
 
 
 def share_within(points: Sequence[ScatterPoint]) -> float:
-    """The share of all drawn trials that reached the goal: how large the good region is."""
+    """Return the fraction of trials that reached the goal."""
     if not points:
         return math.nan
     return sum(p.outcome is Outcome.REACHED for p in points) / len(points)

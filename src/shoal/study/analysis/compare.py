@@ -1,15 +1,14 @@
-"""Two curves compared: different, equivalent, or not resolved, never just a ratio.
+"""Test whether two curves are different or equivalent.
 
     different      the 95 % interval of the ratio excludes 1
     equivalent     the 90 % interval of the ratio lies inside [1/1.25, 1.25]
-    not resolved   neither; with how many repeats it would take
+    not resolved   neither holds; the number of repeats needed is estimated
 
-A ratio can differ from 1 significantly and yet lie within the margin; then it is called different, and
-``is_within_margin`` says the rest. Curves searched with unequal budgets are refused: the best of 100
-trials beats the best of 50. Shapes are compared after dividing by the fitted E_min, not by S at one batch.
+If both hold, the verdict is "different" and ``is_within_margin`` is set. Unequal search budgets are
+refused, because the best of 100 trials beats the best of 50. Shapes are compared after dividing by
+the fitted E_min, not by S at one batch size.
 
-Source: section 9.10 of the project's notes on Shallue et al. 2019; the two-sided equivalence test is
-Schuirmann's (1987), with the 1.25 of bioequivalence.
+Source: The equivalence test of Schuirmann 1987, with the bioequivalence margin of 1.25.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ MOST_REPEATS = 1000
 
 
 class Verdict(StrEnum):
-    """What can be said about a ratio."""
+    """The result of testing a ratio against 1."""
 
     DIFFERENT = "different"
     EQUIVALENT = "equivalent"
@@ -42,18 +41,15 @@ class Verdict(StrEnum):
 
 @dataclass(frozen=True, kw_only=True)
 class Comparison:
-    """The ratio of two quantities.
+    """The ratio of two quantities, first over second. Unknown values are None.
 
-    Args:
-        what: in words, e.g. "S at 64".
-        ratio: first over second; None where one has no value.
-        interval: at 95 %; None where the spread is not known.
-        narrow: at 90 %.
-        verdict: see the module's head.
-        is_within_margin: whether the 90 % interval lies inside the margin.
-        repeats_needed: repeats of each that would settle it if the ratio and the spread are as measured;
-            None where it is settled or cannot be told.
-        note: why there is no verdict; empty otherwise.
+    Attributes:
+        what: A label such as "S at 64".
+        interval: 95 % confidence interval.
+        narrow: 90 % confidence interval.
+        repeats_needed: Repeats per side that would resolve the verdict, at the measured ratio and
+            spread.
+        note: Why no test was possible, if so.
     """
 
     what: str
@@ -67,26 +63,21 @@ class Comparison:
 
 
 def require_equal_budgets(first: AnalysisSettings, second: AnalysisSettings) -> None:
-    """Refuse to compare searches that looked differently hard.
-
-    Raises:
-        UsageError: the numbers of feasible trials, the step budgets or the grids differ.
-    """
+    """Raise ``UsageError`` if the trial counts, step budgets or grids differ."""
     a, b = first.budget, second.budget
     if a.feasible != b.feasible:
         raise UsageError(
-            f"trials = {a.feasible} and {b.feasible}; S is the best of that many, so only equal numbers "
-            "compare; re-analyse the larger study with the smaller one's trials"
+            f"Cannot compare searches of {a.feasible} and {b.feasible} trials, because more "
+            "trials lower S. Analyze both with the smaller number."
         )
     if a.steps != b.steps:
         raise UsageError(
-            f"max_steps = {a.steps} and {b.steps}; one search was given up earlier; compare with equal "
-            "max_steps"
+            f"Cannot compare studies with max_steps of {a.steps} and {b.steps}. Use equal "
+            "max_steps."
         )
     if first.grid != second.grid:
         raise UsageError(
-            "grid = two different ones; the evaluation grid is part of what S means; compare with equal "
-            "grids"
+            "Cannot compare studies with different evaluation grids. Use the same grid."
         )
 
 
@@ -96,27 +87,22 @@ def compare_steps(
     *,
     void: Iterable[SearchKey] = (),
 ) -> list[Comparison]:
-    """S of two curves, at every batch both have.
+    """Compare S of two curves at every batch size they share.
 
-    The spread of log S is pooled over all batches of both curves, so two repeats are enough for a verdict.
-
-    Args:
-        first: one curve's summaries, of one goal.
-        second: the other's, of the same goal.
-        void: searches among them whose S measures the range of their decay; they are left out, and so are
-            short ones, whose S is not even a bound.
+    The variance of log S is pooled over both curves, so two repeats suffice. Void and short
+    searches are excluded.
 
     Raises:
-        UsageError: the searches had unequal numbers of feasible trials, or goals differ.
+        UsageError: The goals or the numbers of feasible trials differ.
     """
     one, two = list(first), list(second)
     if len({s.goal for s in (*one, *two)}) > 1:
-        raise UsageError("summaries = of several goals; compare at one goal")
+        raise UsageError("Cannot compare summaries of several goals. Select one goal.")
     counts = {s.feasible for s in (*one, *two)}
     if len(counts) > 1:
         raise UsageError(
-            f"trials = {sorted(counts)}; S is the best of that many, so only equal numbers compare; "
-            "re-analyse with the smallest"
+            f"Cannot compare searches of {sorted(counts)} trials, because more trials lower S. "
+            "Analyze all with the smallest number."
         )
     places = [[*cells(one)], [*cells(two)]]
     voided = set(void)
@@ -166,27 +152,24 @@ def _compare_cells(
 def compare_estimates(
     what: str, first: Estimate, second: Estimate, freedom: int, *, repeats: float | None = None
 ) -> Comparison:
-    """Two fitted quantities, by the widths of their profile intervals on the log scale.
+    """Compare two fitted quantities using the log widths of their profile intervals.
 
     Args:
-        what: in words, e.g. "B_crit".
-        first: e.g. ``fit.b_crit``.
-        second: of the other curve.
-        freedom: degrees of freedom: searches less 2, of the smaller fit.
-        repeats: searches per batch that the fits are of, to say how many it would take; unknown by default.
+        freedom: Degrees of freedom: the number of searches in the smaller fit, minus 2.
+        repeats: Searches per batch size, used to estimate the repeats needed.
     """
     difference = math.log(first.value / second.value)
     errors = [_log_error(first, freedom), _log_error(second, freedom)]
     if not all(map(math.isfinite, errors)):
         return _unsettled(what, "an interval is open", ratio=math.exp(difference))
     error = math.hypot(*errors)
-    # Errors fall with the root of the repeats, as if each search had an estimate with this sd.
+    # The standard error scales with 1 / sqrt(repeats); derive the per-search sd from it.
     sd = None if repeats is None else error * math.sqrt(repeats / 2)
     return judge(what, difference, error, freedom, sd=sd)
 
 
 def compare_fits(first: TradeoffFit, second: TradeoffFit) -> list[Comparison]:
-    """E_min, S_min and B_crit of two fits; refused fits give E_min only, which small batches fix."""
+    """Compare E_min and, if both fits are usable, S_min and B_crit."""
     freedom = max(min(first.searches, second.searches) - 2, 1)
     repeats = min(fit.searches / len(fit.batches) for fit in (first, second))
     quantities = {"E_min": (first.e_min, second.e_min)}
@@ -211,14 +194,9 @@ def _log_error(estimate: Estimate, freedom: int) -> float:
 def judge(
     what: str, difference: float, error: float, freedom: int, *, sd: float | None = None
 ) -> Comparison:
-    """The verdict on a difference of logs.
+    """Test a difference of logs, given its standard error and degrees of freedom.
 
-    Args:
-        what: in words.
-        difference: of the logs.
-        error: its standard error, >= 0.
-        freedom: degrees of freedom of ``error``.
-        sd: of one search's log, to say how many repeats it would take; unknown by default.
+    ``sd`` is the per-search standard deviation, used to estimate the repeats needed.
     """
     from scipy.stats import t as student
 
@@ -244,14 +222,7 @@ def judge(
 
 
 def repeats_needed(difference: float, sd: float) -> int | None:
-    """The least R per side at which a true ``difference`` of logs would be settled either way.
-
-    Args:
-        difference: as measured.
-        sd: of one search's log.
-
-    Returns:
-        R, or None beyond 1000.
+    """Return the fewest repeats per side that resolve a log difference, or None above 1000.
 
     Example:
         >>> repeats_needed(0.0, 0.2) < repeats_needed(0.15, 0.2)
@@ -269,7 +240,7 @@ def repeats_needed(difference: float, sd: float) -> int | None:
 
 
 def normalised(fit: TradeoffFit, steps: float) -> float:
-    """S over the fitted E_min: 1/B where scaling is perfect, whatever the workload."""
+    """Return S / E_min, which is 1/B under perfect scaling for any workload."""
     return steps / fit.e_min.value
 
 

@@ -1,10 +1,7 @@
-"""Curves of several studies compared: a verdict for each quantity that may be compared, or why it may not.
+"""Compare curves across studies.
 
-S itself only for one goal, with equal trials, budgets and grids: it is the best of so many, to that error, seen
-there. Shapes of curves only by their fits: divided by its fitted E_min, S is 1/B where scaling is perfect, and
-what is left to compare of two workloads is B_crit.
-
-Source: section 9.10 of the project's notes on Shallue et al. 2019.
+S is comparable only for equal goals, trial counts, step budgets and grids. Otherwise only the shape
+of the curves is compared, through the fitted B_crit.
 """
 
 from __future__ import annotations
@@ -27,14 +24,7 @@ from shoal.trials.records import SearchKey
 
 @dataclass(frozen=True, kw_only=True)
 class CurvesCompared:
-    """Two curves of different studies.
-
-    Args:
-        one: study and curve.
-        two: study and curve.
-        comparisons: what was compared, first over second.
-        refusals: what was not, and why, one line each.
-    """
+    """A comparison of two (study, curve) pairs. ``refusals`` explains what was skipped."""
 
     one: tuple[str, str]
     two: tuple[str, str]
@@ -42,7 +32,7 @@ class CurvesCompared:
     refusals: tuple[str, ...]
 
     def to_dict(self) -> dict[str, object]:
-        """As JSON values."""
+        """Convert to JSON values."""
         return {
             "one": list(self.one),
             "two": list(self.two),
@@ -53,7 +43,7 @@ class CurvesCompared:
         }
 
     def lines(self) -> list[str]:
-        """For people."""
+        """Format as lines of text."""
         names = " against ".join(": ".join(side) for side in (self.one, self.two))
         return [
             names,
@@ -63,10 +53,9 @@ class CurvesCompared:
 
 
 def compare_studies(studies: Mapping[str, StudyAnalysis]) -> list[CurvesCompared]:
-    """Every curve of one study against that of another: of the same name, or all if no name is common.
+    """Compare each pair of studies at their first goals.
 
-    Args:
-        studies: by name; their first goals count.
+    Curves are paired by name. If no name is shared, all pairs of curves are compared.
     """
     found: list[CurvesCompared] = []
     for one, two in itertools.combinations(studies, 2):
@@ -86,13 +75,12 @@ def _curves(one: GoalAnalysis, two: GoalAnalysis) -> Iterator[tuple[str, str]]:
 
 
 def _why_not_steps(one: StudyAnalysis, two: StudyAnalysis) -> list[str]:
-    """Why their S may not be compared; empty if they may."""
     first, second = one.main.goal, two.main.goal
     found: list[str] = []
     if first != second:
         found.append(
-            f"S: one is to {first.metric} {first.value:g}, the other to {second.metric} {second.value:g}; ask "
-            "both for one goal"
+            f"S: the goals differ ({first.metric} {first.value:g} and {second.metric} "
+            f"{second.value:g}). Pass the same goal for both."
         )
     try:
         require_equal_budgets(one.settings, two.settings)
@@ -112,8 +100,8 @@ def _compared(
         if not rows:
             said.append("S: no batch size was searched in both; add a common one")
     if one[2].summaries[0].feasible != two[2].summaries[0].feasible:
-        # The best of more trials comes sooner, and not by the same factor at every batch.
-        said.append("B_crit: the same holds of shapes")
+        # More trials lower S by a factor that depends on the batch size, which changes the shape.
+        said.append("B_crit: the shape of a curve also depends on the number of trials")
         return CurvesCompared(one=one[:2], two=two[:2], comparisons=(), refusals=tuple(said))
     fits = [goal.fits.get(curve) for _, curve, goal in (one, two)]
     missing = [
@@ -123,7 +111,7 @@ def _compared(
     if first is None or second is None:
         said.append(f"B_crit: {' and '.join(missing)} cannot be fitted")
     else:
-        # Samples and steps to a goal are of that goal and search; the shape is left.
+        # E_min and S_min depend on the goal and budget; B_crit remains comparable.
         alike = compare_fits(first, second)
         rows += alike if not refusals else [row for row in alike if row.what == "B_crit"]
         for side, fit in zip((one, two), (first, second), strict=True):
@@ -133,7 +121,6 @@ def _compared(
 
 
 def _named(study: str, curve: str, goal: GoalAnalysis) -> list[SearchSummary]:
-    """A curve's searches under a name that no other study has."""
     return [replace(summary, key=_renamed(summary.key, study)) for summary in goal.of(curve)]
 
 
@@ -150,5 +137,5 @@ def _line(found: Comparison) -> str:
     if found.is_within_margin and str(found.verdict) == "different":
         said += "; within a factor of 1.25"
     if found.repeats_needed:
-        said += f"; {found.repeats_needed} repeats of each would tell"
+        said += f"; about {found.repeats_needed} repeats of each are needed"
     return f"{said}: {found.note}" if found.note else said

@@ -1,10 +1,7 @@
-"""S_conf: how long the winning setting takes with fresh seeds, beside the S it won with.
+"""Estimate S_conf, the median steps of a winning setting over fresh seeds.
 
-A search's S is the luckiest of many trials. The setting run again with fresh seeds took 1.3 to 1.5 times
-as long in the median, so every prediction of time uses S_conf, and the paper's curve keeps S.
-
-Source: section 9.6 of the project's notes on Shallue et al. 2019. The interval of the median is the usual
-one from order statistics, free of any distribution.
+See :mod:`shoal.study.confirmation` for the motivation. The confidence interval of the median is the
+distribution-free one from order statistics.
 """
 
 from __future__ import annotations
@@ -24,16 +21,14 @@ LEVEL = 0.95
 
 @dataclass(frozen=True, kw_only=True)
 class Confirmed:
-    """One setting with fresh seeds.
+    """The result of rerunning one winning setting.
 
-    Args:
-        curve: whose.
-        global_batch: at which batch.
-        steps_of_seeds: first crossing of each seed; None where it never was better than the goal.
-        steps: S_conf, their median where a miss is longer than everything; None if it is a miss.
-        interval: of the median, covering at least 95 %; None with fewer than 6 seeds.
-        search_steps: S of the search whose winner it is, the least at this curve and batch.
-        repeat: that search's.
+    Attributes:
+        steps_of_seeds: First crossing per seed, or None for a miss.
+        steps: S_conf, the median with misses counted as infinite; None if that is infinite.
+        interval: At least 95 % coverage of the median; None with fewer than 6 seeds.
+        search_steps: S of the winning search, the smallest at this curve and batch size.
+        repeat: Index of that search.
     """
 
     curve: str
@@ -46,28 +41,24 @@ class Confirmed:
 
     @property
     def ratio(self) -> float | None:
-        """S_conf over S: what the winner's luck was worth."""
+        """S_conf / S, the size of the winner's curse."""
         if self.steps is None or not self.search_steps:
             return None
         return self.steps / self.search_steps
 
     @property
     def has_enough_seeds(self) -> bool:
-        """Whether there were at least ten."""
+        """Whether at least ten seeds were run."""
         return len(self.steps_of_seeds) >= FEWEST_SEEDS
 
 
 def confirmed(
     confirmations: Iterable[SearchData], goal: Goal, summaries: Iterable[SearchSummary]
 ) -> list[Confirmed]:
-    """S_conf of every curve and batch whose winner for this goal was confirmed.
+    """Compute S_conf wherever the winner for ``goal`` was confirmed.
 
-    Args:
-        confirmations: searches with ``CONFIRM`` in place of a repeat; others are passed over. A seed that
-            diverged counts as a miss; one under way is left out.
-        goal: the goal. Seeds that stopped at an easier one say nothing of it, and then there is no S_conf.
-        summaries: of the searches. The winner is that of the least S at a curve and batch; another goal may
-            have another one, and what was measured of that says nothing here.
+    The winner is the trial with the smallest S over the repeats. Diverged seeds count as misses,
+    and running seeds are ignored. There is no result if the seeds stopped at an easier goal.
     """
     best: dict[tuple[str, int], SearchSummary] = {}
     for row in sorted(summaries, key=lambda s: (s.steps or 0, s.key.repeat)):
@@ -80,7 +71,7 @@ def confirmed(
             continue
         assert search.winner is not None and search.steps is not None
         setting = dict(search.winner.trial.parameters)
-        # Beyond are seeds of an earlier confirmation, before the study grew.
+        # Later ids belong to a confirmation from before the study was extended.
         drawn = data.draws or len(data.trials)
         seeds = [
             place
@@ -106,7 +97,7 @@ def confirmed(
 
 
 def _stopped_before(data: SearchData, place: int, goal: Goal) -> bool:
-    """Whether a seed had met all that it was asked for, and this goal not yet."""
+    """Return whether a seed stopped at an easier goal before it reached this one."""
     return data.outcomes[place] is Outcome.REACHED and data.curves[place].crossing(goal) is None
 
 
@@ -118,14 +109,10 @@ def _steps(data: SearchData, place: int, goal: Goal) -> int | None:
 
 
 def median_interval(steps: Sequence[int | None], level: float = LEVEL) -> Interval | None:
-    """The narrowest symmetric pair of order statistics that covers the median.
+    """Return the narrowest symmetric pair of order statistics that covers the median.
 
-    Args:
-        steps: of each seed; None counts as infinite.
-        level: least coverage, by the binomial distribution.
-
-    Returns:
-        None where even the extremes cover less: below 6 values for 95 %.
+    None in ``steps`` counts as infinite. Returns None if no pair has coverage ``level``, which at
+    95 % means fewer than 6 values.
     """
     ordered = sorted(math.inf if s is None else float(s) for s in steps)
     count = len(ordered)

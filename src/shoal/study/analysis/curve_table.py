@@ -1,8 +1,4 @@
-"""The study as one tidy table: a row per curve, batch, repeat and goal, and what there is to say about it.
-
-A search without S has its row like any other: its ``steps`` are empty and ``censored_at`` or ``flags`` say
-why. Nothing is averaged here.
-"""
+"""Tabulate a study with one row per curve, batch size, repeat and goal, and write CSV."""
 
 from __future__ import annotations
 
@@ -21,33 +17,22 @@ from shoal.trials.records import SearchKey
 
 @dataclass(frozen=True, kw_only=True)
 class CurveRow:
-    """One search and one goal; the fields are the columns.
+    """The result of one search for one goal. The field names are the CSV columns.
 
-    Args:
-        curve: whose.
-        global_batch: at which batch.
-        repeat: which of the repeated searches.
-        metric: of the goal.
-        goal: its value.
+    Attributes:
         reach: "reached", "not reached", "short" or "unfinished".
-        steps: S; None unless reached.
-        previous: S lies in (previous, steps].
-        censored_at: h, where S is only known to be larger.
+        steps: S, or None unless reached. The true crossing lies in (previous, steps].
+        censored_at: The lower bound on S if the goal was not reached.
         samples: B S.
         steps_every_second: S on every second grid point.
-        steps_confirmed_by_two: S where the next point must agree.
-        steps_confirmed: S_conf of the setting at this batch, where this search's winner was confirmed.
-        winner: id of the trial that gave S.
-        lr: its learning rate.
-        momentum: its momentum, 0 without.
-        effective_lr: lr / (1 - momentum).
-        parameters: all of the winner's, by name.
-        test_metric: the goal's metric on the test split at the winner's crossing; never selected on.
-        feasible: feasible trials at S, or at the end.
-        draws: trials in P there.
-        diverged: draws that had diverged by the search's end.
-        crossers: feasible trials that crossed by the end.
-        flags: in words.
+        steps_confirmed_by_two: S if two consecutive points must meet the goal.
+        steps_confirmed: S_conf, if this search's winner was confirmed.
+        winner: Id of the winning trial, which the next four fields describe.
+        test_metric: The test value at the winner's crossing. It is never used for selection.
+        feasible: Feasible trials at S, or at the horizon if S is unknown.
+        draws: Trials in the prefix P at that step.
+        diverged: Trials that diverged by the horizon.
+        crossers: Feasible trials that reached the goal by the horizon.
     """
 
     curve: str
@@ -83,14 +68,7 @@ def curve_table(
     void: Iterable[SearchKey] = (),
     confirmations: Iterable[Confirmed] = (),
 ) -> list[CurveRow]:
-    """The table, sorted by curve, batch, repeat.
-
-    Args:
-        summaries: of any goals.
-        edges: of each search.
-        void: searches whose S measures the range of their decay.
-        confirmations: S_conf per curve and batch, of the goal of ``summaries``.
-    """
+    """Build the rows, sorted by curve, batch size and repeat."""
     voided = set(void)
     known = {(c.curve, c.global_batch): c for c in confirmations}
     rows: list[CurveRow] = []
@@ -142,7 +120,7 @@ def _flags(summary: SearchSummary, edges: Sequence[Edge], is_void: bool) -> list
     if result.steps is None:
         flags.append(result.words)
     if result.steps == 0:
-        flags.append("met at step 0: the goal asks for nothing")
+        flags.append("met at step 0: the goal is too easy")
     elif result.is_too_coarse:
         flags.append("below 20 steps: too few to resolve")
     if is_void:
@@ -153,14 +131,10 @@ def _flags(summary: SearchSummary, edges: Sequence[Edge], is_void: bool) -> list
 
 
 def as_csv(rows: Sequence[object], columns: Sequence[str] | None = None) -> str:
-    """Frozen dataclasses as CSV text: one column per field, a mapping one column per key.
+    """Format dataclass instances as CSV with a header, optionally selecting ``columns``.
 
-    Args:
-        rows: all of one class; intervals become two columns, other sequences are joined with "; ".
-        columns: those to keep, in order; all by default.
-
-    Returns:
-        Text with a header; None is empty, infinities are ``inf``.
+    A mapping gets one column per key and an interval two columns. Other sequences are joined with
+    semicolons.
     """
     flat = [flat_row(row) for row in rows]
     names = list(columns or dict.fromkeys(name for row in flat for name in row))
@@ -173,7 +147,7 @@ def as_csv(rows: Sequence[object], columns: Sequence[str] | None = None) -> str:
 
 
 def flat_row(row: object) -> dict[str, str | int]:
-    """One row's columns as they stand in a CSV file."""
+    """Flatten a dataclass instance into CSV columns."""
     found: dict[str, str | int] = {}
     for entry in fields(row):  # type: ignore[arg-type]
         _flatten(entry.name, getattr(row, entry.name), found)
@@ -203,7 +177,7 @@ def _flatten(name: str, value: object, found: dict[str, str | int]) -> None:
 
 
 def cell(value: object) -> str | int:
-    """A value as text: nothing for None, ten digits of a float, yes and no."""
+    """Format a cell: None is empty, floats have ten digits, and booleans are yes or no."""
     if value is None:
         return ""
     if isinstance(value, bool):

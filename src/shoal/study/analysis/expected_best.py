@@ -1,10 +1,8 @@
-"""What fewer trials would have given: the expected best of n, and S from the first trials alone.
+"""Estimate how S depends on the number of trials.
 
-The expected log of the best of n draws from the N feasible trials of a search is the U-statistic
-sum_i ln c_(i) C(N - i, n - 1) / C(N, n) over the sorted crossings c_(1) <= c_(2) <= ..., for n <= N/2; its
-error comes from deleting whole searches.
-
-Source: sections 6.1 (item 8) and 9.7 of the project's notes on Shallue et al. 2019.
+For sorted crossings c_(1) <= ... <= c_(N) and n <= N/2, the expected log of the best of n trials is
+the U-statistic sum_i ln c_(i) C(N - i, n - 1) / C(N, n). Its standard error is a jackknife over
+whole searches.
 """
 
 from __future__ import annotations
@@ -31,15 +29,12 @@ STILL_FALLING = 1.10
 
 @dataclass(frozen=True, kw_only=True)
 class ExpectedBest:
-    """The expected S of a search with fewer trials.
+    """The expected S of a search with ``trials`` trials.
 
-    Args:
-        curve: whose.
-        global_batch: at which batch.
-        trials: n.
-        steps: the geometric mean over draws of n and over searches.
-        error: standard error of its natural log, by deleting whole searches; None for one search.
-        is_bound: trials that had not crossed by the end had weight in it, so it is a lower bound.
+    Attributes:
+        steps: Geometric mean over subsets and searches.
+        error: Standard error of ln ``steps``; None for a single search.
+        is_bound: Censored trials contributed, so ``steps`` is a lower bound.
     """
 
     curve: str
@@ -51,14 +46,10 @@ class ExpectedBest:
 
 
 def best_of_n(crossings: Sequence[float], count: int) -> float:
-    """The mean of the smallest of ``count`` values drawn from ``crossings`` without replacement.
-
-    Args:
-        crossings: any numbers, e.g. logs of steps; N of them.
-        count: n, from 1 to N/2, where the statistic is still that of several draws and not of the minimum.
+    """Return the expected minimum of ``count`` of the N values, drawn without replacement.
 
     Raises:
-        UsageError: n outside its range.
+        UsageError: ``count`` is outside [1, N/2]. Above N/2 the minimum dominates the estimate.
 
     Example:
         >>> best_of_n([1.0, 2.0, 3.0, 4.0], 1)
@@ -69,15 +60,15 @@ def best_of_n(crossings: Sequence[float], count: int) -> float:
     total = len(crossings)
     if not 1 <= count <= total / 2:
         raise UsageError(
-            f"n = {count}; the expected best of n is estimated from N = {total} trials for n from 1 to "
-            f"N/2 = {total // 2}; choose one of these"
+            f"The number of draws must be from 1 to N/2 = {total // 2} for {total} trials, got "
+            f"{count}."
         )
     weights = best_weights(total, count)
     return float(np.dot(np.sort(np.asarray(crossings, dtype=np.float64)), weights))
 
 
 def best_weights(total: int, count: int) -> np.ndarray:
-    """The chance that the i-th smallest of ``total`` is the smallest of ``count`` drawn ones."""
+    """Return, for each rank, the probability that it is the minimum of ``count`` draws."""
     whole = math.comb(total, count)
     return np.array([math.comb(total - i, count - 1) / whole for i in range(1, total + 1)])
 
@@ -85,12 +76,7 @@ def best_weights(total: int, count: int) -> np.ndarray:
 def expected_best(
     summaries: Iterable[SearchSummary], trials: Sequence[int] = TRIALS
 ) -> list[ExpectedBest]:
-    """The expected best of n at every curve and batch, for each n that half its trials allow.
-
-    Args:
-        summaries: of one goal; short searches are left out.
-        trials: values of n.
-    """
+    """Estimate the best of n for each n <= N/2 in ``trials``. Short searches are excluded."""
     found: list[ExpectedBest] = []
     for (curve, batch), searches in cells(summaries).items():
         usable = [s for s in searches if not s.is_short]
@@ -115,13 +101,13 @@ def expected_best(
 
 
 def _one(search: SearchSummary, count: int) -> tuple[float, bool] | None:
-    """The statistic of one search, and whether trials that never crossed had weight in it."""
+    """Return one search's statistic and whether censored trials contributed to it."""
     feasible = [t for t in search.trials if t.is_feasible]
     if len(feasible) < 2 * count:
         return None
     crossed = sorted(t.crossing for t in feasible if t.has_crossed and t.crossing is not None)
     missed = len(feasible) - len(crossed)
-    # A trial that had not crossed by the end takes at least one step more.
+    # A censored trial needs at least one more step.
     logs = [math.log(max(c, 1)) for c in crossed] + [math.log(search.end + 1)] * missed
     has_weight = best_weights(len(logs), count)[len(crossed) :].sum() > 0
     return best_of_n(logs, count), bool(has_weight)
@@ -129,14 +115,7 @@ def _one(search: SearchSummary, count: int) -> tuple[float, bool] | None:
 
 @dataclass(frozen=True, kw_only=True)
 class BudgetStep:
-    """S from the first n feasible trials of a search.
-
-    Args:
-        key: text of the search's key.
-        trials: n.
-        steps: S with N = n; None where the goal was not reached within the search's end, or the search holds
-            fewer trials.
-    """
+    """S of a search from its first ``trials`` feasible trials, or None if unknown."""
 
     key: str
     trials: int
@@ -149,14 +128,7 @@ def budget_sensitivity(
     settings: AnalysisSettings,
     trials: Sequence[int] = TRIALS,
 ) -> list[BudgetStep]:
-    """S of one search had it had fewer feasible trials: exact, by the same definition.
-
-    Args:
-        data: the search.
-        goal: the goal.
-        settings: of the study.
-        trials: values of n; those above N are left out, N/2 and N are always in.
-    """
+    """Recompute S exactly for N, N/2 and each smaller count in ``trials``."""
     most = settings.budget.feasible
     counts = sorted({n for n in trials if n < most} | {max(most // 2, 1), most})
     rows: list[BudgetStep] = []
@@ -189,11 +161,7 @@ def budget_sensitivity(
 
 
 def still_falls(rows: Iterable[BudgetStep]) -> bool:
-    """Whether S fell by more than 10 % (in the geometric mean) from half the trials to all of them.
-
-    Args:
-        rows: of :func:`budget_sensitivity` over the repeats of one cell, for N/2 and N among others.
-    """
+    """Return whether the geometric mean of S fell by over 10 % between N/2 and N trials."""
     by_search: dict[str, dict[int, int | None]] = {}
     for row in rows:
         by_search.setdefault(row.key, {})[row.trials] = row.steps

@@ -1,9 +1,4 @@
-"""The first sentence: what the study says about batches, to act on; and what it does not say.
-
-"nesterov: perfect scaling to batch 32, worth having to 300, nothing beyond 1,500; measured with 5
-searches per point." Numbers come from the fit, with their intervals in a second sentence; where the borders
-are not resolved the sentence says that, and what is known instead.
-"""
+"""Summarize a curve in two sentences: its scaling regimes and their uncertainty."""
 
 from __future__ import annotations
 
@@ -15,38 +10,29 @@ from shoal.study.analysis.intervals import RepeatedSteps
 from shoal.study.analysis.regimes import Border, Regimes
 
 WIDE = 4.0
-"""An interval wider than this factor up or down is called rough."""
+"""An interval that extends beyond this factor each way gives only an order of magnitude."""
 
 
 def finding(
     found: Regimes, fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]
 ) -> tuple[str, str]:
-    """Two sentences about one curve.
-
-    Args:
-        found: its regimes.
-        fit: its fit, if there is one.
-        cells: S at each of its batches.
-
-    Returns:
-        What to do, and how sure it is. Both end with a full stop.
-    """
+    """Return one sentence with the result for a curve and one with its uncertainty."""
     if not any(cell.steps for cell in cells):
         return _nothing_reached(cells)
     if any(0 in cell.steps for cell in cells):
         return (
             "The goal was met at step 0, before any training.",
-            "Nothing can be said about batches; give a harder goal.",
+            "Choose a harder goal to compare batch sizes.",
         )
     if found.perfect_to is None or found.worth_to is None or found.nothing_beyond is None:
         return _unresolved(found, fit, cells)
     beyond = (
-        f"nothing beyond {to_set(found.nothing_beyond.value)}"
+        f"no gain beyond {to_set(found.nothing_beyond.value)}"
         if math.isfinite(found.nothing_beyond.value)
         else f"still falling at the largest batch, {number(found.largest)}"
     )
     worth = found.worth_to.value
-    till = f"worth having to {to_set(worth)}" + (
+    till = f"diminishing returns to {to_set(worth)}" + (
         "" if worth <= found.largest else f" by the fit (measured to {number(found.largest)})"
     )
     lead = (
@@ -61,7 +47,7 @@ def _nothing_reached(cells: Sequence[RepeatedSteps]) -> tuple[str, str]:
     far = f" within {number(max(ends))} steps" if ends else ""
     return (
         f"No search reached the goal{far}.",
-        "Nothing can be said about batches; give an easier goal, more steps, or another space.",
+        "Choose an easier goal, more steps or another search space.",
     )
 
 
@@ -76,21 +62,23 @@ def _unresolved(
         lead = f"Not resolved: the goal was reached at {sizes}, too few for a fit"
     elif fit.batches[-1] <= fit.b_crit.value:
         low = fit.b_crit.profile.low
-        least = f"; more still helps to {number(low)} at least" if low > fit.batches[-1] else ""
+        least = (
+            f"; larger batches help up to at least {number(low)}" if low > fit.batches[-1] else ""
+        )
         lead = f"Steps still fall at the largest measured batch, {number(fit.batches[-1])}{least}"
     else:
-        # The raw rule holds batches against the smallest, which is past it itself.
+        # The observed limit is relative to the smallest batch size, which is already past it.
         high, perfect_to = fit.b_crit.profile.high, None
         most = f"; B_crit is below {number(high)}" if math.isfinite(high) else ""
         lead = (
-            f"Scaling is past its perfect part at the smallest measured batch, "
-            f"{number(fit.batches[0])}, already{most}"
+            "Perfect scaling ends below the smallest measured batch, "
+            f"{number(fit.batches[0])}{most}"
         )
     observed = []
     if perfect_to is not None:
         observed.append(f"perfect scaling to batch {number(perfect_to)}")
     if found.observed_least_from is not None:
-        observed.append(f"steps near their least from {number(found.observed_least_from)}")
+        observed.append(f"steps near their minimum from {number(found.observed_least_from)}")
     if observed:
         observed[0] = f"observed, not fitted: {observed[0]}"
     why = fit.refusal if fit is not None else "three batches that reached the goal are needed"
@@ -102,18 +90,16 @@ def _sureness(found: Regimes, fit: TradeoffFit | None, cells: Sequence[RepeatedS
     assert found.perfect_to is not None and found.worth_to is not None
     parts = [
         f"95 % intervals: {_interval(found.perfect_to, found.largest)} for perfect scaling, "
-        f"{_interval(found.worth_to, None)} for worth having"
+        f"{_interval(found.worth_to, None)} for diminishing returns"
     ]
     if found.nothing_beyond is not None and math.isfinite(found.nothing_beyond.value):
-        parts[0] += f", {_interval(found.nothing_beyond, found.largest)} for nothing beyond"
+        parts[0] += f", {_interval(found.nothing_beyond, found.largest)} for no further gain"
     if fit is not None:
         low, high = fit.b_crit.profile
         if high / max(low, 1e-9) > WIDE**2:
             parts.append("take them as orders of magnitude only")
         if fit.lack_of_fit is not None and fit.lack_of_fit.is_evident:
-            parts.append(
-                f"the curve's form does not explain the means (p = {fit.lack_of_fit.p_value:.1g})"
-            )
+            parts.append(f"the model fits the means poorly (p = {fit.lack_of_fit.p_value:.1g})")
         if fit.left_out:
             some = len(fit.left_out)
             parts.append(f"{some} {'search' if some == 1 else 'searches'} left out")
@@ -124,7 +110,7 @@ def _sureness(found: Regimes, fit: TradeoffFit | None, cells: Sequence[RepeatedS
     ):
         parts.append("measured batches are more than a factor 2 apart there")
     if max(len(c.steps) + len(c.censored_at) for c in cells) < 2:
-        parts.append("a single search per point shows nothing of its own scatter")
+        parts.append("one search per point gives no estimate of the variance")
     return "; ".join(parts) + "."
 
 
@@ -133,7 +119,7 @@ def _interval(border: Border, largest: int | None) -> str:
     if math.isinf(low):
         return f"beyond {number(largest or low)}"
     if math.isinf(high):
-        end = f"beyond {number(largest)}" if largest is not None else "without end"
+        end = f"beyond {number(largest)}" if largest is not None else "infinity"
         return f"{number(low)} to {end}"
     return f"{number(low)} to {number(high)}"
 
@@ -147,7 +133,7 @@ def _searches(cells: Sequence[RepeatedSteps]) -> str:
 
 
 def number(value: float) -> str:
-    """A fitted batch to two digits; a measured one, which is an integer, as it is.
+    """Format a fitted float with two significant digits, and an integer exactly.
 
     Example:
         >>> number(31.2), number(1487.0), number(4.2), number(1024)
@@ -165,7 +151,7 @@ def number(value: float) -> str:
 
 
 def to_set(value: float) -> str:
-    """A fitted batch as one that a person can set.
+    """Format a fitted batch size as an integer of at least 1.
 
     Example:
         >>> to_set(31.2), to_set(7.6), to_set(0.3)

@@ -1,13 +1,21 @@
-"""The likelihood of steps to result that are known to lie between two grid points.
+"""Fit the trade-off between steps and samples by censored maximum likelihood.
 
-With mu_B = ln S_min + ln(1 + B_crit (1/B - 1/n)) the model's ln S and sigma the spread of one search's
-ln S around it, a search with the goal reached in (t_{k-1}, t_k] contributes
-ln[Phi((ln t_k - mu)/sigma) - Phi((ln t_{k-1} - mu)/sigma)], one censored at h
-ln[1 - Phi((ln h - mu)/sigma)].
+    S(B) = S_min (1 + B_crit (1/B - 1/n)),    E_min = S_min B_crit
 
-Source: section 9.8 of the project's notes on Shallue et al. 2019; the form of mu is the steps-examples
-trade-off of McCandlish et al. 2018, section 2.3, with the finite-population term for sampling without
+For infinite n, steps and samples at B_crit are both twice their minimum. ln S of a search is normal
+with mean mu = ln S(B) and standard deviation sigma. A search contributes
+
+    ln[Phi((ln t_k - mu)/sigma) - Phi((ln t_{k-1} - mu)/sigma)]   if S is in (t_{k-1}, t_k]
+    ln[1 - Phi((ln h - mu)/sigma)]                                if it is censored at h
+
+Short searches and searches with an optimum at a boundary do not bound S and are excluded. Intervals
+come from the profile likelihood and from a bootstrap of searches within each batch size.
+
+Source: McCandlish et al. 2018, section 2.3, with a finite-population term for sampling without
 replacement.
+
+Deviates: Studies have few searches, so the profile threshold for m searches is m ln(1 + t^2/(m -
+2)) instead of chi-squared. This is exact for a normal model with unknown sigma.
 """
 
 from __future__ import annotations
@@ -30,12 +38,12 @@ from shoal.trials.records import SearchKey
 Floats = NDArray[np.float64]
 HALF_LOG_TAU = 0.5 * math.log(2 * math.pi)
 REACH = 7.0
-"""B_crit is sought within a factor e^7 of the smallest and largest batch."""
+"""B_crit is bounded to within a factor e^7 of the measured batch sizes."""
 WIDEST_SIGMA = 3.0
 
 
 class FitPoint(NamedTuple):
-    """One search: its steps to result lie in (above, upto]; ``upto`` is infinite if censored."""
+    """A search whose S lies in (above, upto]. ``upto`` is infinite if it is censored."""
 
     global_batch: int
     above: float
@@ -48,14 +56,14 @@ class FitPoint(NamedTuple):
 
     @property
     def log_steps(self) -> float:
-        """The middle of the interval on the log scale; its lower end where censored."""
+        """The midpoint on the log scale, or the lower end if censored."""
         if self.is_censored:
             return math.log(max(self.above, 0.5))
         return 0.5 * (math.log(max(self.above, 0.5)) + math.log(self.upto))
 
 
 class Optimum(NamedTuple):
-    """Where the likelihood is largest: natural logs of S_min, B_crit and sigma; and its own log there."""
+    """The maximum-likelihood parameters as natural logs, and the log-likelihood ``value``."""
 
     log_s_min: float
     log_b_crit: float
@@ -64,17 +72,14 @@ class Optimum(NamedTuple):
 
     @property
     def log_e_min(self) -> float:
-        """ln E_min, since E_min = S_min B_crit."""
+        """ln E_min, where E_min = S_min B_crit."""
         return self.log_s_min + self.log_b_crit
 
 
 class Likelihood:
-    """Of a set of searches; maximised freely or with one quantity held fixed.
+    """The likelihood of a set of searches, with ``least_sigma`` as the lower bound on sigma.
 
-    Args:
-        points: one per search, at least one.
-        train_samples: n, or None for sampling with replacement.
-        least_sigma: sigma is not sought below it.
+    ``train_samples`` is n, or None for sampling with replacement.
     """
 
     def __init__(
@@ -94,15 +99,15 @@ class Likelihood:
 
     @property
     def bounds(self) -> tuple[float, float]:
-        """Between which ln B_crit is sought."""
+        """The search range of ln B_crit."""
         return math.log(self.batches.min()) - REACH, math.log(self.batches.max()) + REACH
 
     def mean(self, log_s_min: float, log_b_crit: float) -> Floats:
-        """mu of every point."""
+        """Return mu for every point."""
         return log_s_min + np.log1p(math.exp(log_b_crit) * self._per_crit)
 
     def value(self, log_s_min: float, log_b_crit: float, log_sigma: float) -> float:
-        """The log-likelihood."""
+        """Return the log-likelihood."""
         terms, _, _ = interval_terms(
             self._low, self._high, self.mean(log_s_min, log_b_crit), math.exp(log_sigma)
         )
@@ -116,13 +121,9 @@ class Likelihood:
         b_crit: float | None = None,
         e_min: float | None = None,
     ) -> Optimum:
-        """The largest likelihood, with at most one of the quantities held at a given value.
+        """Maximize the likelihood with at most one quantity fixed at a positive value.
 
-        Args:
-            start: where to begin; several places over the range of batches by default.
-            s_min: held fixed, > 0.
-            b_crit: held fixed, > 0.
-            e_min: held fixed, > 0.
+        Without ``start``, several starting points across the batch sizes are tried.
         """
         held = [None if value is None else math.log(value) for value in (s_min, b_crit, e_min)]
         starts = self._starts() if start is None else [start]
@@ -139,12 +140,12 @@ class Likelihood:
         return found
 
     def _climb(self, start: Optimum, held: Sequence[float | None]) -> Optimum:
-        """L-BFGS-B over whatever is free; the held quantity leaves one of (a, b) as a function."""
+        """Run L-BFGS-B over the free parameters."""
         log_s_min, log_b_crit, log_e_min = held
         low, high = self.bounds
 
         def placed(x: Floats) -> tuple[float, float, Floats]:
-            # Returns a = ln S_min, b = ln B_crit, and d(a, b)/dx for the free location parameters.
+            # Returns a = ln S_min, b = ln B_crit and the Jacobian d(a, b)/dx.
             if log_b_crit is not None:
                 return float(x[0]), log_b_crit, np.array([[1.0, 0.0]])
             if log_s_min is not None:
@@ -176,7 +177,7 @@ class Likelihood:
         return float(np.median(self._middle - self.mean(0.0, log_b_crit)))
 
     def _slope(self, a: float, b: float, log_sigma: float) -> tuple[float, Floats]:
-        """The log-likelihood and its gradient by ln S_min, ln B_crit, ln sigma."""
+        """Return the log-likelihood and its gradient in (ln S_min, ln B_crit, ln sigma)."""
         sigma = math.exp(log_sigma)
         scaled = math.exp(b) * self._per_crit
         terms, by_mean, by_log_sigma = interval_terms(
@@ -189,15 +190,10 @@ class Likelihood:
 def interval_terms(
     low: Floats, high: Floats, mean: Floats, sigma: float
 ) -> tuple[Floats, Floats, Floats]:
-    """ln P(low < N(mean, sigma^2) <= high), and its derivatives by mean and by ln sigma.
+    """Return ln P(low < N(mean, sigma^2) <= high) and its derivatives in mean and ln sigma.
 
-    Stable far into both tails: the interval is reflected into the lower one, where ``log_ndtr`` is exact.
-
-    Args:
-        low: lower ends, -inf allowed.
-        high: upper ends, inf allowed.
-        mean: of each.
-        sigma: > 0.
+    The ends may be infinite. Intervals in the upper tail are reflected into the lower tail, where
+    ``log_ndtr`` is accurate.
     """
     za, zb = (low - mean) / sigma, (high - mean) / sigma
     flip = za > 0
@@ -214,33 +210,17 @@ def interval_terms(
     return terms, (density_a - density_b) / sigma, weighted_a - weighted_b
 
 
-"""The steps-samples trade-off fitted to a curve: S_min, E_min and B_crit, each with intervals.
-
-S(B) = S_min (1 + B_crit (1/B - 1/n)): at B_crit both the steps and the samples are twice their least (for
-n without end). E_min = S_min B_crit is what the smallest batches need in samples.
-
-Every search is one term of the likelihood, censored ones included; searches that ran short or whose best
-setting lies at the edge of its range are no bound on S and are left out, by name. Intervals: profile
-likelihood, and whole searches drawn again within each batch.
-
-Source: section 9.8 of the project's notes on Shallue et al. 2019; McCandlish et al. 2018, section 2.3.
-Deviates: the profile's threshold is n ln(1 + t^2/(n - 2)) in place of chi-squared, exact for a normal
-model with unknown sigma, since studies have few searches.
-"""
-
-
 LEVEL = 0.95
 RESAMPLES = 200
 
 
 @dataclass(frozen=True, kw_only=True)
 class Estimate:
-    """A fitted quantity.
+    """A fitted value with 95 % intervals.
 
-    Args:
-        value: at the optimum.
-        profile: by profile likelihood; ends may be 0 or infinite.
-        bootstrap: by drawing whole searches again; None where a batch has one search only.
+    Attributes:
+        profile: Profile-likelihood interval. Its ends may be 0 or infinite.
+        bootstrap: None if any batch size has only one search.
     """
 
     value: float
@@ -250,13 +230,7 @@ class Estimate:
 
 @dataclass(frozen=True, kw_only=True)
 class LackOfFit:
-    """Whether the curve's form explains the means, given how repeats scatter.
-
-    Args:
-        ratio: mean square of (batch mean - fit) over that within batches.
-        p_value: chance of a larger ratio if the form is right.
-        spread: the sd of ln S within batches.
-    """
+    """A lack-of-fit F test. ``spread`` is the sd of ln S within batch sizes."""
 
     ratio: float
     p_value: float
@@ -264,28 +238,24 @@ class LackOfFit:
 
     @property
     def is_evident(self) -> bool:
-        """Whether the form is refuted at 1 %."""
+        """Whether the model is rejected at the 1 % level."""
         return self.p_value < 0.01
 
 
 @dataclass(frozen=True, kw_only=True)
 class TradeoffFit:
-    """One curve's fit.
+    """The fitted trade-off of one curve.
 
-    Args:
-        curve: its name.
-        refusal: why B_crit and what follows from it must not be used; empty if they may.
-        s_min: least steps, of an endless batch (of the whole data, with a train_samples).
-        e_min: least samples.
-        b_crit: their ratio.
-        sigma: sd of one search's ln S around the fit, or the resolution of the grid if that is more.
-        rms: root mean square of ln S - fit over the searches that reached the goal.
-        lack_of_fit: None where no batch was repeated.
-        batches: measured batches in use, rising: at least one search reached the goal there.
-        searches: how many searches were used.
-        censored: how many of them are censored.
-        left_out: reason by search.
-        train_samples: n of the finite-population term, or None.
+    Attributes:
+        refusal: Why B_crit is unreliable; empty if it is usable.
+        s_min: Steps at an infinite batch, or at the full batch if ``train_samples`` is set.
+        e_min: Minimum number of samples.
+        sigma: The sd of ln S around the fit, at least the grid's resolution.
+        rms: RMS residual of ln S over the searches that reached the goal.
+        lack_of_fit: None without repeats.
+        batches: Ascending batch sizes at which a search reached the goal.
+        searches: Number of searches used, including the ``censored`` ones.
+        left_out: The reason for each excluded search.
     """
 
     curve: str
@@ -304,11 +274,11 @@ class TradeoffFit:
 
     @property
     def is_usable(self) -> bool:
-        """Whether B_crit is inside what was measured."""
+        """Whether the measured batch sizes bracket B_crit."""
         return not self.refusal
 
     def steps(self, global_batch: float) -> float:
-        """S at a batch, by the fit."""
+        """Predict S at a batch size."""
         inverse = 0.0 if self.train_samples is None else 1.0 / self.train_samples
         return self.s_min.value * (1 + self.b_crit.value * (1 / global_batch - inverse))
 
@@ -321,33 +291,31 @@ def fit_curve(
     resamples: int = RESAMPLES,
     seed: int = 0,
 ) -> TradeoffFit | None:
-    """Fit one curve's searches.
+    """Fit the searches of one curve and goal.
 
     Args:
-        summaries: of one curve and one goal.
-        edge_limited: searches whose best setting lies at the edge of its range, and why that is said.
-        train_samples: n, when samples are drawn without replacement.
-        resamples: how often whole searches are drawn again; 0 leaves the bootstrap out.
-        seed: of that drawing.
+        edge_limited: Searches to exclude, with reasons.
+        train_samples: n, if samples are drawn without replacement.
+        resamples: Bootstrap resamples; 0 disables the bootstrap.
 
     Returns:
-        The fit, with a ``refusal`` unless a measured batch lies above B_crit and one below B_crit/4.
-        None if fewer than three batches have a search that reached the goal: nothing can be fitted.
+        None if fewer than three batch sizes reached the goal. The fit has a ``refusal`` unless one
+        measured batch size is above B_crit and one is below B_crit/4.
 
     Raises:
-        UsageError: several curves or goals, or a batch larger than ``train_samples``.
+        UsageError: There are several curves or goals, or a batch exceeds ``train_samples``.
     """
     rows = list(summaries)
     if len({(s.key.curve, s.goal) for s in rows}) > 1:
-        raise UsageError("summaries = of several curves or goals; a fit is of one; split them")
+        raise UsageError("Cannot fit several curves or goals at once. Fit each separately.")
     points, left_out = fit_points(rows, edge_limited or {})
     batches = sorted({p.global_batch for _, p in points if not p.is_censored})
     if len(batches) < 3:
         return None
     if train_samples is not None and batches[-1] > train_samples:
         raise UsageError(
-            f"train_samples = {train_samples}; batches without replacement are no larger, but "
-            f"{batches[-1]} was measured; give the number of training samples, or None"
+            f"train_samples is {train_samples}, but a batch of {batches[-1]} was measured. Pass "
+            "the size of the training set, or omit it for sampling with replacement."
         )
     return _fit(rows[0].key.curve, points, batches, left_out, train_samples, resamples, seed)
 
@@ -355,7 +323,7 @@ def fit_curve(
 def fit_points(
     rows: Sequence[SearchSummary], edge_limited: Mapping[SearchKey, str]
 ) -> tuple[list[tuple[SearchKey, FitPoint]], dict[str, str]]:
-    """The likelihood's terms, and why the other searches have none."""
+    """Return the points to fit, and the reason for each excluded search."""
     points: list[tuple[SearchKey, FitPoint]] = []
     left_out: dict[str, str] = {}
     for row in rows:
@@ -423,7 +391,7 @@ def _fit(
 
 
 def refusal(b_crit: float, batches: Sequence[int]) -> str:
-    """Why a fitted B_crit must not be used, given the measured batches; empty if it may."""
+    """Explain why the batch sizes do not resolve B_crit, or return an empty string."""
     low, high = batches[0], batches[-1]
     if high <= b_crit:
         return (
@@ -439,13 +407,13 @@ def refusal(b_crit: float, batches: Sequence[int]) -> str:
 
 
 def least_sigma(points: Sequence[FitPoint]) -> float:
-    """The least spread that is sought: a quarter of the median grid step, at least 0.1 %."""
+    """Return the lower bound on sigma: a quarter of the median grid spacing, at least 0.1 %."""
     widths = [math.log(p.upto / p.above) for p in points if not p.is_censored and p.above > 0]
     return max(0.25 * float(np.median(widths)), 1e-3) if widths else 1e-2
 
 
 def profile_threshold(count: int, level: float = LEVEL) -> float:
-    """How far twice the log-likelihood may fall within the interval, for ``count`` searches."""
+    """Return the drop in twice the log-likelihood that bounds a profile interval."""
     from scipy.stats import t as student
 
     freedom = max(count - 2, 1)
@@ -456,7 +424,6 @@ def profile_threshold(count: int, level: float = LEVEL) -> float:
 def _profile(
     likelihood: Likelihood, best: Optimum, name: str, value: float, threshold: float
 ) -> Interval:
-    """Where the likelihood, maximised over the rest, has fallen by the threshold."""
 
     def fallen(log_value: float) -> float:
         held = likelihood.maximise(start=best, **{name: math.exp(log_value)})
@@ -471,7 +438,7 @@ def _profile(
 def _crossing(
     fallen: Callable[[float], float], centre: float, side: int, *, default: float
 ) -> float:
-    """The root on one side of the optimum, sought in growing strides; ``default`` beyond e^8."""
+    """Find the root on one side of the optimum; return ``default`` if it is over e^8 away."""
     from scipy.optimize import brentq
 
     inside, stride = centre, 0.05
@@ -491,7 +458,7 @@ def _bootstrap(
     resamples: int,
     seed: int,
 ) -> list[Optimum]:
-    """Optima of studies whose searches are drawn again within each batch; none without repeats."""
+    """Refit after resampling the searches within each batch size."""
     groups: dict[int, list[FitPoint]] = {}
     for point in points:
         groups.setdefault(point.global_batch, []).append(point)
@@ -523,7 +490,7 @@ def _percentiles(drawn: Sequence[Optimum], name: str) -> Interval | None:
 
 
 def _lack_of_fit(points: Sequence[FitPoint], mean: Mapping[int, float]) -> LackOfFit | None:
-    """F test of batch means against the repeats' variance, over batches without a censored search."""
+    """Run the F test over the batch sizes that have no censored search."""
     from scipy.stats import f as fisher
 
     groups: dict[int, list[FitPoint]] = {}

@@ -1,10 +1,9 @@
-"""Intervals of S over repeated searches: a t-interval on log S, and the smallest and largest.
+"""Confidence intervals for S: a t-interval on log S over independent searches.
 
-A bootstrap over the trials of one search is wrong for a minimum (it never falls below S), so the only
-honest source of an interval is R independently scrambled searches.
+S is a minimum, so a bootstrap over the trials of one search is invalid: it never falls below S.
 
-Source: section 9.7 of the project's notes on Shallue et al. 2019; Choi et al. 2019 repeat each search five
-times and show the smallest and largest. The paper has no intervals.
+Source: Choi et al. 2019 repeat each search five times and show the range. Shallue et al. 2019 give
+no intervals.
 """
 
 from __future__ import annotations
@@ -21,18 +20,18 @@ from shoal.study.analysis.search_summary import SearchSummary, cells
 
 
 class Interval(NamedTuple):
-    """From ``low`` to ``high``, either of which may be infinite."""
+    """A closed interval whose ends may be infinite."""
 
     low: float
     high: float
 
     def holds(self, value: float) -> bool:
-        """Whether the value lies inside."""
+        """Return whether the interval contains ``value``."""
         return self.low <= value <= self.high
 
 
 class PooledSpread(NamedTuple):
-    """The sd of log S of one search, pooled over cells, with its degrees of freedom."""
+    """The pooled standard deviation of log S and its degrees of freedom."""
 
     sd: float
     freedom: int
@@ -40,21 +39,17 @@ class PooledSpread(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class RepeatedSteps:
-    """What the repeats at one batch say together.
+    """S over the repeats of one curve and batch size. Unknown values are None.
 
-    Args:
-        curve: whose.
-        global_batch: at which batch.
-        steps: S of every search that reached the goal, by repeat.
-        censored_at: where each search that did not was given up.
-        left_out: searches that say nothing (short, or void), by name.
-        centre: geometric mean of ``steps``; where some searches were censored the median instead, which
-            is None unless most reached the goal.
-        interval: of the mean on the log scale; None where it cannot be had.
-        lowest: smallest S; None without any.
-        highest: largest S; infinite where a search was censored, None without any search.
-        why_not: why there is no interval; empty where there is one.
-        is_pooled: the interval's sd is that over all batches.
+    Attributes:
+        steps: S of each search that reached the goal.
+        censored_at: Horizons of the searches that did not.
+        left_out: Names of short and void searches.
+        centre: Geometric mean, or the median if any search is censored.
+        interval: Confidence interval of the geometric mean.
+        highest: Largest S; infinite if any search is censored.
+        why_not: Why there is no interval, if so.
+        is_pooled: The interval uses the sd pooled over batch sizes.
     """
 
     curve: str
@@ -77,16 +72,10 @@ def mean_interval(
     pooled: PooledSpread | None = None,
     least_sd: float = 0.0,
 ) -> Interval | None:
-    """The t-interval of a mean of logs, on the scale of the values themselves.
+    """Return exp(mean -/+ t sd / sqrt(R)) for R natural logs.
 
-    Args:
-        logs: natural logs, one per repeat.
-        level: nominal coverage.
-        pooled: used in place of the logs' own sd; required for fewer than 3.
-        least_sd: the sd is taken to be no less: repeats that fall on one grid point are not equal.
-
-    Returns:
-        exp(mean -/+ t sd / sqrt(R)), or None for a single value, or two without ``pooled``.
+    Returns None for one value, or for two without ``pooled``. ``least_sd`` is a floor on the sd,
+    because repeats that round to the same grid point are not truly equal.
     """
     from scipy.stats import t as student
 
@@ -102,14 +91,7 @@ def mean_interval(
 
 
 def pooled_spread(groups: Iterable[Sequence[float]]) -> PooledSpread | None:
-    """The sd within groups of logs: square root of summed squares over summed (R - 1).
-
-    Args:
-        groups: logs of one batch each; those with fewer than two count for nothing.
-
-    Returns:
-        None without a group of two.
-    """
+    """Return the pooled within-group sd, or None if no group has two values."""
     squares, freedom = 0.0, 0
     for logs in groups:
         if len(logs) >= 2:
@@ -119,11 +101,7 @@ def pooled_spread(groups: Iterable[Sequence[float]]) -> PooledSpread | None:
 
 
 def rounding_sd(summaries: Iterable[SearchSummary]) -> float:
-    """The sd that the evaluation grid alone gives log S: a step's width over the square root of 12.
-
-    Returns:
-        For the mean width of the searches that reached the goal; 0 without any.
-    """
+    """Return the sd of log S caused by the grid: the mean spacing over sqrt(12)."""
     widths = [math.log(s.steps / max(s.previous, s.steps / 2)) for s in summaries if s.steps]
     return sum(widths) / len(widths) / math.sqrt(12) if widths else 0.0
 
@@ -134,23 +112,17 @@ def repeated_steps(
     level: float = 0.95,
     void: Iterable[object] = (),
 ) -> list[RepeatedSteps]:
-    """Centre and interval of S for every curve and batch.
+    """Summarize S for each curve and batch size, excluding ``void`` searches.
 
-    Args:
-        summaries: of one goal.
-        level: nominal coverage.
-        void: keys of searches whose S does not count (a decay at the lower edge of its range).
-
-    Returns:
-        One entry per curve and batch, sorted. R >= 3: own sd; R = 2: the sd pooled over that curve's
-        batches, no interval if it has one degree of freedom; R = 1: none.
+    Three or more repeats use their own sd. Two use the sd pooled over the curve, if it has at least
+    two degrees of freedom. One repeat has no interval.
 
     Raises:
-        UsageError: summaries of several goals.
+        UsageError: The summaries have different goals.
     """
     grouped = cells(summaries)
     if len({s.goal for rows in grouped.values() for s in rows}) > 1:
-        raise UsageError("summaries = of several goals; intervals are of one; give one goal's")
+        raise UsageError("Cannot compute intervals over several goals. Select one goal.")
     left = set(void)
     logs = {
         place: [
@@ -208,7 +180,7 @@ def _cell(
 
 
 def _median(steps: Sequence[int], censored: Sequence[int]) -> float | None:
-    """The median where a censored search counts as longer than everything."""
+    """Return the median, counting censored searches as infinite."""
     ordered = sorted([*map(float, steps), *(math.inf for _ in censored)])
     if not ordered:
         return None

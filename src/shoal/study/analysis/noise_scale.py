@@ -1,18 +1,17 @@
-"""The gradient noise scale along one trial, and whether it foretells B_crit.
+"""Measure the gradient noise scale by replaying a winning trial.
 
-With G the gradient over all data and Sigma the covariance of one sample's gradient, a batch of B drawn
-without replacement from n samples has E|g_B|^2 = |G|^2 + tr(Sigma) (1/B - 1/n). Two batch sizes s < b give
+Let G be the full gradient and Sigma the per-sample covariance. A batch of B drawn without
+replacement from n samples has E|g_B|^2 = |G|^2 + tr(Sigma) (1/B - 1/n). Two batch sizes s < b give
 
     tr(Sigma) = (|g_s|^2 - |g_b|^2) / (1/s - 1/b)
     |G|^2     = |g_b|^2 - tr(Sigma) (1/b - 1/n)
     B_simple  = tr(Sigma) / |G|^2
 
-Each is averaged before they are divided: the ratio of noisy numbers is biased. The averages are over bins of
-equal width in the log of the loss, from the start to the crossing, so that the end, where most steps are,
-does not drown the rest.
+Both terms are averaged before dividing, because a ratio of noisy values is biased. The averages use
+bins of equal width in log loss, so the many late steps do not dominate. B_simple predicts B_crit
+for well-tuned plain SGD; with momentum it is only a proxy.
 
-Source: McCandlish et al. 2018, appendix A.1, with the finite-population term; sections 5.1 and 9.13 of the
-project's notes on Shallue et al. 2019. For plain SGD at its best learning rate; with momentum it is a proxy.
+Source: McCandlish et al. 2018, appendix A.1, with a finite-population term.
 """
 
 from __future__ import annotations
@@ -43,14 +42,7 @@ DECADE = 10.0
 
 
 class NoiseMeasurement(NamedTuple):
-    """Squared gradient norms at one step.
-
-    Args:
-        step: optimizer steps done.
-        loss: mean over the large batch.
-        small: mean of |g_s|^2 over the micro-batches.
-        large: |g_b|^2 of their mean.
-    """
+    """Gradient norms at a step: ``small`` is the mean |g_s|^2 and ``large`` is |g_b|^2."""
 
     step: int
     loss: float
@@ -60,13 +52,12 @@ class NoiseMeasurement(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class NoiseScale:
-    """B_simple averaged over progress.
+    """B_simple averaged over training.
 
-    Args:
-        value: mean over the bins; NaN where no bin has a positive |G|^2.
-        interval: by drawing blocks of neighbouring measurements again.
-        bins: (loss at the bin's start, at its end, B_simple; NaN where |G|^2 is not positive).
-        measurements: how many.
+    Attributes:
+        value: Mean over the bins with a positive |G|^2; NaN if there are none.
+        interval: 95 % block-bootstrap interval.
+        bins: (start loss, end loss, B_simple or NaN) for each bin.
     """
 
     value: float
@@ -75,7 +66,7 @@ class NoiseScale:
     measurements: int
 
     def foretells(self, b_crit: float) -> bool:
-        """Whether it lies within a factor 10 of a measured B_crit."""
+        """Return whether B_simple is within a factor of 10 of ``b_crit``."""
         return math.isfinite(self.value) and 1 / DECADE <= self.value / b_crit <= DECADE
 
 
@@ -90,30 +81,25 @@ def noise_scale(
     resamples: int = RESAMPLES,
     seed: int = 0,
 ) -> NoiseScale:
-    """B_simple from measurements along one trial, from its start to its crossing.
+    """Estimate B_simple from one trial's measurements, given in step order.
 
     Args:
-        measurements: in step order, at least 2.
-        small_batch: s, samples of a micro-batch.
-        large_batch: b, samples of all micro-batches of one measurement together.
+        small_batch: s, the micro-batch size.
+        large_batch: b, the total samples per measurement.
         train_samples: n, or None for sampling with replacement.
-        bins: of equal width in log loss.
-        block: neighbouring measurements are drawn again in blocks of that many.
-        resamples: how often.
-        seed: of that drawing.
+        block: Block length of the bootstrap.
 
     Raises:
-        UsageError: fewer than 2 measurements, or not s < b <= n.
+        UsageError: There are fewer than 2 measurements, or s < b <= n does not hold.
     """
     if len(measurements) < 2:
         raise UsageError(
-            f"measurements = {len(measurements)}; the noise scale is averaged along a trial; measure at 2 "
-            "steps or more"
+            f"The noise scale needs measurements at 2 steps or more, got {len(measurements)}."
         )
     if not 1 <= small_batch < large_batch or large_batch > (train_samples or math.inf):
         raise UsageError(
-            f"small_batch, large_batch = {small_batch}, {large_batch}; small is less than large, and large "
-            f"no more than the {train_samples} training samples; choose others"
+            f"Expected 1 <= small_batch < large_batch <= {train_samples} training samples, got "
+            f"{small_batch} and {large_batch}."
         )
     inverse = 0.0 if train_samples is None else 1.0 / train_samples
     small = np.array([m.small for m in measurements])
@@ -139,11 +125,10 @@ def noise_scale(
 
 
 def _bins(losses: Sequence[float], bins: int) -> tuple[list[float], np.ndarray]:
-    """Edges from the largest loss to the smallest, equal in log; and the bin of each measurement."""
+    """Return descending, log-spaced bin edges and the bin of each loss."""
     if min(losses) <= 0 or not all(map(math.isfinite, losses)):
         raise UsageError(
-            f"loss = {min(losses)}; progress is measured in the log of the loss, which is positive and "
-            "finite; measure up to the crossing only, with a positive loss"
+            f"The noise scale needs positive, finite losses, but the smallest is {min(losses)}."
         )
     logs = np.log(losses)
     edges = np.linspace(logs.max(), logs.min(), bins + 1)
@@ -157,7 +142,6 @@ def _bins(losses: Sequence[float], bins: int) -> tuple[list[float], np.ndarray]:
 def _averaged(
     trace: np.ndarray, norm: np.ndarray, places: np.ndarray, bins: int
 ) -> tuple[float, list[float]]:
-    """B_simple of each bin from averages within it, and the mean of those that have one."""
     scales: list[float] = []
     for place in range(bins):
         inside = places == place
@@ -168,34 +152,24 @@ def _averaged(
 
 
 def _blocks(count: int, block: int, random: np.random.Generator) -> np.ndarray:
-    """Places of ``count`` measurements drawn as runs of ``block`` neighbours, around the end."""
     starts = random.integers(count, size=math.ceil(count / block))
     return ((starts[:, None] + np.arange(block)) % count).reshape(-1)[:count]
 
 
-"""One trial trained again, its gradients measured on the way: what the noise scale is computed from.
-
-A study's own trials keep no gradients. The winner of a plain SGD search is trained once more, by the same
-seed and the same engine, up to its crossing; at some steps gradients of micro-batches are taken at its weights.
-
-Source: sections 5.1 and 9.13 of the project's notes on Shallue et al. 2019.
-"""
-
-
 class Trainable(Protocol):
-    """What the replay needs of a workload; ``shoal.workloads.study_workload.Workload`` is one."""
+    """The part of ``Workload`` that a replay needs."""
 
     def build(self, seed: int) -> nn.Module:
-        """A fresh model."""
+        """Build a new model."""
         ...
 
     def split(self, name: str) -> tuple[Tensor, Tensor]:
-        """Inputs and targets of ``"train"``."""
+        """Return the inputs and targets of a split."""
         ...
 
     @property
     def loss(self) -> Callable[[Tensor, Tensor], Tensor]:
-        """(output, target) -> loss of each sample."""
+        """The per-sample loss."""
         ...
 
 
@@ -209,26 +183,20 @@ def replay(
     micro_batches: int,
     seed: int = 0,
 ) -> list[NoiseMeasurement]:
-    """Train one trial again and measure squared gradient norms on the way.
+    """Retrain a trial and measure squared gradient norms at the ascending ``steps``.
 
-    Args:
-        workload: model, per-sample loss and training data.
-        engine: trains; it must not hold the trial. Any engine that passes the conformance suite.
-        trial: plain SGD at its best learning rate, for a comparison with B_crit.
-        steps: where to measure, rising, from 0 to the crossing.
-        small_batch: samples of a micro-batch.
-        micro_batches: how many of them at each step, >= 2, drawn without replacement.
-        seed: of that drawing, apart from the trial's own.
+    ``engine`` must not already hold the trial. ``seed`` affects only the measured micro-batches,
+    which are drawn without replacement.
 
     Raises:
-        UsageError: more samples asked for than there are, or fewer than 2 micro-batches.
+        UsageError: There are fewer than 2 micro-batches, or too few training samples.
     """
     inputs, targets = workload.split("train")
     need = small_batch * micro_batches
     if micro_batches < 2 or need > len(inputs):
         raise UsageError(
-            f"micro_batches = {micro_batches} of {small_batch}; at least 2, and no more than the "
-            f"{len(inputs)} training samples in all; choose fewer or smaller ones"
+            f"Expected at least 2 micro-batches that fit in the {len(inputs)} training samples, "
+            f"got {micro_batches} of size {small_batch}."
         )
     model = workload.build(trial.seed)
     engine.admit(trial)
@@ -265,26 +233,18 @@ def noise_scale_of_winner(
     micro_batches: int = 16,
     seed: int = 0,
 ) -> NoiseScale:
-    """The noise scale along the winner of one search, from its start to its crossing.
+    """Measure the noise scale along a search's winner, up to its crossing.
 
-    Args:
-        workload: of the study.
-        curve: the search's; plain SGD for a comparison with B_crit, of others it is a proxy.
-        search: with S.
-        measurements: at about so many steps, half of them evenly spaced and half in equal ratios, so that
-            both the quick fall at the start and the long end are seen.
-        small_batch: samples of a micro-batch.
-        micro_batches: how many at each step.
-        seed: of their drawing.
+    Half the measurements are spaced linearly and half geometrically, to cover both the fast start
+    and the long tail.
 
     Raises:
-        UsageError: the search has no S, or too few training samples.
+        UsageError: The search has no winner, or there are too few training samples.
     """
     winner = search.winner
     if winner is None or winner.crossing is None:
         raise UsageError(
-            f"{search.key}: it has no winner; the noise scale is measured along one; give a search that "
-            "reached the goal"
+            f"{search.key} has no winner to replay. Choose a search that reached the goal."
         )
     last = max(winner.crossing, 1)
     half = max(measurements // 2, 1)
@@ -319,7 +279,6 @@ def _measure(
     step: int,
     small_batch: int,
 ) -> NoiseMeasurement:
-    """Gradients of all micro-batches of one step, at the engine's weights."""
     trained = {name for name, p in model.named_parameters() if p.requires_grad}
     total: list[Tensor] = []
     squares, losses = 0.0, 0.0

@@ -1,12 +1,12 @@
-"""The best learning rate, momentum and effective learning rate at each batch, and how they follow it.
+"""Estimate how the best learning rate and momentum depend on the batch size.
 
-The winners' learning rates and momenta lie on a ridge: each scatters widely, their combination
-lr / (1 - momentum), the *effective* learning rate, much less. So it is that one that is averaged (the
-five best over all repeats) and interpolated, monotone in the batch, at one momentum.
+The winners lie on a ridge: learning rate and momentum scatter widely, but the effective learning
+rate lr / (1 - momentum) does not. It is therefore the quantity that is averaged and interpolated.
 
-Source: section 2.2 (optimal metaparameters) and 9.12 of the project's notes on Shallue et al. 2019.
-Deviates: the paper shows the winner of one search and draws the rules from the smallest batch; here
-exponents are fitted too, with intervals.
+Source: Shallue et al. 2019, on optimal metaparameters.
+
+Deviates: The paper plots one search's winner and draws scaling rules from the smallest batch size.
+Here exponents are also fitted, with intervals.
 """
 
 from __future__ import annotations
@@ -26,17 +26,13 @@ BEST = 5
 
 @dataclass(frozen=True, kw_only=True)
 class Optimum:
-    """The best settings at one batch, over its repeats.
+    """Geometric means over the five best trials of all repeats at one batch size.
 
-    Args:
-        curve: whose.
-        global_batch: at which batch.
-        winners: the winners' parameters, one per search that reached the goal.
-        effective_lr: geometric mean of lr / (1 - momentum) over the best five trials of all repeats.
-        effective_lr_spread: sd of its natural log over these; NaN for one.
-        lr: geometric mean of lr over them.
-        momentum: 1 - the geometric mean of 1 - momentum over them; 0 without momentum.
-        trials: how many there were.
+    Attributes:
+        winners: The winning parameters of each search that reached the goal.
+        effective_lr_spread: The sd of ln ``effective_lr``; NaN for one trial.
+        momentum: 1 minus the geometric mean of 1 - momentum.
+        trials: Number of trials averaged.
     """
 
     curve: str
@@ -51,15 +47,14 @@ class Optimum:
 
 @dataclass(frozen=True, kw_only=True)
 class Exponent:
-    """The slope of a log parameter over the log batch, over the winners of single searches.
+    """The log-log slope of a winning hyperparameter against the batch size.
 
-    Args:
+    Attributes:
         parameter: ``effective_lr``, ``lr`` or ``one_minus_momentum``.
-        value: 1 is the linear rule, 1/2 the square root, 0 no dependence.
-        interval: at 95 %; None for fewer than 3 winners.
-        smallest: first batch in use.
-        largest: last batch in use.
-        winners: how many winners.
+        value: 1 for linear scaling, 1/2 for square-root scaling.
+        interval: 95 % interval; None with fewer than 3 winners.
+        smallest: Smallest batch size used.
+        largest: Largest batch size used.
     """
 
     parameter: str
@@ -71,12 +66,12 @@ class Exponent:
 
 
 def momentum_of(parameters: Mapping[str, float]) -> float:
-    """The momentum of a setting: 0 for plain SGD, beta1 for Adam."""
+    """Return the momentum: 0 for plain SGD and beta1 for Adam."""
     return parameters.get("momentum", parameters.get("beta1", 0.0))
 
 
 def effective_lr(parameters: Mapping[str, float]) -> float:
-    """lr / (1 - momentum) for SGD and its momentum variants; lr for Adam, whose step has no such sum.
+    """Return lr / (1 - momentum), or lr for Adam, which averages instead of summing.
 
     Example:
         >>> round(effective_lr({"lr": 0.1, "momentum": 0.9}), 12)
@@ -86,23 +81,17 @@ def effective_lr(parameters: Mapping[str, float]) -> float:
 
 
 def learning_rate(parameters: Mapping[str, float]) -> float:
-    """``lr``, or ``learning_rate`` as the released archive names it.
-
-    Raises:
-        UsageError: there is neither.
-    """
+    """Return ``lr`` or an archive's ``learning_rate``; raise ``UsageError`` if both are missing."""
     for name in ("lr", "learning_rate"):
         if name in parameters:
             return parameters[name]
-    raise UsageError(f"parameters = {sorted(parameters)}; none is lr; a trial has a learning rate")
+    raise UsageError(
+        f"The trial has no lr or learning_rate among its parameters {sorted(parameters)}."
+    )
 
 
 def optima(summaries: Iterable[SearchSummary]) -> list[Optimum]:
-    """The best settings at every curve and batch where a search reached the goal.
-
-    Args:
-        summaries: of one goal.
-    """
+    """Return the best settings for each curve and batch size that reached the goal."""
     found: list[Optimum] = []
     for (curve, batch), searches in cells(summaries).items():
         best = best_of(searches)
@@ -127,7 +116,7 @@ def optima(summaries: Iterable[SearchSummary]) -> list[Optimum]:
 
 
 def best_of(searches: Sequence[SearchSummary], count: int = BEST) -> list[TrialSummary]:
-    """The trials of all repeats that crossed first; ties by repeat, then id."""
+    """Return the earliest-crossing trials of all repeats. Ties go by repeat, then id."""
     ranked = [
         (trial.crossing, search.key.repeat, trial.trial.id, trial)
         for search in searches
@@ -139,12 +128,7 @@ def best_of(searches: Sequence[SearchSummary], count: int = BEST) -> list[TrialS
 def exponents(
     summaries: Iterable[SearchSummary], *, largest: float = math.inf
 ) -> dict[str, list[Exponent]]:
-    """Fitted exponents of each curve, by least squares over the winners of its searches.
-
-    Args:
-        summaries: of one goal.
-        largest: batches beyond are left out; the fitted B_crit, say, to see the rise alone.
-    """
+    """Fit each curve's exponents by least squares over its winners up to batch ``largest``."""
     rows: dict[str, list[tuple[int, Mapping[str, float]]]] = {}
     for search in summaries:
         if search.winner is not None and search.key.global_batch <= largest:
@@ -189,12 +173,7 @@ def _exponent(parameter: str, batches: Sequence[int], logs: Sequence[float]) -> 
 
 
 def rule(batches: Sequence[float], first: float, *, power: float) -> list[float]:
-    """A learning rate that grows with a power of the batch, from its value at the first one.
-
-    Args:
-        batches: the first is where it starts.
-        first: the learning rate there.
-        power: 1 is the linear rule, 1/2 the square root.
+    """Scale the learning rate ``first`` by (batch / batches[0]) ** power.
 
     Example:
         >>> rule([4, 16], 0.1, power=0.5)
@@ -205,18 +184,13 @@ def rule(batches: Sequence[float], first: float, *, power: float) -> list[float]
 
 @dataclass(frozen=True, kw_only=True)
 class EffectiveLr:
-    """The effective learning rate as a rising function of the batch.
-
-    Args:
-        global_batches: knots, rising.
-        values: there, never falling.
-    """
+    """A non-decreasing effective learning rate, given at ascending batch sizes."""
 
     global_batches: tuple[int, ...]
     values: tuple[float, ...]
 
     def at(self, global_batch: float) -> float:
-        """Interpolated between the knots on log-log axes; held constant outside."""
+        """Interpolate on log-log axes. The value is constant outside the knots."""
         return math.exp(
             float(
                 np.interp(math.log(global_batch), np.log(self.global_batches), np.log(self.values))
@@ -224,21 +198,14 @@ class EffectiveLr:
         )
 
     def lr(self, global_batch: float, momentum: float = 0.0) -> float:
-        """The learning rate that gives it at one momentum in [0, 1)."""
+        """Return the learning rate for a momentum in [0, 1)."""
         return self.at(global_batch) * (1 - momentum)
 
 
 def monotone(points: Sequence[Optimum]) -> EffectiveLr:
-    """The rising step-less curve nearest to the optima: isotonic on logs, weighted by trials.
-
-    Args:
-        points: of one curve, at least one.
-
-    Raises:
-        UsageError: none, or several curves.
-    """
+    """Fit an isotonic regression to the log optima of exactly one curve, weighted by trials."""
     if len({p.curve for p in points}) != 1:
-        raise UsageError("points = of no or several curves; interpolate one curve's optima")
+        raise UsageError("Expected the optima of exactly one curve.")
     ordered = sorted(points, key=lambda p: p.global_batch)
     logs = isotonic([math.log(p.effective_lr) for p in ordered], [float(p.trials) for p in ordered])
     return EffectiveLr(
@@ -248,7 +215,7 @@ def monotone(points: Sequence[Optimum]) -> EffectiveLr:
 
 
 def isotonic(values: Sequence[float], weights: Sequence[float]) -> list[float]:
-    """The never-falling sequence nearest in weighted squares, by pooling adjacent violators.
+    """Compute a weighted isotonic regression by pooling adjacent violators.
 
     Example:
         >>> isotonic([1.0, 3.0, 2.0], [1.0, 1.0, 1.0])

@@ -1,19 +1,17 @@
-"""Where perfect scaling ends, where more is still worth having, and where nothing more is gained.
+"""Locate perfect scaling, diminishing returns and maximal data parallelism.
 
-From a fit, with B0 the smallest measured batch:
+With B0 the smallest measured batch size, a fit gives
 
     B_ps   = 1.2 B0 + 0.2 B_crit    samples to the goal are 20 % above those at B0
-    B_pay  = 2 B_crit               the last doubling of the batch that saves a quarter of the steps
-    B_max  = 10 B_crit              steps are within 10 % of the least
+    B_pay  = 2 B_crit               the last doubling that saves a quarter of the steps
+    B_max  = 10 B_crit              steps are within 10 % of their minimum
 
-What stands beside them holds for data without end. With n samples drawn without replacement steps come within
-10 % of the least earlier, from 1 / (0.1/B_crit + 1/n) on.
+These interpretations assume infinite data. With n samples drawn without replacement, steps are
+within 10 % of their minimum from 1 / (0.1/B_crit + 1/n). The *observed* limits apply the same
+thresholds directly to the measured S; realistic noise scatters them over several octaves.
 
-The paper reads its borders off plots. The raw rules, applied to the measured S, stand beside the fitted
-ones as *observed*: with realistic noise they scatter over several octaves.
-
-Source: sections 2.1, 5.2 and 9.9 of the project's notes on Shallue et al. 2019; the 20 % is that of Zhang
-et al. 2024. B_pay is ours: from B_crit to 2 B_crit the steps fall from 2 to 1.5 times S_min.
+Source: Shallue et al. 2019 read the regimes off plots. The 20 % threshold is from Zhang et al.
+2024. B_pay is specific to shoal.
 """
 
 from __future__ import annotations
@@ -33,13 +31,12 @@ STILL_FALLING = -0.2
 
 @dataclass(frozen=True, kw_only=True)
 class Border:
-    """A border between regimes.
+    """The batch size at which a regime ends.
 
-    Args:
-        value: the batch; infinite where it lies beyond the largest measured one.
-        interval: with the fit's profile interval of B_crit; ends beyond the largest measured batch are
-            infinite where the border must lie inside what was measured.
-        is_resolved_by_batches: whether measured batches around it are at most a factor 2 apart.
+    Attributes:
+        value: For B_max, infinite if it exceeds the largest measured batch size.
+        interval: Derived from the profile interval of B_crit, with the same cutoff.
+        is_resolved_by_batches: The neighboring measured sizes differ by at most a factor of 2.
     """
 
     value: float
@@ -49,18 +46,15 @@ class Border:
 
 @dataclass(frozen=True, kw_only=True)
 class Regimes:
-    """One curve's regimes.
+    """The scaling regimes of one curve.
 
-    Args:
-        curve: its name.
-        smallest: the smallest measured batch, B0.
-        largest: the largest measured batch.
-        perfect_to: B_ps.
-        worth_to: B_pay.
-        nothing_beyond: B_max; infinite where 10 B_crit is not inside what was measured.
-        observed_perfect_to: the raw rule's B_ps; None without a measured S.
-        observed_least_from: the raw rule's B_max; None where S still falls at the end.
-        overlooked: batches the raw rules left out because a search there did not reach the goal.
+    Attributes:
+        perfect_to: Fitted B_ps.
+        worth_to: Fitted B_pay.
+        nothing_beyond: Fitted B_max.
+        observed_perfect_to: Observed B_ps; None without measurements.
+        observed_least_from: Observed B_max; None if S is still falling.
+        overlooked: Batch sizes excluded from the observed limits because a search missed the goal.
     """
 
     curve: str
@@ -75,17 +69,9 @@ class Regimes:
 
 
 def regimes(fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]) -> Regimes:
-    """Borders of one curve.
-
-    Args:
-        fit: of the curve; None or a refused one leaves the fitted borders out.
-        cells: S per batch, of the same curve.
-
-    Raises:
-        UsageError: no cell, or cells of several curves.
-    """
+    """Find the regimes of exactly one curve. The fitted limits require a usable fit."""
     if len({cell.curve for cell in cells}) != 1:
-        raise UsageError("cells = of no or several curves; regimes are of one; give one curve's")
+        raise UsageError("Expected the results of exactly one curve.")
     ordered = sorted(cells, key=lambda cell: cell.global_batch)
     known = {
         cell.global_batch: cell.centre
@@ -134,7 +120,6 @@ def _fitted(fit: TradeoffFit) -> tuple[Border, Border, Border]:
 
 
 def _is_dense(batches: Sequence[int], place: float) -> bool:
-    """Whether the measured batches next to a place are at most a factor 2 apart."""
     below = [b for b in batches if b <= place]
     above = [b for b in batches if b > place]
     if not below or not above:
@@ -143,10 +128,7 @@ def _is_dense(batches: Sequence[int], place: float) -> bool:
 
 
 def observed_perfect_to(steps: Mapping[int, float]) -> int | None:
-    """The raw rule: the largest B up to which B' S(B') stays within 1.2 of its least so far.
-
-    Args:
-        steps: S by batch.
+    """Return the largest B up to which B S(B) stays within 20 % of its running minimum.
 
     Example:
         >>> observed_perfect_to({1: 64, 2: 32, 4: 16, 8: 12, 16: 11})
@@ -163,10 +145,9 @@ def observed_perfect_to(steps: Mapping[int, float]) -> int | None:
 
 
 def observed_least_from(steps: Mapping[int, float]) -> int | None:
-    """The raw rule: the smallest B with S within 1.1 of the least; None where S still falls at the end.
+    """Return the smallest B whose S is within 10 % of the minimum.
 
-    Args:
-        steps: S by batch. "Still falls" is a slope of log S over log B below -0.2 between the last two.
+    Returns None if the log-log slope between the last two batch sizes is below -0.2.
 
     Example:
         >>> observed_least_from({1: 64, 2: 32, 4: 16, 8: 15.5})

@@ -1,8 +1,4 @@
-"""Everything a study says, in one value: from the stored tables and the spec, without retraining.
-
-:func:`analyse` runs the parts for every goal and curve: S and its table, intervals, edges, fit, regimes,
-optima, expected best, comparisons, and budgets where the study was full. Each part can be used alone.
-"""
+"""Run every analysis on a study's stored measurements and collect the results."""
 
 from __future__ import annotations
 
@@ -45,25 +41,16 @@ from shoal.trials.records import CONFIRM, Goal, SearchKey
 
 @dataclass(frozen=True, kw_only=True)
 class GoalAnalysis:
-    """What the study says about one goal; mappings are by curve, or by (curve, global batch).
+    """The results for one goal. Mappings are keyed by curve or by (curve, global batch).
 
-    Args:
-        goal: the goal.
-        summaries: every search.
-        rows: the tidy table.
-        cells: S at every curve and batch, with intervals.
-        edges: over the repeats of each curve and batch.
-        edge_limited: searches at a boundary, and why that is said.
-        void: searches whose S measures the range of their decay.
-        fits: None where nothing can be fitted.
-        regimes: of every curve.
-        findings: two sentences per curve.
-        optima: best settings at each curve and batch.
-        exponents: over all batches.
-        rising: exponents over the batches up to B_crit, for curves whose fit is usable.
-        expected: expected best of fewer trials.
-        confirmed: S_conf.
-        comparisons: of S and of the fits, for every pair of curves.
+    Attributes:
+        cells: S with intervals for each curve and batch size.
+        edge_limited: Searches with an optimum at a boundary, with reasons.
+        void: Searches whose S is determined by the range of the decay length.
+        findings: Two summary sentences per curve.
+        exponents: Fitted over all batch sizes.
+        rising: Exponents fitted up to B_crit, for curves with a usable fit.
+        comparisons: Keyed by pairs of curves.
     """
 
     goal: Goal
@@ -84,40 +71,34 @@ class GoalAnalysis:
     comparisons: Mapping[tuple[str, str], Sequence[Comparison]]
 
     def of(self, curve: str) -> list[SearchSummary]:
-        """One curve's searches."""
+        """Return the searches of a curve."""
         return [s for s in self.summaries if s.key.curve == curve]
 
     def winners_of(self, curve: str) -> list[SearchSummary]:
-        """One curve's searches that reached the goal and are not void."""
+        """Return the curve's searches that reached the goal and are not void."""
         return [s for s in self.of(curve) if s.winner is not None and s.key not in self.void]
 
     def cells_of(self, curve: str) -> list[RepeatedSteps]:
-        """One curve's cells, by rising batch."""
+        """Return S of a curve by ascending batch size."""
         return [c for c in self.cells if c.curve == curve]
 
     @property
     def curves(self) -> list[str]:
-        """Names of the curves, sorted."""
+        """The sorted curve names."""
         return sorted({s.key.curve for s in self.summaries})
 
 
 @dataclass(frozen=True, kw_only=True)
 class StudyAnalysis:
-    """What the study says.
+    """The results of a study. The fields from ``sensitivity`` on refer to the first goal.
 
-    Args:
-        name: the study's.
-        settings: goals, budgets, grid.
-        goals: one analysis per goal, in the order of the settings; the first one is the headline's.
-        parameters: searched parameters by curve, in the order of the unit coordinates.
-        sensitivity: S from fewer trials, for the first goal.
-        still_falls: curves and batches where S fell by more than 10 % over the last half of the trials.
-        best_errors: under step and sample budgets, for the goal's metric; empty unless full.
-        audits: S of the first goal's finished searches if trials had to last to the end; empty unless full.
-        scatter: every trial of the first goal, cut at its search's end.
-        validation: S of the first goal's searches under other validation sets; empty where no per-sample
-            outcomes of the goal's metric are on file.
-        curve_noise: what that does to whole curves.
+    Attributes:
+        parameters: Searched parameter names per curve, in unit-coordinate order.
+        sensitivity: S with fewer trials.
+        still_falls: Points where the second half of the trials lowered S by over 10 %.
+        best_errors: Empty unless the study is ``full``.
+        audits: Empty unless the study is ``full``.
+        validation: Empty if no per-sample outcomes are stored.
     """
 
     name: str
@@ -134,7 +115,7 @@ class StudyAnalysis:
 
     @property
     def main(self) -> GoalAnalysis:
-        """The first goal's."""
+        """The results for the first goal."""
         return self.goals[0]
 
     @property
@@ -144,13 +125,7 @@ class StudyAnalysis:
 
 
 def settings_of(spec: StudySpec, *, train_samples: int | None) -> AnalysisSettings:
-    """What the analysis needs of a spec.
-
-    Args:
-        spec: the study's.
-        train_samples: n of its workload, which draws without replacement; None for an oracle that draws
-            with replacement.
-    """
+    """Extract analysis settings. ``train_samples`` is None for sampling with replacement."""
     return AnalysisSettings(
         goals=spec.goals,
         budget=spec.budget,
@@ -160,7 +135,7 @@ def settings_of(spec: StudySpec, *, train_samples: int | None) -> AnalysisSettin
 
 
 def searched_parameters(spec: StudySpec) -> dict[str, list[str]]:
-    """By curve, what was searched, in the order of the unit coordinates."""
+    """Return each curve's searched parameter names in unit-coordinate order."""
     return {name: list(curve.space) for name, curve in spec.curves.items()}
 
 
@@ -172,22 +147,15 @@ def analyse(
     parameters: Mapping[str, Sequence[str]] | None = None,
     resamples: int = RESAMPLES,
 ) -> StudyAnalysis:
-    """Analyse a study, finished or under way.
-
-    Args:
-        tables: of the study.
-        settings: see :func:`settings_of`.
-        name: of the study.
-        parameters: see :func:`searched_parameters`; without it nothing is said about edges.
-        resamples: of the fits' bootstrap.
+    """Analyze a finished or running study. Boundary checks need ``parameters``.
 
     Raises:
-        UsageError: no search has begun.
+        UsageError: No search has started.
     """
     searches = [d for d in tables if d.key.repeat != CONFIRM and d.trials]
     confirmations = [d for d in tables if d.key.repeat == CONFIRM]
     if not searches:
-        raise UsageError("study = without a search that has begun; run it first: shoal study run")
+        raise UsageError("The study has no measurements yet. Start it with `shoal study run`.")
     names = parameters or {curve: [] for curve in tables.curves()}
     goals: list[GoalAnalysis] = []
     for goal in settings.goals:
@@ -267,7 +235,7 @@ def _analyse_goal(
 def _rising(
     summaries: Sequence[SearchSummary], fits: Mapping[str, TradeoffFit | None]
 ) -> dict[str, list[Exponent]]:
-    """Exponents up to B_crit, where the best effective learning rate still has reason to rise."""
+    """Fit exponents up to B_crit, beyond which the best learning rate levels off."""
     found: dict[str, list[Exponent]] = {}
     for curve, fit in fits.items():
         if fit is not None and fit.is_usable:

@@ -1,8 +1,4 @@
-"""What the analysis takes from one search for one goal: its S, its trials, who was feasible.
-
-Every analysed number starts here, and everything here is derived again from the stored evaluations by the
-definition in :mod:`shoal.study.analysis.steps_to_result`, cut off at the search's end.
-"""
+"""Derive S and trial feasibility from a search's stored evaluations, up to its horizon."""
 
 from __future__ import annotations
 
@@ -27,15 +23,13 @@ from shoal.trials.records import (
 
 @dataclass(frozen=True, kw_only=True)
 class AnalysisSettings:
-    """What the analysis must know of a study's spec.
+    """The parts of a study spec that the analysis needs.
 
-    Args:
-        goals: one metric, in the order in which they are shown; the first is the one of the headline.
-        budget: N, draw limit, T, kappa, full.
-        grid: the evaluation steps, from 0; those beyond ``budget.steps`` are left out. None for imported
-            measurements whose trials were each evaluated at steps of their own: then S is the first
-            crossing of the first N complete trials by id, and the point before it is its own trial's.
-        train_samples: n, where a step's samples are drawn without replacement; None with replacement.
+    Attributes:
+        goals: Goals on one metric. The first is the report's headline.
+        grid: Evaluation steps from 0. None for imported trials without a common grid; S is then the
+            first crossing among the first N complete trials.
+        train_samples: n for sampling without replacement, else None.
     """
 
     goals: tuple[Goal, ...]
@@ -45,23 +39,21 @@ class AnalysisSettings:
 
     def __post_init__(self) -> None:
         if not self.goals:
-            raise UsageError("goals = none; the analysis asks about a goal; give at least one")
+            raise UsageError("The analysis needs at least one goal.")
         if self.train_samples is not None and self.train_samples < 1:
-            raise UsageError(
-                f"train_samples = {self.train_samples}; it counts training samples; give 1 or more"
-            )
+            raise UsageError(f"train_samples must be at least 1, got {self.train_samples}.")
 
 
 @dataclass(frozen=True, kw_only=True)
 class TrialSummary:
-    """One trial, cut off at the end of its search.
+    """A trial truncated at its search's horizon.
 
-    Args:
-        trial: its setting.
-        crossing: C_i, the first step strictly better than the goal; None if not by the end.
-        diverged: D_i; None if not by the end.
-        last: the last step it was evaluated at, at most the end.
-        is_feasible: it is one of the N that had not diverged by S (by the end, if S is not known).
+    Attributes:
+        crossing: C_i, the first step strictly better than the goal, if any.
+        diverged: D_i, the step of divergence, if any.
+        last: Last evaluated step.
+        is_feasible: It is among the N trials that had not diverged by S, or by the horizon if S is
+            unknown.
     """
 
     trial: Trial
@@ -72,14 +64,14 @@ class TrialSummary:
 
     @property
     def has_crossed(self) -> bool:
-        """Whether it crossed and had not diverged before."""
+        """Whether the trial reached the goal before any divergence."""
         return self.crossing is not None and (
             self.diverged is None or self.crossing < self.diverged
         )
 
     @property
     def outcome(self) -> Outcome:
-        """How it stands at the end."""
+        """The outcome at the horizon."""
         if self.has_crossed:
             return Outcome.REACHED
         return Outcome.NOT_REACHED if self.diverged is None else Outcome.DIVERGED
@@ -87,15 +79,7 @@ class TrialSummary:
 
 @dataclass(frozen=True, kw_only=True)
 class SearchSummary:
-    """One search and one goal.
-
-    Args:
-        key: the search.
-        result: S, or why there is none.
-        feasible: N, what the search was to find.
-        end: h, the last step that counts.
-        trials: the trials drawn, in id order, cut off at ``end``.
-    """
+    """One search for one goal. ``feasible`` is the required N and ``end`` the horizon h."""
 
     key: SearchKey
     result: StepsToResult
@@ -105,7 +89,7 @@ class SearchSummary:
 
     @property
     def goal(self) -> Goal:
-        """The goal that ``result`` is about."""
+        """The goal of this summary."""
         return self.result.goal
 
     @property
@@ -115,7 +99,7 @@ class SearchSummary:
 
     @property
     def previous(self) -> int:
-        """The grid point before S; 0 where there is none."""
+        """The grid point before S, or 0."""
         return self.result.previous or 0
 
     @property
@@ -125,23 +109,23 @@ class SearchSummary:
 
     @property
     def censored_at(self) -> int:
-        """The last step to which all feasible trials are known without a crossing."""
+        """The last step by which no feasible trial is known to have reached the goal."""
         return self.result.end
 
     @property
     def is_short(self) -> bool:
-        """Whether N feasible trials were never found: S says nothing and is no bound."""
+        """Whether fewer than N trials were feasible, which leaves S undefined."""
         return self.result.reach is Reach.SHORT
 
     @property
     def winner(self) -> TrialSummary | None:
-        """The trial that gave S."""
+        """The trial that determined S."""
         if self.result.winner is None:
             return None
         return next(t for t in self.trials if t.trial.id == self.result.winner)
 
     def best(self, count: int) -> list[TrialSummary]:
-        """The feasible trials that crossed first, ties by id; at most ``count``. None without S."""
+        """Return up to ``count`` feasible trials by crossing, then id; empty if S is unknown."""
         if self.steps is None:
             return []
         crossed = [t for t in self.trials if t.is_feasible and t.has_crossed]
@@ -149,22 +133,15 @@ class SearchSummary:
 
 
 def summarise(data: SearchData, goal: Goal, settings: AnalysisSettings) -> SearchSummary:
-    """S of one search, and its trials cut off at its end.
-
-    Args:
-        data: the search.
-        goal: any goal within what was trained: not harder than the study's hardest unless it was full.
-        settings: of the study.
+    """Summarize a search. Unless it is ``full``, ``goal`` must not exceed its hardest goal.
 
     Raises:
-        UsageError: the search holds no trial, or is a confirmation.
+        UsageError: The search is empty or is a confirmation.
     """
     if data.key.repeat == CONFIRM:
-        raise UsageError(
-            f"{data.key}: it re-runs one setting and is no search; give a search with a repeat >= 0"
-        )
+        raise UsageError(f"{data.key} is a confirmation. Pass a search with repeat >= 0.")
     if not data.trials:
-        raise UsageError(f"{data.key}: it has no trials; leave it out until it has begun")
+        raise UsageError(f"{data.key} has no trials yet.")
     if settings.grid is None:
         return _summarise_imported(data, goal, settings)
     return summary_of_curves(
@@ -187,16 +164,9 @@ def summary_of_curves(
     end: int | None,
     feasible: int | None = None,
 ) -> SearchSummary:
-    """As :func:`summarise`, for N other than the study's, or an end other than the search's.
+    """Summarize trials on a common grid, optionally with a different N.
 
-    Args:
-        key: the search.
-        trials: in id order.
-        curves: of the same trials.
-        goal: the goal.
-        settings: of the study; ``settings.grid`` must be given.
-        end: h; None while the search is not finished or where it ran short.
-        feasible: N; the study's by default.
+    ``trials`` and ``curves`` are in id order. ``end`` is None for an unfinished or short search.
     """
     assert settings.grid is not None
     budget = settings.budget
@@ -206,7 +176,7 @@ def summary_of_curves(
     placed = [Curve() for _ in range(trials[-1].id + 1)]
     for trial, curve in zip(trials, curves, strict=True):
         placed[trial.id] = curve
-    # Draws not yet made may still matter, also to a finished search that was asked for more trials since.
+    # Count future draws too: a finished search may have been extended since.
     draws = max(budget.draws, len(placed), needed)
     result = steps_to_result(placed, goal, feasible=needed, grid=grid, draws=draws)
     # Unfinished curves are only comparable up to the last step they have in common.
@@ -228,7 +198,6 @@ def _trials(
     result: StepsToResult,
     stop: int,
 ) -> tuple[TrialSummary, ...]:
-    """The drawn trials, cut off; feasible are those of P that had not diverged by S."""
     at = result.steps if result.steps is not None else stop
     rows: list[TrialSummary] = []
     for trial, curve in zip(trials, curves, strict=True):
@@ -246,10 +215,10 @@ def _trials(
 
 
 def _summarise_imported(data: SearchData, goal: Goal, settings: AnalysisSettings) -> SearchSummary:
-    """First crossing of the first N complete trials by id, each on its own steps, as released.
+    """Apply the definition of S in the loader released with Shallue et al. 2019.
 
-    Source: Shallue et al. 2019, the released loader: strict comparison, no interpolation, ties in step
-    to the lowest id; complete trials only.
+    Source: That loader uses the first N complete trials, compares strictly, does not interpolate,
+    and breaks ties by lowest id.
     """
     feasible = settings.budget.feasible
     complete = {Outcome.REACHED, Outcome.NOT_REACHED}
@@ -319,7 +288,7 @@ def _imported_result(
 def cells(
     summaries: Iterable[SearchSummary],
 ) -> dict[tuple[str, int], list[SearchSummary]]:
-    """Summaries by (curve, global batch), sorted, each list by repeat."""
+    """Group summaries by (curve, global batch), in sorted order."""
     found: dict[tuple[str, int], list[SearchSummary]] = {}
     for summary in sorted(summaries, key=lambda s: s.key):
         found.setdefault((summary.key.curve, summary.key.global_batch), []).append(summary)

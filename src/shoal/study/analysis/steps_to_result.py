@@ -1,28 +1,26 @@
-"""Steps to a result, S: what a search says about a goal, from its trials' curves alone.
+"""Define and compute S, the steps to a result.
 
-Trials i are numbered in the order of their draws; C_i(g) is the first grid step at which trial i is
-strictly better than goal g, D_i the grid step at which it diverged (either may never come), N the
-number of feasible trials a search must hold. With
+Trials i are numbered in draw order. C_i(g) is the first grid step at which trial i is strictly
+better than goal g, and D_i is the grid step at which it diverges. Either may be infinite. For N
+required feasible trials,
 
-    P_g(h) = the shortest prefix of ids holding N trials that have not (D_i <= h and D_i <= C_i(g))
+    P_g(h) = the shortest prefix of ids holding N trials without (D_i <= h and D_i <= C_i(g))
     S_g    = min { h on the grid : some i in P_g(h) has C_i(g) <= h and C_i(g) < D_i }
 
-S is the first crossing on the evaluation grid by one of N trials that are *feasible at S*: no
-interpolation, no smoothing, no "must stay below"; the lowest id wins a tie. A trial that diverged at or
-before its crossing is infeasible and cannot win. P depends on curves up to h only, so S can be known
-before anything is trained further.
+There is no interpolation or smoothing, a trial need not stay below the goal, and the lowest id wins
+a tie. P depends only on steps up to h, so S is known without training further.
 
-The same in closed form, which is what is computed here: trial i enters P at
+The code uses a closed form. Trial i enters P at
 
-    e_i = 0 for i < N, else the (i - N + 1)-th smallest D_j over infeasible j < i,
+    e_i = 0 for i < N, else the (i - N + 1)-th smallest D_j over infeasible j < i
 
-so S = min_i max(C_i, e_i). With ``draws`` trials at most, P no longer exists from the
-(draws - N + 1)-th smallest D of an infeasible trial on: a search that comes there is short.
+and S = min_i max(C_i, e_i). With a limit of ``draws`` trials, P ceases to exist at the (draws - N +
+1)-th smallest D of an infeasible trial. A search that gets there is *short*.
 
-Source: Shallue et al. 2019, section 4.2 and the released loader (strict comparison, first crossing,
-lowest id), as restated in the project's notes.
-Deviates: the paper's feasible trials are those that never diverge within the whole budget; ours have
-not diverged by S. That is what an early stop can know; ``full`` budgets show the difference.
+Source: Shallue et al. 2019, section 4.2 and the released loader.
+
+Deviates: The paper's feasible trials never diverge within the whole budget. Here they must not have
+diverged by S, which permits early stopping. A ``full`` study shows the difference.
 """
 
 from __future__ import annotations
@@ -40,24 +38,24 @@ from shoal.trials.records import Curve, Goal, Measured
 
 NEVER = math.inf
 FEW_STEPS = 20
-"""Below so many steps S is too coarse to compare: one step is more than 5 %."""
+"""Below this, one step changes S by more than 5 %."""
 
 
 class Reach(StrEnum):
-    """What a search says about one goal."""
+    """Whether a search reached a goal."""
 
     REACHED = "reached"
     """S is known and final."""
     NOT_REACHED = "not reached"
-    """No feasible trial crossed up to the end; S is larger, how much is not known (censored)."""
+    """No feasible trial reached the goal by the horizon, so S is censored."""
     SHORT = "short"
-    """Too many draws diverged: N feasible trials were never found, S says nothing and is no bound."""
+    """Too many trials diverged to find N feasible ones. S is neither known nor bounded."""
     UNFINISHED = "unfinished"
-    """The curves do not reach the end yet; S is larger than the last common step."""
+    """The search is still running. S exceeds the last step that all trials have reached."""
 
 
 class Marks(NamedTuple):
-    """What steps to a result need of one trial's curve; ``NEVER`` where it did not happen."""
+    """A trial's crossing, divergence and last step. ``NEVER`` means it did not happen."""
 
     crossing: float
     diverged: float
@@ -65,12 +63,12 @@ class Marks(NamedTuple):
 
     @property
     def is_winner(self) -> bool:
-        """Whether it crossed before it diverged, if it did."""
+        """Whether the trial reached the goal before any divergence."""
         return self.crossing < self.diverged
 
     @property
     def is_open(self) -> bool:
-        """Whether what comes after ``last`` can still change S."""
+        """Whether further training of this trial can change S."""
         return self.crossing == NEVER and self.diverged == NEVER
 
     @property
@@ -81,26 +79,18 @@ class Marks(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class StepsToResult:
-    """What one search says about one goal.
+    """The result of one search for one goal. Optional fields are None unless it was reached.
 
-    Args:
-        goal: the goal.
-        reach: whether it was reached; the other fields are read with this one.
-        steps: S, or None unless reached.
-        previous: the grid point before S: S is interval-censored in (previous, steps]. None unless
-            reached, or where S is the grid's first point.
-        winner: lowest id among the trials that had crossed by S in P(S), or None unless reached.
-        crossing: the winner's own crossing; before ``steps`` where the winner is a late draw that
-            entered P when another trial diverged.
-        end: the grid's end; where short or unfinished, the last step every trial of P is known at (-1
-            before any). An unreached goal is censored there.
-        draws: trials in P at S, or at ``end`` where not reached.
-        feasible: how many of them are feasible there; N unless short.
-        every_second: S on every second grid point, by the trials of P(S); None where it lies beyond
-            the curves.
-        confirmed: first grid point at which a trial of P(S) is better and the next point agrees;
-            None where that lies beyond the curves.
-        at_crossing: the winner's metrics at its crossing; the test metric among them was not used.
+    Attributes:
+        steps: S. The true crossing lies in (previous, steps].
+        winner: Lowest id in P(S) that had crossed by S.
+        crossing: The winner's crossing. It precedes S if the winner entered P late.
+        end: The horizon. For a short or unfinished search, the last step known for all of P, or -1.
+        draws: Size of P at S, or at ``end`` if the goal was not reached.
+        feasible: Feasible trials among them; N unless the search is short.
+        every_second: S on every second grid point, if within the curves.
+        confirmed: S if two consecutive points must meet the goal, if within the curves.
+        at_crossing: The winner's metrics at its crossing.
     """
 
     goal: Goal
@@ -118,17 +108,17 @@ class StepsToResult:
 
     @property
     def is_too_coarse(self) -> bool:
-        """Whether S is below 20 steps: too few to resolve, however fine the grid."""
+        """Whether S is too small to resolve on any grid."""
         return self.steps is not None and self.steps < FEW_STEPS
 
     @property
     def test_metric(self) -> Measured | None:
-        """The goal's metric on the test split at the winner's crossing, where it was measured."""
+        """The goal's metric on the test split at the winner's crossing, if measured."""
         return self.at_crossing.get("test/" + self.goal.metric.split("/", 1)[1])
 
     @property
     def words(self) -> str:
-        """S, or why there is none, in a few words."""
+        """A short description of the result."""
         if self.reach is Reach.REACHED:
             return f"{self.steps} steps"
         if self.reach is Reach.NOT_REACHED:
@@ -139,13 +129,7 @@ class StepsToResult:
 
 
 def marks(curve: Curve, goal: Goal, end: float = NEVER) -> Marks:
-    """C_i, D_i and the last evaluated step of one curve.
-
-    Args:
-        curve: the trial's evaluations.
-        goal: which crossing.
-        end: what happened after this step is left out.
-    """
+    """Extract C_i, D_i and the last step from a curve, ignoring events after ``end``."""
     crossing, diverged = curve.crossing(goal), curve.diverged_at
     return Marks(
         NEVER if crossing is None or crossing > end else crossing,
@@ -156,15 +140,13 @@ def marks(curve: Curve, goal: Goal, end: float = NEVER) -> Marks:
 
 @dataclass(frozen=True, kw_only=True)
 class Prefix:
-    """Who is in P, and when: the closed form of the module's head.
+    """The closed form of P from the module docstring.
 
-    Args:
-        marks: one entry for each draw that may be made, in id order; ``Marks(NEVER, NEVER, -1)``
-            for a trial that does not exist yet.
-        feasible: N.
-        entry: e_i for each of them.
-        short_from: the step from which P does not exist.
-        result: the smallest max(C_i, e_i) known.
+    Attributes:
+        marks: One entry per allowed draw. Unstarted trials have ``last == -1``.
+        entry: e_i for each draw.
+        short_from: The step at which P ceases to exist.
+        result: The smallest known max(C_i, e_i).
     """
 
     marks: Sequence[Marks]
@@ -175,7 +157,7 @@ class Prefix:
 
     @classmethod
     def of(cls, known: Sequence[Marks], feasible: int, draws: int) -> Prefix:
-        """P as far as ``known`` decides it; at most ``draws`` trials."""
+        """Compute P from the known trials, with a limit of ``draws``."""
         unborn = [Marks(NEVER, NEVER, -1)] * (draws - len(known))
         trials = [*known[:draws], *unborn]
         infeasible: list[float] = []
@@ -201,7 +183,7 @@ class Prefix:
         )
 
     def first_unknown(self, grid: Sequence[int]) -> float:
-        """The first grid step at which P, or a crossing in P, depends on what was not trained yet."""
+        """Return the first grid step at which P or its crossings depend on further training."""
         return min(
             (
                 max(entry, after(grid, trial.last))
@@ -212,17 +194,17 @@ class Prefix:
         )
 
     def members(self, step: float) -> int:
-        """How many ids, from 0, are in P at ``step``; ``draws`` where P does not exist."""
-        # Entry steps never fall as ids rise: one more trial and one rank higher.
+        """Return the size of P at ``step``, or the draw limit if P does not exist."""
+        # Entry steps are non-decreasing in the trial id.
         return bisect_right(self.entry, step)
 
     def feasible_at(self, step: float) -> int:
-        """How many members of P at ``step`` are feasible there."""
+        """Count the feasible members of P at ``step``."""
         inside = self.marks[: self.members(step)]
         return sum(trial.infeasible_from > step for trial in inside)
 
     def winner(self, step: float) -> int:
-        """The lowest id of those that had crossed by ``step`` in P."""
+        """Return the lowest id in P that had crossed by ``step``."""
         return next(
             place
             for place, (entry, trial) in enumerate(zip(self.entry, self.marks, strict=True))
@@ -231,28 +213,23 @@ class Prefix:
 
 
 def after(grid: Sequence[int], step: int) -> float:
-    """The first grid point after ``step``; ``NEVER`` at the grid's end."""
+    """Return the first grid point after ``step``, or ``NEVER``."""
     place = bisect_right(grid, step)
     return grid[place] if place < len(grid) else NEVER
 
 
 def before(grid: Sequence[int], step: float) -> int:
-    """The last grid point before ``step``; -1 where there is none."""
+    """Return the last grid point before ``step``, or -1."""
     place = bisect_left(grid, step)
     return grid[place - 1] if place else -1
 
 
 def check_grid(grid: Sequence[int]) -> None:
-    """Refuse a grid that does not start at 0 or does not rise.
-
-    Raises:
-        UsageError: it does not.
-    """
+    """Raise ``UsageError`` unless the grid starts at 0 and strictly increases."""
     rises = all(low < high for low, high in itertools.pairwise(grid))
     if not grid or grid[0] != 0 or not rises:
         raise UsageError(
-            f"grid = {list(grid[:5])}...; an evaluation grid starts at step 0 and rises; "
-            "give the points in order, 0 first"
+            f"Expected a grid that starts at step 0 and increases, got {list(grid[:5])}..."
         )
 
 
@@ -264,29 +241,24 @@ def steps_to_result(
     grid: Sequence[int],
     draws: int | None = None,
 ) -> StepsToResult:
-    """S of one search for one goal.
+    """Compute S of one search for one goal.
 
     Args:
-        curves: by trial id from 0, in the order of the draws; an empty curve for a trial that was not
-            started. A curve that ends before the grid does, neither diverged nor across the goal, makes
-            the result unfinished from there on. What lies beyond the grid's end is left out.
-        goal: the goal.
-        feasible: N, trials that must not have diverged, >= 1.
-        grid: evaluation steps up to the end h of the search, rising from 0.
-        draws: most trials the search may draw; as many as there are curves by default.
-
-    Returns:
-        S with its winner, or a censored, short or unfinished result.
+        curves: One per trial id; empty for an unstarted trial. A curve that stops early without
+            crossing or diverging leaves later steps undecided.
+        feasible: N, at least 1.
+        grid: Evaluation steps from 0 to the horizon. Later evaluations are ignored.
+        draws: The draw limit. Defaults to the number of curves.
 
     Raises:
-        UsageError: a grid that does not rise from 0, or numbers that contradict each other.
+        UsageError: The grid is invalid or the counts are inconsistent.
     """
     check_grid(grid)
     limit = len(curves) if draws is None else draws
     if feasible < 1 or limit < feasible or limit < len(curves):
         raise UsageError(
-            f"feasible = {feasible}, draws = {limit}, curves = {len(curves)}; the draws hold at least "
-            "the feasible trials (>= 1) and all curves; raise draws"
+            f"Expected feasible >= 1 and draws >= max(feasible, curves), got feasible={feasible}, "
+            f"draws={limit} and {len(curves)} curves."
         )
     end = grid[-1]
     prefix = Prefix.of([marks(curve, goal, end) for curve in curves], feasible, limit)
@@ -337,7 +309,6 @@ def _reached(
 
 
 def _met(curve: Curve, goal: Goal) -> dict[int, bool]:
-    """Whether the goal was met, by evaluated step, before the divergence."""
     met: dict[int, bool] = {}
     for evaluation in curve.evaluations:
         if evaluation.diverged:
@@ -354,7 +325,7 @@ def _first(
     *,
     consecutive: int,
 ) -> int | None:
-    """The first grid point by which a trial in P met the goal at so many points in a row."""
+    """Find the first grid point where a trial in P meets the goal ``consecutive`` times in a row."""
     best = NEVER
     for place, step in enumerate(grid[: len(grid) - consecutive + 1]):
         if step >= best:

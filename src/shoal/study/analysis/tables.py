@@ -1,4 +1,9 @@
-"""A study's rows as arrays, fetched once; searches are made out of slices of them."""
+"""Load a study's measurements into memory, without disturbing its writers.
+
+Journals and compacted tables are merged by one rule. An *attempt* is one trajectory from step 0.
+Each trial uses only the attempt of its newest row (highest segment, then latest time). At each
+step, the row with the highest segment wins. Other attempts remain stored but are ignored.
+"""
 
 from __future__ import annotations
 
@@ -28,14 +33,7 @@ _NON_FINITE = {2: np.nan, 3: np.inf, 4: -np.inf}
 
 
 class MetricColumn(NamedTuple):
-    """One metric of one search, a row per measurement, by trial then step.
-
-    Args:
-        trial: ids.
-        step: optimizer steps.
-        value: float64; NaN and infinities as measured.
-        exact: False where ``value`` is a lower bound.
-    """
+    """One metric of a search, sorted by trial and step. ``exact`` is False for lower bounds."""
 
     trial: np.ndarray
     step: np.ndarray
@@ -44,7 +42,7 @@ class MetricColumn(NamedTuple):
 
 
 class SampleOutcomes(NamedTuple):
-    """Each validation sample's value of one metric of one trial at one step, in the data's order."""
+    """A trial's metric for each validation sample at one step, in dataset order."""
 
     trial: int
     step: int
@@ -53,7 +51,7 @@ class SampleOutcomes(NamedTuple):
 
 
 class Ending(NamedTuple):
-    """What the last row about a search says."""
+    """The most recently recorded state of a search."""
 
     state: str
     end: int | None
@@ -61,7 +59,7 @@ class Ending(NamedTuple):
 
 
 class TrialRow(NamedTuple):
-    """What is on file about a trial besides its curve."""
+    """The stored metadata of a trial."""
 
     trial: Trial
     attempt: str
@@ -71,18 +69,15 @@ class TrialRow(NamedTuple):
 
 @dataclass(kw_only=True)
 class StudyArrays:
-    """Trials by search, and their evaluations as columns.
+    """A study's trials and evaluations in columnar form.
 
-    Args:
-        rows: trials, by search then id.
-        keys: the range of ``rows`` that each search has.
-        endings: what the last row about each search says.
-        first: evaluations ``first[i]`` up to ``first[i + 1]`` are those of ``rows[i]``.
-        step: of every evaluation.
-        diverged: of every evaluation.
-        value: by metric, of every evaluation; NaN where it was not measured.
-        kind: by metric: -1 not measured, 0 exact, 1 a lower bound, more: not finite.
-        sample_rows: (trial, step, metric, count, bits) by search.
+    Attributes:
+        rows: Trials sorted by search and id.
+        keys: The range of ``rows`` for each search.
+        first: Evaluations ``first[i]:first[i + 1]`` belong to ``rows[i]``.
+        value: One column per metric; NaN where not measured.
+        kind: One column per metric: -1 absent, 0 exact, 1 lower bound, higher non-finite.
+        sample_rows: (trial, step, metric, count, bits) per search.
     """
 
     rows: list[TrialRow] = field(default_factory=list)
@@ -99,7 +94,7 @@ class StudyArrays:
     def fetch(
         cls, connection: duckdb.DuckDBPyConnection, *, with_samples: bool = True
     ) -> StudyArrays:
-        """Everything that the views of a study show, per-sample outcomes only if asked for."""
+        """Read a study's DuckDB views."""
         rows = _trials(connection)
         keys: dict[SearchKey, range] = {}
         for i, row in enumerate(rows):
@@ -135,7 +130,7 @@ class StudyArrays:
         )
 
     def curve(self, place: int) -> Curve:
-        """The curve of ``rows[place]``."""
+        """Build the curve of ``rows[place]``."""
         part = slice(int(self.first[place]), int(self.first[place + 1]))
         steps, flags = self.step[part].tolist(), self.diverged[part].tolist()
         measured: list[dict[str, Measured]] = [{} for _ in steps]
@@ -152,7 +147,7 @@ class StudyArrays:
         )
 
     def metric(self, key: SearchKey, metric: str) -> MetricColumn:
-        """One metric of one search."""
+        """Return one metric of a search."""
         places = self.keys[key]
         part = slice(int(self.first[places.start]), int(self.first[places.stop]))
         lengths = np.diff(self.first[places.start : places.stop + 1])
@@ -169,7 +164,7 @@ class StudyArrays:
         )
 
     def samples(self, key: SearchKey) -> list[SampleOutcomes]:
-        """Per-sample outcomes on file for one search, by trial, step and metric."""
+        """Return a search's per-sample outcomes, sorted by trial, step and metric."""
         return [
             SampleOutcomes(trial, step, metric, unpack_samples(bits, count))
             for trial, step, metric, count, bits in self.sample_rows.get(str(key), [])
@@ -222,7 +217,6 @@ def _samples(
 
 
 def _wide(metrics: Sequence[str]) -> str:
-    """A SELECT with a column of values and one of kinds per metric."""
     columns = ["place", "step", "diverged"]
     for i, name in enumerate(metrics):
         key = sql_string(name)
@@ -233,51 +227,34 @@ def _wide(metrics: Sequence[str]) -> str:
 
 
 def code_of_kind(kind: str) -> str:
-    """SQL for the code of a kind of value, of one that was measured."""
+    """Build the SQL that maps a stored value kind to its integer code."""
     cases = "WHEN '>=' THEN 1 WHEN 'nan' THEN 2 WHEN 'inf' THEN 3 WHEN '-inf' THEN 4 ELSE 0"
     return f"CASE {kind} {cases} END"
 
 
 def with_non_finite(values: np.ndarray, kinds: np.ndarray) -> np.ndarray:
-    """Values with NaN and infinities where their kinds say so."""
+    """Restore NaN and infinities in place from their kind codes."""
     for code, number in _NON_FINITE.items():
         values[kinds == code] = number
     return values
 
 
 def filled(column: np.ndarray, missing: float) -> np.ndarray:
-    """A column that DuckDB gave, without NULLs, as an array of its own."""
+    """Copy a DuckDB column, replacing NULL with ``missing``."""
     if isinstance(column, np.ma.MaskedArray):
         return column.filled(missing)
     return np.array(column)
 
 
-"""What a study measured, as values in memory: the only thing the analysis reads.
-
-:func:`read_study` merges all journals and the compacted tables of a study by one rule and hands out a
-:class:`SearchData` per search. Nothing here writes, and writers are not disturbed.
-
-The rule: an attempt is one trajectory from step 0; a trial counts with the attempt of its newest row
-(largest segment, then latest time), and with no other; at each step the row of the largest segment
-counts. Rows of other attempts stay stored and are never mixed in.
-"""
-
-
 @dataclass(frozen=True, kw_only=True)
 class SearchData:
-    """One search as the analysis sees it; the four sequences run side by side.
+    """The stored data of one search. The sequences are parallel and sorted by trial id.
 
-    Args:
-        key: which search.
-        trials: in rising id.
-        curves: what was measured; empty for a trial of which nothing is on file yet.
-        outcomes: None while a trial is under way.
-        engines: what trained each trial; empty where unknown.
-        attempts: the attempt each curve is of; empty where unknown.
-        end: h, the step to which the analysis looks; None while the search is not finished, or if its
-            last row does not say.
-        state: "done", "short", "preempted"; None without a row about it.
-        draws: trials drawn, as the search's last row says; the number of trials without one.
+    Attributes:
+        outcomes: None for a running trial.
+        end: The horizon h; None if unfinished or not recorded.
+        state: "done", "short", "preempted", or None if not recorded.
+        draws: The recorded number of draws, or else the number of trials.
     """
 
     key: SearchKey
@@ -293,27 +270,23 @@ class SearchData:
     def __post_init__(self) -> None:
         if not len(self.trials) == len(self.curves) == len(self.outcomes):
             raise UsageError(
-                f"{self.key}: {len(self.trials)} trials, {len(self.curves)} curves and "
-                f"{len(self.outcomes)} outcomes; there must be one of each per trial"
+                f"{self.key} has {len(self.trials)} trials, {len(self.curves)} curves and "
+                f"{len(self.outcomes)} outcomes. Expected one of each per trial."
             )
         if any(a.id >= b.id for a, b in zip(self.trials, self.trials[1:], strict=False)):
-            raise UsageError(f"{self.key}: trials must come in rising id; sort them")
+            raise UsageError(f"The trials of {self.key} must be sorted by id.")
 
     def crossings(self, goal: Goal) -> list[int | None]:
-        """C_i(g) of every trial, in order."""
+        """Return C_i(g) for every trial."""
         return [curve.crossing(goal) for curve in self.curves]
 
 
 @dataclass(kw_only=True)
 class StudyTables:
-    """All searches of a study, each read when it is asked for first.
+    """The non-empty searches of a study, loaded on first access.
 
-    Args:
-        spec: what the study was asked, as ``StudySpec.canonical`` gives it; empty where that is not on file.
-        searches: those with at least one trial, sorted.
-        load: gives one of them.
-        load_metric: gives one metric of one of them.
-        load_samples: gives the per-sample outcomes of one of them.
+    ``spec`` is the canonical spec, or empty if none is stored. Looking up an unknown search or
+    trial raises ``KeyError``.
     """
 
     spec: Mapping[str, object]
@@ -327,7 +300,7 @@ class StudyTables:
     def of(
         cls, searches: Iterable[SearchData], spec: Mapping[str, object] | None = None
     ) -> StudyTables:
-        """Tables of searches that are in memory already."""
+        """Wrap searches that are already in memory."""
         by_key = {data.key: data for data in searches}
         return cls(
             spec=spec or {},
@@ -337,11 +310,6 @@ class StudyTables:
         )
 
     def __getitem__(self, key: SearchKey) -> SearchData:
-        """One search.
-
-        Raises:
-            KeyError: it has no trials.
-        """
         if key not in self._read:
             if key not in self.searches:
                 raise KeyError(str(key))
@@ -355,15 +323,15 @@ class StudyTables:
         return len(self.searches)
 
     def curves(self) -> list[str]:
-        """Names of the curves that have searches, sorted."""
+        """Return the sorted curve names."""
         return sorted({key.curve for key in self.searches})
 
     def batches(self, curve: str) -> list[int]:
-        """Global batches of a curve that have searches, rising."""
+        """Return a curve's global batch sizes in ascending order."""
         return sorted({key.global_batch for key in self.searches if key.curve == curve})
 
     def repeats(self, curve: str, global_batch: int) -> list[SearchData]:
-        """The repeated searches of one curve at one batch, by number."""
+        """Return the searches of one curve and batch size."""
         return [
             self[key]
             for key in self.searches
@@ -371,11 +339,7 @@ class StudyTables:
         ]
 
     def curve(self, key: SearchKey, trial: int) -> Curve:
-        """The curve of one trial, by its id.
-
-        Raises:
-            KeyError: there is no such search or trial.
-        """
+        """Return the curve of one trial."""
         data = self[key]
         for found, curve in zip(data.trials, data.curves, strict=True):
             if found.id == trial:
@@ -383,45 +347,30 @@ class StudyTables:
         raise KeyError(f"{key}, trial {trial}")
 
     def metric(self, key: SearchKey, metric: str) -> MetricColumn:
-        """One metric of one search as arrays; empty ones if it was never measured.
-
-        Raises:
-            KeyError: the search has no trials.
-        """
+        """Return one metric of a search; the arrays are empty if it was never measured."""
         if key not in self.searches:
             raise KeyError(str(key))
         return self.load_metric(key, metric)
 
     def samples(self, key: SearchKey) -> list[SampleOutcomes]:
-        """Per-sample outcomes on file for one search, by trial, step and metric.
-
-        Raises:
-            KeyError: the search has no trials.
-        """
+        """Return a search's per-sample outcomes, sorted by trial, step and metric."""
         if key not in self.searches:
             raise KeyError(str(key))
         return self.load_samples(key)
 
 
 def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) -> StudyTables:
-    """Everything a study has measured so far. Writers may be at work meanwhile.
+    """Read the measurements so far. The study may be running.
 
-    Args:
-        directory: the study's.
-        with_samples: also per-sample outcomes, most of its bytes where validation sets are large; none without.
-
-    Returns:
-        Tables over arrays that are in memory; objects are made per search when asked for.
+    ``with_samples=False`` skips the per-sample outcomes, which dominate the size for large
+    validation sets.
 
     Raises:
-        UsageError: it is no directory, a journal is damaged inside (named, with the line), or duckdb is
-            not installed.
+        UsageError: The directory is missing, a journal is corrupt, or duckdb is not installed.
     """
     directory = Path(directory)
     if not directory.is_dir():
-        raise UsageError(
-            f"study = {directory}; there is no such directory; give a study's directory"
-        )
+        raise UsageError(f"Cannot read the study {directory}: no such directory.")
     fetch_arrays = store.with_rows(directory, partial(StudyArrays.fetch, with_samples=with_samples))
 
     def search(key: SearchKey) -> SearchData:
@@ -453,7 +402,7 @@ def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) 
 
 
 def metric_column(data: SearchData, metric: str) -> MetricColumn:
-    """One metric of a search that is in memory."""
+    """Extract one metric from an in-memory search."""
     rows = [
         (trial.id, evaluation.step, *evaluation.metrics[metric])
         for trial, curve in zip(data.trials, data.curves, strict=True)

@@ -1,13 +1,10 @@
-"""How far S hangs on which samples happen to be in the validation set.
+"""Bootstrap the validation set to estimate its effect on S.
 
-Crossings are read off a finite validation set. Near a goal every sample's outcome is on file, so the set can
-be drawn again with replacement, one and the same draw for all trials, batches and curves: the metric at those
-points, the crossings, and S follow by definition. What was far from the goal keeps its verdict.
+Per-sample outcomes are stored near each goal. Every resample is shared by all trials, batch sizes
+and curves, and S is recomputed from it. Evaluations far from the goal are left unchanged.
 
-The noise is common to all searches of a study, so it moves whole curves up or down far more than it bends
-them; the share that remains between batches is what a regime's border feels.
-
-Source: section 9.5 of the project's notes on Shallue et al. 2019.
+Because the noise is shared, it mostly shifts whole curves. Only the remainder between batch sizes
+affects the regime limits.
 """
 
 from __future__ import annotations
@@ -29,15 +26,12 @@ RESAMPLES = 200
 
 @dataclass(frozen=True, kw_only=True)
 class ValidationNoise:
-    """S of one search under other validation sets of the same size.
+    """The bootstrap distribution of one search's S.
 
-    Args:
-        key: the search.
-        steps: S as measured.
-        interval: 95 % of the resampled S; the upper end is infinite where more than 2.5 % were not reached
-            by the search's end.
-        sd: of ln S over the resamples that were reached; NaN below two.
-        missed: share of resamples that were not reached by the end.
+    Attributes:
+        interval: 95 % interval. Its upper end is infinite if over 2.5 % missed the goal.
+        sd: The sd of ln S over the resamples that reached the goal; NaN below two.
+        missed: Fraction of resamples that missed the goal.
     """
 
     key: SearchKey
@@ -49,14 +43,12 @@ class ValidationNoise:
 
 @dataclass(frozen=True, kw_only=True)
 class CurveNoise:
-    """What validation noise does to a whole curve.
+    """The effect of validation noise on a curve.
 
-    Args:
-        curve: which.
-        common: sd of the mean of ln S over all searches: the whole curve moves by so much.
-        between: root mean square of what is left of each search after that.
-        samples: in the validation set.
-        searches: how many.
+    Attributes:
+        common: The sd of the mean ln S over all searches.
+        between: RMS of the per-search remainder.
+        samples: Size of the validation set.
     """
 
     curve: str
@@ -74,18 +66,11 @@ def validation_noise(
     resamples: int = RESAMPLES,
     seed: int = 0,
 ) -> tuple[list[ValidationNoise], list[CurveNoise]]:
-    """S under validation sets drawn again, jointly over all searches.
-
-    Args:
-        searches: data and summary of each, of one goal; those without S, or without outcomes of the goal's
-            metric on file, are passed over.
-        samples: per-sample values near crossings, by search.
-        settings: of the study, with a grid.
-        resamples: how often the set is drawn again.
-        seed: of that drawing.
+    """Resample the validation set jointly for all searches of one goal.
 
     Returns:
-        One entry per search, and one per curve with at least two of them.
+        One entry per search that has S and per-sample outcomes, and one per curve with at least two
+        such searches.
     """
     drawn: dict[int, np.ndarray] = {}
     noises: list[ValidationNoise] = []
@@ -126,7 +111,7 @@ def _resampled(
     drawn: np.ndarray,
     settings: AnalysisSettings,
 ) -> np.ndarray:
-    """S under each draw; infinite where it was not reached by the search's end."""
+    """Return S for each resample; infinite if the goal was missed."""
     goal, end = summary.goal, summary.end
     by_trial: dict[int, list[SampleOutcomes]] = {}
     for outcome in sorted(samples, key=lambda s: (s.trial, s.step)):
@@ -160,7 +145,6 @@ def _resampled(
 
 
 def _first_met(mine: Sequence[SampleOutcomes], drawn: np.ndarray, goal: Goal) -> np.ndarray:
-    """The first step on file at which the goal is met, under each draw."""
     if not mine:
         return np.full(len(drawn), NEVER)
     values = np.stack([outcome.values for outcome in mine]).astype(np.float64)
@@ -174,7 +158,7 @@ def _by_curve(logs: Mapping[SearchKey, np.ndarray], sizes: Mapping[str, int]) ->
     found: list[CurveNoise] = []
     for curve in sorted(sizes):
         rows = np.stack([values for key, values in logs.items() if key.curve == curve])
-        # A draw that some search does not reach says nothing about the curve as a whole.
+        # Keep only the resamples in which every search reaches the goal.
         rows = rows[:, np.isfinite(rows).all(axis=0)]
         if len(rows) < 2 or rows.shape[1] < 2:
             continue

@@ -1,9 +1,8 @@
-"""A study into the released layout, which the released loader, and everyone else's, can read.
+"""Export a study in the directory layout released with Shallue et al. 2019.
 
-A search becomes a BATCH directory; confirmations are no searches, and stay behind. Repeats become groups
-``repeat_0/``, ``repeat_1/``, ... if there are several. ``train_steps`` is the step to which the search's
-analysis looks, which every trial that counts reached; trials that were not trained that far are INCOMPLETE. A
-lower bound is no measurement: its cell stays empty, and ``bounds.csv`` holds it.
+Each search becomes a BATCH directory. Several repeats become ``repeat_0/``, ``repeat_1/``, and so
+on. Confirmations are omitted. ``train_steps`` is the search's horizon, and trials that stopped
+earlier are INCOMPLETE. Lower bounds go to ``bounds.csv`` and leave their measurement cell empty.
 """
 
 from __future__ import annotations
@@ -40,34 +39,26 @@ def export(
     dataset: str | None = None,
     model: str | None = None,
 ) -> int:
-    """Write a study in the released layout.
+    """Export a study and return the number of trials written.
 
-    Args:
-        study: as ``read_study`` gives it.
-        directory: which must not exist, or be empty.
-        dataset: its name there; the workload's when None.
-        model: its name there; the study's when None.
-
-    Returns:
-        How many trials were written.
+    ``dataset`` defaults to the workload's name and ``model`` to the study's.
 
     Raises:
-        UsageError: the directory holds something, the study has no trials, or a name cannot be a
-            directory's.
+        UsageError: The directory is not empty, the study has no trials, or a name is invalid.
     """
     directory = Path(directory)
     if directory.exists() and any(directory.iterdir()):
-        raise UsageError(f"directory = {directory}; it is not empty; give another one")
+        raise UsageError(f"{directory} is not empty. Export to another directory.")
     searches = [key for key in study.searches if key.repeat != CONFIRM]
     if not searches:
-        raise UsageError(
-            "study = no trial was begun yet, so there is nothing to export; run it first"
-        )
+        raise UsageError("The study has no trials, so there is nothing to export. Run it first.")
     dataset = dataset or _as_name(study.spec.get("workload", "dataset"))
     model = model or _as_name(study.spec.get("name", "model"))
     for field, name in (("dataset", dataset), ("model", model)):
         if not _NAME.fullmatch(name) or name.strip(".") == "":
-            raise UsageError(f"{field} = {name!r}; letters, digits, _, . and -; give another name")
+            raise UsageError(
+                f"The {field} name {name!r} may contain only letters, digits, _, . and -."
+            )
     several = len({key.repeat for key in searches}) > 1
     optimizers = _optimizers(study)
     written = 0
@@ -86,7 +77,7 @@ def export(
 
 
 def _as_name(value: object) -> str:
-    """``package.module:function`` or ``path/file.py:function`` without what a directory cannot be called."""
+    """Derive a directory name from a study name or a workload reference."""
     name = str(value).rsplit("/", 1)[-1].rsplit(":", 1)[-1]
     return re.sub(r"[^A-Za-z0-9_.-]+", "_", name).strip("._") or "unnamed"
 
@@ -98,7 +89,7 @@ def _curve_facts(spec: Mapping[str, object], curve: str) -> Mapping[str, object]
 
 
 def _optimizers(study: StudyTables) -> dict[str, str]:
-    """Directory names of the curves: of their optimizers, or their own where two have the same."""
+    """Name each curve's directory after its optimizer, or after the curve if that is ambiguous."""
     names = {
         curve: released_optimizer(str(_curve_facts(study.spec, curve).get("optimizer", curve)))
         for curve in study.curves()
@@ -190,7 +181,7 @@ def _write_trial(
 
 
 def _tables(curve: Curve) -> tuple[str, str]:
-    """``measurements.csv``, and ``bounds.csv`` or nothing."""
+    """Return the text of ``measurements.csv`` and of ``bounds.csv``, which may be empty."""
     names = sorted({name for evaluation in curve.evaluations for name in evaluation.metrics})
     exact, bounded = io.StringIO(), io.StringIO()
     rows, bounds = csv.writer(exact, lineterminator="\n"), csv.writer(bounded, lineterminator="\n")

@@ -1,4 +1,11 @@
-"""Imported archives as studies: what :func:`shoal.storage.archive.import_archive` made, for the analysis."""
+"""Read and analyze imported archives.
+
+Imported trials have no common evaluation grid. S is the first crossing among the first N complete
+trials, and analyses that need a grid or early stopping are skipped.
+
+Source: Shallue et al. 2019, the released loader. Splitting by a parameter follows their
+label-smoothing figure.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +48,7 @@ if TYPE_CHECKING:
 
 
 def archived_studies(directory: str | os.PathLike[str]) -> list[str]:
-    """Names of the studies (``[group/]dataset/model``) in an imported archive, sorted."""
+    """List the ``[group/]dataset/model`` names in an imported archive."""
     with open_archive(directory) as connection:
         found = connection.execute("SELECT DISTINCT study FROM searches ORDER BY study").fetchall()
     return [name for (name,) in found]
@@ -54,23 +61,18 @@ def read_archive(
     goal: Goal | None = None,
     first_n_complete: int | None = None,
 ) -> StudyTables:
-    """One study of an imported archive.
+    """Read one study from an imported archive.
+
+    An INFEASIBLE trial without a recorded divergence step diverges at its last evaluation. Unit
+    coordinates are recovered from the archive's search space.
 
     Args:
-        directory: the one given to ``import_archive`` as ``out``.
-        study: which, as :func:`archived_studies` names it; None where there is only one.
-        goal: decides for COMPLETE trials of released archives whether they reached it, and for all
-            curves: None leaves them without an outcome.
-        first_n_complete: take per search only trials up to the so many-th COMPLETE one by id, and of those
-            only COMPLETE ones; None takes all.
-
-    Returns:
-        Its tables. An INFEASIBLE trial counts as diverged at its last evaluation, where the archive does
-        not say when. Trials have the unit coordinates that the archive's search space gives their
-        parameters.
+        study: May be None if the archive has only one.
+        goal: Determines the outcome of COMPLETE trials, which otherwise have none.
+        first_n_complete: Keep only this many COMPLETE trials per search.
 
     Raises:
-        UsageError: no imported archive, or no such study in it.
+        UsageError: The archive or the study does not exist.
     """
     with open_archive(directory) as connection:
         found = connection.execute("SELECT DISTINCT study FROM searches ORDER BY study").fetchall()
@@ -80,7 +82,8 @@ def read_archive(
         if study is None or study not in names:
             some = ", ".join(names[:8]) + (", ..." if len(names) > 8 else "")
             raise UsageError(
-                f"study = {study or 'not given'}; the archive has {some}; name one of them"
+                f"The archive has the studies {some}. Select one with --study (currently "
+                f"{study or 'not given'})."
             )
         facts, endings = _searches(connection, study)
         rows, places, diverged_at = _trials(connection, study, facts, first_n_complete)
@@ -124,7 +127,6 @@ Facts = dict[str, dict[str, object]]
 
 
 def _searches(connection: duckdb.DuckDBPyConnection, study: str) -> tuple[Facts, dict[str, Ending]]:
-    """Curves with their spaces, in the form ``study.json`` has, and how each search ended."""
     facts: Facts = {}
     endings: dict[str, Ending] = {}
     for curve, batch, repeat, optimizer, steps, configs, extra, draws in connection.execute(
@@ -145,7 +147,7 @@ def _searches(connection: duckdb.DuckDBPyConnection, study: str) -> tuple[Facts,
 def _trials(
     connection: duckdb.DuckDBPyConnection, study: str, facts: Facts, first_n_complete: int | None
 ) -> tuple[list[TrialRow], list[int], dict[int, list[int] | None]]:
-    """Trials, their places in the archive, and where each diverged: None if it is not known where."""
+    """Return the trials, their row numbers, and their divergence steps (None if unknown)."""
     rows: list[TrialRow] = []
     places: list[int] = []
     diverged_at: dict[int, list[int] | None] = {}
@@ -192,7 +194,7 @@ _OUTCOMES = {INFEASIBLE: "diverged", INCOMPLETE: "preempted"}
 def _unit(
     space: Mapping[str, Mapping[str, object]], parameters: Mapping[str, float]
 ) -> tuple[float, ...]:
-    """The coordinates that give a trial's parameters; NaN where the space does not say."""
+    """Map parameters to unit coordinates; NaN where the space does not define one."""
     unit: list[float] = []
     for name, facts in space.items():
         given = {key: value for key, value in facts.items() if key != "scale"}
@@ -251,18 +253,8 @@ def _arrays(
     )
 
 
-"""The analysis of imported archives: other people's trials, each evaluated at steps of its own.
-
-S is then the released code's: the first crossing by the first N complete trials by id. What needs a common
-grid or a search's own early stop (S on every second point, unfinished searches) is left out.
-
-Source: Shallue et al. 2019, the released loader and figures, as restated in sections 1.3 and 4 of the project's
-notes; one value of a parameter at a time is how its label-smoothing figure slices a search.
-"""
-
-
 MOST_TRIALS = 100
-"""What the paper takes where there are as many."""
+"""The paper's number of trials per search."""
 _COMPLETE = (Outcome.REACHED, Outcome.NOT_REACHED)
 
 
@@ -276,25 +268,22 @@ def analyse_archive(
     train_samples: int | None = None,
     resamples: int = RESAMPLES,
 ) -> StudyAnalysis:
-    """Analyse one study of an imported archive.
+    """Analyze one study of an imported archive.
 
     Args:
-        directory: of the import.
-        study: which; None where there is only one.
-        goals: the first is the headline's; all of one metric.
-        trials: N per search; by default 100, or the fewest complete ones of those searches that have any if
-            that is less. Searches with fewer than N are short and compared with nothing.
-        split_by: a parameter; each of its values becomes a curve of its own (``label_smoothing``).
-        train_samples: n, where samples were drawn without replacement.
-        resamples: of the fits' bootstrap.
+        study: May be None if the archive has only one.
+        goals: Goals on one metric. The first is the report's headline.
+        trials: N per search. Defaults to the smallest non-zero count of complete trials, at most
+            100. Searches with fewer are short.
+        split_by: Make one curve for each value of this parameter.
+        train_samples: n, if samples were drawn without replacement.
 
     Raises:
-        UsageError: no such study; no search with as many complete trials as ``trials``, or with any; a
-            ``split_by`` that trials do not have.
+        UsageError: The study or ``split_by`` is unknown, or no search has enough complete trials.
     """
     if not goals:
         raise UsageError(
-            "goals = none; an archive holds measurements and no goals; give one: --goal 'val/...<0.1'"
+            "An archive does not define goals. Pass one, such as --goal 'val/loss<0.1'."
         )
     tables = read_archive(directory, study, goal=goals[0])
     parameters = _parameters(tables)
@@ -303,16 +292,14 @@ def analyse_archive(
         tables, parameters = _split(tables, split_by, parameters)
     complete = {data.key: _complete(data) for data in tables if data.key.repeat != CONFIRM}
     if not any(complete.values()):
-        raise UsageError(
-            f"study = {name}; no search has a complete trial, so there is nothing to analyse"
-        )
+        raise UsageError(f"Cannot analyze {name}: no search has a complete trial.")
     fewest = min(filter(None, complete.values()))
     count = min(MOST_TRIALS, fewest) if trials is None else trials
     richest = max(complete, key=complete.__getitem__)
     if not 1 <= count <= complete[richest]:
         raise UsageError(
-            f"trials = {count}; {richest} has {complete[richest]} complete ones, and no search has more; use "
-            f"1 to {complete[richest]}"
+            f"Cannot use {count} trials: the largest search, {richest}, has {complete[richest]} "
+            f"complete ones. Use 1 to {complete[richest]}."
         )
     last = max(curve.step for data in tables for curve in data.curves)
     draws = max(len(data.trials) for data in tables)
@@ -330,14 +317,13 @@ def _complete(data: SearchData) -> int:
 
 
 def _parameters(tables: StudyTables) -> dict[str, list[str]]:
-    """By curve, the names of the searched parameters in the order of the unit coordinates."""
     found: dict[str, list[str]] = {}
     curves = tables.spec.get("curves", {})
     assert isinstance(curves, Mapping)
     for curve in tables.curves():
         spaces = curves[curve]["space_at"]
         orders = {tuple(space) for space in spaces.values()}
-        # Where the spaces of a curve hold different parameters, no coordinate means one thing.
+        # Coordinates are comparable only if every space has the same parameters.
         found[curve] = list(orders.pop()) if len(orders) == 1 else []
     return found
 
@@ -345,15 +331,15 @@ def _parameters(tables: StudyTables) -> dict[str, list[str]]:
 def _split(
     tables: StudyTables, split_by: str, parameters: Mapping[str, Sequence[str]]
 ) -> tuple[StudyTables, dict[str, list[str]]]:
-    """Each value of a parameter as a curve, ``CURVE_NAME=VALUE``; ids and order are kept."""
+    """Make one curve ``CURVE_NAME=VALUE`` per parameter value, keeping trial ids and order."""
     found: list[SearchData] = []
     names: dict[str, list[str]] = {}
     for data in tables:
         values = {t.parameters.get(split_by) for t in data.trials}
         if None in values:
             raise UsageError(
-                f"split_by = {split_by!r}; trials of {data.key} have {', '.join(data.trials[0].parameters)}; "
-                "name one of these"
+                f"Cannot split by {split_by!r}. The trials of {data.key} have the parameters "
+                f"{', '.join(data.trials[0].parameters)}."
             )
         for value in sorted(v for v in values if v is not None):
             curve = f"{data.key.curve}_{split_by}={value:g}"

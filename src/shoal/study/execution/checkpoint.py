@@ -1,6 +1,6 @@
-"""A search put aside: everything it needs to go on, in one file that is there whole or not at all.
+"""Save and load the checkpoint of a search.
 
-Each owner writes files of its own, numbered by its claim's segment, so two processes never write one.
+Each file is named after its owner's claim number, so it has a single writer.
 """
 
 from __future__ import annotations
@@ -23,13 +23,7 @@ _SUFFIX = ".safetensors"
 
 @dataclass(frozen=True, kw_only=True)
 class Paused:
-    """What was put aside.
-
-    Args:
-        segment: of the owner that wrote it.
-        facts: JSON values.
-        tensors: by name.
-    """
+    """A search's state. ``segment`` is the writer's claim number and ``facts`` is JSON."""
 
     segment: int
     facts: Mapping[str, object]
@@ -37,20 +31,13 @@ class Paused:
 
 
 def put_aside(directory: Path, paused: Paused) -> Path:
-    """Write ``paused``, then remove what it replaces.
-
-    Args:
-        directory: the search's own; made when missing.
-
-    Raises:
-        OSError: the disk is full; what was there before still is.
-    """
+    """Write a checkpoint atomically, then delete older ones. They survive a failed write."""
     directory.mkdir(parents=True, exist_ok=True)
     path = directory / f"{paused.segment}{_SUFFIX}"
     fresh = path.with_suffix(".writing")
     metadata = {"format": str(FORMAT), "facts": json.dumps(paused.facts)}
     tensors = {name: tensor.contiguous() for name, tensor in paused.tensors.items()}
-    # The format wants at least one tensor.
+    # The file format requires at least one tensor.
     tensors["_"] = torch.zeros(0)
     try:
         try:
@@ -72,7 +59,7 @@ def put_aside(directory: Path, paused: Paused) -> Path:
 
 
 def take_up(directory: Path) -> Paused | None:
-    """The newest one that can be read; None if there is none. A damaged file counts as absent."""
+    """Load the newest readable checkpoint, if any. Corrupt files are skipped."""
     for number, path in sorted(_files(directory), reverse=True):
         try:
             with safe_open(path, framework="pt") as file:
@@ -88,7 +75,7 @@ def take_up(directory: Path) -> Paused | None:
 
 
 def clear(directory: Path) -> None:
-    """Remove what was put aside; the search is done."""
+    """Delete the checkpoints of a finished search."""
     for _, path in _files(directory):
         with contextlib.suppress(OSError):
             path.unlink()

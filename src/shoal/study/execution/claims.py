@@ -1,10 +1,9 @@
-"""Who works on what: claims by atomic creation, so that no file is ever written by two processes.
+"""Assign searches to runners through exclusively created files.
 
-A claim on a piece of work NAME is a file ``NAME.N``. It is made by exclusive creation, belongs to the
-process that made it, and is alive as long as that process is, or, seen from another machine or container,
-as long as its time of change is younger than the lease. Who finds the newest claim dead makes ``NAME.N+1``; of
-several who try, one succeeds. N is also the number of the segment under which the owner writes rows, so
-that what a stopped and replaced owner writes late never wins over its successor's.
+A claim on NAME is the file ``NAME.N``. On the same machine it is alive while its process is. From
+another machine or container it is alive while its modification time is within the lease. A runner
+takes over a dead claim by creating ``NAME.N+1``. N is also the segment number of the owner's rows,
+so late writes by a replaced owner never override its successor's.
 """
 
 from __future__ import annotations
@@ -25,17 +24,16 @@ _RELEASED = ".released"
 
 
 class ClaimLost(ShoalError):
-    """Another process took the work over, because this one had not been heard of for a whole lease."""
+    """Another process took over the search after this process's lease expired."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Holder:
-    """Who holds the newest claim on a piece of work.
+    """The state of the newest claim on a search.
 
-    Args:
-        number: N of the claim, from 0; -1 if nobody ever claimed it.
-        alive: whether its owner still holds it.
-        owner: what the owner wrote about itself; empty if it was killed before it could.
+    Attributes:
+        number: N of the claim, or -1 if there never was one.
+        owner: The owner's identity; empty if it died before writing it.
     """
 
     number: int
@@ -44,7 +42,7 @@ class Holder:
 
 
 class Claim:
-    """A piece of work that this process holds; a thread keeps the lease fresh until it is given back."""
+    """A claim held by this process. A thread renews its lease until it is released."""
 
     def __init__(self, claims: Claims, name: str, number: int) -> None:
         self.name = name
@@ -56,22 +54,18 @@ class Claim:
         self._beat.start()
 
     def check(self) -> None:
-        """Make sure that the work is still this process's.
-
-        Raises:
-            ClaimLost: somebody else has it now; write nothing more.
-        """
+        """Raise ``ClaimLost`` if another process took over. The caller must then stop writing."""
         successor = self._claims.path(self.name, self.number + 1)
-        # In this order: a claim is given back by renaming it, so one of the two is always there.
+        # Releasing renames the file, so checking in this order cannot miss both names.
         if successor.exists() or _released(successor).exists():
             self._ended.set()
             raise ClaimLost(
-                f"{self.name}: taken over by another process, since this one had stood still for more "
-                f"than {self._claims.lease_seconds:.0f} s; it stops and leaves the work to that one"
+                f"{self.name} was taken over by another process after this one stalled for more "
+                f"than {self._claims.lease_seconds:.0f} s."
             )
 
     def release(self) -> None:
-        """Give the work back, done or not. May be called twice."""
+        """Release the claim. Repeated calls do nothing."""
         if self._ended.is_set():
             return
         self._ended.set()
@@ -85,13 +79,7 @@ class Claim:
 
 
 class Claims:
-    """The claims of one study.
-
-    Args:
-        directory: where they lie; made when missing.
-        runner: this process's name, for those who look on.
-        lease_seconds: how long an owner on another machine may be silent; > 0.
-    """
+    """The claim files of one study. The directory is created if necessary."""
 
     def __init__(
         self, directory: Path, *, runner: str, lease_seconds: float = LEASE_SECONDS
@@ -102,15 +90,11 @@ class Claims:
         directory.mkdir(parents=True, exist_ok=True)
 
     def path(self, name: str, number: int) -> Path:
-        """The file of a claim that is held or was given up by dying."""
+        """Return the path of an unreleased claim."""
         return self.directory / f"{name}.{number}"
 
     def take(self, name: str) -> Claim | None:
-        """Claim ``name``, if nobody alive holds it.
-
-        Returns:
-            The claim, or None when somebody holds it or was faster.
-        """
+        """Claim ``name``, or return None if a live process holds it."""
         holder = self.holder(name)
         if holder.alive:
             return None
@@ -128,7 +112,7 @@ class Claims:
         return Claim(self, name, number)
 
     def holder(self, name: str) -> Holder:
-        """Who holds ``name`` now."""
+        """Return the state of the newest claim on ``name``."""
         number, released = -1, False
         with os.scandir(self.directory) as entries:
             for entry in entries:
@@ -144,7 +128,7 @@ class Claims:
             with contextlib.suppress(ValueError):
                 owner = json.loads(path.read_text())
         except FileNotFoundError:
-            # Released in this instant.
+            # The claim was released after the directory scan.
             return Holder(number=number, alive=False, owner={})
         return Holder(number=number, alive=self._is_alive(owner, changed), owner=owner)
 
@@ -152,12 +136,11 @@ class Claims:
         me = _me()
         if owner and all(owner.get(name) == me[name] for name in ("host", "boot", "processes")):
             return _born(int(str(owner["pid"]))) == owner["born"]
-        # Of another machine or container, or killed between making its file and writing into it.
+        # The owner is on another machine or container, or died before writing its identity.
         return time.time() - changed < self.lease_seconds
 
 
 def _released(path: Path) -> Path:
-    """Where a claim's file lies once it was given back."""
     return path.with_name(path.name + _RELEASED)
 
 
@@ -166,7 +149,7 @@ def _me() -> dict[str, object]:
     with contextlib.suppress(OSError):
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     with contextlib.suppress(OSError):
-        # Containers of one machine may share its name, and yet count their processes apart.
+        # Containers can share a host name but have separate PID namespaces.
         processes = str(Path("/proc/self/ns/pid").readlink())
     pid = os.getpid()
     return {
@@ -179,7 +162,7 @@ def _me() -> dict[str, object]:
 
 
 def _born(pid: int) -> str | None:
-    """When a process started, in the kernel's ticks; None if there is none, or it has only not been reaped."""
+    """Return a process's start time in kernel ticks, or None if it is gone or a zombie."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
@@ -188,7 +171,6 @@ def _born(pid: int) -> str | None:
 
 
 def _born_elsewhere(pid: int) -> str | None:
-    """The same where there is no /proc: only whether it lives."""
     if Path("/proc/self").exists():
         return None
     try:

@@ -1,4 +1,4 @@
-"""Which device trains a study: noted when it begins, since its curves have that device's rounding."""
+"""Choose a study's device. The choice is recorded, because rounding differs by device."""
 
 from __future__ import annotations
 
@@ -17,19 +17,17 @@ DeviceName = Literal["auto", "cpu", "cuda"]
 
 
 def settled(asked: str | None, directory: StudyDirectory) -> Literal["cpu", "cuda"]:
-    """``"cpu"`` or ``"cuda"``: what a study goes on with, or begins with.
+    """Choose the device for a new or resumed study.
 
-    Args:
-        asked: by the user; ``"auto"`` is a GPU where there is one, None the processor. A study that was begun
-            keeps what it has with either.
-        directory: of the study; it need not exist.
+    For a new study, "auto" prefers a GPU and None means the CPU. With either, a resumed study keeps
+    its device.
 
     Raises:
-        UsageError: another device than the study began with, or one that this machine does not have.
+        UsageError: The device is unknown, unavailable, or differs from the recorded one.
     """
     if asked is not None and asked not in get_args(DeviceName):
         raise UsageError(
-            f"device = {asked!r}; known are {', '.join(get_args(DeviceName))}; choose one"
+            f"Unknown device {asked!r}. Expected one of: {', '.join(get_args(DeviceName))}."
         )
     began = noted(directory) if (directory.path / "study.json").exists() else None
     if began is None:
@@ -39,24 +37,24 @@ def settled(asked: str | None, directory: StudyDirectory) -> Literal["cpu", "cud
         chosen = "cuda" if began == "cuda" else "cpu"
     else:
         raise UsageError(
-            f"device = {asked}; the study in {directory.path} was begun on {began}, whose rounding its curves "
-            "have; leave the device out, or take another directory"
+            f"Cannot use {asked}: the study in {directory.path} was begun on {began}, which "
+            "rounds differently. Omit the device or choose another directory."
         )
     if chosen == "cuda" and not torch.cuda.is_available():
         raise UsageError(
-            "device = cuda, and torch finds no GPU here; use cpu for a new study, or go on where there is one"
+            "CUDA is not available. Use a machine with a GPU, or start a new study on the CPU."
         )
     return chosen
 
 
 def noted(directory: StudyDirectory) -> str:
-    """What a study was begun on."""
+    """Return the device on which a study began."""
     content: Any = directory.spec()
     return str(content.get("device", "cpu"))
 
 
 def places(device: str) -> int:
-    """How many runner processes this machine has room for: one for each core it may use, or each GPU."""
+    """Return the number of usable cores or GPUs."""
     if device == "cuda":
         return torch.cuda.device_count()
     return available_cpus()
@@ -64,16 +62,16 @@ def places(device: str) -> int:
 
 @contextmanager
 def computing_on(device: torch.device) -> Generator[None, None, None]:
-    """Within it a GPU computes as a processor does: in whole single precision, each time the same.
+    """Use full float32 precision and deterministic kernels on CUDA.
 
-    By default torch lets convolutions round to 10 bits there, and matrix products where the environment says
-    so (``TORCH_ALLOW_TF32_CUBLAS_OVERRIDE``); no stack would be equal to the plain loop. And some kernels add
-    in any order; where there is no other one, torch warns.
+    With TF32, stacked trials would not match the plain training loop. torch enables it for
+    convolutions by default, and for matrix products under ``TORCH_ALLOW_TF32_CUBLAS_OVERRIDE``. An
+    operation without a deterministic kernel only warns.
     """
     if device.type != "cuda":
         yield
         return
-    # torch looks for it once, at the process's first matrix product there.
+    # torch reads this once, at the first CUDA matrix product.
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     exact = torch.backends.cudnn.flags(enabled=True, deterministic=True, allow_tf32=False)
     before = torch.get_float32_matmul_precision(), torch.get_deterministic_debug_mode()

@@ -1,4 +1,4 @@
-"""Engines and evaluators for the searches of one study, made as each needs them."""
+"""Create the engine and evaluator of each search."""
 
 from __future__ import annotations
 
@@ -18,13 +18,7 @@ from shoal.trials.records import CONFIRM, SearchKey
 
 
 class Workshop:
-    """Makes what searches are carried out with.
-
-    Args:
-        directory: of the study, where the chosen engines are noted.
-        spec: of the study.
-        device: that trains and evaluates.
-    """
+    """Create engines and evaluators, and record the autotuned choices in the study directory."""
 
     def __init__(
         self,
@@ -37,7 +31,7 @@ class Workshop:
         self._device = device
 
     def engine(self, key: SearchKey) -> Engine:
-        """A fresh engine for a search: the one noted for its curve and batch, or the winner of a contest."""
+        """Build the recorded engine for the curve and batch size, autotuning it on first use."""
         task = Task(
             workload=self._spec.resolved,
             curve=self._spec.curves[key.curve],
@@ -47,12 +41,12 @@ class Workshop:
         return build_engine(task, self._choice(key, task).candidate)
 
     def measuring(self, key: SearchKey) -> Evaluator:
-        """A fresh evaluator for a search."""
+        """Build an evaluator for a search."""
         full = self._spec.budget.full and key.repeat != CONFIRM
         return Evaluator(self._spec.resolved, self._spec.goals, full=full, device=self._device)
 
     def _choice(self, key: SearchKey, task: Task) -> EngineChoice:
-        """The one noted by whoever was first; elsewhere the same, once it was found equal there too."""
+        """Reuse the first recorded choice; on another kind of machine, verify it first."""
         curve, batch, here = key.curve, key.global_batch, describe_platform(self._device)
         first = self._directory.engine_of(curve, batch)
         elsewhere = None if first is None else EngineChoice.from_json(first)
@@ -66,14 +60,14 @@ class Workshop:
                 task, search_steps=self._expected_steps(key), trials=self._spec.budget.feasible
             )
             values = {"engine": choice.candidate.engine, **choice.as_json()}
-            # Another runner may have been faster: one engine per curve and batch, whoever measured it.
+            # If another runner recorded a choice first, use that one.
             noted = self._directory.write_engine(curve, batch, values, place)
         choice = EngineChoice.from_json(noted)
-        # One that another kind of machine noted meanwhile has still to be looked at here.
+        # A choice just recorded by another kind of machine still needs verifying here.
         return choice if place or choice.made_with == here else self._choice(key, task)
 
     def _expected_steps(self, key: SearchKey) -> float:
-        """Of all trials of one search together, as the plan guesses it."""
+        """Estimate the total steps of all trials in a search."""
         spec = self._spec
         steps = min(spec.steps, spec.budget.kappa * assumed_steps(spec, key.global_batch))
         return spec.budget.feasible * steps

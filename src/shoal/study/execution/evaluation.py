@@ -1,17 +1,13 @@
-"""What is measured at a grid point, exactly and at the least cost.
+"""Evaluate trials at grid points, with an exact early exit.
 
-A pass over the validation set ends as soon as its result is decided. With a non-negative metric m_i per
-sample, n samples and g the easiest goal, the mean is at least g once the sum over any part of them has
-reached g n; then the value is stored as a bound, ">=", which no goal at least as hard can be met by. A
-pass that is not ended gives the mean over all samples, by the same matrix products in the same order
-whatever came before: what meets a goal is always measured whole.
+Metrics are non-negative per sample. With n validation samples and easiest goal g, a partial sum of
+g n proves that no goal is met. The pass then stops and stores a lower bound (">="). Each trial's
+previously worst samples are tried first. A value that meets a goal always comes from a complete
+pass in a fixed order.
 
-Which samples come first is remembered per trial: those that weighed most the last time.
-
-Source: sections 9.2, 9.4 and 9.5 of the notes on Shallue et al. 2019. There the loss of divergence is the
-cross entropy; here it is the workload's own loss.
-Deviates: the training loss is held against the larger of its own and the validation block's value at step
-0, as a first batch of one or two samples may lie far below what is usual.
+Divergence is judged on the workload's loss. The training loss is compared with the larger of the
+training and validation losses at step 0, because a first batch of one or two samples may have an
+unusually low loss.
 """
 
 from __future__ import annotations
@@ -36,50 +32,38 @@ from shoal.trials.records import Evaluation, Goal, Measured, hardest
 from shoal.workloads.study_workload import Workload
 
 TRAIN_SAMPLES = 1024
-"""Training samples, evenly spaced, that training metrics are measured on."""
+"""Number of evenly spaced samples used for training metrics."""
 KEPT_ERRORS = 3.0
-"""Within so many standard errors of a goal another validation set may have another verdict: there the pass is
-not ended early, and each sample's outcome is kept ..."""
+"""Within this many standard errors of a goal, passes are complete and outcomes are stored."""
 KEPT_POINTS = 12
-"""... at so many points of a trial for each goal, beside those at which it meets one for the first time ..."""
+"""Evaluations with stored outcomes per trial and goal, in addition to first crossings."""
 _KEPT_SAMPLES = 2000
-"""... if the set is as large as this; in a smaller one a trial is near a goal for longer."""
+"""Validation sets below this size store more evaluations."""
 _MOST_FAR = 2.5
-"""Times the goal: where a mean farther from it seems near, that is an outlier's doing."""
+"""A mean above this multiple of the goal is never near it, however large its outliers."""
 
 
 def kept_points(samples: int) -> int:
-    """At how many points of a trial outcomes are kept for each goal, with so many validation samples.
+    """Return how many evaluations per trial and goal store per-sample outcomes.
 
-    The standard error of a mean, and with it the stretch of steps near a goal, goes with 1 / sqrt(samples).
+    The range of steps near a goal scales with the standard error, 1 / sqrt(samples).
     """
     return round(KEPT_POINTS * math.sqrt(max(1.0, _KEPT_SAMPLES / samples)))
 
 
 @dataclass(frozen=True, kw_only=True)
 class SampleOutcomes:
-    """One metric of every validation sample at one evaluation.
-
-    Args:
-        metric: ``val/name``.
-        values: by sample, float32.
-    """
+    """The value of the metric ``val/name`` for each validation sample."""
 
     metric: str
     values: npt.NDArray[np.float32]
 
 
 class Evaluator:
-    """Measures the trials of a study at grid points.
-
-    Args:
-        workload: whose validation and test sets and metrics are used.
-        goals: all of one metric, ``val/...``; at least one.
-        full: measure every metric of every split at every point and end no pass early.
-        device: that evaluates.
+    """Evaluate trials. With ``full``, measure every metric and split and never exit early.
 
     Raises:
-        UsageError: no goal, goals of several metrics, or of one that the workload does not measure.
+        UsageError: The goals do not all use the same validation metric of the workload.
     """
 
     def __init__(
@@ -95,8 +79,8 @@ class Evaluator:
         if split != "val" or self._metric not in workload.metrics:
             known = ", ".join(f"val/{name}" for name in workload.metrics)
             raise UsageError(
-                f"goal.metric = {goals[0].metric!r}; the workload {workload.name} measures {known}; use "
-                "one of these"
+                f"Unknown goal metric {goals[0].metric!r}. The workload {workload.name} measures "
+                f"{known}."
             )
         self._workload = workload
         self._goals = tuple(goals)
@@ -109,7 +93,7 @@ class Evaluator:
             count, TRAIN_SAMPLES
         )
         self._train = self._forward.prepared("train", rows)
-        # Only where smaller is better does a partial sum say anything.
+        # A partial sum is a useful bound only if smaller is better.
         self._easiest = (
             math.inf if full or goals[0].larger_is_better else max(g.value for g in goals)
         )
@@ -118,28 +102,26 @@ class Evaluator:
 
     @property
     def block_inputs(self) -> Tensor:
-        """Inputs of the validation samples that are always evaluated; for ``Engine.outputs``."""
+        """The validation inputs that every evaluation uses."""
         return self._meter.val[0][: self._meter.block]
 
     def evaluate(
         self, trial: int, step: int, weights: Mapping[str, Tensor], losses: tuple[float, float]
     ) -> Evaluation:
-        """Measure one trial at a grid point. Its weights are only read.
+        """Evaluate one trial without modifying its weights.
 
         Args:
-            trial: its id.
-            step: optimizer steps done; the first point of a trial is 0.
-            weights: parameters and buffers by name.
-            losses: training loss of step 0 and its mean since the last point; NaN before step 1.
+            weights: Parameters and buffers by name.
+            losses: The training loss at step 0 and its mean since the previous grid point; NaN
+                before step 1.
 
         Returns:
-            The goal's metric on ``val``, exact or a bound. Where a goal is met for the first time, and
-            always with ``full``, every metric of ``val`` and ``test``, and of ``train`` on a fixed
-            part.
+            The goal's metric, exact or as a bound. A first crossing or a ``full`` study includes
+            every metric on val, test and a fixed subset of train.
 
         Raises:
-            ValueError: a trial that was not measured at step 0, nor restored.
-            UsageError: a metric that is negative for a sample.
+            ValueError: The trial was neither evaluated at step 0 nor restored.
+            UsageError: A metric is negative for some sample.
         """
         self._forward.bind(weights)
         try:
@@ -153,14 +135,10 @@ class Evaluator:
         return self._finish(trial, step, block, None, losses)
 
     def evaluate_portion(self, engine: Engine, steps: Mapping[int, int]) -> dict[int, Evaluation]:
-        """Measure several trials that an engine holds, each at its own grid point.
+        """Evaluate trials that ``engine`` has trained to ``steps``, keyed by trial id.
 
-        Like :meth:`evaluate` of each, in the order given. The block that is always evaluated is put
-        through all models at once where the engine can do so; for a small model that is most of the work.
-
-        Args:
-            engine: that holds them.
-            steps: the grid point of each trial, by id; the engine has trained it so far.
+        If the engine supports it, the first block goes through all models at once. For small models
+        that is most of the work.
         """
         outputs = engine.outputs(list(steps), self.block_inputs)
         if outputs is None:
@@ -184,7 +162,7 @@ class Evaluator:
         weights: Callable[[], Mapping[str, Tensor]] | None,
         losses: tuple[float, float],
     ) -> Evaluation:
-        """The evaluation, from what is known of the block on; ``weights`` are bound already where None."""
+        """Continue after the first block. ``weights`` is None if they are already bound."""
         memory = self._remembered(trial, step, block)
         diverged = self._has_diverged(memory, block.loss, losses)
         self._outcomes.pop(trial, None)
@@ -215,8 +193,8 @@ class Evaluator:
         if memory is None:
             if step != 0:
                 raise ValueError(
-                    f"trial {trial}, step {step}: it was never measured at step 0, which divergence is "
-                    "judged by; measure it there or load its state"
+                    f"Cannot evaluate trial {trial} at step {step} without its initial loss. "
+                    "Evaluate it at step 0 or load its state first."
                 )
             memory = Memory(
                 block_loss=block.loss,
@@ -227,21 +205,21 @@ class Evaluator:
         return memory
 
     def outcomes(self, trial: int) -> list[SampleOutcomes]:
-        """Each validation sample's outcomes at the trial's last evaluation, if that came near a goal."""
+        """Return the per-sample outcomes of the last evaluation, if it was near a goal."""
         return self._outcomes.get(trial, [])
 
     def measure(self, weights: Mapping[str, Tensor], split: str) -> dict[str, Measured]:
-        """Every metric of ``val``, ``test`` or all of ``train``, measured whole."""
+        """Measure every metric on a complete split."""
         self._forward.bind(weights)
         return self._meter.means(split, self._forward.prepared(split))
 
     def forget(self, trial: int) -> None:
-        """A trial has ended; harmless for one that is not known."""
+        """Drop a trial's state, if any."""
         self._trials.pop(trial, None)
         self._outcomes.pop(trial, None)
 
     def state_dict(self) -> dict[str, Any]:
-        """What is remembered of each trial, as JSON values."""
+        """Return the per-trial state as JSON values."""
         return {
             "format": 1,
             "trials": {
@@ -257,15 +235,11 @@ class Evaluator:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Take up what :meth:`state_dict` gave, in place of all that is remembered.
-
-        Raises:
-            UsageError: it is of another format.
-        """
+        """Replace the per-trial state. An unknown format raises ``UsageError``."""
         if state.get("format") != 1:
             raise UsageError(
-                f"format = {state.get('format')}; this version reads format 1; use the version that "
-                "wrote it"
+                f"Expected evaluator state in format 1, got {state.get('format')}. Use the "
+                "version of shoal that wrote it."
             )
         self._outcomes.clear()
         self._trials = {}
@@ -279,14 +253,12 @@ class Evaluator:
                 kept=_by_goal(entry.get("kept", 0), len(self._goals)),
             )
 
-    # -- parts --------------------------------------------------------------------------------------
-
     def _has_diverged(self, memory: Memory, block_loss: float, losses: tuple[float, float]) -> bool:
         first, recent = losses
         reference = memory.block_loss
         if not block_loss <= DIVERGED_FACTOR * reference or not math.isfinite(block_loss):
             return True
-        if math.isnan(first) and math.isnan(recent):  # no step was made yet
+        if math.isnan(first) and math.isnan(recent):  # Before the first step.
             return False
         limit = DIVERGED_FACTOR * max(first, reference) if math.isfinite(first) else -math.inf
         return not (recent <= limit and math.isfinite(recent))
@@ -298,16 +270,16 @@ class Evaluator:
         return is_new
 
     def _ends_early_from(self, block: Block) -> float:
-        """The mean above which no other validation set of this size would see a goal met."""
+        """Return the mean above which no resampled validation set would meet a goal."""
         total, goal = block.total, self._easiest
         if not (math.isfinite(total) and math.isfinite(goal)):
             return goal
-        # Of the values that make up the mean. However sorted the samples are, that of an error is 1.
+        # The typical non-zero value. For a 0/1 error it is 1 in any sample order.
         size = max(float((block.values**2).sum()) / total if total > 0 else 1.0, goal)
         return min(_farthest(goal, size, self._meter.samples), _MOST_FAR * goal)
 
     def _is_kept(self, run: Pass, memory: Memory, *, crossed: bool) -> bool:
-        """Whether another set of this size might see another side of a goal, and room is left for that."""
+        """Decide whether to store outcomes: the value is near a goal whose quota is not used up."""
         values = run.values[self._metric]
         reach = KEPT_ERRORS * float(values.std()) / math.sqrt(len(values))
         near = [n for n, g in enumerate(self._goals) if abs(values.mean() - g.value) <= reach]
@@ -323,23 +295,20 @@ class Evaluator:
         return [
             SampleOutcomes(metric=f"val/{name}", values=values.astype(np.float32))
             for name, values in run.values.items()
-            # Others are kept where a bit holds them.
+            # Other metrics are stored only if they need one bit per sample.
             if name == self._metric or np.isin(values, (0.0, 1.0)).all()
         ]
 
 
 def _farthest(goal: float, size: float, samples: int) -> float:
-    """The largest mean m within :data:`KEPT_ERRORS` standard errors of a goal: Wilson's upper limit.
-
-    Values are taken to be 0 or ``size``, as errors are with a size of 1: their variance is m (size - m).
-    """
+    """Return Wilson's upper limit for values that are 0 or ``size`` with mean ``goal``."""
     share = KEPT_ERRORS**2 / samples
     root = math.sqrt(share * goal * (size - goal) + (share * size / 2) ** 2)
     return (goal + share * size / 2 + root) / (1 + share)
 
 
 def _by_goal(kept: int | list[int], goals: int) -> list[int]:
-    """Earlier versions counted the points near any goal together."""
+    """Expand the single counter that older checkpoints shared between goals."""
     return [kept] * goals if isinstance(kept, int) else kept
 
 

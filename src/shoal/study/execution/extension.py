@@ -1,10 +1,8 @@
-"""Searches of a study that asks for more trials or steps than it did when they were finished.
+"""Reuse finished searches when a study is extended with more trials or steps.
 
-Draws are prefix-stable, so the trials of the smaller search are the first of the larger one. With more of them
-S can only fall, and the first ones are known up to kappa times the S they had: they need not be trained again.
-The larger search starts from their rows and trains what it lacks. Should it want one of them further than its
-rows go (where the goal was not reached, or draws had run out), that trial is trained anew from step 0, as an
-attempt of its own: its weights are gone, and two attempts are never mixed.
+Draws are prefix-stable and more trials can only lower S, so the stored curves usually suffice for
+the original trials. If one must train beyond its stored rows, it restarts from step 0 as a new
+attempt, because its weights are gone.
 """
 
 from __future__ import annotations
@@ -20,18 +18,12 @@ from shoal.study.spec import StudySpec
 from shoal.trials.records import CONFIRM, Curve, SearchKey, Trial
 
 FIRST_TRIALS = "first_trials"
-"""In ``study.json``: N of the ends that do not say theirs, as earlier versions wrote them."""
+"""Key in ``study.json``: N for older search results that do not record their own."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Stored:
-    """What an earlier, smaller search has left.
-
-    Args:
-        curves: of its trials, by id.
-        attempts: of which they are, by id.
-        end: what it found out.
-    """
+    """The curves and attempts by trial id, and the result, of a search before its extension."""
 
     curves: Mapping[int, Curve]
     attempts: Mapping[int, str]
@@ -39,28 +31,19 @@ class Stored:
 
 
 def first_trials(content: Mapping[str, Any]) -> int:
-    """What :data:`FIRST_TRIALS` is or, before the study grew, will be.
-
-    Args:
-        content: of ``study.json``.
-    """
+    """Return the study's original number of trials, given the content of ``study.json``."""
     return int(content.get(FIRST_TRIALS, content["spec"]["budget"]["trials"]))
 
 
 class Finished:
-    """The ends of a study's searches, as far as they answer what it asks for now, and what the others left.
-
-    Args:
-        directory: of the study.
-        spec: of the study now.
-    """
+    """Check stored search results against the study's current budget."""
 
     def __init__(self, directory: StudyDirectory, spec: StudySpec) -> None:
         self._directory, self._spec = directory, spec
         self._first_trials = first_trials(directory.spec())
 
     def end_of(self, key: SearchKey) -> dict[str, Any] | None:
-        """What a finished search found out; None while it is not finished."""
+        """Return a search's result if it satisfies the current budget, else None."""
         end: Any = self._directory.end_of(key)
         if end is None:
             return None
@@ -68,12 +51,12 @@ class Finished:
         if end.get("trials_asked", self._first_trials) < budget.feasible:
             return None
         if end["state"] == "short":
-            # Draws that were not needed do not matter; those that were not enough do.
+            # A higher draw limit matters only to a search that ran out of draws.
             return end if end["draws"] >= budget.draws else None
         return end if end["end"] >= self._horizon(end["goals"][-1]["steps"]) else None
 
     def _horizon(self, steps: int | None) -> int:
-        """How far the trials of a search go that found so many steps to the hardest goal."""
+        """Return the horizon of a search that reached its hardest goal at ``steps``."""
         budget = self._spec.budget
         if steps is None or budget.full:
             return self._spec.steps
@@ -82,13 +65,7 @@ class Finished:
     def left_by(
         self, key: SearchKey, drawn: Callable[[int], Trial], grid: Sequence[int]
     ) -> Stored | None:
-        """What a smaller search has left in the rows; None where there was none.
-
-        Args:
-            key: the search.
-            drawn: the trial of an id.
-            grid: evaluation steps; a trial of which some are missing, because rows were lost, is left out.
-        """
+        """Load a search's earlier trials, if any. Trials with missing rows are omitted."""
         end = self._directory.end_of(key)
         if end is None or key.repeat == CONFIRM or key not in self._tables.searches:
             return None
@@ -104,5 +81,5 @@ class Finished:
 
     @cached_property
     def _tables(self) -> StudyTables:
-        """Read once: what others measure meanwhile may be missed, and is measured again then."""
+        """Read the tables once. Rows written later are missed and simply measured again."""
         return read_study(self._directory.path, with_samples=False)

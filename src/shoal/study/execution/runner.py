@@ -1,7 +1,6 @@
-"""A runner: claims one search after another until the study is finished.
+"""Claim and run searches until the study is finished.
 
-Started as a process of its own by ``shoal study run``, or called in the user's own process. Any number of
-them, started at any time and on any machine that sees the directory, work on one study.
+Any number of runners can join at any time from any machine that sees the study directory.
 """
 
 from __future__ import annotations
@@ -44,15 +43,11 @@ _LOOK_SECONDS = 0.5
 
 
 class Runner:
-    """Works on one study.
+    """Run the searches of an initialized study directory.
 
     Args:
-        directory: of the study, begun already.
-        spec: of the study.
-        name: of this runner, unique among all that ever worked on it: letters, digits, ``_``, ``-``.
-        device: that trains.
-        workshop: makes engines and evaluators; of ``spec`` when None.
-        stopped: asked often; True puts the work aside and ends.
+        name: Unique among all runners of the study; letters, digits, ``_`` and ``-``.
+        stopped: Polled often. When it returns True, the runner saves a checkpoint and exits.
     """
 
     def __init__(
@@ -76,15 +71,12 @@ class Runner:
         self._finished = Finished(directory, spec)
 
     def work(self) -> bool:
-        """Work until nothing is left to do.
-
-        Returns:
-            True when the study is finished, False when ``stopped`` said so first.
+        """Run searches. Return True when the study is finished, or False when stopped.
 
         Raises:
-            UsageError: the workload cannot be trained.
-            StudyGrown: somebody has let the study grow meanwhile; what was measured counts in the larger one.
-            OSError: the disk is full; what was measured stays.
+            UsageError: The workload cannot be trained.
+            StudyGrown: The study was extended meanwhile. Its measurements remain valid.
+            OSError: The disk is full. Earlier measurements are kept.
         """
         with (
             StudyWriter(self._directory.rows(self._name)) as rows,
@@ -97,7 +89,7 @@ class Runner:
                     return True
                 claim, key = self._claim(open_keys)
                 if claim is None or key is None:
-                    # Others are at what is left; one of them may yet be killed.
+                    # Other runners hold the remaining searches. Wait in case one of them dies.
                     time.sleep(_LOOK_SECONDS)
                     continue
                 try:
@@ -110,7 +102,7 @@ class Runner:
         return False
 
     def _open(self) -> list[SearchKey]:
-        """What is not finished: searches first, then the confirmations that they have made possible."""
+        """List the unfinished searches, then the confirmations that are ready to run."""
         searches = self._spec.searches()
         left = [key for key in searches if self._finished.end_of(key) is None]
         unfinished = {(key.curve, key.global_batch) for key in left}
@@ -122,23 +114,22 @@ class Runner:
         return left
 
     def _is_to_confirm(self, key: SearchKey) -> bool:
-        """Whether some winner of a point was not confirmed by so many seeds; a grown study may have others."""
+        """Return whether a winner lacks confirmation; extending a study can change the winners."""
         winners = self._winners(key)
         if not winners:
             return False
         end: Any = self._directory.end_of(key)
         if end is None or end["seeds"] < self._seeds:
             return True
-        # Earlier versions confirmed one setting, and noted it once.
+        # Older results store a single setting for all goals.
         known = {goal["value"]: goal.get("setting", end.get("setting")) for goal in end["goals"]}
         if known != {goal.value: w.trial.address for w in winners for goal in w.goals}:
             return True
-        # More room changes nothing for seeds that met their goals.
+        # A longer budget matters only to seeds that missed their goal.
         missed = any(None in goal["steps_of_seeds"] for goal in end["goals"])
         return missed and end["end"] < self._seeds_grid(winners)[-1]
 
     def _seeds_grid(self, winners: Sequence[Winner]) -> Sequence[int]:
-        """Where the fresh seeds of a point's winners are evaluated."""
         most = round(REACH * max(winner.steps for winner in winners))
         return self._spec.grid.points(min(self._spec.steps, max(1, most)))
 
@@ -149,22 +140,19 @@ class Runner:
                 continue
             if key in self._open():
                 return claim, key
-            # Finished between looking and claiming.
+            # Another runner finished it before this claim.
             claim.release()
         return None, None
 
     def _check_spec(self) -> None:
-        """Make sure that the study is still the one this runner decides by.
-
-        Asked with a claim in hand: what a runner of the larger study has put aside is then seen to be of it.
-        """
+        """Detect an extension. Hold a claim first, so no newer checkpoint can appear afterwards."""
         content: Any = self._directory.spec()
-        # Read as this runner's own was: another version may have written fewer words for the same.
+        # Normalize the spec, since another version may have omitted defaults.
         there = spec_from_canonical(content["spec"]).canonical()
         if there != self._spec.canonical() or confirm_seeds(self._directory) != self._seeds:
             raise StudyGrown(
-                f"study = {self._directory.path}; it was given more to do since this run began; run it again "
-                "with the spec that it has now"
+                f"The study in {self._directory.path} was extended after this run began. Run it "
+                "again with the current spec."
             )
 
     def _carry_out(self, key: SearchKey, claim: Claim, rows: StudyWriter) -> None:
@@ -209,15 +197,11 @@ class Runner:
         return trial
 
     def _winners(self, key: SearchKey) -> list[Winner]:
-        """The settings to confirm at a point: of the fewest steps to each goal over its repeats.
-
-        Returns:
-            That of the hardest goal first; none where no goal was reached by a search that counts.
-        """
+        """Return the best setting per goal over a point's repeats, hardest goal first."""
         point = (key.curve, key.global_batch)
         searches = [s for s in self._spec.searches() if (s.curve, s.global_batch) == point]
         ends: list[tuple[SearchKey, Any]] = [(s, self._finished.end_of(s)) for s in searches]
-        # By setting: where ranges are discrete, several trials may have the same one.
+        # Key by setting: in a discrete space several trials can share one.
         won: dict[tuple[tuple[str, float], ...], Winner] = {}
         for place, goal in reversed(list(enumerate(easiest_first(self._spec.goals)))):
             reached: list[tuple[int, int, SearchKey, int]] = []
@@ -235,17 +219,17 @@ class Runner:
 
 
 def confirm_seeds(directory: StudyDirectory) -> int:
-    """How many seeds confirm a winner in this study; 0 for none."""
+    """Return the study's number of confirmation seeds; 0 disables confirmation."""
     content: Any = directory.spec()
     return int(content.get("confirm_seeds", FEWEST_SEEDS))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """A runner process; see :class:`Runner`.
+    """Run a runner process.
 
     Returns:
-        0 when the study is finished, 75 when it was told to stop, 2 on a user's mistake, 74 on a full
-        disk, where this process's last line may be lost with the rest, 76 when the study has grown, else 1.
+        The exit code: 0 finished, 2 usage error, 74 disk full, 75 stopped, 76 study extended, and 1
+        for other errors.
     """
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path)
@@ -270,15 +254,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return error.exit_code
     except OSError as error:
         _say(
-            f"{error}; everything measured so far is kept; make room and run the same command again"
+            f"{error}. Everything measured so far is kept. Free some disk space and run the same "
+            "command again."
         )
         return FULL_DISK if is_full_disk(error) else 1
     return 0 if finished else STOPPED
 
 
 def _say(text: str) -> None:
-    """A line on the standard error, if there is room: the log lies on the study's disk, which may be full."""
-    # Not print: what it cannot write stays in its buffer, and changes the exit status at the end.
+    """Write to stderr, ignoring errors: the log is on the study's disk, which may be full."""
+    # Buffered output would fail again at exit and change the exit code.
     with contextlib.suppress(OSError):
         os.write(2, f"shoal study: {text}\n".encode())
 

@@ -1,8 +1,4 @@
-"""The runner processes of one machine: started, replaced when they are killed, stopped in order.
-
-Each is one single-threaded process that claims one search after another. The parent only looks on; it
-writes nothing that they write.
-"""
+"""Start, replace and stop the single-threaded runner processes of one machine."""
 
 from __future__ import annotations
 
@@ -31,21 +27,21 @@ _PATIENCE_SECONDS = 60.0
 
 
 class RunnersFailed(ShoalError):
-    """Runner processes failed again and again; what they had measured is kept."""
+    """Runner processes failed repeatedly. Their measurements are kept."""
 
 
 class DiskFull(ShoalError):
-    """The study's disk took no more; what had been measured is kept."""
+    """The study's disk is full. Earlier measurements are kept."""
 
 
 class StudyGrown(ShoalError):
-    """The study asks for more than it did when this runner began."""
+    """The study was extended after this runner started."""
 
     exit_code = GROWN
 
 
 class RunnersStopped(ShoalError):
-    """The runners were stopped in order; the same command goes on."""
+    """The runners stopped gracefully, and the study can be resumed."""
 
     exit_code = STOPPED
 
@@ -60,17 +56,11 @@ class _Runner:
 
 
 class Runners:
-    """Runner processes on one study directory, as a context: they end with it.
-
-    Args:
-        directory: the study's.
-        processes: how many, >= 1.
-        device: ``"cpu"``, or ``"cuda"``: then each has a GPU of its own.
-    """
+    """A context manager that owns runner processes. On CUDA each gets its own GPU."""
 
     def __init__(self, directory: Path, *, processes: int, device: str = "cpu") -> None:
         if processes < 1:
-            raise UsageError(f"processes = {processes}; a study needs at least 1 runner process")
+            raise UsageError(f"A study needs at least 1 runner process, got {processes}.")
         self._directory = directory
         self._count, self._device = processes, device
         self._runners: list[_Runner] = []
@@ -87,20 +77,17 @@ class Runners:
 
     @property
     def alive(self) -> int:
-        """How many are at work."""
+        """The number of running processes."""
         return sum(runner.process.poll() is None for runner in self._runners)
 
     def wait(self, look: Callable[[], None]) -> None:
-        """Wait until all have ended because nothing is left to do.
-
-        Args:
-            look: called several times a second.
+        """Wait for the study to finish, calling ``look`` several times per second.
 
         Raises:
-            RunnersStopped: a runner was told to stop, and did.
-            UsageError: a runner ended on a user's mistake; its one line is the text.
-            DiskFull: the disk took no more.
-            RunnersFailed: they failed again and again.
+            RunnersStopped: A runner stopped on request.
+            UsageError: A runner reported a usage error.
+            DiskFull: A runner ran out of disk space.
+            RunnersFailed: Runners failed repeatedly.
         """
         while self._runners:
             look()
@@ -112,7 +99,7 @@ class Runners:
                     self._ended(runner, status)
 
     def stop(self) -> None:
-        """Tell all to put aside what they are at and end; kill those that do not within a minute."""
+        """Ask the runners to checkpoint and exit, and kill any that take over a minute."""
         for runner in self._runners:
             with contextlib.suppress(ProcessLookupError):
                 runner.process.send_signal(signal.SIGTERM)
@@ -136,7 +123,7 @@ class Runners:
         with log.open("wb") as file:
             process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment,
-                # Ctrl-C goes to the parent alone, which stops its runners in order.
+                # Only the parent receives Ctrl-C, so it can stop the runners gracefully.
                 start_new_session=True,
             )  # fmt: skip
         self._runners.append(
@@ -147,22 +134,22 @@ class Runners:
         if status == 0:
             return
         if status == GROWN:
-            # It would decide by the smaller study; another one reads what is asked now.
+            # The replacement reads the extended spec.
             self._start(runner.place)
             return
         last = _last_line(runner.log)
         if status == 2:
             raise UsageError(last)
         if status == STOPPED:
-            raise RunnersStopped("stopped in order; the same command goes on where it was")
+            raise RunnersStopped("The study was stopped. Run the same command to resume.")
         if status == FULL_DISK:
-            # Said here, since the runner's own words may have found no room either.
+            # The runner may have been unable to log this itself.
             raise DiskFull(
-                f"{self._directory}: no space left on the disk, or a limit on size was met; everything "
-                "measured so far is kept; make room and run the same command again"
+                f"Cannot write to {self._directory}: no space left, or a size limit was reached. "
+                "Everything measured so far is kept. Free some disk space and run the same "
+                "command again."
             )
-        # Killed runners are replaced for ever: spot machines do that. Those that fail, or crash as soon as
-        # they begin, are not.
+        # Kills are normal on spot machines. Only errors and crashes at startup count as failures.
         soon = time.monotonic() - runner.began < _SOON_SECONDS
         self._failures += status > 0 or (soon and status != -signal.SIGKILL)
         if status < 0:
@@ -174,15 +161,15 @@ class Runners:
             )
         if self._failures >= _MOST_FAILURES:
             raise RunnersFailed(
-                f"{self._failures} runner processes failed; the last one said: {last}; everything "
-                f"measured is kept; the whole text is in {runner.log}"
+                f"{self._failures} runner processes failed. Measurements are kept. The last "
+                f"error, from {runner.log}, was: {last}"
             )
         self._start(runner.place)
 
 
 def is_full_disk(error: OSError) -> bool:
-    """Whether writing failed for want of room: a full disk, a quota, or a limit on a file's size."""
-    # The journal and safetensors have no number of their own for it.
+    """Return whether a write hit a full disk, a quota or a file size limit."""
+    # Errors from the journal and from safetensors carry no errno.
     numbers = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
     told = str(error)
     return error.errno in numbers or "No space left" in told or "disk full" in told

@@ -1,22 +1,19 @@
-"""One search as a pure state machine: which trials must reach which step, and when it is over.
+"""Schedule the trials of one search, as a pure state machine.
 
-The search trains its trials in lock-step up to *rung ends* r_1 < r_2 < ... on the evaluation grid, each
-at most ``kappa`` times the one before (but at least one grid step further). Diverged trials are replaced
-by the next draws, which start at step 0 and catch up. As soon as S of the hardest goal is known, its
-trials P(S) go on to the horizon h = min(T, kappa S) and the search ends; a goal nobody reaches takes
-everything to the budget T; a search that runs out of draws is short: all go on to where they ran out.
+Trials train in lockstep up to *rung ends* r_1 < r_2 < ... on the grid. Each is at most ``kappa``
+times the previous one, but at least one grid point later. New draws replace diverged trials and
+catch up from step 0. Once S of the hardest goal is known, the trials in P(S) continue to the
+horizon h = min(T, kappa S). If the goal is never reached, they train to the budget T. If the draws
+run out, the search is short and ends at that step.
 
-Exact: P(h), and every crossing up to h, depend on curves up to h only. So S, winners and ties are a
-function of the trials' curves alone, whatever order the evaluations arrive in, however they are cut into
-calls, and however often the search is rebuilt from what it was told. P of an easier goal is contained in
-P of the hardest, and an easier goal is reached no later, so one search covers all its goals.
+This early stop is exact, because P(h) and all crossings up to h depend only on steps up to h. The
+result is independent of the order of evaluations and of restarts. An easier goal is reached no
+later and has a smaller P, so one search covers all goals.
 
-Two caps save work without touching that: once some trial surely in P crossed at c, S <= c, so nothing
-beyond c is needed to find S; and where so many draws diverged that P no longer exists from some step
-on, nothing beyond that step is.
+Two caps save work while S is unknown: no trial trains past a crossing known to be in P, or past the
+step at which P ceases to exist.
 
-Source: section 9.1 of the project's notes on Shallue et al. 2019 (the search is ours; the paper trains
-every trial to its budget, which is ``Budget.full``).
+Source: Shallue et al. 2019 train every trial to its budget, which is ``Budget.full``.
 """
 
 from __future__ import annotations
@@ -46,24 +43,18 @@ from shoal.trials.records import Budget, Curve, Evaluation, Goal, Outcome, easie
 
 
 class State(StrEnum):
-    """Where a search stands."""
+    """The state of a search."""
 
     RUNNING = "running"
-    """Some trial has further to go."""
     DONE = "done"
-    """S is known for every goal and its trials are at the horizon, or the budget ended unreached."""
+    """All trials reached the horizon or diverged."""
     SHORT = "short"
-    """The draw limit was met before N feasible trials were found: no S, and no bound on it."""
+    """The draw limit was reached before N feasible trials were found."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TrialOutcome:
-    """How one trial ended within its search.
-
-    Args:
-        outcome: reached, not reached or diverged, by the hardest goal.
-        step: the crossing, the last counted step, or the step it diverged at.
-    """
+    """A trial's outcome for the hardest goal, with its crossing, divergence or last step."""
 
     outcome: Outcome
     step: int
@@ -71,17 +62,15 @@ class TrialOutcome:
 
 @dataclass(frozen=True, kw_only=True)
 class SearchResult:
-    """What a search says; a function of its trials' curves, whatever order they were trained in.
+    """The result of a search, independent of the order in which its trials trained.
 
-    Args:
-        state: see :class:`State`.
-        end: h, the last step that counts: every member was trained to it or its divergence; where
-            short, the step at which the draws ran out. -1 before any.
-        members: how many ids, from 0, belong to the search: P at S (at ``end`` where unreached or
-            full, all draws where short). Later trials and steps beyond ``end`` do not count.
-        goals: S for each goal, easiest first.
-        outcomes: of each member by id, up to ``end``; empty while running.
-        trial_steps: optimizer steps of all members up to ``end``.
+    Attributes:
+        end: The horizon h, or the step at which the draws ran out; initially -1.
+        members: Number of trials that count: the size of P at S, or at ``end`` if the goal was
+            missed or the study is ``full``.
+        goals: One result per goal, easiest first.
+        outcomes: One per member; empty while running.
+        trial_steps: Total optimizer steps of the members up to ``end``.
     """
 
     state: State
@@ -93,18 +82,13 @@ class SearchResult:
 
 
 class Search:
-    """Says what to train next and takes in what was measured.
+    """Decide which trials to train next from the evaluations so far.
 
-    Evaluations may come in any order among trials; those of one trial come in grid order without gaps.
-
-    Args:
-        goals: the goals, all of one metric; kept easiest first.
-        budget: N feasible trials, draw limit, T, kappa, full.
-        grid: evaluation steps from 0, rising; points beyond T are left out.
-        curves: what is known already, by trial id, e.g. from the ledger; copied.
+    Trials may interleave freely, but each reports in grid order without gaps. ``curves`` supplies
+    earlier evaluations by trial id and is copied.
 
     Raises:
-        UsageError: a grid that does not rise from 0, or no goal.
+        UsageError: There is no goal, or the grid does not increase from 0.
     """
 
     def __init__(
@@ -129,80 +113,74 @@ class Search:
 
     @property
     def curves(self) -> Mapping[int, Curve]:
-        """Everything it was told, by trial id; read only. ``Search(..., curves=this)`` is its copy."""
+        """All recorded evaluations by trial id. Pass them to the constructor to copy the search."""
         return self._curves
 
     @property
     def trial_steps(self) -> int:
-        """Optimizer steps of everything it was told, members or not: what it cost."""
+        """Total optimizer steps recorded, including trials that do not count."""
         return sum(max(curve.step, 0) for curve in self._curves.values())
 
     @property
     def finished(self) -> bool:
-        """Whether nothing more is wanted."""
+        """Whether no trial needs further training."""
         return not self._current().targets
 
     @property
     def draws_needed(self) -> int:
-        """How many trials must exist by now; never more than the draw limit, never falling to less
-        than what is wanted."""
+        """The number of trials required so far, at most the draw limit."""
         return max((*self._current().targets, *self._curves, self.budget.feasible - 1)) + 1
 
     def targets(self) -> dict[int, int]:
-        """How far each trial that is not there yet must surely be trained; empty when finished.
+        """Return the step that each unfinished trial must reach.
 
-        Targets fall when another trial's crossing shows that less is needed; what was trained beyond
-        does no harm and counts for nothing.
+        Another trial's crossing can lower a target. Steps beyond it are ignored.
         """
         return dict(self._current().targets)
 
     def wanted(self) -> dict[int, int]:
-        """The next grid step of each trial that has further to go; empty when finished."""
+        """Return the next grid point of each unfinished trial."""
         return {
             trial: int(after(self.grid, self._last(trial))) for trial in self._current().targets
         }
 
     def add(self, trial: int, evaluation: Evaluation) -> None:
-        """Take in one evaluation.
-
-        Args:
-            trial: its trial's id, below the draw limit.
-            evaluation: at the trial's next grid point. More than is wanted may be told.
+        """Record a trial's next evaluation, even one that was not requested.
 
         Raises:
-            UsageError: not the next grid point of that trial, which has not diverged, or no such
-                trial.
+            UsageError: The id exceeds the draw limit, the trial has diverged, or the step is not
+                its next grid point.
         """
         if not 0 <= trial < self.budget.draws:
             raise UsageError(
-                f"trial = {trial}; this search draws at most {self.budget.draws} trials, from id 0; "
-                "raise draw_limit, or give the search its own rows"
+                f"Trial id {trial} is out of range: this search draws at most {self.budget.draws} "
+                "trials."
             )
         curve = self._curves.setdefault(trial, Curve())
         expected = after(self.grid, curve.step)
         if curve.evaluations and curve.evaluations[-1].diverged:
             raise UsageError(
-                f"trial {trial}, step {evaluation.step}: it diverged at step {curve.step}; a trial "
-                "ends there; do not train it further"
+                f"Cannot record step {evaluation.step} of trial {trial}, which diverged at step "
+                f"{curve.step}."
             )
         if evaluation.step != expected:
             raise UsageError(
-                f"trial {trial}, step {evaluation.step}: its next grid point is {expected:g}; "
-                "evaluations of a trial come one after the other; evaluate it there first"
+                f"Cannot record step {evaluation.step} of trial {trial}: its next grid point is "
+                f"{expected:g}."
             )
         curve.evaluations.append(evaluation)
         self._mark(trial, evaluation)
         self._plan = None
 
     def forget(self, trial: int) -> None:
-        """A trial begins anew from step 0; what it was told of it no longer counts."""
+        """Discard a trial's evaluations so that it restarts from step 0."""
         self._curves.pop(trial, None)
         if trial < len(self._marks):
             self._marks[trial] = Marks(NEVER, NEVER, -1)
         self._plan = None
 
     def result(self) -> SearchResult:
-        """What it says; provisional while running."""
+        """Return the result, which is provisional while the search runs."""
         plan = self._current()
         curves = [self._curves.get(place, Curve()) for place in range(self._born())]
         if plan.state is State.RUNNING:
@@ -210,16 +188,16 @@ class Search:
         return self._result_of(curves[: plan.members], plan)
 
     def outcome(self, trial: int) -> Outcome:
-        """How one trial stands by the hardest goal, up to the search's end."""
+        """Return a trial's outcome for the hardest goal, up to the horizon."""
         curve = self._curves.get(trial, Curve())
         return self._outcome(curve, self._current().end).outcome
 
     def summary(self) -> dict[str, Any]:
-        """The result as JSON values: the search's last row in the ledger."""
+        """Return the result as JSON values for the journal."""
         result = self.result()
         return {
             "state": str(result.state),
-            # While it runs h is not known, and what reads the row must not cut anything off.
+            # The horizon is still unknown, so readers must not truncate the curves.
             "end": None if result.state is State.RUNNING else result.end,
             "draws": result.members,
             "trials_asked": self.budget.feasible,
@@ -245,7 +223,7 @@ class Search:
         grid = [point for point in self.grid if point <= plan.end]
         result = steps_to_result(curves, goal, feasible=feasible, grid=grid)
         if plan.state is State.SHORT and result.reach is not Reach.REACHED:
-            # An easier goal's P may still exist, but nothing was trained on for it.
+            # P may still exist for an easier goal, but training stopped.
             return replace(result, reach=Reach.SHORT)
         return result
 
@@ -299,8 +277,6 @@ def _row(result: StepsToResult) -> dict[str, Any]:
 
 @dataclass(frozen=True, kw_only=True)
 class _Plan:
-    """What is still to do, as far as is known now."""
-
     state: State
     end: int
     members: int
@@ -308,16 +284,10 @@ class _Plan:
 
 
 def rung_ends(grid: Sequence[int], kappa: float) -> list[int]:
-    """r_1 < r_2 < ...: the steps at which the trials of a search wait for each other.
+    """Return the grid points at which trials wait for each other.
 
-    The first is at most ``max(20, kappa)`` steps: a search that ends below has nothing to save.
-
-    Args:
-        grid: evaluation steps up to the budget, rising from 0.
-        kappa: largest ratio of neighbours, >= 1, where one grid step is not more.
-
-    Returns:
-        Grid points; the last is the grid's.
+    The first is at most ``max(20, kappa)``, since stopping earlier saves nothing. The last is the
+    end of the grid.
     """
     ends = [_at_most(grid, max(FEW_STEPS, kappa))]
     while ends[-1] < grid[-1]:
@@ -330,7 +300,7 @@ def _at_most(grid: Sequence[int], step: float) -> int:
 
 
 def _plan(prefix: Prefix, budget: Budget, grid: Sequence[int], rungs: Sequence[int]) -> _Plan:
-    """The state machine's only rule, a function of what is known."""
+    """Compute the state and training targets from the known trial events."""
     if budget.full:
         return _plan_full(prefix, grid, rungs)
     unknown = prefix.first_unknown(grid)
@@ -349,7 +319,7 @@ def _plan(prefix: Prefix, budget: Budget, grid: Sequence[int], rungs: Sequence[i
 
 
 def _ending(prefix: Prefix, state: State, end: int, members: int) -> _Plan:
-    """What was found is final once every member is at the end or diverged, those that crossed too."""
+    """Train every member that has not diverged to ``end``, including those that crossed."""
     targets = {
         trial: end
         for trial in range(members)
@@ -360,7 +330,6 @@ def _ending(prefix: Prefix, state: State, end: int, members: int) -> _Plan:
 
 
 def _running(prefix: Prefix, grid: Sequence[int], goal: int, known: int) -> _Plan:
-    """Every open trial that is in P at ``goal`` goes there."""
     targets = {
         trial: goal
         for trial in range(prefix.members(goal))
@@ -373,7 +342,7 @@ def _running(prefix: Prefix, grid: Sequence[int], goal: int, known: int) -> _Pla
 
 
 def _plan_full(prefix: Prefix, grid: Sequence[int], rungs: Sequence[int]) -> _Plan:
-    """The audit: all of P at the budget's end, trained to it, by the same rungs."""
+    """Train all of P to the full budget, rung by rung."""
     behind = {
         trial: max(entry, after(grid, mark.last))
         for trial, (entry, mark) in enumerate(zip(prefix.entry, prefix.marks, strict=True))

@@ -1,4 +1,8 @@
-"""What a search is carried out with: who decides, who trains, who measures, who keeps."""
+"""Run one search: schedule, train, evaluate and record its trials.
+
+Each evaluation is written to the journal before the scheduler sees it. Between rounds the search
+can be checkpointed, and another process can resume it bit for bit.
+"""
 
 from __future__ import annotations
 
@@ -23,90 +27,84 @@ from shoal.trials.records import CONFIRM, Curve, Evaluation, Measured, Outcome, 
 
 
 class Wanting(Protocol):
-    """Decides which trials go how far: a search, or a confirmation of its winner."""
+    """Decides how far each trial trains, for a search or a confirmation."""
 
     @property
     def finished(self) -> bool:
-        """Whether nothing more is wanted."""
+        """Whether no trial needs further training."""
         ...
 
     def wanted(self) -> Mapping[int, int]:
-        """Trials by id, and the grid point each is to reach next."""
+        """Return the next grid point of each unfinished trial."""
         ...
 
     def add(self, trial: int, evaluation: Evaluation) -> None:
-        """Hear what was measured there."""
+        """Record a trial's next evaluation."""
         ...
 
     def forget(self, trial: int) -> None:
-        """Hear that a trial begins anew from step 0."""
+        """Restart a trial from step 0."""
         ...
 
     def outcome(self, trial: int) -> Outcome:
-        """How a trial stands, once the whole is finished."""
+        """Return a trial's final outcome."""
         ...
 
     def summary(self) -> dict[str, Any]:
-        """What was found out, as JSON values."""
+        """Return the result as JSON values."""
         ...
 
 
 class Measuring(Protocol):
-    """Measures weights at grid points."""
+    """Evaluates trials at grid points."""
 
     def evaluate_portion(
         self, engine: Engine, steps: Mapping[int, int]
     ) -> Mapping[int, Evaluation]:
-        """The evaluations of trials, by id, at the grid points that the engine has brought them to."""
+        """Evaluate trials that ``engine`` has trained to ``steps``, keyed by trial id."""
         ...
 
     def measure(self, weights: Mapping[str, Tensor], split: str) -> Mapping[str, Measured]:
-        """Every metric of a split, whole."""
+        """Measure every metric on a complete split."""
         ...
 
     def outcomes(self, trial: int) -> Sequence[SampleOutcomes]:
-        """Each validation sample's outcomes at the trial's last evaluation, if that came near a goal."""
+        """Return the per-sample outcomes of the last evaluation, if it was near a goal."""
         ...
 
     def forget(self, trial: int) -> None:
-        """A trial has ended."""
+        """Drop a trial's state."""
         ...
 
     def state_dict(self) -> dict[str, Any]:
-        """What it remembers of each trial, as JSON values."""
+        """Return the per-trial state as JSON values."""
         ...
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Take that up."""
+        """Replace the per-trial state."""
         ...
 
 
 class Making(Protocol):
-    """Makes what the searches of a study are carried out with."""
+    """Creates the engine and evaluator of each search."""
 
     def engine(self, key: SearchKey) -> Engine:
-        """A fresh engine for a search."""
+        """Build an engine for a search."""
         ...
 
     def measuring(self, key: SearchKey) -> Measuring:
-        """A fresh evaluator for a search."""
+        """Build an evaluator for a search."""
         ...
 
 
 @dataclass(frozen=True, kw_only=True)
 class Tools:
-    """What a search is carried out with.
+    """The objects that a search runs with.
 
-    Args:
-        trials: the trial of an id.
-        wanting: decides.
-        engine: trains.
-        measuring: measures.
-        rows: keeps.
-        directory: of the study.
-        stored: what a smaller search, that was finished, has left.
-        void: values of the goals whose S says nothing, from all trials, their curves and the search's end
-            (None where it ran short).
+    Attributes:
+        trials: Maps an id to its trial.
+        stored: The search's data from before the study was extended.
+        void: Maps (trials, curves, horizon or None if short) to the void goal values.
     """
 
     trials: Callable[[int], Trial]
@@ -119,29 +117,14 @@ class Tools:
     void: Callable[[Sequence[Trial], Sequence[Curve], int | None], Sequence[float]] = lambda *_: ()
 
 
-"""One search carried out: what the search wants, the engine trains, the evaluator measures, the journal keeps.
-
-The way of the data: the search names trials and the grid points they are to reach; the engine advances
-them; each is evaluated at its grid point; the row goes into this runner's journal; then the search hears of
-it. Between two such rounds the whole search can be put aside and taken up by another process, bit for bit.
-"""
-
-
 PAUSE_SECONDS = 2.0
-"""The least time between two times that a search is put aside ..."""
+"""Minimum time between checkpoints."""
 PAUSE_SHARE = 0.05
-"""... and the most of its time that may go into it."""
+"""Maximum fraction of time spent on checkpoints."""
 
 
 class SearchRun:
-    """Carries one search out, from the start or from where it was put aside.
-
-    Args:
-        key: the search.
-        tools: see there.
-        claim: this process's right to it.
-        stopped: asked between rounds; True puts the search aside and ends.
-    """
+    """Run or resume a claimed search. ``stopped`` is polled between rounds."""
 
     def __init__(
         self, key: SearchKey, tools: Tools, *, claim: Claim, stopped: Callable[[], bool]
@@ -161,14 +144,11 @@ class SearchRun:
         self._steps_trained = 0
 
     def go(self) -> bool:
-        """Carry it out.
-
-        Returns:
-            True if it is finished, False if it was put aside because of ``stopped``.
+        """Return True once the search is finished, or False after stopping with a checkpoint.
 
         Raises:
-            ClaimLost: another process has it now.
-            OSError: the disk is full; what was written stays.
+            ClaimLost: Another process took over.
+            OSError: The disk is full. Earlier rows are kept.
         """
         tools = self._tools
         self._take_up()
@@ -189,10 +169,8 @@ class SearchRun:
     def _seconds(self) -> float:
         return self._seconds_before + time.monotonic() - self._began
 
-    # -- a round ------------------------------------------------------------------------------------
-
     def _wanted(self) -> Mapping[int, int]:
-        """What is wanted. A trial that a smaller search has left without its weights begins anew."""
+        """Return the next targets, restarting any reused trial whose weights are gone."""
         wanting = self._tools.wanting
         while gone := self._curves.keys() & (wanting.wanted().keys() - self._running):
             for number in gone:
@@ -201,7 +179,7 @@ class SearchRun:
         return wanting.wanted()
 
     def _rounds(self, wanted: Mapping[int, int]) -> Iterator[dict[int, int]]:
-        """What is wanted, in portions that the engine trains together."""
+        """Split the targets into groups that the engine trains together."""
         for number in sorted(wanted):
             if number not in self._running:
                 self._admit(number)
@@ -219,7 +197,7 @@ class SearchRun:
         self._running.add(number)
 
     def _write_trial(self, number: int) -> None:
-        """From now on this attempt is the one that counts."""
+        """Record this attempt as the trial's current one."""
         self._tools.rows.trial(
             self._trials[number],
             attempt=self._attempts[number],
@@ -250,7 +228,7 @@ class SearchRun:
 
     def _write_samples(self, number: int, step: int) -> None:
         if self.key.repeat == CONFIRM:
-            return  # what another validation set would say is asked of searches
+            return  # Validation noise is estimated for searches only.
         for outcomes in self._tools.measuring.outcomes(number):
             self._tools.rows.samples(
                 self.key,
@@ -263,12 +241,10 @@ class SearchRun:
             )
 
     def _leave_out(self, number: int) -> None:
-        """A diverged trial is never trained again."""
+        """Release a diverged trial."""
         self._tools.engine.release(number)
         self._tools.measuring.forget(number)
         self._running.discard(number)
-
-    # -- putting aside and taking up ------------------------------------------------------------------
 
     def _pause_is_due(self) -> bool:
         since = time.monotonic() - self._put_aside_at
@@ -308,16 +284,16 @@ class SearchRun:
         else:
             self._go_on_from(paused)
         for number, curve in self._curves.items():
-            # Another owner may have begun attempts since, and been killed before it put them aside.
+            # Supersede any attempts that another owner began but never checkpointed.
             self._write_trial(number)
             for evaluation in curve:
                 self._tools.wanting.add(number, evaluation)
 
     def _is_ours(self, facts: Any) -> bool:
-        """Whether it is by this engine, and no confirmation of what was the winner then."""
+        """Return whether a checkpoint has the same engine and trial addresses."""
         if facts["engine"] != self._tools.engine.name:
             return False
-        with contextlib.suppress(IndexError):  # a confirmation of more seeds, or more winners
+        with contextlib.suppress(IndexError):  # The checkpoint has more seeds or winners.
             return all(
                 self._tools.trials(int(number)).address == entry["address"]
                 for number, entry in facts["trials"].items()
@@ -349,7 +325,7 @@ class SearchRun:
                 self._running.add(number)
 
     def _begin_with_rows(self) -> None:
-        """Take over what a smaller search has measured, if there was one."""
+        """Reuse the measurements from before the study was extended."""
         stored = self._tools.stored
         if stored is None:
             return
@@ -359,8 +335,6 @@ class SearchRun:
             self._trials[number] = self._tools.trials(number)
             self._attempts[number] = stored.attempts[number]
             self._curves[number] = list(curve.evaluations)
-
-    # -- the end ------------------------------------------------------------------------------------
 
     def _end(self) -> None:
         self._claim.check()
@@ -394,7 +368,7 @@ class SearchRun:
         clear(self._place)
 
     def _void(self, summary: Mapping[str, Any]) -> list[float]:
-        """Goals whose winner is not worth confirming."""
+        """Return the goal values whose winner should not be confirmed."""
         numbers = sorted(self._trials)
         trials = [self._trials[number] for number in numbers]
         curves = [Curve(evaluations=list(self._curves[number])) for number in numbers]
@@ -402,7 +376,7 @@ class SearchRun:
         return list(self._tools.void(trials, curves, end))
 
     def _closest(self, summary: Mapping[str, Any]) -> dict[str, object] | None:
-        """How far the best trial came where a goal was not reached; evaluations were cut short there."""
+        """Measure the best final value for a missed goal, since stored values may be only bounds."""
         missed = [goal for goal in summary["goals"] if goal.get("steps") is None]
         if not missed or self.key.repeat == CONFIRM:
             return None
@@ -447,7 +421,7 @@ class SearchRun:
                 "trial_steps": self._steps_trained,
                 "seconds": self._seconds,
                 "engine": self._tools.engine.name,
-                # A goal that is met has its final S, however long the search goes on.
+                # S is final as soon as its goal is reached.
                 "trials_asked": summary.get("trials_asked"),
                 "goals": summary["goals"],
             },

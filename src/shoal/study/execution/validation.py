@@ -1,4 +1,8 @@
-"""A workload's model with weights from elsewhere, in evaluation mode and without gradients."""
+"""Run validation passes that stop once their result is decided.
+
+A non-negative metric reaches a threshold as soon as a partial sum does. Sample order affects only
+the cost: a pass that cannot stop early evaluates all samples in dataset order and fixed batches.
+"""
 
 from __future__ import annotations
 
@@ -21,20 +25,15 @@ from shoal.workloads.study_workload import PerSample, Workload, classification_e
 _PROBE_SAMPLES = 64
 _TOLERANCE = 1e-5
 _WINDOWS = (2, 3)
-"""Sizes of windows whose maxima are taken slice by slice."""
+"""Pooling window sizes that are computed from slices."""
 
 
 class Forward:
-    """Evaluates models that are given as named tensors.
+    """A workload's model in evaluation mode, bound to external weights.
 
-    The tensors themselves stand in for the module's own. Only what the forward pass could write (buffers,
-    if it does) and the weights of convolutions are copied: those run channels last, which on a CPU takes
-    less than half the time, if their outputs then agree with the usual layout's. ``MaxPool2d`` over windows
-    side by side is taken as maxima of slices there, the same numbers in a tenth of the time.
-
-    Args:
-        workload: whose model and data it is.
-        device: that evaluates; the processor when None.
+    Tensors are shared, except convolution weights and buffers that the forward pass writes. On
+    CPUs, convolutions use channels-last if the outputs agree, which more than halves their time.
+    Non-overlapping ``MaxPool2d`` uses slices, which gives the same values ten times faster.
     """
 
     def __init__(self, workload: Workload, *, device: torch.device | None = None) -> None:
@@ -58,14 +57,14 @@ class Forward:
         self._is_channels_last = self._probe_layout()
 
     def prepared(self, split: str, rows: Tensor | None = None) -> tuple[Tensor, Tensor]:
-        """Inputs and targets of a split, or of some ``rows`` of it, on the device."""
+        """Move a split, or its selected ``rows``, to the device."""
         x, y = self._workload.split(split)
         if rows is not None:
             x, y = x[rows], y[rows]
         return x.to(self._device), y.to(self._device)
 
     def bind(self, weights: Mapping[str, Tensor]) -> None:
-        """Evaluate these weights from now on. They are read, never written."""
+        """Use these weights for later calls. They are never modified."""
         for kind, key, name in self._places:
             tensor = weights[name]
             if self._writes_buffers and name in self._buffers:
@@ -76,7 +75,7 @@ class Forward:
 
     @torch.inference_mode()
     def __call__(self, data: tuple[Tensor, Tensor], rows: slice | Tensor) -> tuple[Tensor, Tensor]:
-        """Outputs and targets of some samples of ``prepared`` data."""
+        """Return the outputs and targets for ``rows`` of data on the device."""
         x, y = data
         if isinstance(rows, Tensor):
             rows = rows.to(self._device)
@@ -87,7 +86,6 @@ class Forward:
         return dict((*self._model.named_parameters(), *self._model.named_buffers()))
 
     def _probe_buffers(self) -> bool:
-        """Whether the forward pass writes buffers even in evaluation mode."""
         before = {name: buffer.clone() for name, buffer in self._model.named_buffers()}
         if not before:
             return False
@@ -96,7 +94,7 @@ class Forward:
         return any(not torch.equal(b, before[n]) for n, b in self._model.named_buffers())
 
     def _probe_layout(self) -> bool:
-        """Whether convolutions may run channels last."""
+        """Check that channels-last convolutions give the same outputs."""
         self._is_channels_last = False
         has_convolution = any(isinstance(m, torch.nn.Conv2d) for m in self._model.modules())
         if not has_convolution or self._device.type != "cpu":
@@ -114,19 +112,18 @@ class Forward:
 
 
 def _pool_by_slices(model: torch.nn.Module) -> None:
-    """Let a model's maxima over small windows side by side be computed slice by slice."""
+    """Replace small non-overlapping max pooling with maxima of slices."""
     for module in model.modules():
         if type(module) is torch.nn.MaxPool2d:
             across = _square(module.kernel_size)
             plain = not (module.ceil_mode or module.return_indices)
             plain &= _square(module.padding) == 0 and _square(module.dilation) == 1
             if plain and across in _WINDOWS and _square(module.stride) == across:
-                # Of this copy alone; what else a forward reads of the layer stays as it is.
+                # Patch only this instance, and keep the attributes that a parent may read.
                 vars(module)["forward"] = partial(_maxima, across)
 
 
 def _square(size: object) -> int | None:
-    """The one size of both directions; None where they differ."""
     if isinstance(size, tuple):
         first, second = cast("tuple[int, int]", size)
         return first if first == second else None
@@ -134,7 +131,7 @@ def _square(size: object) -> int | None:
 
 
 def _maxima(across: int, images: Tensor) -> Tensor:
-    """Maxima over windows of ``across`` times ``across``; what is left over at the far edges is dropped."""
+    """Max-pool square windows of side ``across``, dropping incomplete ones."""
     height, width = (size // across * across for size in images.shape[-2:])
     images = images[..., :height, :width]
     rows = [images[..., start::across, :] for start in range(across)]
@@ -142,33 +139,19 @@ def _maxima(across: int, images: Tensor) -> Tensor:
     return reduce(torch.maximum, [highest[..., start::across] for start in range(across)])
 
 
-"""One way through a validation set that ends as soon as its result is decided.
-
-With a non-negative metric m_i per sample and a threshold T, the sum over all samples is at least T once
-the sum over some of them is. Which samples come first is a matter of cost alone; a pass that is not ended
-takes all of them in their order, by the same matrix products whatever was tried before.
-"""
-
-
 BLOCK_SAMPLES = 256
-"""Validation samples that are always evaluated: the first ones."""
+"""Number of leading validation samples that are always evaluated."""
 
 _CHUNK = 512
 _MARGIN = 1e-5
-"""Single results depend a little on the batch they are computed in; a bound leaves room for that."""
+"""Slack in a bound, since per-sample results vary slightly with their batch."""
 
 Values = npt.NDArray[np.float64]
 Split = tuple[Tensor, Tensor]
 
 
 class Meter:
-    """Measures metrics of a workload's samples by the weights that ``forward`` is bound to.
-
-    Args:
-        workload: whose metrics they are.
-        metric: the goals', without its split.
-        forward: evaluates.
-    """
+    """Compute metrics with the bound weights. ``metric`` is the goal's, without its split."""
 
     def __init__(self, workload: Workload, metric: str, forward: Forward) -> None:
         self.workload, self.metric, self.forward = workload, metric, forward
@@ -177,7 +160,7 @@ class Meter:
         self.block = min(BLOCK_SAMPLES, self.samples)
 
     def means(self, split: str, data: Split) -> dict[str, Measured]:
-        """Every metric over all of ``data``, by ``split/name``."""
+        """Return the mean of every metric over ``data``, keyed by ``split/name``."""
         found: dict[str, list[Values]] = {name: [] for name in self.workload.metrics}
         for start in range(0, len(data[0]), _CHUNK):
             output, target = self.forward(data, slice(start, start + _CHUNK))
@@ -189,37 +172,29 @@ class Meter:
         }
 
     def per_sample(self, output: Tensor, target: Tensor) -> dict[str, Values]:
-        """Every metric of each sample.
-
-        Raises:
-            UsageError: a metric is negative for one.
-        """
+        """Return every metric for each sample."""
         return {
             name: self.checked(name, metric(output, target))
             for name, metric in self.workload.metrics.items()
         }
 
     def goal_values(self, rows: npt.NDArray[np.int64]) -> Values:
-        """The goals' metric of some validation samples."""
+        """Return the goal's metric for the selected validation samples."""
         output, target = self.forward(self.val, torch.from_numpy(rows))
         return self.checked(self.metric, self.workload.metrics[self.metric](output, target))
 
     def checked(self, name: str, values: Tensor) -> Values:
-        """A metric's values in double precision.
-
-        Raises:
-            UsageError: one is negative.
-        """
+        """Convert metric values to float64, or raise ``UsageError`` if any is negative."""
         array = values.detach().double().cpu().numpy()
         if array.size and array.min() < 0:
             raise UsageError(
-                f"metrics[{name!r}] = {array.min():g} for a sample; a metric is an error, never negative, "
-                "so that an evaluation may stop early; measure 1 - accuracy instead of accuracy"
+                f"metrics[{name!r}] returned {array.min():g} for a sample. Metrics must be "
+                "non-negative errors, such as 1 - accuracy, so that evaluation can stop early."
             )
         return array
 
     def blocks(self, outputs: Tensor, target: Tensor) -> list[Block]:
-        """What the outputs (trials, samples, ...) on the block say about each trial."""
+        """Summarize first-block outputs of shape (trials, samples, ...) for each trial."""
         with torch.inference_mode():
             losses = _stacked(self.workload.loss, outputs, target)
             metric = self.workload.metrics[self.metric]
@@ -235,11 +210,10 @@ class Meter:
 
 
 def _stacked(function: PerSample, outputs: Tensor, target: Tensor) -> Tensor:
-    """A loss or metric of outputs (trials, samples, ...), (trials, samples).
+    """Apply a per-sample function to (trials, samples, ...) outputs.
 
-    Of several trials, the two usual ones are computed over samples side by side, three times as fast. Where
-    the largest output is shared, a class may count as right that whole passes count as wrong: bounds stay
-    bounds.
+    The two built-in functions have a path that is three times faster. It counts tied logits as
+    correct, so its result is still a lower bound.
     """
     count, samples = outputs.shape[:2]
     if count > 1 and outputs.dim() == 3 and target.dim() == 1:
@@ -255,14 +229,14 @@ def _stacked(function: PerSample, outputs: Tensor, target: Tensor) -> Tensor:
 
 @dataclass(kw_only=True)
 class Memory:
-    """What is remembered of a trial.
+    """The evaluator's state for one trial.
 
-    Args:
-        block_loss: on the validation block at step 0.
-        heavy: samples whose value was above the easiest goal when last seen.
-        heavy_mean: mean value of those seen heavy the last time.
-        met: goals already met, as numbers in the evaluator's list.
-        kept: points near each goal so far, those at which it met one for the first time left out.
+    Attributes:
+        block_loss: Loss on the first block at step 0.
+        heavy: Mask of the samples last seen above the easiest goal.
+        heavy_mean: Their mean value.
+        met: Indices of the goals already reached.
+        kept: Evaluations near each goal so far, excluding first crossings.
     """
 
     block_loss: float
@@ -274,16 +248,7 @@ class Memory:
 
 @dataclass(frozen=True, kw_only=True)
 class Block:
-    """What the always evaluated block says about one trial.
-
-    Args:
-        output: of the model, sample by sample.
-        target: of these samples.
-        loss: mean.
-        values: the goal's metric of each sample.
-        total: their sum.
-        largest: of them.
-    """
+    """A trial's results on the first block. ``values`` holds the goal's metric per sample."""
 
     output: Tensor
     target: Tensor
@@ -294,22 +259,17 @@ class Block:
 
 
 def needed(largest: float, threshold: float) -> float:
-    """The partial sum that settles it, rounding and one sample on the brink aside."""
+    """Return the partial sum that proves the bound, allowing for rounding and one flipped sample."""
     return threshold * (1 + _MARGIN) + largest
 
 
 def decides(total: float, largest: float, threshold: float) -> bool:
-    """Whether the whole must come to the threshold."""
+    """Return whether a partial sum proves that the full sum reaches the threshold."""
     return math.isfinite(total) and total >= needed(largest, threshold)
 
 
 class Pass:
-    """One evaluation's way through the validation set beyond the block.
-
-    Args:
-        meter: measures; the trial's weights are bound.
-        block: evaluated before.
-    """
+    """The rest of a validation pass after the first block. The weights must be bound."""
 
     def __init__(self, meter: Meter, block: Block) -> None:
         self._of = meter
@@ -321,10 +281,9 @@ class Pass:
         self._see(np.arange(len(block.values)), block.values)
 
     def screened(self, memory: Memory, threshold: float) -> float | None:
-        """The sum over a part of the samples if it suffices to reach ``threshold``, else None.
+        """Return a partial sum that reaches ``threshold``, or None.
 
-        After the block come the samples that weighed most the last time. Where too few are known, as
-        at first, the others follow in their order.
+        The previously worst samples go first if enough are known. Otherwise dataset order is used.
         """
         of = self._of
         total, largest = self._block.total, self._block.largest
@@ -348,14 +307,14 @@ class Pass:
         return None
 
     def _is_near(self, memory: Memory, missing: float, known: int) -> bool:
-        """Whether the rest is expected to stay below ``missing``: then the whole is needed anyway."""
+        """Predict whether an early exit would fail, making a complete pass necessary anyway."""
         of, block = self._of, self._block
         rest = of.samples - len(block.values)
         expected = max(block.total / len(block.values) * rest, known * memory.heavy_mean)
         return expected < 1.5 * missing
 
     def whole(self) -> dict[str, Measured]:
-        """All samples in their order, for every metric; the block need not be done again."""
+        """Evaluate every metric on all samples in order, reusing the first block."""
         of = self._of
         with torch.inference_mode():
             block = of.per_sample(self._block.output, self._block.target)
@@ -373,7 +332,7 @@ class Pass:
         self._goal_values[rows] = values
 
     def remember(self, memory: Memory, easiest: float) -> None:
-        """Note which samples weighed much."""
+        """Record which samples were above the easiest goal."""
         heavy = self._goal_values > easiest
         memory.heavy[self._seen] = heavy[self._seen]
         if heavy.any():

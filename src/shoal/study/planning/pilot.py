@@ -1,4 +1,4 @@
-"""What a study that has begun tells its plan: steps and validation noise, measured and no longer guessed."""
+"""Read measurements from a started study to replace the plan's assumptions."""
 
 from __future__ import annotations
 
@@ -18,12 +18,11 @@ from shoal.trials.records import CONFIRM
 
 @dataclass(frozen=True, kw_only=True)
 class Pilot:
-    """What is known before the rest of a study runs; by default nothing.
+    """Measurements for the hardest goal so far.
 
-    Args:
-        steps: S of the hardest goal by (curve, batch), where it was reached.
-        validation_noise: sd of ln S over validation sets drawn again; None before a search has reached the
-            hardest goal.
+    Attributes:
+        steps: S by (curve, global batch).
+        validation_noise: The sd of ln S over resampled validation sets, if known.
     """
 
     steps: Mapping[tuple[str, int], int] = field(default_factory=dict[tuple[str, int], int])
@@ -31,11 +30,7 @@ class Pilot:
 
 
 def read_pilot(directory: Path) -> Pilot:
-    """What a study's directory tells so far.
-
-    Raises:
-        UsageError: there is no study.
-    """
+    """Read the measurements so far, or raise ``UsageError`` if there is no study."""
     there, spec = open_study(directory)
     rows = status_of(there, spec.searches())
     steps = {(row.curve, row.global_batch): round(row.steps) for row in rows if row.steps}

@@ -1,4 +1,4 @@
-"""Seconds and bytes for people."""
+"""Estimate the time, disk use and limitations of a study before it runs."""
 
 from __future__ import annotations
 
@@ -43,31 +43,24 @@ def size(count: float) -> str:
     return f"{count:.0f} {unit}" if count >= 100 else f"{count:.1f} {unit}"
 
 
-"""What a study will cost and what it will not be able to say, before anything runs."""
-
-
 _ASSUMED_KNEE = 64
 _ROW_BYTES, _METRIC_BYTES = 230, 45
-"""What one evaluation takes in a journal, and each metric in it: 263 with one metric, on digits."""
+"""Journal bytes per evaluation and per metric. One metric on digits measured 263 in total."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class PlannedPoint:
-    """One curve at one batch size: all its repeated searches.
+    """The estimate for one curve and batch size. Times are for a single process.
 
-    Args:
-        curve: its name.
-        global_batch: samples per step.
-        searches: repeats.
-        step_seconds: of one trial's step, plain loop, one process.
-        steps: S that ``seconds`` takes for granted.
-        steps_measured: whether it was measured rather than assumed.
-        seconds: of one process, for all its searches, if the goal is reached at ``steps``.
-        seconds_at_most: the same if the hardest goal is not reached and trials go on to the budget.
-        evaluations: rows of one search, at ``steps``.
-        paused_bytes: of one search put aside with all its trials.
-        row_bytes: most that the evaluations of one search take in the rows.
-        outcome_bytes: the same of each validation sample's outcome near a goal.
+    Attributes:
+        step_seconds: One step of one trial in the plain training loop.
+        steps: The measured or assumed S.
+        seconds: All repeats, if the goal is reached at ``steps``.
+        seconds_at_most: All repeats, if they train to the budget.
+        evaluations: Rows per search.
+        paused_bytes: Checkpoint size per search.
+        row_bytes: Maximum size of a search's evaluations.
+        outcome_bytes: Maximum size of its per-sample outcomes.
     """
 
     curve: str
@@ -86,18 +79,15 @@ class PlannedPoint:
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """What a study will do.
+    """The estimated cost of a study.
 
-    Args:
-        name: of the study.
-        points: curves x batch sizes.
-        feasible: trials per search.
-        draws: most trials drawn per search.
-        runners: processes the seconds are shared by.
-        evaluation_seconds: one whole validation pass.
-        how: how the seconds were estimated, in sentences.
-        unanswered: questions this study's records will not answer, and what would.
-        warnings: what makes its answers worse than they look.
+    Attributes:
+        feasible: Trials per search.
+        draws: Draw limit per search.
+        evaluation_seconds: One complete validation pass.
+        how: Description of the estimation method.
+        unanswered: Questions the study cannot answer, with remedies.
+        warnings: Weaknesses of the design.
     """
 
     name: str
@@ -112,41 +102,41 @@ class Plan:
 
     @property
     def searches(self) -> int:
-        """All searches."""
+        """The total number of searches."""
         return sum(point.searches for point in self.points)
 
     @property
     def trials(self) -> int:
-        """Feasible trials of all searches."""
+        """The total number of feasible trials."""
         return self.feasible * self.searches
 
     @property
     def seconds(self) -> float:
-        """Of the whole study on ``runners`` processes, by the steps taken for granted."""
+        """The expected duration on ``runners`` processes."""
         return sum(point.seconds for point in self.points) / self.runners
 
     @property
     def seconds_at_most(self) -> float:
-        """Of the whole study if no search reaches its hardest goal."""
+        """The duration if no search reaches its hardest goal."""
         return sum(point.seconds_at_most for point in self.points) / self.runners
 
     @property
     def paused_bytes(self) -> int:
-        """Most bytes of searches in progress: the largest one for each runner."""
+        """The maximum total size of checkpoints."""
         return self.runners * max(point.paused_bytes for point in self.points)
 
     @property
     def row_bytes(self) -> int:
-        """Most that the rows of all searches take, single samples' outcomes included."""
+        """The maximum size of all rows, including per-sample outcomes."""
         return sum(point.searches * point.row_bytes for point in self.points) + self.outcome_bytes
 
     @property
     def outcome_bytes(self) -> int:
-        """Most that single samples' outcomes near the goals take of them."""
+        """The maximum size of all per-sample outcomes."""
         return sum(point.searches * point.outcome_bytes for point in self.points)
 
     def to_dict(self) -> dict[str, object]:
-        """Everything as plain JSON values."""
+        """Convert to JSON values."""
         return {
             **asdict(self),
             "searches": self.searches,
@@ -169,27 +159,21 @@ def plan(
     seconds_per_evaluation: Callable[[Workload], float] = evaluation_seconds,
     initial: Callable[[Workload, str], InitialError] = initial_error,
 ) -> Plan:
-    """Work out what a study will cost, and what to know before it runs.
+    """Load and time the workload, then estimate the study's cost.
 
-    A search of N trials whose hardest goal is reached at S trains N trials to kappa S (to T with
-    ``full``), so it takes N (kappa S s + P(kappa S) e) seconds: s of a step, e of a validation pass,
-    P(t) the grid points up to t. Trials that diverge end early and are left out; early exits make
-    evaluations cheaper than e.
+    A search trains N trials to h = kappa S, or to T with ``full``. That takes N (h s + P(h) e)
+    seconds, where s is the step time, e the validation time and P(h) the number of grid points.
+    Diverged trials and early exits from validation are ignored.
 
     Args:
-        spec: the study. Its workload is read, checked and probed.
-        steps: S by (curve, batch) where it is known, for example from searches already done.
-        validation_noise: sd of ln S over validation sets drawn again, where it is known.
-        runners: processes that will share the work, >= 1.
-        seconds_per_step: of (spec, curve, batch).
-        seconds_per_evaluation: of a workload.
-        initial: a metric before training.
+        steps: Known S by (curve, global batch).
+        validation_noise: Known sd of ln S over resampled validation sets.
 
     Raises:
-        UsageError: the workload does not fit the spec, or a training step fails.
+        UsageError: The workload does not fit the spec, or a training step fails.
     """
     if runners < 1:
-        raise UsageError(f"runners = {runners}; at least one process does the work; use 1 or more")
+        raise UsageError(f"A study needs at least 1 runner process, got {runners}.")
     workload, known = spec.resolved, dict(steps or {})
     evaluation = seconds_per_evaluation(workload)
     untrained = initial(workload, spec.hardest_goal.metric.partition("/")[2])
@@ -229,10 +213,7 @@ def plan(
 
 
 def assumed_steps(spec: StudySpec, global_batch: int) -> int:
-    """S where nothing is known: T / kappa at the smallest batch, falling as 1/B + 1/64 does.
-
-    That is a budget which just suffices at the smallest batch, and a critical batch size of 64.
-    """
+    """Guess S, assuming B_crit = 64 and S = T / kappa at the smallest batch size."""
     smallest = spec.global_batches[0]
     first = spec.steps / spec.budget.kappa
     fall = (1 / global_batch + 1 / _ASSUMED_KNEE) / (1 / smallest + 1 / _ASSUMED_KNEE)
@@ -240,19 +221,15 @@ def assumed_steps(spec: StudySpec, global_batch: int) -> int:
 
 
 def render(plan: Plan) -> list[str]:
-    """A plan as lines for people.
-
-    Args:
-        plan: what :func:`plan` gave.
-    """
+    """Format a plan as lines of text."""
     lines = [
         f"study {plan.name}: {plan.searches} searches of {plan.feasible} feasible trials "
         f"({plan.trials} trials, at most {plan.draws} draws a search)",
         f"estimated {duration(plan.seconds)} on {_processes(plan.runners)}, at most "
         f"{duration(plan.seconds_at_most)} if no search reaches its hardest goal",
-        f"paused trials: up to {size(plan.paused_bytes)} on disk and in memory; what is measured: "
-        f"up to {size(plan.row_bytes)} on disk, {size(plan.outcome_bytes)} of it single samples' outcomes "
-        "near the goals",
+        f"checkpoints: up to {size(plan.paused_bytes)} on disk and in memory; measurements: up to "
+        f"{size(plan.row_bytes)} on disk, including {size(plan.outcome_bytes)} of per-sample "
+        "outcomes",
         "",
         f"{'curve':<14} {'batch':>7} {'searches':>8} {'ms/step':>9} {'steps':>9} {'estimate':>10} "
         f"{'at most':>10} {'paused':>10}",
@@ -275,7 +252,7 @@ def render(plan: Plan) -> list[str]:
 
 
 def assumed_end(spec: StudySpec, steps: int) -> int:
-    """The step to which a search trains if its hardest goal is reached at ``steps``."""
+    """Estimate the horizon of a search that reaches its hardest goal at ``steps``."""
     if spec.budget.full:
         return spec.steps
     return spec.grid.floor(min(spec.steps, max(1, math.ceil(spec.budget.kappa * steps))))
@@ -295,7 +272,6 @@ def _paused_bytes(spec: StudySpec, workload: Workload, curve: str) -> int:
 
 
 def _row_bytes(spec: StudySpec, workload: Workload) -> int:
-    """Of one search whose hardest goal is not reached."""
     splits = 2 + (workload.test is not None)
     metrics = splits * len(workload.metrics) if spec.budget.full else 1
     evaluations = spec.budget.feasible * len(spec.grid.points(spec.steps))
@@ -319,14 +295,14 @@ def _how(spec: StudySpec, measured: bool) -> tuple[str, ...]:
         f"to all {spec.steps} steps" if budget.full else f"to {budget.kappa:g} times those steps"
     )
     lines = [
-        "how: steps and a whole validation pass were timed here with the plain loop, in seconds of one core; "
-        "the engine chosen at the start of a run is never slower, and evaluations mostly end early. "
-        f"Every search trains its {budget.feasible} trials {reach}."
+        "Method: training steps and a complete validation pass were timed on one core with the "
+        "plain loop. The autotuned engine is never slower, and most evaluations end early. Every "
+        f"search trains its {budget.feasible} trials {reach}."
     ]
     if not measured:
         lines.append(
-            f"steps marked ~ are assumed, not measured: {spec.steps / budget.kappa:.0f} (max_steps / kappa) "
-            f"at batch {spec.global_batches[0]}, falling as 1/B + 1/{_ASSUMED_KNEE}. Nothing short of "
-            "training tells them; the first searches replace them."
+            f"Steps marked ~ are assumed, not measured: {spec.steps / budget.kappa:.0f} "
+            f"(max_steps / kappa) at batch {spec.global_batches[0]}, falling as 1/B + "
+            f"1/{_ASSUMED_KNEE}. The first searches replace them."
         )
     return tuple(lines)

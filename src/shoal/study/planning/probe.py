@@ -1,7 +1,6 @@
-"""What one step and one evaluation cost on this machine, measured before a study runs.
+"""Time a training step and a validation pass.
 
-Seconds are the processor's, with one thread: what a runner takes on a core of its own, whatever else
-this machine is doing now.
+Times are single-threaded CPU seconds, so other load on the machine does not affect them.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ _BLOCK = 1000
 
 @dataclass(frozen=True, kw_only=True)
 class InitialError:
-    """A metric on the validation data before any training.
+    """A validation metric before training.
 
-    Args:
-        mean: over the samples, of each initial model that was tried.
-        is_zero_one: whether every sample's value is 0 or 1, so that the mean is a share of errors.
-        spread: standard deviation of the samples' values over their mean.
+    Attributes:
+        mean: One mean per initial model.
+        is_zero_one: Every per-sample value is 0 or 1.
+        spread: Coefficient of variation over the samples.
     """
 
     mean: tuple[float, ...]
@@ -43,22 +42,16 @@ class InitialError:
 def step_seconds(
     spec: StudySpec, curve: str, global_batch: int, *, seconds: float = PROBE_SECONDS
 ) -> float:
-    """Seconds of one step of the plain loop.
-
-    Args:
-        spec: the study; its workload is read.
-        curve: one of its curves.
-        global_batch: one of its batch sizes.
-        seconds: to measure for, at least one step after a first one that does not count.
+    """Time one plain training step, averaged over ``seconds`` after a warm-up step.
 
     Raises:
-        UsageError: a step of this workload cannot be made; the text has its error.
+        UsageError: The step fails.
     """
     key = SearchKey(curve=curve, global_batch=global_batch, repeat=0)
     engine = EagerEngine(
         Task(workload=spec.resolved, curve=spec.curves[curve], global_batch=global_batch)
     )
-    # The corner with the smallest learning rate: one that diverges would time denormals and NaN.
+    # Use the smallest learning rate: a diverging trial would time denormals and NaNs.
     space = spec.curves[curve].space_at(global_batch)
     parameters = spec.curves[curve].parameters(global_batch, (0.0,) * len(space))
     trial = replace(draws(spec, key, 0, 1)[0], parameters=parameters)
@@ -73,14 +66,15 @@ def step_seconds(
     except (RuntimeError, ValueError, TypeError) as error:
         reason = " ".join(str(error).split()) or type(error).__name__
         raise UsageError(
-            f"workload = {spec.resolved.name}; a training step at global_batch = {global_batch} failed "
-            f"({reason}); the plain loop calls loss(model(x), y).mean().backward(); correct the workload"
+            f"In the workload {spec.resolved.name}, a training step at global batch "
+            f"{global_batch} failed ({reason}). Check that loss(model(x), y).mean().backward() "
+            "works."
         ) from error
     return taken / (done - 1)
 
 
 def evaluation_seconds(workload: Workload) -> float:
-    """Seconds of one whole pass over the validation data, without early exit."""
+    """Time one complete validation pass."""
     model = workload.build(0).eval()
     name = next(iter(workload.metrics))
     with _one_thread():
@@ -90,13 +84,7 @@ def evaluation_seconds(workload: Workload) -> float:
 
 
 def initial_error(workload: Workload, metric: str, *, seeds: int = 3) -> InitialError:
-    """``metric`` of untrained models on validation data.
-
-    Args:
-        workload: what to measure.
-        metric: one of its metrics, without the split.
-        seeds: how many initial models to try.
-    """
+    """Evaluate ``metric``, named without its split, on ``seeds`` untrained models."""
     every = [_values(workload, workload.build(seed).eval(), metric) for seed in range(seeds)]
     joined = torch.cat(every)
     return InitialError(

@@ -1,4 +1,4 @@
-"""A study's next version, with the spaces moved where its optima lay at a boundary."""
+"""Derive a follow-up study whose ranges are moved where optima were at a boundary."""
 
 from __future__ import annotations
 
@@ -18,13 +18,7 @@ from shoal.study.spec import StudySpec
 def proposals(
     spec: StudySpec, analysis: StudyAnalysis, *, how: Literal["move", "widen"] = "move"
 ) -> list[Proposal]:
-    """One proposal per curve and batch whose best settings lie at a boundary or a stability limit.
-
-    Args:
-        spec: the study.
-        analysis: of it; its first goal decides.
-        how: see :func:`~shoal.study.analysis.boundaries.recenter`.
-    """
+    """Propose a space wherever the first goal's optimum is at a boundary or stability limit."""
     found: list[Proposal] = []
     for (curve, batch), edges in analysis.main.edges.items():
         proposal = recenter((curve, batch), spec.curves[curve].space_at(batch), edges, how=how)
@@ -34,25 +28,18 @@ def proposals(
 
 
 def recentred(spec: StudySpec, found: list[Proposal], *, name: str) -> StudySpec:
-    """The study to run next: the same but for its name and the changed spaces. Old data stay as they are.
-
-    Args:
-        spec: the study.
-        found: of :func:`proposals`.
-        name: of the next version.
+    """Return a renamed copy of the spec with the proposed spaces.
 
     Raises:
-        UsageError: nothing is to be changed, or the name is the old one.
+        UsageError: Nothing changes, or the name is the same.
     """
     changed = [proposal for proposal in found if proposal.changes]
     if not changed:
         raise UsageError(
-            "recenter = nothing to change; no optimum lies at a boundary that a wider range would move"
+            "There is nothing to change: no optimum is at a boundary that can be moved."
         )
     if name == spec.name:
-        raise UsageError(
-            f"name = {name!r}, which is the old study's; give the new version another one"
-        )
+        raise UsageError(f"The existing study is already named {name!r}. Choose another name.")
     curves = dict(spec.curves)
     for proposal in changed:
         curve = curves[proposal.curve]
@@ -62,18 +49,14 @@ def recentred(spec: StudySpec, found: list[Proposal], *, name: str) -> StudySpec
 
 
 def as_toml(spec: StudySpec, folder: Path = Path()) -> str:
-    """The spec as a TOML file that :func:`~shoal.study.load_spec` reads.
-
-    Args:
-        spec: the study.
-        folder: where the file goes; a workload's own file is named from there.
+    """Serialize a spec as TOML, with the workload's path relative to ``folder``.
 
     Raises:
-        UsageError: its workload is not given by name.
+        UsageError: The workload is an object rather than a reference.
     """
     if not isinstance(spec.workload, str):
         raise UsageError(
-            "workload = made in Python; only one given by name can be written to a file"
+            "A Workload object cannot be written to TOML. Refer to it as file.py:function."
         )
     facts = {
         k: v for k, v in spec.canonical().items() if k not in ("format", "workload_fingerprint")
@@ -93,7 +76,7 @@ def as_toml(spec: StudySpec, folder: Path = Path()) -> str:
 
 
 def _value(value: object) -> str:
-    """JSON's numbers, texts and lists are TOML's; tables go inline."""
+    """Format a TOML value. Scalars use JSON syntax and tables are inline."""
     if isinstance(value, Mapping):
         return "{" + ", ".join(f"{_key(k)} = {_value(v)}" for k, v in value.items()) + "}"
     if isinstance(value, list | tuple):

@@ -1,8 +1,4 @@
-"""What makes a study's answers worse than they look, said before it runs.
-
-Source: sections 9.1, 9.3, 9.5 and 9.7 of the notes on Shallue et al. 2019; the numbers are measured
-there on digits.
-"""
+"""Check a study's design before it runs. The thresholds were measured on digits."""
 
 from __future__ import annotations
 
@@ -18,38 +14,31 @@ from shoal.workloads.study_workload import Workload
 
 FEW_STEPS = 20
 _NOISE = 0.1
-"""sd of ln S that a validation set may cause."""
+"""Acceptable sd of ln S due to the validation set."""
 _RELATIVE_VARIANCE = 225
 _LOSS_RESPONSE = 1.2
-"""How much ln S moves with the ln of a mean loss: 1.2 on digits, at goals from 0.13 to 0.3 in cross entropy."""
+"""Sensitivity of ln S to ln loss, measured on digits at cross entropies of 0.13 to 0.3."""
 _ALIKE = 0.4
-"""Below this sd / mean untrained models are about equally wrong on every sample."""
+"""Below this coefficient of variation, the untrained loss counts as uniform over samples."""
 _LEFT = 0.75
-"""Loss of a sample that is still wrong, over the untrained mean: 0.7 to 1 on digits and Fashion-MNIST."""
+"""Loss of a misclassified sample over the untrained mean: 0.7 to 1 on digits and Fashion-MNIST."""
 
 
 def needed_val_samples(error: float) -> int:
-    """n_val that keeps steps to an error goal within about 10 %: 225 (1 - p) / p.
+    """Return 225 (1 - p) / p, the samples that fix S to about 10 % at error rate p in (0, 1).
 
-    The relative error of the measured rate is then 1/15, and steps move 1.4 times as much.
-
-    Args:
-        error: the goal p, in (0, 1).
+    The measured rate then has a relative error of 1/15, and S moves 1.4 times as much.
     """
-    # The quotient of two decimals may lie a rounding above a whole number.
+    # Rounding can put the quotient just above an integer.
     return math.ceil(_RELATIVE_VARIANCE * (1 - error) / error - 1e-9)
 
 
 def needed_for_loss(goal: float, untrained: InitialError) -> int:
-    """n_val that keeps steps to a goal in a loss within about 10 %: (1.2 / 0.1)^2 (sd / mean)^2.
+    """Return (1.2 / 0.1)^2 (sd / mean)^2, the samples that fix S to about 10 % for a loss.
 
-    The sd over samples at the goal is guessed. A cross entropy starts alike for all samples, and what is left
-    at a goal g is that of the few that are still wrong, c each: (sd / mean)^2 = c/g - 1, as c = 1 gives it for
-    an error. Squares and sizes of differences are spread from the start, and twice as much in the end.
-
-    Args:
-        goal: g, > 0.
-        untrained: the loss before training.
+    The sd at the goal g is a guess. Cross entropy starts uniform and ends concentrated in a few
+    samples of loss c, so (sd / mean)^2 = c/g - 1. Regression losses start spread out, and their
+    relative variance is assumed to double.
     """
     if untrained.spread < _ALIKE:
         variance = max(_LEFT * max(untrained.mean) / goal - 1, 0.0)
@@ -59,24 +48,23 @@ def needed_for_loss(goal: float, untrained: InitialError) -> int:
 
 
 def unanswered(spec: StudySpec) -> list[str]:
-    """Questions that this study's records will not answer, each with what would."""
+    """List the questions that the study cannot answer, each with a remedy."""
     found: list[str] = []
     if not spec.budget.full:
         horizon = "the horizon (kappa times the steps to the hardest goal)"
         found += [
-            "best error under a step or sample budget: trials stop at " + horizon + "; --full",
-            "whether a trial would ever have reached the goal (lr-momentum scatters show 'not by the "
-            "horizon'); --full",
-            "goals harder than the hardest declared one; declare them now, or --full",
-            "the share of trials that diverge over the whole budget; --full",
+            "best error under a step or sample budget: trials stop at " + horizon + "; use --full",
+            "whether a trial would have reached the goal after the horizon; use --full",
+            "goals harder than the hardest declared one; declare them now or use --full",
+            "the fraction of trials that diverge over the whole budget; use --full",
         ]
         if spec.budget.kappa < 3:
             found.append(
-                f"whether an optimum lies at the edge of its range, reliably: at kappa = "
-                f"{spec.budget.kappa:g} often fewer than 5 trials reach the goal; kappa = 3"
+                "whether an optimum is at the edge of its range: at kappa = "
+                f"{spec.budget.kappa:g}, fewer than 5 trials may reach the goal; set kappa = 3"
             )
     if spec.repeats == 1:
-        found.append("intervals: one search per point shows no spread; repeats = 5")
+        found.append("intervals: they need several searches per point; set repeats = 5")
     if spec.resolved.test is None:
         found.append("the test error at the crossing: the workload has no test data")
     return found
@@ -89,15 +77,7 @@ def warnings(
     steps: Mapping[tuple[str, int], int],
     validation_noise: float | None = None,
 ) -> list[str]:
-    """What to say about a study before it runs.
-
-    Args:
-        spec: the study.
-        workload: its own.
-        initial: the goals' metric before training.
-        steps: known steps to the goal by (curve, batch), possibly none.
-        validation_noise: sd of ln S over validation sets drawn again, if it was measured.
-    """
+    """List the weaknesses of a study's design, using any measurements so far."""
     return [
         *_met_at_start(spec, initial),
         *_validation(spec, workload, initial, validation_noise),
@@ -124,20 +104,21 @@ def _validation(
     count, goal = workload.samples("val"), spec.hardest_goal
     if measured is not None:
         need = math.ceil(count * (measured / _NOISE) ** 2)
-        why = f"measured: the steps move by {100 * measured:.0f} % when these are drawn again"
+        why = f"measured: resampling moves the steps by {100 * measured:.0f} %"
     elif initial.is_zero_one and goal.value < 1:
         need, why = needed_val_samples(goal.value), f"225 (1 - p) / p at p = {goal.value:g}"
     else:
         need = needed_for_loss(goal.value, initial)
         why = (
-            "a guess from the losses of untrained models; once a search has reached the goal, the plan of the "
-            "study's directory has it measured"
+            "a guess from the losses of untrained models; run the plan on the study's directory "
+            "to measure it once a search has reached the goal"
         )
     if count < need:
         yield (
-            f"validation: {count} samples; {goal.metric} < {goal.value:g} wants about {need} ({why}) "
-            "to keep the steps within 10 %; with fewer, which samples they are moves all batch sizes "
-            "together: read the interval over validation samples, or take an easier goal or more data"
+            f"validation: {count} samples, but {goal.metric} < {goal.value:g} needs about {need} "
+            f"({why}) to keep the steps within 10 %. Sampling noise will shift all batch sizes "
+            "together. Check the report's validation interval, or use an easier goal or more "
+            "data."
         )
 
 
@@ -145,13 +126,13 @@ def _resolution(spec: StudySpec, steps: Mapping[tuple[str, int], int]) -> Iterat
     for (curve, batch), count in sorted(steps.items()):
         if count < FEW_STEPS:
             yield (
-                f"{curve} at batch {batch} reaches the goal in {count} steps; fewer than {FEW_STEPS} are "
-                "too few to resolve; take a harder goal"
+                f"{curve} at batch {batch} reaches the goal in {count} steps. Fewer than "
+                f"{FEW_STEPS} are too few to resolve. Choose a harder goal."
             )
     if spec.steps < FEW_STEPS:
         yield (
-            f"max_steps = {spec.budget.steps}: anything reached in fewer than {FEW_STEPS} steps is too "
-            "coarse to resolve; take a harder goal and a longer budget"
+            f"max_steps = {spec.budget.steps} is too small: results below {FEW_STEPS} steps are "
+            "too coarse to resolve. Choose a harder goal and a longer budget."
         )
     if spec.grid.ratio**spec.grid.stride > 1.05 + 1e-9:
         yield (
@@ -161,8 +142,8 @@ def _resolution(spec: StudySpec, steps: Mapping[tuple[str, int], int]) -> Iterat
     for low, high in itertools.pairwise(spec.global_batches):
         if high > 2 * low:
             yield (
-                f"global_batches: {low} to {high} is more than a factor 2; a regime's border between them "
-                f"cannot be placed; add {2 * low}"
+                f"global_batches: {low} to {high} is more than a factor 2, too far apart to "
+                f"locate a change of regime. Add {2 * low}."
             )
 
 
@@ -197,16 +178,17 @@ def _range(scale: Scale) -> Decay:
 def _design(spec: StudySpec) -> Iterator[str]:
     if 1 < spec.repeats < 5:
         yield (
-            f"repeats = {spec.repeats}: intervals need the spread pooled over batch sizes; 5 give each point "
-            "its own"
+            f"With repeats = {spec.repeats}, intervals need the variance pooled over batch sizes. "
+            "Use 5 for a separate estimate at each point."
         )
     if spec.budget.feasible < 20:
         yield (
-            f"trials = {spec.budget.feasible}: the best of so few depends much on luck, and steps to the "
-            "goal still fall as trials are added; the paper takes 50 to 100"
+            f"With trials = {spec.budget.feasible}, the best result is noisy and would improve "
+            "with more trials. Shallue et al. use 50 to 100."
         )
     if spec.budget.draws < 2 * spec.budget.feasible:
         yield (
-            f"draw_limit = {spec.budget.draws}: leaves room for {spec.budget.draws - spec.budget.feasible} "
-            "diverged trials; a search that needs more is short and left out of the fit; 4 x trials is usual"
+            f"draw_limit = {spec.budget.draws} leaves room for "
+            f"{spec.budget.draws - spec.budget.feasible} diverged trials. A search with more is "
+            "excluded from the fit. The usual limit is 4 x trials."
         )
