@@ -14,7 +14,6 @@ from shoal.cli.study import one_line
 from shoal.errors import UsageError
 from shoal.study import Budget, CurveSpec, Goal, Log, Space, StudySpec, load_workload, run_study
 from shoal.study.run import open_study
-from shoal.study.summary import conclude
 from tests.study.runner_processes import no_file_beyond
 
 
@@ -80,7 +79,8 @@ def test_the_page_of_one_point_is_drawn_without_a_warning(tmp_path: Path, value:
     goals = (Goal(metric="val/cross_entropy_error", value=value),)
     small = spec(workload=load_workload("digits_tiny"), goals=goals)
     directory = run_study(small, tmp_path / "study", confirm_seeds=0)
-    assert conclude(directory).report.is_file()
+    assert main(["study", "curve", str(directory.path)]) in (0, 3)
+    assert (directory.path / "report.html").is_file()
 
 
 def test_an_end_that_says_nothing_is_none(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import pytest
 
 from shoal.study import Budget, CurveSpec, Goal, Log, Space, StudySpec
-from shoal.study.planning.plan import assumed_steps
+from shoal.study.design import assumed_steps
 from shoal.study.status import Begun, Ended, Point, TimeLeft, time_left
 
 KAPPA, TRIALS, BUDGET = 2.0, 10, 3000

@@ -14,6 +14,7 @@ import typer
 
 if TYPE_CHECKING:
     from shoal.study.spec import StudySpec
+    from shoal.study.summary import Conclusion
 
 NOT_TO_BE_USED = 3
 INTERRUPTED = 75
@@ -131,11 +132,11 @@ def run(
                 look=onlooker.look,
             )
             onlooker.look(Running(directory=done, spec=spec, processes=processes), at_once=True)
-        concluded = conclude(done)
-        _print(concluded.to_dict(), concluded.lines(), as_json=as_json)
+        summary = conclude(done)
+        report = _write_report(summary, done.path, as_json=as_json)
         if open_page and has_screen():
-            typer.launch(str(concluded.report))
-        if concluded.not_to_be_used:
+            typer.launch(str(report))
+        if summary.not_to_be_used:
             raise typer.Exit(NOT_TO_BE_USED)
 
 
@@ -217,14 +218,13 @@ def curve(
         from shoal.study.summary import conclude, conclude_archive, is_archive, parse_goal
 
         if is_archive(study):
-            concluded = conclude_archive(
+            summary = conclude_archive(
                 study,
                 goals=[parse_goal(text) for text in goal or ()],
                 study=name,
                 trials=trials,
                 split_by=split_by,
                 train_samples=train_samples,
-                out=out,
             )
         elif any(given is not None for given in (name, trials, split_by, train_samples, out)):
             raise UsageError(
@@ -233,10 +233,19 @@ def curve(
             )
         else:
             goals = [parse_goal(text) for text in goal or ()]
-            concluded = conclude(open_study(study)[0], goals=goals, noise_scale=noise_scale)
-        _print(concluded.to_dict(), concluded.lines(), as_json=as_json)
-        if concluded.not_to_be_used:
+            summary = conclude(open_study(study)[0], goals=goals, noise_scale=noise_scale)
+        _write_report(summary, out or study, as_json=as_json)
+        if summary.not_to_be_used:
             raise typer.Exit(NOT_TO_BE_USED)
+
+
+def _write_report(summary: Conclusion, out: Path, *, as_json: bool) -> Path:
+    """Write the report and print the summary."""
+    from shoal.report.study_page import write_study_report
+
+    report = write_study_report(summary.analysis, out, noise_scales=summary.noise_scales)
+    _print(summary.to_dict(report), summary.lines(report), as_json=as_json)
+    return report
 
 
 def _spec(path: Path, *, full: bool) -> tuple[StudySpec, Path | None]:

@@ -10,6 +10,7 @@ et al. 2019; scrambling after Owen 2017 (Halton) and Matousek 1998 (Sobol), as S
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Mapping
 
 import numpy as np
@@ -19,6 +20,7 @@ from shoal.errors import UsageError
 from shoal.study.spec import FORMAT, StudySpec, canonical_json
 from shoal.trials.records import CONFIRM, SearchKey, Trial
 
+ASSUMED_B_CRIT = 64
 _SEEDS = 2**63
 
 
@@ -138,3 +140,18 @@ def _search_facts(spec: StudySpec, key: SearchKey) -> tuple[object, ...]:
 def _hashed(*facts: object) -> int:
     digest = hashlib.sha256(canonical_json(["shoal", FORMAT, *facts]).encode()).digest()
     return int.from_bytes(digest[:8], "big") % _SEEDS
+
+
+def assumed_steps(spec: StudySpec, global_batch: int) -> int:
+    """Guess S, assuming B_crit = 64 and S = T / kappa at the smallest batch size."""
+    smallest = spec.global_batches[0]
+    first = spec.steps / spec.budget.kappa
+    fall = (1 / global_batch + 1 / ASSUMED_B_CRIT) / (1 / smallest + 1 / ASSUMED_B_CRIT)
+    return max(1, round(first * fall))
+
+
+def assumed_end(spec: StudySpec, steps: int) -> int:
+    """Estimate the horizon of a search that reaches its hardest goal at ``steps``."""
+    if spec.budget.full:
+        return spec.steps
+    return spec.grid.floor(min(spec.steps, max(1, math.ceil(spec.budget.kappa * steps))))

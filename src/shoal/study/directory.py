@@ -13,9 +13,11 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import uuid
 from collections.abc import Mapping
 from pathlib import Path
 
+from shoal._support.fs import atomic_write
 from shoal.errors import UsageError
 from shoal.trials.records import SearchKey
 
@@ -143,30 +145,16 @@ def _read(path: Path) -> dict[str, object] | None:
     return content if isinstance(content, dict) else None
 
 
-def _written(path: Path, content: Mapping[str, object]) -> Path:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    fresh = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        with fresh.open("w") as file:
-            json.dump(content, file, indent=1)
-            file.flush()
-            os.fsync(file.fileno())
-    except OSError:
-        with contextlib.suppress(OSError):
-            fresh.unlink()
-        raise
-    return fresh
-
-
 def _replace(path: Path, content: Mapping[str, object]) -> None:
-    _written(path, content).rename(path)
+    atomic_write(path, json.dumps(content, indent=1))
 
 
 def _link_fresh(path: Path, content: Mapping[str, object]) -> bool:
     """Create ``path`` atomically with its content; return False if it already exists."""
     if path.exists():
         return False
-    fresh = _written(path, content)
+    fresh = path.with_name(f".{uuid.uuid4().hex}")
+    _replace(fresh, content)
     try:
         os.link(fresh, path)
     except FileExistsError:

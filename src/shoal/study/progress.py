@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import math
-import sys
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, TextIO
 
+from shoal._support.console import LiveDisplay
+from shoal._support.format import format_duration
 from shoal.study.run import Running
 from shoal.study.status import BatchStatus, seconds_left, status_of
 
 if TYPE_CHECKING:
     from rich.table import Table
 
-_LOOK_SECONDS = 1.0
-_LINE_SECONDS = 10.0
 COLUMNS = (
     "curve",
     "batch",
@@ -69,7 +66,11 @@ def title(rows: Sequence[BatchStatus], name: str) -> str:
     """Summarize the study's progress in one line."""
     done, searches = sum(r.done for r in rows), sum(r.searches for r in rows)
     left = seconds_left(rows)
-    rest = "" if done == searches or left is None else f", about {_time(left)} left"
+    rest = (
+        ""
+        if done == searches or left is None
+        else f", about {format_duration(left, coarse=True)} left"
+    )
     return f"{name}: {done} of {searches} searches done{rest}"
 
 
@@ -108,56 +109,24 @@ class Onlooker:
     """A context manager that displays progress. Pass :meth:`look` to ``run_study``."""
 
     def __init__(self, out: TextIO | None = None) -> None:
-        self._out = out or sys.stderr
-        self._next = 0.0
-        self._last = ""
-        self._close: Callable[[], None] | None = None
-        self._show: Callable[[list[BatchStatus], str], None] = self._line
-        self._pause = _LINE_SECONDS
+        self._display = LiveDisplay(out, refresh_seconds=1.0, line_seconds=10.0)
 
     def __enter__(self) -> Onlooker:
-        if self._out.isatty():
-            from rich.console import Console
-            from rich.live import Live
-
-            live = Live(console=Console(file=self._out), auto_refresh=False, transient=False)
-            live.start()
-            self._close = live.stop
-            self._pause = _LOOK_SECONDS
-            self._show = lambda rows, line: live.update(table(rows, line), refresh=True)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._close is not None:
-            self._close()
+        self._display.close()
 
     def look(self, running: Running, *, at_once: bool = False) -> None:
         """Refresh the display if an update is due or ``at_once`` is set."""
-        now = time.monotonic()
-        if now < self._next and not at_once:
+        if not (at_once or self._display.due):
             return
-        self._next = now + self._pause
         rows = status_of(running.directory, running.spec.searches(), processes=running.processes)
-        self._show(rows, title(rows, running.spec.name))
-
-    def _line(self, rows: list[BatchStatus], line: str) -> None:
-        busy = [r for r in rows if r.running]
-        at = "; ".join(map(words, busy))
-        text = f"{line}{' · ' + at if at else ''}"
-        if text != self._last:
-            self._last = text
-            print(text, file=self._out, flush=True)
+        heading = title(rows, running.spec.name)
+        active = "; ".join(words(row) for row in rows if row.running)
+        line = f"{heading} · {active}" if active else heading
+        self._display.update(line, lambda: table(rows, heading), force=True)
 
 
 def _left(row: BatchStatus) -> str:
-    return ("~" if row.is_guess else "") + _time(row.seconds_left)
-
-
-def _time(seconds: float | None) -> str:
-    if seconds is None or not math.isfinite(seconds):
-        return "?"
-    if seconds < 90:
-        return f"{seconds:.0f} s"
-    if seconds < 5400:
-        return f"{seconds / 60:.0f} min"
-    return f"{seconds / 3600:.1f} h"
+    return ("~" if row.is_guess else "") + format_duration(row.seconds_left, coarse=True)

@@ -218,7 +218,7 @@ class StudySpec:
     def _check_names(self) -> None:
         if not self.name.strip():
             raise UsageError("The study name must not be empty.")
-        if "/" in self.name or self.name in (".", ".."):
+        if "/" in self.name or "\0" in self.name or self.name in (".", ".."):
             raise UsageError(
                 f"The study name {self.name!r} is not a valid directory name. Remove slashes and "
                 "dots, and set the location with --out."

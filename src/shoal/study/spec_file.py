@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import difflib
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
-from shoal._support.config import read_toml
+from shoal._support.config import ConfigTable, error_context, read_toml, suggest
 from shoal.errors import UsageError
 from shoal.study.directory import StudyDirectory
 from shoal.study.grid import Grid
@@ -32,15 +31,9 @@ _STUDY = (
     "sampler",
     "allow_batch_norm",
 )
-_REQUIRED = ("name", "workload", "curves", "global_batches", "goals", "budget")
+_SYNONYMS = {"batch_size": "global_batches", "batch_sizes": "global_batches"}
 _CURVE = ("optimizer", "schedule", "fixed", "space", "space_at")
-_BUDGET = {
-    "trials": "feasible",
-    "draw_limit": "draws",
-    "max_steps": "steps",
-    "kappa": "kappa",
-    "full": "full",
-}
+_BUDGET = ("trials", "draw_limit", "max_steps", "kappa", "full")
 _GRID = ("ratio", "stride")
 _GOAL = ("metric", "value", "larger_is_better")
 _DRAWS_PER_FEASIBLE = 4
@@ -60,38 +53,29 @@ def load_spec(path: Path | str) -> StudySpec:
     """
     path = Path(path)
     table = read_toml(path, "the study's TOML file")
-    try:
+    with error_context(path):
         return spec_from(table, base=path.parent)
-    except UsageError as error:
-        raise UsageError(f"{path}: {error}") from error
 
 
 def spec_from(table: Mapping[str, object], *, base: Path | None = None) -> StudySpec:
     """Build a spec from parsed TOML. Workload paths are relative to ``base``."""
-    _known(table, _STUDY, "")
-    _present(table, _REQUIRED, "")
-    global_batches = _integers(table["global_batches"], "global_batches")
-    curves = _table(table["curves"], "curves")
-    optional: dict[str, object] = {
-        key: table[key]
-        for key in ("seed", "repeats", "sampler", "allow_batch_norm")
-        if key in table
-    }
-    _kinds(optional, {"seed": int, "repeats": int, "sampler": str, "allow_batch_norm": bool})
-    _kinds(table, {"name": str, "workload": str})
+    study = ConfigTable(table)
+    study.check_keys(_STUDY, _SYNONYMS)
+    curves, grid = study.table("curves", required=True), study.table("grid")
+    grid.check_keys(_GRID)
+    is_list = isinstance(table.get("goals"), list)
+    goals = study.tables("goals") if is_list else [study.table("goals", required=True)]
     return StudySpec(
-        name=cast(str, table["name"]),
-        workload=cast(str, table["workload"]),
-        workload_parameters=_table(table.get("workload_parameters", {}), "workload_parameters"),
-        curves={
-            name: _curve(name, _table(entry, f"curves.{name}")) for name, entry in curves.items()
-        },
-        global_batches=global_batches,
-        goals=_goals(table["goals"]),
-        budget=_budget(_table(table["budget"], "budget")),
-        grid=_grid(_table(table.get("grid", {}), "grid")),
+        name=study.require("name", str),
+        workload=study.require("workload", str),
+        workload_parameters=study.table("workload_parameters").values,
+        curves={name: _read_curve(name, curves.table(name)) for name in curves},
+        global_batches=tuple(study.list_of("global_batches", int)),
+        goals=tuple(map(_read_goal, goals)),
+        budget=_read_budget(study.table("budget", required=True)),
+        grid=Grid(**grid.pick(ratio=float, stride=int)),
         base=base,
-        **optional,  # pyright: ignore[reportArgumentType]
+        **study.pick(seed=int, repeats=int, sampler=str, allow_batch_norm=bool),
     )
 
 
@@ -115,163 +99,6 @@ def spec_from_canonical(facts: Mapping[str, object], *, base: Path | None = None
     return spec
 
 
-def _curve(name: str, table: Mapping[str, object]) -> CurveSpec:
-    where = f"curves.{name}"
-    _known(table, _CURVE, where)
-    optimizer = table.get("optimizer", name)
-    if "optimizer" not in table and name not in OPTIMIZERS:
-        raise UsageError(
-            f"{where} = without `optimizer`; only a curve named after one can leave it out; set it to one "
-            f"of {', '.join(OPTIMIZERS)}"
-        )
-    _present(table, ("space",), where)
-    _kinds({"optimizer": optimizer, **table}, {"optimizer": str, "schedule": str}, where)
-    spaces: dict[int, Space] = {}
-    for key, entry in _table(table.get("space_at", {}), f"{where}.space_at").items():
-        if not key.isdecimal():
-            raise UsageError(f"{where}.space_at = {key!r}; its keys are batch sizes; correct it")
-        spaces[int(key)] = _space(_table(entry, f"{where}.space_at.{key}"), where)
-    fixed = _table(table.get("fixed", {}), f"{where}.fixed")
-    for parameter, value in fixed.items():
-        _number(value, f"{where}.fixed.{parameter}")
-    try:
-        return CurveSpec(
-            optimizer=optimizer,  # pyright: ignore[reportArgumentType]
-            schedule=table.get("schedule", "constant"),  # pyright: ignore[reportArgumentType]
-            fixed=cast(Mapping[str, float], fixed),
-            space=_space(_table(table["space"], f"{where}.space"), where),
-            spaces=spaces,
-        )
-    except UsageError as error:
-        raise _located(error, where) from error
-
-
-def _space(table: Mapping[str, object], where: str) -> Space:
-    scales: dict[str, Scale] = {}
-    for name, entry in table.items():
-        scales[name] = _scale(_table(entry, f"{where}.space.{name}"), f"{where}.space.{name}")
-    try:
-        return Space(scales)
-    except UsageError as error:
-        raise _located(error, where) from error
-
-
-def _scale(table: Mapping[str, object], where: str) -> Scale:
-    _present(table, ("scale",), where)
-    kind = table["scale"]
-    if not isinstance(kind, str) or kind not in SCALES:
-        hint = _nearest(str(kind), list(SCALES))
-        raise UsageError(f"{where}.scale = {kind!r}; {hint}")
-    fields = list(inspect.signature(SCALES[kind]).parameters)
-    _known(table, ["scale", *fields], where)
-    _present(table, [name for name in fields if name != "log"], where)
-    given = {name: table[name] for name in fields if name in table}
-    for name, value in given.items():
-        if name == "values":
-            values = value if isinstance(value, list) else [value]
-            given[name] = tuple(_number(entry, f"{where}.values") for entry in values)
-        elif name == "log":
-            _kinds({name: value}, {name: bool}, where)
-        else:
-            _number(value, f"{where}.{name}")
-    try:
-        return SCALES[kind](**given)
-    except UsageError as error:
-        raise _located(error, where) from error
-
-
-def _goals(value: object) -> tuple[Goal, ...]:
-    entries = value if isinstance(value, list) else [value]
-    goals: list[Goal] = []
-    for number, entry in enumerate(entries):
-        where = f"goals[{number}]"
-        table = _table(entry, where)
-        _known(table, _GOAL, where)
-        _present(table, ("metric", "value"), where)
-        _kinds(table, {"metric": str, "larger_is_better": bool}, where)
-        goals.append(
-            Goal(
-                metric=cast(str, table["metric"]),
-                value=_number(table["value"], f"{where}.value"),
-                larger_is_better=bool(table.get("larger_is_better", False)),
-            )
-        )
-    return tuple(goals)
-
-
-def _budget(table: Mapping[str, object]) -> Budget:
-    _known(table, list(_BUDGET), "budget")
-    _present(table, ("trials", "max_steps"), "budget")
-    kinds: dict[str, type] = {"trials": int, "draw_limit": int, "max_steps": int, "full": bool}
-    _kinds(table, kinds, "budget")
-    if "kappa" in table:
-        _number(table["kappa"], "budget.kappa")
-    given = {_BUDGET[key]: value for key, value in table.items()}
-    given.setdefault("draws", _DRAWS_PER_FEASIBLE * cast(int, table["trials"]))
-    return Budget(**given)  # pyright: ignore[reportArgumentType]
-
-
-def _grid(table: Mapping[str, object]) -> Grid:
-    _known(table, _GRID, "grid")
-    _kinds(table, {"stride": int}, "grid")
-    if "ratio" in table:
-        _number(table["ratio"], "grid.ratio")
-    return Grid(**table)  # pyright: ignore[reportArgumentType]
-
-
-def _known(table: Mapping[str, object], keys: Sequence[str], where: str) -> None:
-    for key in table:
-        if key not in keys:
-            name = f"{where}.{key}" if where else key
-            raise UsageError(f"{name} = unknown key; {_nearest(key, keys)}")
-
-
-def _nearest(word: str, known: Sequence[str]) -> str:
-    # What other tools call it is nearer in meaning than in letters.
-    synonyms = {"batch_size": "global_batches", "batch_sizes": "global_batches"}
-    near = [synonyms[word]] if synonyms.get(word) in known else []
-    near = near or difflib.get_close_matches(word, known, n=1, cutoff=0.5)
-    return f"did you mean {near[0]}?" if near else f"known are {', '.join(known)}"
-
-
-def _present(table: Mapping[str, object], keys: Sequence[str], where: str) -> None:
-    for key in keys:
-        if key not in table:
-            raise UsageError(f"{where or 'the study'} = without `{key}`, which it needs; add it")
-
-
-def _table(value: object, where: str) -> dict[str, object]:
-    if not isinstance(value, Mapping):
-        raise UsageError(f"{where} = {value!r}; it is a table of keys and values; write [{where}]")
-    return {str(key): entry for key, entry in cast(Mapping[object, object], value).items()}
-
-
-def _kinds(table: Mapping[str, object], kinds: Mapping[str, type], where: str = "") -> None:
-    words = {int: "a whole number", str: "a text", bool: "true or false"}
-    for key, kind in kinds.items():
-        if key in table and type(table[key]) is not kind:
-            name = f"{where}.{key}" if where else key
-            raise UsageError(f"{name} = {table[key]!r}; it is {words[kind]}; correct it")
-
-
-def _number(value: object, where: str) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise UsageError(f"{where} = {value!r}; it is a number; correct it")
-    return value
-
-
-def _integers(value: object, where: str) -> tuple[int, ...]:
-    if not isinstance(value, list) or not all(type(entry) is int for entry in value):
-        raise UsageError(f"{where} = {value!r}; it is a list of whole numbers, for example [8, 16]")
-    return tuple(cast(list[int], value))
-
-
-def _located(error: UsageError, where: str) -> UsageError:
-    text = str(error)
-    # What is inside may have said it already.
-    return UsageError(text if text.startswith(where) else f"{where}: {text}")
-
-
 def open_study(path: Path | str) -> tuple[StudyDirectory, StudySpec]:
     """Open a stored study without loading its data or the user's code.
 
@@ -283,3 +110,67 @@ def open_study(path: Path | str) -> tuple[StudyDirectory, StudySpec]:
     base = directory.path / content["base"] if "base" in content else None
     spec = spec_from_canonical(content["spec"], base=base)
     return directory, replace(spec, migrated_fingerprint=content.get("migrated_fingerprint"))
+
+
+def _read_curve(name: str, table: ConfigTable) -> CurveSpec:
+    table.check_keys(_CURVE)
+    if "optimizer" not in table and name not in OPTIMIZERS:
+        raise UsageError(
+            f"{table.path} is not named after an optimizer. Set its `optimizer` to one of "
+            f"{', '.join(OPTIMIZERS)}."
+        )
+    overrides, fixed = table.table("space_at"), table.table("fixed")
+    for key in overrides:
+        if not key.isdecimal():
+            raise UsageError(f"The keys of {overrides.path} must be batch sizes, got {key!r}.")
+    fields: dict[str, Any] = {
+        "optimizer": name,
+        "space": _read_space(table.table("space", required=True)),
+        "spaces": {int(key): _read_space(overrides.table(key)) for key in overrides},
+        "fixed": {key: fixed.require(key, float) for key in fixed},
+        **table.pick(optimizer=str, schedule=str),
+    }
+    with error_context(table.path):
+        return CurveSpec(**fields)
+
+
+def _read_space(table: ConfigTable) -> Space:
+    scales = {name: _read_scale(table.table(name)) for name in table}
+    with error_context(table.path):
+        return Space(scales)
+
+
+def _read_scale(table: ConfigTable) -> Scale:
+    kind = table.require("scale", str)
+    if kind not in SCALES:
+        raise UsageError(f"Unknown scale {kind!r} in {table.path}. {suggest(kind, SCALES)}")
+    table.check_keys(["scale", *inspect.signature(SCALES[kind]).parameters])
+    fields = table.pick(log=bool)
+    if kind != "discrete":
+        fields |= {end: table.require(end, float) for end in ("min", "max")}
+    elif isinstance(table.values.get("values"), list):
+        fields["values"] = table.list_of("values", float)
+    else:
+        fields["values"] = [table.require("values", float)]
+    with error_context(table.path):
+        return SCALES[kind](**fields)
+
+
+def _read_goal(table: ConfigTable) -> Goal:
+    table.check_keys(_GOAL)
+    return Goal(
+        metric=table.require("metric", str),
+        value=table.require("value", float),
+        **table.pick(larger_is_better=bool),
+    )
+
+
+def _read_budget(table: ConfigTable) -> Budget:
+    table.check_keys(_BUDGET)
+    trials = table.require("trials", int)
+    return Budget(
+        feasible=trials,
+        draws=table.get("draw_limit", int, _DRAWS_PER_FEASIBLE * trials),
+        steps=table.require("max_steps", int),
+        **table.pick(kappa=float, full=bool),
+    )

@@ -14,10 +14,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from shoal.engines.autotuning import EngineChoice
+from shoal.study.design import assumed_end, assumed_steps
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.claims import Claims
 from shoal.study.execution.extension import Finished
-from shoal.study.planning.plan import assumed_end, assumed_steps
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import spec_from_canonical
 from shoal.trials.records import CONFIRM, Goal, SearchKey, hardest

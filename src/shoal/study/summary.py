@@ -29,17 +29,17 @@ class Conclusion:
 
     directory: Path
     analysis: StudyAnalysis
-    report: Path
     searches: int
     done: int
     warnings: tuple[str, ...]
+    noise_scales: Mapping[str, NoiseScale] | None = None
 
     @property
     def not_to_be_used(self) -> bool:
         """Whether an optimum is at a boundary, which makes the result unreliable."""
         return self.analysis.exit_status != 0
 
-    def lines(self) -> list[str]:
+    def lines(self, report: Path) -> list[str]:
         """Format the findings, the warnings and the report's path as lines of text."""
         said: list[str] = []
         for goal in self.analysis.goals:
@@ -51,14 +51,14 @@ class Conclusion:
                 f"{self.done} of {self.searches} searches are finished, so these results may "
                 "change."
             )
-        return [*said, *self.warnings, str(self.report)]
+        return [*said, *self.warnings, str(report)]
 
-    def to_dict(self) -> dict[str, object]:
+    def to_dict(self, report: Path) -> dict[str, object]:
         """Convert to a JSON document that includes the report's path."""
         return {
             "study": self.analysis.name,
             "directory": str(self.directory),
-            "report": str(self.report),
+            "report": str(report),
             "searches": self.searches,
             "done": self.done,
             "warnings": list(self.warnings),
@@ -102,7 +102,6 @@ def conclude(
     Raises:
         UsageError: There are no measurements, or an optional dependency is missing.
     """
-    from shoal.report.study_page import write_study_report
     from shoal.storage.compaction import compact
 
     compact(directory.path)
@@ -114,7 +113,7 @@ def conclude(
     return Conclusion(
         directory=directory.path,
         analysis=analysis,
-        report=write_study_report(analysis, directory.path, noise_scales=scales),
+        noise_scales=scales,
         searches=len(keys),
         done=len(ends),
         warnings=(*warnings(ends), *cautions(analysis), *missing_rows(ends, analysis)),
@@ -154,11 +153,8 @@ def conclude_archive(
     trials: int | None = None,
     split_by: str | None = None,
     train_samples: int | None = None,
-    out: Path | None = None,
 ) -> Conclusion:
     """Summarize an imported study. The arguments are those of :func:`analyse_archive`."""
-    from shoal.report.study_page import write_study_report
-    from shoal.study.archive.imported import analyse_archive
 
     analysis = analyse_archive(
         directory,
@@ -178,7 +174,6 @@ def conclude_archive(
     return Conclusion(
         directory=directory,
         analysis=analysis,
-        report=write_study_report(analysis, out or directory),
         searches=searches,
         done=searches,
         warnings=(*short, *cautions(analysis)),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import math
 from collections.abc import Sequence
 from pathlib import Path
@@ -30,10 +29,11 @@ from shoal.study import (
     cross_entropy,
     load_workload,
 )
+from shoal.study.design import assumed_steps
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.evaluation import KEPT_POINTS
 from shoal.study.planning.pilot import Pilot, read_pilot
-from shoal.study.planning.plan import Plan, assumed_steps, duration, plan, render, size
+from shoal.study.planning.plan import Plan, plan
 from shoal.study.planning.probe import InitialError, evaluation_seconds, initial_error, step_seconds
 from shoal.study.planning.warnings import needed_for_loss, needed_val_samples
 from shoal.study.run import begin, run_study
@@ -311,28 +311,6 @@ def test_what_is_not_answered(changes: dict[str, object], text: str) -> None:
     assert any(text in line for line in _plan(_spec(**changes)).unanswered)
 
 
-def test_lines_and_json_hold_the_same() -> None:
-    made = _plan(_spec(repeats=2), runners=2, steps={("sgd", 8): 40})
-    facts = json.loads(json.dumps(made.to_dict()))
-    assert facts["searches"] == 12 and facts["trials"] == 240
-    assert facts["seconds"] == pytest.approx(made.seconds)
-    assert len(facts["points"]) == 6
-    text = "\n".join(render(made))
-    for part in (
-        "study s: 12 searches of 20 feasible trials (240 trials, at most 80 draws a search)",
-        f"estimated {duration(made.seconds)} on 2 processes",
-        f"up to {size(made.paused_bytes)} on disk",
-        f"up to {size(made.row_bytes)} on disk, {size(made.outcome_bytes)} of it",
-        "not answered by this study:",
-        "warnings:",
-        *made.warnings,
-        *made.unanswered,
-    ):
-        assert part in text
-    rows = {(r[0], r[1]): r[4] for r in map(str.split, text.splitlines()) if len(r) > 8}
-    assert rows[("sgd", "8")] == "40" and rows[("sgd", "4")].startswith("~")
-
-
 def test_probes_measure_the_real_thing() -> None:
     spec = _spec()
     for curve in spec.curves:
@@ -378,19 +356,3 @@ def test_mistakes_show_before_anything_runs() -> None:
         _plan(_spec(global_batches=(4_096, 8_192), workload=_workload(val=4_096)))
     with pytest.raises(UsageError, match="runners = 0"):
         _plan(_spec(), runners=0)
-
-
-@pytest.mark.parametrize(
-    ("seconds", "text"),
-    [(0.44, "0.4 s"), (42, "42 s"), (180, "3 min"), (9_000, "2.5 h"), (200_000, "2.3 d")],
-)
-def test_durations(seconds: float, text: str) -> None:
-    assert duration(seconds) == text
-
-
-@pytest.mark.parametrize(
-    ("count", "text"),
-    [(512, "512 B"), (3_482, "3.4 KiB"), (125_829_120, "120 MiB"), (2**40, "1024 GiB")],
-)
-def test_sizes(count: float, text: str) -> None:
-    assert size(count) == text

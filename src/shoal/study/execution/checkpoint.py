@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +15,8 @@ import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
+
+from shoal._support.fs import atomic_path
 
 FORMAT = 1
 _SUFFIX = ".safetensors"
@@ -32,25 +33,16 @@ class Paused:
 
 def put_aside(directory: Path, paused: Paused) -> Path:
     """Write a checkpoint atomically, then delete older ones. They survive a failed write."""
-    directory.mkdir(parents=True, exist_ok=True)
     path = directory / f"{paused.segment}{_SUFFIX}"
-    fresh = path.with_suffix(".writing")
     metadata = {"format": str(FORMAT), "facts": json.dumps(paused.facts)}
     tensors = {name: tensor.contiguous() for name, tensor in paused.tensors.items()}
     # The file format requires at least one tensor.
     tensors["_"] = torch.zeros(0)
     try:
-        try:
-            save_file(tensors, fresh, metadata=metadata)
-        except SafetensorError as error:
-            raise OSError(f"{fresh}: {error}") from error
-        with fresh.open("rb") as file:
-            os.fsync(file.fileno())
-        fresh.rename(path)
-    except OSError:
-        with contextlib.suppress(OSError):
-            fresh.unlink()
-        raise
+        with atomic_path(path) as temporary:
+            save_file(tensors, temporary, metadata=metadata)
+    except SafetensorError as error:
+        raise OSError(f"{path}: {error}") from error
     for number, other in _files(directory):
         if number < paused.segment:
             with contextlib.suppress(OSError):

@@ -10,9 +10,9 @@ from shoal.engines.autotuning import EngineChoice, autotune, describe_platform, 
 from shoal.engines.contract import Engine
 from shoal.engines.registry import build_engine
 from shoal.engines.task import Task
+from shoal.study.design import assumed_steps
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.evaluation import Evaluator
-from shoal.study.planning.plan import assumed_steps
 from shoal.study.spec import StudySpec
 from shoal.trials.records import CONFIRM, SearchKey
 

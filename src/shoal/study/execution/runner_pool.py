@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import os
 import signal
 import subprocess
@@ -13,9 +14,11 @@ import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO
 
+from shoal._support.fs import last_line
 from shoal.errors import ShoalError, UsageError
+
+logger = logging.getLogger(__name__)
 
 STOPPED = 75
 FULL_DISK = 74
@@ -137,7 +140,7 @@ class Runners:
             # The replacement reads the extended spec.
             self._start(runner.place)
             return
-        last = _last_line(runner.log)
+        last = last_line(runner.log).removeprefix("shoal study: ") or "(no output)"
         if status == 2:
             raise UsageError(last)
         if status == STOPPED:
@@ -154,11 +157,7 @@ class Runners:
         self._failures += status > 0 or (soon and status != -signal.SIGKILL)
         if status < 0:
             name = signal.Signals(-status).name
-            print(
-                f"shoal study: a runner was ended by {name}; another one takes its place",
-                file=sys.stderr,
-                flush=True,
-            )
+            logger.warning("A study runner was ended by %s. Starting a replacement.", name)
         if self._failures >= _MOST_FAILURES:
             raise RunnersFailed(
                 f"{self._failures} runner processes failed. Measurements are kept. The last "
@@ -173,10 +172,3 @@ def is_full_disk(error: OSError) -> bool:
     numbers = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
     told = str(error)
     return error.errno in numbers or "No space left" in told or "disk full" in told
-
-
-def _last_line(log: Path) -> str:
-    file: IO[str]
-    with log.open(errors="replace") as file:
-        lines = [line.strip() for line in file if line.strip()]
-    return lines[-1].removeprefix("shoal study: ") if lines else "nothing"

@@ -3,47 +3,23 @@
 from __future__ import annotations
 
 import itertools
-import math
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
+from functools import partial
 
+from shoal._support.format import format_bytes, format_duration
 from shoal.engines.optimizers import SLOTS
 from shoal.errors import UsageError
 from shoal.storage.study_writer import packed_bytes
+from shoal.study.design import ASSUMED_B_CRIT, assumed_end, assumed_steps
 from shoal.study.execution.evaluation import kept_points
 from shoal.study.planning.probe import InitialError, evaluation_seconds, initial_error, step_seconds
 from shoal.study.planning.warnings import unanswered, warnings
 from shoal.study.spec import StudySpec
 from shoal.workloads.study_workload import Workload
 
-_DAY, _HOUR, _MINUTE = 86_400, 3_600, 60
+_format_estimate = partial(format_duration, coarse=True)
 
-
-def duration(seconds: float) -> str:
-    """``0.4 s``, ``42 s``, ``3 min``, ``1.5 h``, ``2.3 d``."""
-    if seconds < 10:
-        return f"{seconds:.1f} s"
-    if seconds < 2 * _MINUTE:
-        return f"{seconds:.0f} s"
-    if seconds < 2 * _HOUR:
-        return f"{seconds / _MINUTE:.0f} min"
-    if seconds < 2 * _DAY:
-        return f"{seconds / _HOUR:.1f} h"
-    return f"{seconds / _DAY:.1f} d"
-
-
-def size(count: float) -> str:
-    """``512 B``, ``3.4 KiB``, ``120 MiB``, ``1.2 GiB``."""
-    if count < 1024:
-        return f"{count:.0f} B"
-    for unit in ("KiB", "MiB", "GiB"):
-        count /= 1024
-        if count < 1024 or unit == "GiB":
-            break
-    return f"{count:.0f} {unit}" if count >= 100 else f"{count:.1f} {unit}"
-
-
-_ASSUMED_KNEE = 64
 _ROW_BYTES, _METRIC_BYTES = 230, 45
 """Journal bytes per evaluation and per metric. One metric on digits measured 263 in total."""
 
@@ -212,23 +188,15 @@ def plan(
     )
 
 
-def assumed_steps(spec: StudySpec, global_batch: int) -> int:
-    """Guess S, assuming B_crit = 64 and S = T / kappa at the smallest batch size."""
-    smallest = spec.global_batches[0]
-    first = spec.steps / spec.budget.kappa
-    fall = (1 / global_batch + 1 / _ASSUMED_KNEE) / (1 / smallest + 1 / _ASSUMED_KNEE)
-    return max(1, round(first * fall))
-
-
 def render(plan: Plan) -> list[str]:
     """Format a plan as lines of text."""
     lines = [
         f"study {plan.name}: {plan.searches} searches of {plan.feasible} feasible trials "
         f"({plan.trials} trials, at most {plan.draws} draws a search)",
-        f"estimated {duration(plan.seconds)} on {_processes(plan.runners)}, at most "
-        f"{duration(plan.seconds_at_most)} if no search reaches its hardest goal",
-        f"checkpoints: up to {size(plan.paused_bytes)} on disk and in memory; measurements: up to "
-        f"{size(plan.row_bytes)} on disk, including {size(plan.outcome_bytes)} of per-sample "
+        f"estimated {_format_estimate(plan.seconds)} on {_processes(plan.runners)}, at most "
+        f"{_format_estimate(plan.seconds_at_most)} if no search reaches its hardest goal",
+        f"checkpoints: up to {format_bytes(plan.paused_bytes)} on disk and in memory; measurements: up to "
+        f"{format_bytes(plan.row_bytes)} on disk, including {format_bytes(plan.outcome_bytes)} of per-sample "
         "outcomes",
         "",
         f"{'curve':<14} {'batch':>7} {'searches':>8} {'ms/step':>9} {'steps':>9} {'estimate':>10} "
@@ -238,8 +206,8 @@ def render(plan: Plan) -> list[str]:
         about = f"{point.steps}" if point.steps_measured else f"~{point.steps}"
         lines.append(
             f"{point.curve:<14} {point.global_batch:>7} {point.searches:>8} "
-            f"{1000 * point.step_seconds:>9.3g} {about:>9} {duration(point.seconds):>10} "
-            f"{duration(point.seconds_at_most):>10} {size(point.paused_bytes):>10}"
+            f"{1000 * point.step_seconds:>9.3g} {about:>9} {_format_estimate(point.seconds):>10} "
+            f"{_format_estimate(point.seconds_at_most):>10} {format_bytes(point.paused_bytes):>10}"
         )
     lines += ["", *plan.how]
     for title, entries in (
@@ -249,13 +217,6 @@ def render(plan: Plan) -> list[str]:
         if entries:
             lines += ["", title, *(f"  - {entry}" for entry in entries)]
     return lines
-
-
-def assumed_end(spec: StudySpec, steps: int) -> int:
-    """Estimate the horizon of a search that reaches its hardest goal at ``steps``."""
-    if spec.budget.full:
-        return spec.steps
-    return spec.grid.floor(min(spec.steps, max(1, math.ceil(spec.budget.kappa * steps))))
 
 
 def _seconds(spec: StudySpec, end: int, step: float, evaluation: float) -> float:
@@ -303,6 +264,6 @@ def _how(spec: StudySpec, measured: bool) -> tuple[str, ...]:
         lines.append(
             f"Steps marked ~ are assumed, not measured: {spec.steps / budget.kappa:.0f} "
             f"(max_steps / kappa) at batch {spec.global_batches[0]}, falling as 1/B + "
-            f"1/{_ASSUMED_KNEE}. The first searches replace them."
+            f"1/{ASSUMED_B_CRIT}. The first searches replace them."
         )
     return tuple(lines)

@@ -6,13 +6,13 @@ import itertools
 import math
 from collections.abc import Iterator, Mapping
 
+from shoal.study.analysis.steps_to_result import FEW_STEPS
 from shoal.study.planning.probe import InitialError
 from shoal.study.spec import StudySpec
 from shoal.trials.schedule import Decay
 from shoal.trials.space import Discrete, Integer, Log, Scale
 from shoal.workloads.study_workload import Workload
 
-FEW_STEPS = 20
 _NOISE = 0.1
 """Acceptable sd of ln S due to the validation set."""
 _RELATIVE_VARIANCE = 225
