@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 
+from shoal._support.names import format_csv
 from shoal.study.analysis.boundaries import Edge, Place
 from shoal.study.analysis.confirmation import Confirmed
 from shoal.study.analysis.optima import effective_lr, learning_rate, momentum_of
@@ -138,12 +137,7 @@ def as_csv(rows: Sequence[object], columns: Sequence[str] | None = None) -> str:
     """
     flat = [flat_row(row) for row in rows]
     names = list(columns or dict.fromkeys(name for row in flat for name in row))
-    buffer = io.StringIO()
-    writer = csv.writer(buffer, lineterminator="\n")
-    writer.writerow(names)
-    for row in flat:
-        writer.writerow([row.get(name, "") for name in names])
-    return buffer.getvalue()
+    return format_csv([names, *([row.get(name, "") for name in names] for row in flat)])
 
 
 def flat_row(row: object) -> dict[str, str | int]:

@@ -7,8 +7,6 @@ earlier are INCOMPLETE. Lower bounds go to ``bounds.csv`` and leave their measur
 
 from __future__ import annotations
 
-import csv
-import io
 import json
 import math
 import os
@@ -16,6 +14,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from shoal._support.names import format_csv, safe_filename
 from shoal.errors import UsageError
 from shoal.storage.archive_layout import (
     COMPLETE,
@@ -65,7 +64,14 @@ def export(
     for data in map(study.__getitem__, searches):
         group = Path(f"repeat_{data.key.repeat}") if several else Path()
         optimizer = optimizers[data.key.curve]
-        place = directory / group / dataset / model / optimizer / str(data.key.global_batch)
+        place = (
+            directory
+            / group
+            / dataset
+            / model
+            / safe_filename(optimizer)
+            / str(data.key.global_batch)
+        )
         place.mkdir(parents=True)
         steps = _train_steps(study.spec, data)
         facts = _study_json(study.spec, data, steps, dataset, model, optimizer)
@@ -183,9 +189,8 @@ def _write_trial(
 def _tables(curve: Curve) -> tuple[str, str]:
     """Return the text of ``measurements.csv`` and of ``bounds.csv``, which may be empty."""
     names = sorted({name for evaluation in curve.evaluations for name in evaluation.metrics})
-    exact, bounded = io.StringIO(), io.StringIO()
-    rows, bounds = csv.writer(exact, lineterminator="\n"), csv.writer(bounded, lineterminator="\n")
-    rows.writerow(["step", *names])
+    rows: list[list[object]] = [["step", *names]]
+    bounds: list[list[object]] = [["step", "metric", "value", "bound"]]
     for evaluation in curve.evaluations:
         cells: list[str] = []
         for name in names:
@@ -196,9 +201,6 @@ def _tables(curve: Curve) -> tuple[str, str]:
                 cells.append(repr(float(measured.value)))
             else:
                 cells.append("")
-                bounds.writerow(
-                    [evaluation.step, name, repr(float(measured.value)), measured.bound]
-                )
-        rows.writerow([evaluation.step, *cells])
-    found = bounded.getvalue()
-    return exact.getvalue(), f"step,metric,value,bound\n{found}" if found else ""
+                bounds.append([evaluation.step, name, repr(float(measured.value)), measured.bound])
+        rows.append([evaluation.step, *cells])
+    return format_csv(rows), format_csv(bounds) if len(bounds) > 1 else ""
