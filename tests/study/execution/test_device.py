@@ -137,3 +137,23 @@ def test_the_command_says_it_in_one_line(
     said = capsys.readouterr().err
     assert said.count("\n") == 1 and "device = 'tpu'" in said
     assert not (tmp_path / "o").exists()
+
+
+@pytest.mark.parametrize(
+    ("operation", "precision"),
+    [(torch.backends.cuda.matmul, "tf32"), (torch.backends.cudnn.conv, "ieee")],
+    ids=["matmul", "conv"],
+)
+def test_precision_set_by_the_workload_is_overridden_and_restored(
+    monkeypatch, operation, precision
+):
+    monkeypatch.setattr(torch.cuda, "device", lambda _: nullcontext())
+    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+
+    def load_workload():
+        monkeypatch.setattr(operation, "fp32_precision", precision)
+
+    with computing_on(torch.device("cuda", 0), setup=load_workload):
+        assert operation.fp32_precision == "ieee"
+        assert not torch.backends.cuda.matmul.allow_tf32 and not torch.backends.cudnn.allow_tf32
+    assert operation.fp32_precision == precision

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Generator
-from contextlib import contextmanager
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Literal, get_args
 
 import torch
@@ -61,7 +61,9 @@ def places(device: str) -> int:
 
 
 @contextmanager
-def computing_on(device: torch.device) -> Generator[None, None, None]:
+def computing_on(
+    device: torch.device, setup: Callable[[], object] = lambda: None
+) -> Generator[None, None, None]:
     """Use full float32 precision and deterministic kernels on CUDA.
 
     With TF32, stacked trials would not match the plain training loop. torch enables it for
@@ -73,13 +75,31 @@ def computing_on(device: torch.device) -> Generator[None, None, None]:
         return
     # torch reads this once, at the first CUDA matrix product.
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-    exact = torch.backends.cudnn.flags(enabled=True, deterministic=True, allow_tf32=False)
-    before = torch.get_float32_matmul_precision(), torch.get_deterministic_debug_mode()
-    torch.set_float32_matmul_precision("highest")
-    torch.set_deterministic_debug_mode("warn")
-    try:
-        with torch.cuda.device(device), exact:
+    # Loading a workload runs user code, which may enable TF32, so it comes before the overrides.
+    with torch.cuda.device(device):
+        setup()
+    cudnn: Any = torch.backends.cudnn
+    backends: Any = torch.backends
+    with ExitStack() as restore:
+        operations = (backends.cuda.matmul, backends.mkldnn.matmul, cudnn.conv, cudnn.rnn)
+        for operation in operations:
+            restore.callback(setattr, operation, "fp32_precision", operation.fp32_precision)
+        # torch's older getters raise if user code has set fp32_precision to something else.
+        precision, allow_tf32 = "highest", True
+        with suppress(RuntimeError):
+            precision = torch.get_float32_matmul_precision()
+        with suppress(RuntimeError):
+            allow_tf32 = cudnn.allow_tf32
+        restore.callback(torch.set_float32_matmul_precision, precision)
+        restore.callback(setattr, cudnn, "allow_tf32", allow_tf32)
+        restore.callback(torch.set_deterministic_debug_mode, torch.get_deterministic_debug_mode())
+        for name, value in {"enabled": True, "benchmark": False, "deterministic": True}.items():
+            restore.callback(setattr, cudnn, name, getattr(cudnn, name))
+            setattr(cudnn, name, value)
+        torch.set_float32_matmul_precision("highest")
+        cudnn.allow_tf32 = False
+        for operation in operations:
+            operation.fp32_precision = "ieee"
+        torch.set_deterministic_debug_mode("warn")
+        with torch.cuda.device(device):
             yield
-    finally:
-        torch.set_float32_matmul_precision(before[0])
-        torch.set_deterministic_debug_mode(before[1])

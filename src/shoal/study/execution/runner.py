@@ -81,7 +81,7 @@ class Runner:
         with (
             StudyWriter(self._directory.rows(self._name)) as rows,
             flushed_denormals(),
-            computing_on(self._device),
+            computing_on(self._device, setup=lambda: self._spec.resolved),
         ):
             while not self._stopped():
                 open_keys = self._open()
