@@ -142,3 +142,15 @@ def test_the_lease_is_kept_fresh(tmp_path: Path) -> None:
         waited.wait(0.05)
     assert path.stat().st_mtime > 0
     claim.release()
+
+
+@pytest.mark.parametrize("skew_seconds", [-86_400, 86_400])
+def test_lease_ignores_the_local_clock(tmp_path, monkeypatch, skew_seconds):
+    path = tmp_path / "a.0"
+    path.write_text(json.dumps({"host": "elsewhere"}))
+    now = path.stat().st_mtime
+    monkeypatch.setattr("time.time", lambda: now + skew_seconds)
+    claims = Claims(tmp_path, runner="r", lease_seconds=3600)
+    assert claims.holder("a").alive
+    os.utime(path, (now - 7200, now - 7200))
+    assert not claims.holder("a").alive

@@ -12,6 +12,7 @@ import contextlib
 import json
 import os
 import socket
+import tempfile
 import threading
 import time
 from dataclasses import dataclass
@@ -19,7 +20,8 @@ from pathlib import Path
 
 from shoal.errors import ShoalError
 
-LEASE_SECONDS = 60.0
+# Longer than the renewal interval plus NFS's default attribute cache of up to 60 s.
+LEASE_SECONDS = 120.0
 _RELEASED = ".released"
 
 
@@ -124,9 +126,11 @@ class Claims:
         path = self.path(name, number)
         owner: dict[str, object] = {}
         try:
-            changed = path.stat().st_mtime
-            with contextlib.suppress(ValueError):
-                owner = json.loads(path.read_text())
+            # Opening the file makes NFS revalidate its cached modification time.
+            with path.open() as file:
+                changed = os.fstat(file.fileno()).st_mtime
+                with contextlib.suppress(ValueError):
+                    owner = json.load(file)
         except FileNotFoundError:
             # The claim was released after the directory scan.
             return Holder(number=number, alive=False, owner={})
@@ -137,7 +141,16 @@ class Claims:
         if owner and all(owner.get(name) == me[name] for name in ("host", "boot", "processes")):
             return _born(int(str(owner["pid"]))) == owner["born"]
         # The owner is on another machine or container, or died before writing its identity.
-        return time.time() - changed < self.lease_seconds
+        return self._read_filesystem_time() - changed < self.lease_seconds
+
+    def _read_filesystem_time(self) -> float:
+        """Read the clock that stamps the claims, which on NFS is the server's."""
+        try:
+            with tempfile.TemporaryFile(dir=self.directory) as probe:
+                return os.fstat(probe.fileno()).st_mtime
+        except OSError:
+            # A process that cannot create files here cannot take over a claim either.
+            return time.time()
 
 
 def _released(path: Path) -> Path:
