@@ -1,6 +1,6 @@
-"""Steps to a result by the words of the definition, step by step; shares no code with the package.
+"""A brute-force implementation of S that shares no code with shoal.
 
-A curve is a list of (step, value, diverged); a trial that was not trained on has a shorter list.
+A curve is a list of (step, value, diverged).
 """
 
 from __future__ import annotations

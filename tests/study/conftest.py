@@ -1,4 +1,4 @@
-"""What tests of several files share."""
+"""Shared fixtures for study tests."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ TEST = "test/classification_error"
 
 @dataclass(frozen=True, kw_only=True)
 class Truth:
-    """What is planted for one curve."""
+    """The ground truth of one curve."""
 
     s_min: float = 60.0
     b_crit: float = 32.0
@@ -220,7 +220,7 @@ class Planted:
 def _write(rows: StudyWriter, data: SearchData) -> None:
     for trial, curve, outcome in zip(data.trials, data.curves, data.outcomes, strict=True):
         if trial.id % 5 == 0:
-            # An attempt that was given up: its far better curve must never be read.
+            # An abandoned attempt, whose much better curve must be ignored.
             rows.trial(trial, attempt=f"old-{trial.id}", engine="pool", segment=0)
             for evaluation in curve.evaluations[:6]:
                 metrics = {METRIC: Measured(1e-6), TEST: Measured(1e-6)}

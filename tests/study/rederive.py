@@ -1,7 +1,6 @@
-"""A second way to every analysed number: from raw journals or parquet, by the words of the definitions.
+"""An independent implementation of the analysis, from raw journals or Parquet.
 
-Imports nothing of the package, and takes the slow and plain way wherever there are two: definitions step by
-step, enumeration in place of formulas, another optimiser on another form of the likelihood.
+It imports nothing from the package and prefers direct definitions and enumeration to formulas.
 """
 
 from __future__ import annotations
@@ -20,11 +19,8 @@ from scipy import stats
 Place = tuple[str, int, int]
 
 
-# -- raw rows --------------------------------------------------------------------------------------
-
-
 def journal_rows(directory: Path) -> list[dict]:
-    """All whole lines of all journals, non-finite numbers restored."""
+    """Read the complete journal lines and restore non-finite numbers."""
     rows = []
     for path in sorted((directory / "rows").glob("*.jsonl")):
         for line in path.read_text().split("\n")[:-1]:
@@ -40,7 +36,7 @@ def journal_rows(directory: Path) -> list[dict]:
 
 
 def parquet_rows(directory: Path) -> list[dict]:
-    """The same out of the compacted tables, through duckdb alone."""
+    """Read the compacted tables directly with DuckDB."""
     import duckdb
 
     found: list[dict] = []
@@ -105,9 +101,6 @@ class Raw:
 
     def searches(self) -> list[Place]:
         return sorted(place for place in self.trials if place[2] >= 0)
-
-
-# -- steps to a result -----------------------------------------------------------------------------
 
 
 def value_at(row: dict, metric: str) -> float:
@@ -236,9 +229,6 @@ class Search:
         return next(h for h in self.grid if i in (self.members(h) or []))
 
 
-# -- over searches ---------------------------------------------------------------------------------
-
-
 def by_cell(searches: list[Search]) -> dict[tuple[str, int], list[Search]]:
     found: dict[tuple[str, int], list[Search]] = {}
     for s in searches:
@@ -353,7 +343,7 @@ def best_error(search: Search, n: int, budget: float, per_step: int) -> float | 
 
 
 def is_insensitive(searches: list[Search], axis: int) -> bool | None:
-    """Whether the five best of all repeats fill the range as evenly as chance would; None for under ten."""
+    """Test whether the best trials are spread uniformly; None for fewer than ten."""
     five = [s for s in searches if len(s.best(5)) == 5]
     places = sorted(s.trials[i].unit[axis] for s in five for i in s.best(5))
     count = len(places)
@@ -405,7 +395,7 @@ def noise_scale(
 
 
 def never_falling(values: list[float], weights: list[int]) -> list[float]:
-    """The nearest sequence that never falls: at each place the largest over starts of the least mean."""
+    """Compute an isotonic regression with the max-min formula."""
 
     def mean(start: int, end: int) -> float:
         return float(np.average(values[start : end + 1], weights=weights[start : end + 1]))

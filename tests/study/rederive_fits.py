@@ -1,7 +1,6 @@
-"""A second way to fits, regimes and verdicts, like ``rederive`` from the words of their definitions.
+"""An independent implementation of fits, regimes and verdicts.
 
-Imports nothing of the package: another optimiser on another form of the likelihood, borders by bisection on
-what they mean, verdicts by p values.
+It uses another optimizer and parameterization, bisection for regimes and p-values for verdicts.
 """
 
 from __future__ import annotations
@@ -159,9 +158,6 @@ def resampled(terms: list[Term], optimum: dict, times: int) -> dict[str, tuple[f
     }
 
 
-# -- what follows from a fit ------------------------------------------------------------------------
-
-
 def largest_batch(holds: Callable[[float], bool]) -> float:
     """The batch up to which something holds, by bisection over 40 octaves."""
     low, high = -10.0, 30.0
@@ -172,7 +168,7 @@ def largest_batch(holds: Callable[[float], bool]) -> float:
 
 
 def borders(b_crit: float, smallest: int) -> dict[str, float]:
-    """Where each regime ends, by what it means for steps and samples and not by a formula for it."""
+    """Find the regime limits numerically from their definitions."""
 
     def steps(batch: float) -> float:
         return 1 + b_crit / batch
@@ -208,7 +204,7 @@ def repeats_needed(difference: float, sd: float) -> int | None:
 
 
 def raw_rules(steps: dict[int, float]) -> tuple[int | None, int | None]:
-    """The largest B that is good together with all below; the smallest near the least."""
+    """Return the observed limits of perfect scaling and maximal data parallelism."""
     batches = sorted(steps)
     good = [
         b

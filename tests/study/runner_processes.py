@@ -1,4 +1,4 @@
-"""Real runner processes for tests, without the seconds that each would take to import torch."""
+"""Fork runner processes from a server, so that torch is imported only once."""
 
 from __future__ import annotations
 
@@ -32,14 +32,10 @@ class RunnerProcesses:
         log: str = os.devnull,
         pause_seconds: float = 0.15,
     ) -> int:
-        """A runner's pid.
+        """Start a runner and return its pid.
 
-        Args:
-            directory: of the study.
-            name: of the runner.
-            most_bytes: that a file of its may have; -1 for any number.
-            log: where it writes what it says.
-            pause_seconds: the least time between two times that it puts its search aside; 0 for often.
+        ``most_bytes`` limits file sizes (-1 for no limit). ``pause_seconds`` is the minimum
+        checkpoint interval.
         """
         assert self._process.stdin is not None
         self._process.stdin.write(f"{directory} {name} {most_bytes} {log} {pause_seconds}\n")
@@ -47,7 +43,7 @@ class RunnerProcesses:
         return int(self._line())
 
     def ended(self) -> int:
-        """Wait for the last one's end."""
+        """Wait for the most recent runner to exit."""
         return int(self._line())
 
     def close(self) -> None:
@@ -65,7 +61,7 @@ class RunnerProcesses:
 
 @contextlib.contextmanager
 def no_file_beyond(size: int) -> Iterator[None]:
-    """Within it no file of this process, or of those that it starts, grows beyond so many bytes."""
+    """Limit file sizes for this process and its children."""
     _, most = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, most))
     try:

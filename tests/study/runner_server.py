@@ -1,4 +1,4 @@
-"""Imports once, then forks a runner per line of its input; tells its pid, then its end.
+"""Fork a runner for each input line, and print its pid and then its exit status.
 
 A line is ``DIRECTORY NAME MOST_BYTES LOG PAUSE_SECONDS``.
 """
@@ -16,7 +16,7 @@ import torch
 from shoal.study.execution import search_run
 from shoal.study.execution.runner import main
 
-# Short lives must leave something behind.
+# Checkpoint often, so that short-lived runners make progress.
 search_run.PAUSE_SHARE = 0.5
 torch.set_num_threads(1)
 

@@ -1,4 +1,4 @@
-"""Made-up searches: what every trial would measure if it were trained to the budget, as plain lists."""
+"""Synthetic searches with precomputed learning curves."""
 
 from __future__ import annotations
 
@@ -52,11 +52,7 @@ class World:
 def carry_out(
     world: World, search: Search, choose: Callable[[dict[int, int]], Sequence[int]]
 ) -> int:
-    """Tell the search all it wants; ``choose`` picks which of the wanted trials move next.
-
-    Returns:
-        Optimizer steps that were trained.
-    """
+    """Run the search and return the steps trained. ``choose`` picks the trials to advance."""
     spent, rounds = 0, 0
     while not search.finished:
         wanted = search.wanted()

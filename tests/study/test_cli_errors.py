@@ -1,4 +1,4 @@
-"""What went wrong on the command line once: a traceback, or a study in a place nobody named."""
+"""Error handling of the study commands."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def spec(**changes: object) -> StudySpec:
 
 
 @pytest.mark.parametrize("name", ["../elsewhere", "a/b", "..", "."])
-def test_a_name_that_would_lead_elsewhere(name: str) -> None:
+def test_study_name_cannot_be_a_path(name: str) -> None:
     with pytest.raises(UsageError, match=r"name = .*--out"):
         spec(name=name)
 
@@ -60,7 +60,7 @@ def test_tables_that_cannot_be_written_or_read_are_one_line(
 
 
 @pytest.mark.parametrize("content", ["{", "[]", '{"format": 1}', '{"format": 1, "spec": []}'])
-def test_a_study_json_that_is_none(tmp_path: Path, content: str) -> None:
+def test_invalid_study_json(tmp_path: Path, content: str) -> None:
     (tmp_path / "study.json").write_text(content)
     with pytest.raises(UsageError, match=r"study\.json"):
         open_study(tmp_path)
@@ -83,7 +83,7 @@ def test_the_page_of_one_point_is_drawn_without_a_warning(tmp_path: Path, value:
     assert (directory.path / "report.html").is_file()
 
 
-def test_an_end_that_says_nothing_is_none(tmp_path: Path) -> None:
+def test_result_without_goals_is_ignored(tmp_path: Path) -> None:
     small = spec(workload=load_workload("digits_tiny"))
     directory = run_study(small, tmp_path / "study", confirm_seeds=0)
     key = small.searches()[0]
@@ -97,14 +97,14 @@ def test_an_end_that_says_nothing_is_none(tmp_path: Path) -> None:
 
 
 def test_ctrl_c_while_no_runner_works(capsys: pytest.CaptureFixture[str]) -> None:
-    """While it plans, or writes the page in the end."""
+    """An interrupt during planning or report writing exits cleanly."""
     with pytest.raises(typer.Exit) as stopped, one_line("run"):
         raise KeyboardInterrupt
     assert stopped.value.exit_code == 75
     assert capsys.readouterr().err.count("\n") == 1
 
 
-def test_studies_of_one_name_are_compared_by_their_places(
+def test_duplicate_study_names_get_their_paths(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     one, two = tmp_path / "one", tmp_path / "two"

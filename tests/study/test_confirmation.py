@@ -49,7 +49,7 @@ def test_each_seed_runs_until_it_meets_the_hardest_goal() -> None:
     assert easy["steps_of_seeds"] == [1, 2, None, None] and easy["steps_confirmed"] is None
 
 
-def test_each_goal_hears_of_its_own_winner() -> None:
+def test_each_goal_reports_its_own_winner() -> None:
     middle = Goal(metric=ERROR, value=0.2)
     winners = [winner("a", HARD, EASY), winner("b", middle)]
     confirmation = Confirmation(winners, seeds=2, grid=[0, 1, 2, 4])

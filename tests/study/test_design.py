@@ -1,4 +1,4 @@
-"""The design: the same trials in every process, however many are drawn and from wherever."""
+"""Trial draws are deterministic, independent and prefix-stable."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def _spec(**changes: object) -> StudySpec:
 
 
 @pytest.mark.parametrize("sampler", ["halton", "sobol"])
-def test_eight_of_64_are_the_eight_of_8(sampler: str) -> None:
+def test_draws_are_prefix_stable(sampler: str) -> None:
     spec = _spec(sampler=sampler)
     assert draws(spec, KEY, 0, 64)[:8] == draws(spec, KEY, 0, 8)
 
@@ -71,7 +71,7 @@ def test_searches_are_drawn_independently() -> None:
     assert all(0 <= seed < 2**63 for seed in seeds)
 
 
-def test_draws_of_two_batch_sizes_do_not_go_together() -> None:
+def test_batch_sizes_have_uncorrelated_draws() -> None:
     # In base 2 a scramble is a shift of the bits: two of them go with or against each other by
     # chance, half and half, and are independent over scrambles.
     spec = _spec()
@@ -94,7 +94,7 @@ def test_the_seed_of_a_search_is_study_curve_optimizer_repeat_and_batch() -> Non
         search_seed(spec, dataclasses.replace(KEY, curve="sgd")),
     ]
     assert search_seed(spec, KEY) not in others and len(set(others)) == 4
-    # Nothing else moves it: a study may change its goal, budget or grid and draw the same points.
+    # The goal, budget and grid do not affect the points.
     same = _spec(
         name="other", repeats=9, grid=Grid(ratio=1.1), budget=Budget(feasible=9, draws=9, steps=9)
     )
@@ -139,7 +139,7 @@ def test_a_space_of_one_batch_size_moves_only_its_own_trials() -> None:
         assert [t.unit for t in a] == [t.unit for t in b]
 
 
-def test_an_address_is_moved_by_everything_that_decides_the_curve_and_by_nothing_else() -> None:
+def test_address_depends_only_on_training_inputs() -> None:
     spec = _spec()
     base = draws(spec, KEY, 3, 4)[0].address
     space = spec.curves["nesterov"].space
@@ -210,7 +210,7 @@ def test_confirmations_keep_the_setting_and_take_fresh_seeds() -> None:
     assert confirmations(spec, winner, 4, 6) == again[4:6]
 
 
-def test_refused() -> None:
+def test_invalid_draws_are_refused() -> None:
     with pytest.raises(UsageError, match="curve = 'adam'"):
         draws(_spec(), dataclasses.replace(KEY, curve="adam"), 0, 1)
     with pytest.raises(ValueError, match="start"):

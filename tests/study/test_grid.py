@@ -1,4 +1,4 @@
-"""The evaluation grid: one rule, every step where it can be, never further apart than the ratio."""
+"""The geometric evaluation grid."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_neighbours(step: int, stride: int) -> None:
     assert grid.previous(step + 1) == at
 
 
-def test_before_the_first() -> None:
+def test_no_point_precedes_step_0() -> None:
     assert Grid().next(-1) == 0
     assert -1 not in Grid()
     with pytest.raises(ValueError, match="begins at 0"):
@@ -66,11 +66,11 @@ def test_every_second() -> None:
 
 
 @pytest.mark.parametrize("ratio", [1.0, 0.9, 2.1, math.nan, math.inf])
-def test_a_ratio_outside(ratio: float) -> None:
+def test_invalid_ratio(ratio: float) -> None:
     with pytest.raises(UsageError, match="ratio"):
         Grid(ratio=ratio)
 
 
-def test_a_stride_outside() -> None:
+def test_invalid_stride() -> None:
     with pytest.raises(UsageError, match="stride"):
         Grid(stride=0)

@@ -1,4 +1,4 @@
-"""Beginning, going on with and letting a study grow; what runners do when they fail."""
+"""Starting, resuming and extending a study, and replacing failed runners."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_an_unwritable_directory_is_one_line(tmp_path: Path) -> None:
         begin(StudyDirectory(tmp_path / "file" / "study"), spec(), confirm_seeds=0)
 
 
-def test_no_study_there(tmp_path: Path) -> None:
+def test_missing_or_invalid_study_directory(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"no study.json"):
         open_study(tmp_path)
     (tmp_path / "study.json").write_text("{")
@@ -88,7 +88,7 @@ def test_no_study_there(tmp_path: Path) -> None:
         open_study(tmp_path)
 
 
-def test_a_workload_made_here_stays_in_this_process(tmp_path: Path) -> None:
+def test_workload_object_runs_in_process(tmp_path: Path) -> None:
     mine = replace(spec(), workload=load_workload("digits_mlp"))
     with pytest.raises(UsageError, match="processes = 2"):
         run_study(mine, tmp_path, processes=2)
@@ -130,7 +130,7 @@ def test_confirmations_follow_the_asked_seeds_and_the_winner(tmp_path: Path) -> 
     run_study(mine, tmp_path, confirm_seeds=3)
     more: Any = directory.end_of(confirm)
     assert more["seeds"] == 3 and setting(more) == setting(first)
-    # Another winner, as a grown study may have.
+    # An extended study can have a different winner.
     key = mine.searches()[0]
     end: Any = directory.end_of(key)
     end["goals"][-1]["winner"] = 1 - end["goals"][-1]["winner"]
@@ -140,7 +140,7 @@ def test_confirmations_follow_the_asked_seeds_and_the_winner(tmp_path: Path) -> 
     assert setting(other) != setting(first)
 
 
-def test_other_goals_are_answered_from_what_was_measured(tmp_path: Path) -> None:
+def test_analysis_accepts_other_measured_goals(tmp_path: Path) -> None:
     mine = replace(spec(), workload=load_workload("digits_mlp"))
     run_study(mine, tmp_path, confirm_seeds=0)
     _, _, between = analysed(tmp_path, goals=[Goal(metric=LOSS, value=1.2)])
@@ -154,7 +154,7 @@ def test_other_goals_are_answered_from_what_was_measured(tmp_path: Path) -> None
         analysed(tmp_path, goals=[Goal(metric="val/classification_error", value=0.5)])
 
 
-def test_rows_that_were_lost_are_told(tmp_path: Path) -> None:
+def test_missing_rows_are_reported(tmp_path: Path) -> None:
     mine = replace(spec(), workload=load_workload("digits_mlp"))
     directory = run_study(mine, tmp_path, confirm_seeds=0)
     key = mine.searches()[0]
@@ -176,7 +176,7 @@ def test_no_runners_is_refused_before_anything_is_written(tmp_path: Path, proces
     assert not (tmp_path / "out").exists()
 
 
-def test_status_reads_without_a_study_having_begun_work(tmp_path: Path) -> None:
+def test_status_before_any_search(tmp_path: Path) -> None:
     directory = StudyDirectory(tmp_path)
     begin(directory, spec(), confirm_seeds=0)
     row = status_of(directory, spec().searches())[0]
@@ -186,7 +186,7 @@ def test_status_reads_without_a_study_having_begun_work(tmp_path: Path) -> None:
     assert not directory.claims.exists(), "looking on leaves nothing behind"
 
 
-def test_a_stopped_runner_puts_its_work_aside_and_another_goes_on(tmp_path: Path) -> None:
+def test_stopped_runner_checkpoints_and_another_resumes(tmp_path: Path) -> None:
     directory = StudyDirectory(tmp_path)
     begin(directory, spec(), confirm_seeds=0)
     asked = iter(range(6))
@@ -203,7 +203,7 @@ def test_a_stopped_runner_puts_its_work_aside_and_another_goes_on(tmp_path: Path
     assert end["goals"] == whole["goals"]
 
 
-def test_a_runner_waits_for_what_others_hold(tmp_path: Path) -> None:
+def test_runner_waits_for_claimed_searches(tmp_path: Path) -> None:
     directory = StudyDirectory(tmp_path)
     begin(directory, spec(), confirm_seeds=0)
     key = spec().searches()[0]
@@ -275,7 +275,7 @@ def test_killed_runners_are_replaced_and_failing_ones_are_not(
 @pytest.mark.processes
 @pytest.mark.xdist_group("processes")
 @pytest.mark.timeout(300)
-def test_ctrl_c_ends_the_command_with_75_and_the_same_command_goes_on(
+def test_ctrl_c_exits_with_75_and_is_resumable(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     toml = tmp_path / "study.toml"

@@ -1,4 +1,4 @@
-"""The spec: the same from Python and TOML, one clear line for every mistake, growth and differences."""
+"""Parsing, validating, comparing and extending study specs."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def _written(tmp_path: Path, text: str) -> StudySpec:
     return load_spec(path)
 
 
-def test_toml_and_python_say_the_same(tmp_path: Path) -> None:
+def test_toml_matches_python(tmp_path: Path) -> None:
     spec = _written(tmp_path, TOML)
     assert spec == _python()
     assert spec.canonical() == _python().canonical()
@@ -157,7 +157,7 @@ def test_searches_repeat_by_repeat() -> None:
     assert [key.repeat for key in keys] == [0] * 6 + [1] * 6
 
 
-def test_what_a_study_directory_holds_makes_the_same_study() -> None:
+def test_canonical_spec_round_trip() -> None:
     spec = _python()
     read = spec_from_canonical(json.loads(json.dumps(spec.canonical())))
     assert read == spec and read.hash == spec.hash
@@ -225,7 +225,7 @@ def test_which_orders_matter() -> None:
     ]
 
 
-def test_growth_is_more_of_the_same() -> None:
+def test_valid_extensions() -> None:
     small = _python()
     more = dataclasses.replace(
         small,
@@ -334,9 +334,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("good", "bad", "text"), BAD, ids=[bad or good for good, bad, _ in BAD])
-def test_a_mistake_is_one_clear_line_with_its_place(
-    tmp_path: Path, good: str, bad: str, text: str
-) -> None:
+def test_invalid_toml_reports_the_key(tmp_path: Path, good: str, bad: str, text: str) -> None:
     assert good in TOML
     with pytest.raises(UsageError, match=text) as refusal:
         _written(tmp_path, TOML.replace(good, bad, 1))
@@ -379,7 +377,7 @@ def test_mistakes_in_python(changes: dict[str, object], text: str) -> None:
         dataclasses.replace(_python(), **changes)  # pyright: ignore
 
 
-def test_mistakes_that_show_with_the_data() -> None:
+def test_errors_that_need_the_workload() -> None:
     spec = dataclasses.replace(_python(), global_batches=(8, 16, 2048))
     with pytest.raises(UsageError, match=r"global_batches = 2048; .*1024 samples"):
         _ = spec.resolved

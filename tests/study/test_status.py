@@ -1,4 +1,4 @@
-"""Looking at a study while its runners work: nobody is disturbed, and what is said is so."""
+"""Reading the status of a running study does not affect it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.study.execution.test_runner_failures import LOSS
 from tests.study.runner_processes import RunnerProcesses
 
 OWN = ("rows", "searches", "claims", "engines", "study.json")
-"""What belongs to those who work on a study."""
+"""Paths that only runners may write."""
 
 
 def spec() -> StudySpec:
@@ -46,7 +46,7 @@ def begun(path: Path) -> StudyDirectory:
 
 
 def ends(directory: StudyDirectory) -> dict[str, Any]:
-    """What finished searches say; not how long it took."""
+    """Collect the search results, without timings."""
     found = {str(key): directory.end_of(key) for key in spec().searches()}
     return {
         name: end and {k: v for k, v in end.items() if k not in ("seconds", "trial_steps")}
@@ -62,7 +62,7 @@ def until(holds: Callable[[], bool], what: str, seconds: float = 60.0) -> None:
 
 
 def contents(directory: StudyDirectory) -> dict[str, str]:
-    """Of every file that belongs to the workers."""
+    """Snapshot every file that the runners own."""
     paths = [
         path
         for name in OWN
@@ -86,34 +86,32 @@ def rows(directory: StudyDirectory) -> list[BatchStatus]:
 
 
 def is_amid(directory: StudyDirectory) -> bool:
-    """Whether one search is finished and another one under way, with something to show for it."""
+    """Return whether one search is finished and another has reported progress."""
     now = rows(directory)
     return any(r.done for r in now) and any(r.running and r.step and not r.done for r in now)
 
 
 def is_stopped_amid(directory: StudyDirectory, pid: int) -> bool:
-    """Let the runner stand still amid its work, so that whatever changes then is the onlooker's doing."""
+    """Suspend the runner mid-search, so any file change must come from the reader."""
     if not is_amid(directory):
         return False
     os.kill(pid, signal.SIGSTOP)
     if is_amid(directory):
         return True
-    os.kill(pid, signal.SIGCONT)  # it had come to an end meanwhile
+    os.kill(pid, signal.SIGCONT)  # The search finished meanwhile.
     return False
 
 
 @pytest.mark.processes
 @pytest.mark.xdist_group("processes")
 @pytest.mark.timeout(240)
-def test_looking_at_a_running_study_disturbs_nobody(
-    tmp_path: Path, server: RunnerProcesses
-) -> None:
+def test_status_does_not_affect_a_running_study(tmp_path: Path, server: RunnerProcesses) -> None:
     quiet, watched = begun(tmp_path / "quiet"), begun(tmp_path / "watched")
     server.start(quiet.path, "quiet")
     assert server.ended() == 0
     watched.engines.mkdir()
     for path in quiet.engines.glob("*"):
-        # Which engine is the fastest is decided by the clock; its results are compared here.
+        # Autotuning depends on timing, so both runs use the same recorded engines.
         (watched.engines / path.name).write_bytes(path.read_bytes())
 
     pid = server.start(watched.path, "watched")

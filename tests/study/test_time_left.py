@@ -1,4 +1,4 @@
-"""Seconds left: from finished searches where there are any, else guessed from speed and budget, and said so."""
+"""Estimates of a study's remaining time."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def left(*points: Point, full: bool = False) -> Mapping[tuple[str, int], TimeLef
     return {(p.curve, p.global_batch): t for p, t in zip(points, found, strict=True)}
 
 
-def test_finished_searches_say_it_and_it_is_no_guess() -> None:
+def test_estimate_uses_finished_searches() -> None:
     ended = [Ended(steps=100, trial_steps=1500, seconds=s) for s in (8.0, 12.0)]
     assert left(point(8, ended=ended))["sgd", 8] == TimeLeft(seconds=10.0)
     running = Begun(step=50, trial_steps=600, seconds=4.0)
@@ -45,12 +45,12 @@ def test_finished_searches_say_it_and_it_is_no_guess() -> None:
     assert left(point(8, ended=[*ended, ended[0]]))["sgd", 8] == TimeLeft(seconds=0.0)
 
 
-def test_nothing_is_said_before_anything_was_measured() -> None:
+def test_no_estimate_without_timings() -> None:
     assert left(point(8), point(64)).keys() == {("sgd", 8), ("sgd", 64)}
     assert set(left(point(8), point(64)).values()) == {TimeLeft(seconds=None)}
 
 
-def test_an_engine_s_speed_and_the_budget_are_a_guess() -> None:
+def test_estimate_falls_back_to_engine_speed() -> None:
     # The plan's S at the smallest batch is T / kappa: its searches train to the budget.
     found = left(point(8, step_seconds=1e-3))["sgd", 8]
     assert found.is_guess
@@ -59,14 +59,14 @@ def test_an_engine_s_speed_and_the_budget_are_a_guess() -> None:
     assert whole.seconds == pytest.approx(3 * TRIALS * BUDGET * 1e-3, rel=0.06)
 
 
-def test_what_a_running_search_has_done_tells_more_than_the_contest() -> None:
+def test_running_search_overrides_the_autotuned_speed() -> None:
     running = Begun(step=100, trial_steps=1000, seconds=4.0)
     found = left(point(8, step_seconds=1e-3, begun=[running]))["sgd", 8]
     assert found.is_guess
     assert found.seconds == pytest.approx(3 * TRIALS * BUDGET * 4e-3 - 4.0, rel=0.06)
 
 
-def test_other_batches_tell_speed_and_steps() -> None:
+def test_estimate_extrapolates_from_other_batch_sizes() -> None:
     known = point(64, ended=[Ended(steps=90, trial_steps=2000, seconds=2.0)])
     found = left(point(8), known, point(512), point(8, "other"))
     assert found["sgd", 64] == TimeLeft(seconds=4.0)
@@ -77,11 +77,11 @@ def test_other_batches_tell_speed_and_steps() -> None:
     # A step of a larger batch takes longer, in proportion at most.
     steps = 90 * assumed_steps(spec(), 512) / assumed_steps(spec(), 64)
     assert found["sgd", 512].seconds == pytest.approx(3 * TRIALS * KAPPA * steps * 8e-3, rel=0.06)
-    # Another curve's S says nothing, its speed does.
+    # Another curve informs the speed but not S.
     assert found["other", 8].seconds == pytest.approx(3 * TRIALS * BUDGET * 1e-3, rel=0.06)
 
 
-def test_a_search_that_went_further_than_assumed_is_believed() -> None:
+def test_progress_overrides_the_assumed_horizon() -> None:
     few, many = (
         left(point(512, begun=[Begun(step=at, trial_steps=1000, seconds=1.0)]))["sgd", 512].seconds
         for at in (1, 2500)

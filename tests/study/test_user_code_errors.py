@@ -1,4 +1,4 @@
-"""What a user's own workload raises: before training one line that names the place, in a lost trial nothing."""
+"""Exceptions from a user's workload, before training and in diverged trials."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def data_set():
         ("data_set", ["workload.train", "image 17 is truncated"]),
     ],
 )
-def test_what_it_raises_is_one_line(tmp_path: Path, function: str, said: list[str]) -> None:
+def test_user_exception_becomes_one_line(tmp_path: Path, function: str, said: list[str]) -> None:
     (tmp_path / "own.py").write_text(OWN)
     with pytest.raises(UsageError) as caught:
         load_workload(f"own.py:{function}", base=tmp_path)
@@ -177,7 +177,7 @@ def _particular() -> StudySpec:
     )
 
 
-def test_a_model_that_refuses_what_is_not_finite_has_diverged(tmp_path: Path) -> None:
+def test_exception_on_non_finite_values_counts_as_divergence(tmp_path: Path) -> None:
     directory, spec = StudyDirectory(tmp_path / "study"), _particular()
     begin(directory, spec, confirm_seeds=0)
     assert Runner(directory, spec, name="one").work()
@@ -186,7 +186,7 @@ def test_a_model_that_refuses_what_is_not_finite_has_diverged(tmp_path: Path) ->
     assert row.diverged > 0
 
 
-def test_a_step_that_raises_in_a_lost_trial_only_is_no_error() -> None:
+def test_exception_in_a_diverged_trial_is_ignored() -> None:
     spec = _particular()
     task = Task(workload=spec.resolved, curve=spec.curves["sgd"], global_batch=4)
     trials = draws(spec, SearchKey(curve="sgd", global_batch=4, repeat=0), 0, 8)

@@ -1,4 +1,4 @@
-"""The linear decay in steps, alone and for many trials at once, and what is said about its range."""
+"""Linear decay and the warnings about its range."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_per_trial_tensors_equal_the_numbers() -> None:
     assert many.tolist() == pytest.approx(alone, rel=1e-15)
 
 
-def test_a_range_tied_to_the_budget_is_called_out() -> None:
+def test_range_tied_to_the_budget_warns() -> None:
     uniform = Decay(low=500, high=1_000, is_log=False)
     lines = uniform.warnings(1_000)
     assert any("drawn uniformly" in line for line in lines)

@@ -127,7 +127,7 @@ def test_ends_are_finite(scale: type[Linear], bad: float) -> None:
         (lambda: Space({"decay_steps": Log(min=0.5, max=9.0)}), "decay_steps is at least 1"),
     ],
 )
-def test_refused(make: object, text: str) -> None:
+def test_invalid_ranges_are_refused(make: object, text: str) -> None:
     with pytest.raises(UsageError, match=text):
         make()  # pyright: ignore
 

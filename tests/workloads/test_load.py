@@ -1,4 +1,4 @@
-"""The workloads with short names: their data, splits and sizes."""
+"""The data, splits and models of the built-in workloads."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_fashion_models() -> None:
 
 
 @pytest.mark.usefixtures("few_clothes")
-def test_a_part_of_the_clothes() -> None:
+def test_fashion_subset() -> None:
     workload = load_workload("fashion_cnn", {"train_samples": 30, "val_samples": 5})
     assert [workload.samples(s) for s in ("train", "val", "test")] == [30, 5, 10]
     whole = load_workload("fashion_cnn")
@@ -98,6 +98,6 @@ def test_a_part_of_the_clothes() -> None:
         ({"hidden": 0}, "widths"),
     ],
 )
-def test_sizes_outside(parameters: dict[str, object], text: str) -> None:
+def test_invalid_sizes(parameters: dict[str, object], text: str) -> None:
     with pytest.raises(UsageError, match=text):
         load_workload("fashion_cnn", parameters)

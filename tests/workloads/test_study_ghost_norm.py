@@ -1,4 +1,4 @@
-"""Batch normalisation is refused unless it is of a fixed size, and the fixed-size one is right."""
+"""GhostBatchNorm, and the rejection of ordinary BatchNorm."""
 
 from __future__ import annotations
 
@@ -63,12 +63,12 @@ def test_batch_norm_is_refused_with_the_reason_and_the_remedy() -> None:
         assert part in text
 
 
-def test_it_goes_on_when_told() -> None:
+def test_allow_batch_norm() -> None:
     assert _spec(_workload(allow_batch_norm=True)).resolved.name == "w"
     assert _spec(_workload(), allow_batch_norm=True).resolved.name == "w"
 
 
-def test_ghost_normalisation_goes_on_with_batches_it_divides() -> None:
+def test_ghost_batch_must_divide_the_batch_sizes() -> None:
     assert _spec(_workload(ghost=8)).resolved.name == "w"
     with pytest.raises(UsageError, match=r"global_batches = \[8\]; .*ghost_batch = 16"):
         _ = _spec(_workload(ghost=16)).resolved
@@ -148,7 +148,7 @@ def test_every_layer_is_replaced_with_its_state() -> None:
     ],
 )
 @pytest.mark.filterwarnings("ignore:Lazy modules")
-def test_layers_without_a_counterpart(layer: nn.Module, text: str) -> None:
+def test_unsupported_layers(layer: nn.Module, text: str) -> None:
     with pytest.raises(UsageError, match=text):
         ghost_batch_norm(layer)
 

@@ -1,4 +1,4 @@
-"""Workloads: what they refuse, what identifies them, and where they come from."""
+"""Validating, fingerprinting and loading workloads."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def _accuracy_gain(output: Tensor, target: Tensor) -> Tensor:
         ({"name": ""}, "give it a name"),
     ],
 )
-def test_refused(changes: dict[str, object], text: str) -> None:
+def test_invalid_workloads_are_refused(changes: dict[str, object], text: str) -> None:
     with pytest.raises(UsageError, match=text) as refusal:
         _workload(**changes)
     assert "\n" not in str(refusal.value)
@@ -91,7 +91,7 @@ REGRESSION = {"model": lambda: nn.Linear(3, 1), "train": (X, X.sum(1)), "val": (
         (lambda o, t: _against_every_target(o[:, 0], t).mean().expand(len(t)), "alone.*mean over"),
     ],
 )
-def test_a_regression_whose_outputs_meet_other_samples_targets(loss: Any, text: str) -> None:
+def test_broadcast_targets_are_refused(loss: Any, text: str) -> None:
     """Broadcast and averaged it has the right shape, and trains towards the mean of all targets."""
     with pytest.raises(UsageError, match=text):
         _workload(loss=loss, **REGRESSION)
@@ -100,7 +100,7 @@ def test_a_regression_whose_outputs_meet_other_samples_targets(loss: Any, text: 
 
 
 class _Recurrent(nn.Module):
-    """Gives what ``nn.GRU`` gives."""
+    """Return a tuple, as ``nn.GRU`` does."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -117,7 +117,7 @@ def test_a_model_that_gives_more_than_one_tensor() -> None:
         _workload(model=lambda: nn.Sequential(nn.Linear(3, 2), nn.Unflatten(0, (1, -1))))
 
 
-def test_whole_targets_of_a_dataset_are_what_losses_want() -> None:
+def test_integer_targets_become_int64() -> None:
     pairs = [(x.numpy(), np.int32(y)) for x, y in zip(X, Y, strict=True)]
     assert torch.equal(_workload(train=pairs, val=pairs).split("train")[1], Y)
     with pytest.raises(UsageError, match=r"train = \(ndarray, ndarray\).*as_tensor"):
@@ -181,9 +181,6 @@ def test_a_batch_larger_than_the_data() -> None:
         _workload().check_batches([8, 16])
 
 
-# -- identity ------------------------------------------------------------------------------------
-
-
 def _wide() -> nn.Module:
     return nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 2))
 
@@ -233,7 +230,7 @@ class _OwnToo(_Own):
 _OwnToo.__name__ = "_Own"
 
 
-def test_a_fingerprint_is_moved_by_what_decides_a_result() -> None:
+def test_fingerprint_covers_training_inputs() -> None:
     moved = X.clone()
     moved[7, 2] += 1e-6
     different = [
@@ -280,7 +277,7 @@ def _made_of(tmp_path: Path, source: str) -> str:
     return _workload(model=names["model"]).fingerprint
 
 
-def test_what_is_only_said_in_the_source_moves_no_fingerprint(tmp_path: Path) -> None:
+def test_fingerprint_ignores_comments_and_docstrings(tmp_path: Path) -> None:
     plain = _made_of(tmp_path, FACTORY.format("pass", "", ""))
     said = [
         ("pass  # ReLU after all", "  # wide", "\n\n    # and no more"),
@@ -330,7 +327,7 @@ def mine():
 """
 
 
-def test_what_a_factory_uses_of_its_module_moves_the_fingerprint(tmp_path: Path) -> None:
+def test_fingerprint_covers_module_globals(tmp_path: Path) -> None:
     parts = {"gain": 1, "weight": 1, "method": 1, "begin": "pass", "unused": 1}
     found: dict[str, str] = {}
     for name in ("nothing", *parts):
@@ -367,7 +364,7 @@ BESIDE = {
 }
 
 
-def test_what_a_factory_imports_from_files_beside_it_moves_the_fingerprint(
+def test_fingerprint_covers_sibling_modules(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -400,7 +397,7 @@ def test_a_long_chain_of_functions_is_followed_to_its_end(tmp_path: Path) -> Non
     assert printed("1").replace("return 1", "return 2") == printed("2") != printed("1")
 
 
-def test_what_a_loss_was_given_beforehand_moves_the_fingerprint() -> None:
+def test_fingerprint_covers_bound_loss_arguments() -> None:
     def smooth(outputs: Tensor, targets: Tensor, by: float) -> Tensor:
         return cross_entropy(outputs, targets) * by
 
@@ -416,8 +413,6 @@ def test_what_a_loss_was_given_beforehand_moves_the_fingerprint() -> None:
     assert len(set(prints)) == len(prints)
     assert prints == [_workload(loss=made(), metrics=metrics).fingerprint for made in losses]
 
-
-# -- where they come from ------------------------------------------------------------------------
 
 SOURCE = """
 import torch
@@ -477,11 +472,11 @@ def test_refused_references(
     assert "\n" not in str(refusal.value)
 
 
-def test_an_error_in_a_users_file_is_the_users(tmp_path: Path) -> None:
+def test_user_file_error_keeps_its_cause(tmp_path: Path) -> None:
     (tmp_path / "bad.py").write_text("raise RuntimeError('mine')")
     with pytest.raises(UsageError, match=r"RuntimeError \(mine\) at bad\.py, line 1") as caught:
         load_workload("bad.py:f", base=tmp_path)
-    # From Python the error itself, with its traceback, is at hand.
+    # The original exception is chained.
     assert isinstance(caught.value.__cause__, RuntimeError)
     (tmp_path / "bad.py").write_text(SOURCE)
     assert load_workload("bad.py:mine", base=tmp_path).name == "mine"

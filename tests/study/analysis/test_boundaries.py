@@ -1,4 +1,4 @@
-"""Edges: flagged where planted, not in flat dimensions, told from stability limits; the next range."""
+"""Boundary detection, stability limits and range proposals."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_an_edge_is_flagged_with_its_side_and_the_exit_status_is_3():
     assert set(limited.values()) == {"boundary: lr at its upper side"}
 
 
-def test_next_to_divergence_it_is_a_stability_limit():
+def test_optimum_next_to_divergence_is_a_stability_limit():
     rows = [upward(r, diverging=True) for r in range(3)]
     (lr, _) = cell_edges(rows, {"sgd": ["lr", "momentum"]})[("sgd", 8)]
     # The best five lie at 0.84 ... 0.94 now, their median just below 0.9: inside. Shift them.
@@ -105,7 +105,7 @@ def test_next_to_divergence_it_is_a_stability_limit():
     assert edge_limited(shifted, {"sgd": ["lr", "momentum"]}) == {}
 
 
-def test_four_crossers_say_nothing():
+def test_boundary_is_unknown_below_five_crossings():
     units = [(0.99,)] * 4 + [(0.5,)] * 6
     (edge,) = search_edges(search(units, [1, 2, 3, 4] + [None] * 6), ["lr"])
     assert edge.place is Place.UNKNOWN and edge.crossers == 4 and math.isnan(edge.median)
@@ -136,7 +136,7 @@ def test_a_flat_dimension_is_insensitive_and_seldom_at_an_edge():
     assert lr.is_insensitive is False
 
 
-def test_one_odd_search_decides_nothing():
+def test_one_outlier_search_is_not_flagged():
     inside = [
         search([(0.4 + i / 100,) for i in range(10)], list(range(1, 11)), repeat=r) for r in (1, 2)
     ]
@@ -176,7 +176,7 @@ def test_recentring_keeps_the_width_or_adds_a_decade():
     assert (wider.min, wider.max) == (pytest.approx(1e-4), pytest.approx(1.0))
 
 
-def test_recentring_momentum_stays_within_sense():
+def test_recentered_momentum_stays_valid():
     space = Space({"momentum": ReverseLog(min=0.9, max=0.999)})
     up = [edge("momentum", Place.BOUNDARY, "upper", 0.97)]
     wider = recenter(("sgd", 8), space, up, how="widen").space["momentum"]
@@ -211,7 +211,7 @@ def test_other_scales_and_stability_limits():
     assert any("diverged" in line for line in found.kept)
 
 
-def test_a_planted_edge_is_found_and_recentring_cures_it():
+def test_recentering_removes_a_boundary_optimum():
     low = Space({"lr": Log(min=1e-5, max=4e-2)})
     truth = Truth(lr_per_sample=0.02, lr_cap=0.4, width=1.0, space=low)
     study = Planted(truths={"sgd": truth}, batches=(16,), repeats=2)

@@ -1,4 +1,4 @@
-"""What budgets buy: the least error by brute force, only for full studies; scatters per budget."""
+"""Best errors and trial outcomes under fixed budgets, checked by brute force."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from shoal.report.study_tables import tabulate_late_divergence
 from shoal.study.analysis.budgets import (
     best_errors,
     complete_trials,
-    require_full,
     scatter,
     share_within,
     usual_budgets,
@@ -72,7 +71,7 @@ def test_members_are_the_first_that_never_diverged(tables):
         complete_trials(next(iter(tables)), more)
 
 
-def test_a_trial_that_diverges_after_the_goal_costs_only_itself(tables):
+def test_late_divergence_excludes_only_that_trial(tables):
     first, *others = tables
     row = summarise(first, FULL.goals[0], FULL.settings)
     winner = [t.id for t in first.trials].index(row.result.winner)
@@ -109,12 +108,6 @@ def test_a_trial_that_diverges_after_the_goal_costs_only_itself(tables):
     ).rows
 
 
-def test_only_full_studies_answer():
-    require_full(FULL.settings)
-    with pytest.raises(UsageError, match="--full"):
-        require_full(Planted(truths={"sgd": Truth()}).settings)
-
-
 def test_usual_budgets_lie_between_the_goal_and_the_end(tables):
     rows = [summarise(d, FULL.goals[0], FULL.settings) for d in tables]
     found = usual_budgets(rows)
@@ -125,7 +118,7 @@ def test_usual_budgets_lie_between_the_goal_and_the_end(tables):
     assert usual_budgets([]) == {"steps": [], "samples": []}
 
 
-def test_scatter_tells_outcomes_by_the_budget(tables):
+def test_scatter_classifies_trials_under_the_budget(tables):
     for data in tables:
         row = summarise(data, FULL.goals[0], FULL.settings)
         assert row.steps is not None

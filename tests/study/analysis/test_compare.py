@@ -1,4 +1,4 @@
-"""Three verdicts, the repeats a fourth would take, and no comparison of unequal searches."""
+"""Difference and equivalence tests between curves."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_the_verdict_is_read_off_the_intervals():
     assert open_.verdict is Verdict.NOT_RESOLVED and open_.repeats_needed is not None
 
 
-def test_the_repeats_it_says_are_enough_and_one_less_is_not():
+def test_repeats_needed_is_minimal():
     for difference, sd in ((0.0, 0.2), (0.2, 0.3), (0.1, 0.15)):
         needed = repeats_needed(difference, sd)
         assert needed is not None and needed > 2
@@ -81,7 +81,7 @@ def test_the_repeats_it_says_are_enough_and_one_less_is_not():
     assert repeats_needed(math.log(MARGIN), 10.0) is None
 
 
-def test_verdicts_are_wrong_as_seldom_as_they_say():
+def test_verdicts_have_nominal_error_rates():
     random = np.random.default_rng(1)
     false_different = false_equal = 0
     studies = 2000
@@ -125,7 +125,7 @@ def test_a_censored_side_has_no_verdict():
     assert rows[1].note == ""
 
 
-def test_a_short_search_is_left_out_and_no_censored_point():
+def test_short_search_is_excluded_not_censored():
     one, two = pair(2.0, 0.05)
     sound = compare_steps(one, two[1:])
     result = replace(two[0].result, reach=Reach.SHORT, steps=None, winner=None)

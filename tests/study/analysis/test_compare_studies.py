@@ -1,4 +1,4 @@
-"""Curves of several studies: verdicts where they may be compared, the reason where they may not."""
+"""Comparisons across studies, and the reasons for skipping them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from shoal.trials.records import Budget, Goal
 from shoal.trials.space import Log, Space
 from tests.study.planted import METRIC, Planted, Truth
 
-# Its fixtures are made once, on one worker.
+# Keep the module on one worker so its fixtures are built once.
 pytestmark = pytest.mark.xdist_group("compare_studies")
 
 BASE = Planted(
@@ -73,7 +73,7 @@ def test_a_curve_twice_as_high_is_different_at_every_batch(base: StudyAnalysis) 
     assert found.lines()[1].startswith("  S at 1: different, ratio 0.2")
 
 
-def test_other_goals_leave_the_shape_to_compare(base: StudyAnalysis) -> None:
+def test_different_goals_compare_only_b_crit(base: StudyAnalysis) -> None:
     other = analysed(replace(with_truth(b_crit=8.0), goals=(Goal(metric=METRIC, value=0.12),)))
     found = compared(base, other)
     assert [c.what for c in found.comparisons] == ["B_crit"]
@@ -94,7 +94,7 @@ def test_unequal_searches_are_refused_by_name(base: StudyAnalysis) -> None:
     assert none.refusals[1].startswith("B_crit")
 
 
-def test_no_common_batch_and_no_fit_are_said(base: StudyAnalysis) -> None:
+def test_missing_common_batch_and_fit_are_reported(base: StudyAnalysis) -> None:
     found = compared(base, analysed(replace(BASE, batches=(2, 4))))
     assert any("no batch size was searched in both" in reason for reason in found.refusals)
     assert found.refusals[-1] == "B_crit: two: sgd cannot be fitted"
@@ -103,7 +103,7 @@ def test_no_common_batch_and_no_fit_are_said(base: StudyAnalysis) -> None:
     assert "B_crit" not in [c.what for c in low.comparisons]
 
 
-def test_curves_of_one_name_meet_or_else_all_do(base: StudyAnalysis) -> None:
+def test_curves_pair_by_name_or_else_all_pairs(base: StudyAnalysis) -> None:
     both = analysed(replace(BASE, truths={"sgd": Truth(), "other": Truth()}, batches=(8, 64)))
     assert [(p.one, p.two) for p in compare_studies({"a": base, "b": both})] == [
         (("a", "sgd"), ("b", "sgd"))
@@ -125,7 +125,7 @@ def test_a_search_that_missed_the_goal_has_no_verdict(base: StudyAnalysis) -> No
 
 
 def test_void_searches_have_no_verdict_and_no_optimum(monkeypatch: pytest.MonkeyPatch) -> None:
-    """At batch 1 the best lies at the lower edge of what is here called the decay's length."""
+    """At batch 1, the optimum is at the lower boundary of the parameter labeled as decay length."""
     truth = Truth(
         lr_cap=10.0,
         luck=0.02,

@@ -1,4 +1,4 @@
-"""S_conf beside S: the median over fresh seeds, misses and divergences included."""
+"""S_conf, the median over fresh seeds, including misses and divergences."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.study.planted import METRIC, Planted, Truth
 STUDY = Planted(truths={"sgd": Truth(luck=0.3)}, batches=(8, 64), repeats=2)
 
 
-def test_the_winners_setting_takes_longer_with_fresh_luck():
+def test_fresh_seeds_take_longer_than_the_winner():
     tables = STUDY.tables()
     goal = STUDY.goals[0]
     rows = [summarise(d, goal, STUDY.settings) for d in tables]
@@ -39,7 +39,7 @@ def test_the_winners_setting_takes_longer_with_fresh_luck():
     assert with_confirmation == {(b, best[b].key.repeat) for b in (8, 64)}
 
 
-def test_misses_and_divergences_are_longer_than_everything():
+def test_misses_and_divergences_count_as_infinite():
     goal = STUDY.goals[0]
     row = summarise(
         STUDY.search(SearchKey(curve="sgd", global_batch=8, repeat=0)), goal, STUDY.settings
@@ -62,7 +62,7 @@ def test_misses_and_divergences_are_longer_than_everything():
     assert not entry.has_enough_seeds
 
 
-def test_only_the_winner_for_a_goal_speaks_of_it():
+def test_confirmation_applies_only_to_the_goals_winner():
     goal = STUDY.goals[0]
     rows = [summarise(d, goal, STUDY.settings) for d in STUDY.tables() if d.key.global_batch == 8]
     best, other = sorted(rows, key=lambda r: r.steps)
@@ -82,7 +82,7 @@ def test_only_the_winner_for_a_goal_speaks_of_it():
     assert entry.steps_of_seeds == tuple(second.crossings(goal))
 
 
-def test_seeds_that_stopped_at_an_easier_goal_say_nothing_of_a_harder_one():
+def test_easier_goal_does_not_confirm_a_harder_one():
     easy, hard = STUDY.goals[0], Goal(metric=METRIC, value=0.09)
     data = STUDY.search(SearchKey(curve="sgd", global_batch=8, repeat=0))
     row = summarise(data, hard, STUDY.settings)
@@ -118,7 +118,7 @@ def test_the_interval_of_a_median_covers():
     assert hits >= 930
 
 
-def test_searches_that_are_no_confirmation_are_passed_over():
+def test_ordinary_searches_are_ignored():
     tables = STUDY.tables()
     assert confirmed(list(tables), STUDY.goals[0], []) == []
     with pytest.raises(ValueError, match="re-runs one setting"):

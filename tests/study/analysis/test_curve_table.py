@@ -1,4 +1,4 @@
-"""The tidy table, its CSV, summaries at the borders of what was trained, and the analysis as a whole."""
+"""The result table, its CSV form, search summaries and the complete analysis."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from shoal.trials.records import Budget, Curve, Evaluation, Goal, Measured, Outc
 from shoal.trials.space import Log, Space
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
-# Its fixtures are made once, on one worker.
+# Keep the module on one worker so its fixtures are built once.
 pytestmark = pytest.mark.xdist_group("curve_table")
 
 STUDY = Planted(
@@ -108,7 +108,7 @@ def test_an_unfinished_search_is_cut_at_its_last_common_step(tables):
     assert found.best(5) == []
 
 
-def test_what_lies_beyond_the_end_is_not_seen(tables):
+def test_steps_beyond_the_horizon_are_ignored(tables):
     data = next(iter(tables))
     goal = STUDY.goals[0]
     whole = summarise(data, goal, STUDY.settings)
@@ -198,7 +198,7 @@ def test_the_whole_analysis(analysis, tables):
         analyse(StudyTables.of([]), STUDY.settings)
 
 
-def test_without_units_nothing_is_said_about_edges(tables):
+def test_boundary_checks_need_unit_coordinates(tables):
     bare = [
         replace(d, trials=[replace(t, unit=()) for t in d.trials])
         for d in tables

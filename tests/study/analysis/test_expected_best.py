@@ -1,4 +1,4 @@
-"""The expected best of n by enumeration, its error by deleting searches, S from fewer trials exactly."""
+"""The expected best of n trials and the sensitivity of S to the trial count."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ STUDY = Planted(truths={"sgd": Truth(luck=0.3, width=2.5)}, batches=(8,), repeat
 
 
 @given(st.lists(st.floats(0, 9), min_size=2, max_size=8), st.data())
-def test_it_is_the_mean_over_all_subsets(values, data):
+def test_best_of_n_is_the_mean_over_all_subsets(values, data):
     count = data.draw(st.integers(1, len(values) // 2))
     subsets = itertools.combinations(values, count)
     mean = np.mean([min(s) for s in subsets])
@@ -69,7 +69,7 @@ def test_errors_are_those_of_whole_searches():
 
 
 @pytest.mark.parametrize("count", [10, 20])
-def test_fewer_trials_give_the_search_that_would_have_been(count):
+def test_sensitivity_matches_a_smaller_search(count):
     grid = STUDY.grid
     for data in STUDY.tables():
         found = {
@@ -87,7 +87,7 @@ def test_fewer_trials_give_the_search_that_would_have_been(count):
         assert found[count] == (steps if kind == "reached" else None)
 
 
-def test_an_imported_search_with_fewer_trials_says_nothing_of_more():
+def test_imported_search_with_too_few_trials_has_no_steps():
     data = STUDY.search(SearchKey(curve="sgd", global_batch=8, repeat=0))
     settings = replace(STUDY.settings, grid=None)
     assert all(r.steps for r in budget_sensitivity(data, STUDY.goals[0], settings))

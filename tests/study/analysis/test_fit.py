@@ -1,4 +1,4 @@
-"""The fit recovers what was planted, uses censored searches, and refuses what it cannot know."""
+"""The trade-off fit on synthetic and censored data."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_sampling_without_replacement_is_corrected_for():
         fit_curve(rows, train_samples=1000)
 
 
-def test_profile_intervals_cover_as_often_as_they_say():
+def test_profile_intervals_have_nominal_coverage():
     batches = [1, 4, 16, 64, 256, 1024]
     hits, studies = {"b_crit": 0, "s_min": 0, "e_min": 0}, 30
     truth = {"b_crit": 64.0, "s_min": 200.0, "e_min": 12_800.0}
@@ -140,7 +140,7 @@ def test_a_wholly_censored_batch_is_a_bound():
     assert fit.steps(1) > free.steps(1), "censored at 60,000 where the fit says 13,000"
 
 
-def test_it_refuses_what_was_not_measured():
+def test_b_crit_outside_the_measured_range_is_refused():
     no_plateau = fit_curve(curve([1, 2, 4, 8, 16]))
     assert no_plateau is not None and not no_plateau.is_usable
     assert "no measured batch lies above" in no_plateau.refusal
@@ -169,7 +169,7 @@ def test_short_and_edge_limited_searches_are_left_out_by_name():
     assert without is not None and without.b_crit.value == fit.b_crit.value
 
 
-def test_lack_of_fit_tells_another_form_from_noise():
+def test_lack_of_fit_detects_a_wrong_model():
     straight = fit_curve(curve(POWERS, repeats=5, sd=0.1, seed=4), resamples=0)
     assert straight is not None and straight.lack_of_fit is not None
     assert not straight.lack_of_fit.is_evident
@@ -196,7 +196,7 @@ def test_several_curves_are_refused():
         fit_curve([made(1, 0, 100), other])
 
 
-def test_gradients_are_those_of_the_value():
+def test_likelihood_gradients_are_correct():
     rows = [FitPoint(1, 950, 1000), FitPoint(8, 150, 160), FitPoint(64, 99, math.inf)]
     likelihood = Likelihood(rows, train_samples=None, least_sigma=0.01)
     at = np.array([4.5, 2.0, -1.0])

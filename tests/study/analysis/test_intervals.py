@@ -1,4 +1,4 @@
-"""Intervals over repeated searches: nominal coverage, and silence where nothing can be known."""
+"""Coverage and edge cases of intervals over repeated searches."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from shoal.trials.records import Goal
 from tests.study.analysis.test_fit import made
 
 
-def test_a_t_interval_covers_as_often_as_it_says():
+def test_t_interval_has_nominal_coverage():
     random = np.random.default_rng(0)
     hits, studies = 0, 2000
     for _ in range(studies):
@@ -88,7 +88,7 @@ def test_censored_searches_are_shown_and_never_averaged():
     assert missed.why_not == "3 of 3 searches did not reach the goal"
 
 
-def test_repeats_on_one_grid_point_are_not_taken_for_equal():
+def test_grid_resolution_sets_a_minimum_variance():
     rows = [made(8, r, 300.0) for r in range(3)]
     cell = repeated_steps(rows)[0]
     assert len(set(cell.steps)) == 1 and cell.interval is not None

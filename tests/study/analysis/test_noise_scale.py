@@ -1,4 +1,4 @@
-"""The noise scale: unbiased where truth is known, finite populations, and a replay of a real model."""
+"""The gradient noise scale on synthetic gradients and on a replayed model."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def test_blocks_widen_the_interval_of_slow_noise():
     assert widths[20] > 1.4 * widths[1]
 
 
-def test_a_negative_norm_is_no_scale():
+def test_negative_norm_gives_no_estimate():
     rows = [NoiseMeasurement(k, 1.0 + k, 8.0, 1.0) for k in range(6)]
     found = noise_scale(rows, small_batch=SMALL, large_batch=LARGE, train_samples=None)
     assert math.isnan(found.value) and not found.foretells(30)
@@ -166,7 +166,7 @@ def task(workload: Workload) -> Task:
     return Task(workload=workload, curve=curve, global_batch=4)
 
 
-def test_the_replay_measures_the_gradients_there_are(workload):
+def test_replay_matches_direct_gradients(workload):
     key = SearchKey(curve="sgd", global_batch=4, repeat=0)
     trial = Trial(search=key, id=7, unit=(0.5,), parameters={"lr": 0.05}, seed=11, address="")
     engine = EagerEngine(task(workload))
@@ -195,7 +195,7 @@ def test_the_replay_measures_the_gradients_there_are(workload):
     assert found.value > 0
 
 
-def test_the_replay_refuses_more_than_there_is(workload):
+def test_replay_refuses_too_many_samples(workload):
     key = SearchKey(curve="sgd", global_batch=4, repeat=0)
     trial = Trial(search=key, id=0, unit=(0.5,), parameters={"lr": 0.05}, seed=1, address="")
     engine = EagerEngine(task(workload))
@@ -205,7 +205,7 @@ def test_the_replay_refuses_more_than_there_is(workload):
         replay(workload, engine, trial, [0], small_batch=5, micro_batches=1)
 
 
-def test_along_the_winner_of_a_search(workload):
+def test_noise_scale_of_a_winner(workload):
     key = SearchKey(curve="sgd", global_batch=4, repeat=0)
     trial = Trial(search=key, id=0, unit=(0.5,), parameters={"lr": 0.05}, seed=1, address="")
     goal = Goal(metric="val/loss", value=0.5)

@@ -1,4 +1,4 @@
-"""Optima over the batch: exponents, the ridge, the rising interpolation."""
+"""Optimal hyperparameters, their exponents and their monotone interpolation."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_planted_optima_and_exponents_are_recovered(summaries):
         assert (slope.smallest, slope.largest, slope.winners) == (4, 64, 9)
 
 
-def test_the_effective_lr_scatters_less_than_what_it_is_made_of(summaries):
+def test_effective_lr_varies_less_than_lr(summaries):
     heavy = [s for s in summaries if s.key.curve == "heavy"]
     logs = np.array(
         [
@@ -66,7 +66,7 @@ def test_the_effective_lr_scatters_less_than_what_it_is_made_of(summaries):
     assert logs[:, 1].std() < 0.5 * logs[:, 0].std()
 
 
-def test_exponents_name_what_was_searched(summaries):
+def test_exponents_cover_the_searched_parameters(summaries):
     found = exponents(summaries)
     assert [e.parameter for e in found["sgd"]] == ["effective_lr", "lr"]
     assert [e.parameter for e in found["heavy"]] == ["effective_lr", "lr", "one_minus_momentum"]

@@ -1,4 +1,4 @@
-"""Every analysed number of a stored study, derived again by a code path that shares nothing with it."""
+"""Check the analysis of a stored study against an independent implementation."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from shoal.trials.space import Log, Space
 from tests.study import rederive, rederive_fits
 from tests.study.planted import METRIC, MOMENTUM_SPACE, TEST, Planted, Truth
 
-# Its fixtures are made once, on one worker.
+# Keep the module on one worker so its fixtures are built once.
 pytestmark = pytest.mark.xdist_group("rederive")
 
 TRIALS = 16
@@ -77,12 +77,12 @@ def searches(raw: rederive.Raw) -> dict[float, list[rederive.Search]]:
     }
 
 
-def test_the_other_path_imports_nothing_of_shoal():
+def test_oracle_does_not_import_shoal():
     for module in (rederive, rederive_fits):
         assert "shoal" not in Path(module.__file__).read_text()
 
 
-def test_the_study_holds_what_makes_analysis_hard(analysis, searches):
+def test_fixture_covers_the_hard_cases(analysis, searches):
     reaches = {str(s.result.reach) for s in analysis.main.summaries}
     assert {"reached", "not reached", "short"} <= reaches, reaches
     assert analysis.main.edge_limited
@@ -324,7 +324,7 @@ def test_comparisons(analysis, searches):
     assert settled >= 2
 
 
-def test_parquet_says_the_same(directory, raw, tmp_path):
+def test_parquet_matches_journals(directory, raw, tmp_path):
     import shutil
 
     copy = tmp_path / "study"

@@ -1,4 +1,4 @@
-"""What a reader acts on, derived again: intervals of fits, borders, the first sentence, verdicts."""
+"""Check fit intervals, regimes and verdicts against an independent implementation."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def test_borders_and_the_first_sentence(analysis, profiles):
             ("worth having to", "worth_to"),
         ):
             said = lead.split(words)[1].split()[0].strip(",;")
-            # Two digits are said, and a whole batch.
+            # The text rounds to two significant digits and to an integer.
             assert float(said.replace(",", "")) == pytest.approx(value[name], rel=0.055, abs=0.5)
         assert lead.endswith("measured with 4 searches per point.")
 
@@ -140,7 +140,7 @@ def test_verdicts_on_fitted_quantities(analysis, terms, profiles):
             if rows[what].verdict != "not resolved":
                 assert rows[what].repeats_needed is None
                 continue
-            # So many searches a batch have given this error; it falls with their root.
+            # The standard error scales with 1 / sqrt(searches per batch size).
             repeats = min(len(terms[c]) / len({row[0] for row in terms[c]}) for c in (one, two))
             needed = rederive_fits.repeats_needed(difference, error * math.sqrt(repeats / 2))
             assert rows[what].repeats_needed == pytest.approx(needed, abs=1, rel=0.03)
@@ -247,7 +247,7 @@ def test_noise_scale(samples):
     again = []
     draws = np.random.default_rng(0)
     for _ in range(20):
-        # Runs of four neighbours, around the end.
+        # Circular blocks of four measurements.
         starts = draws.integers(60, size=15)
         drawn = [(start + i) % 60 for start in starts for i in range(4)]
         again.append(rederive.noise_scale(rows, small, large, samples or math.inf, 5, drawn))
@@ -272,7 +272,7 @@ def test_best_settings_and_their_rising_line(analysis, searches):
         assert monotone(points).values == pytest.approx(np.exp(line))
 
 
-def test_how_far_searches_lie_from_their_fit(analysis, terms):
+def test_fit_residuals(analysis, terms):
     for curve, fit in analysis.main.fits.items():
         best = rederive_fits.fit(terms[curve])
         squares = [

@@ -1,4 +1,4 @@
-"""Borders from the fit, with intervals; the raw rules only as observed; the sentence that comes of it."""
+"""Fitted and observed scaling regimes, and their summary sentences."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_borders_follow_the_fit():
     assert edge * fit.steps(edge) / fit.steps(1) == pytest.approx(1.2, rel=0.01)
 
 
-def test_the_end_is_only_said_inside_what_was_measured():
+def test_b_max_must_be_within_the_measured_range():
     rows = curve(POWERS[:9], repeats=3, sd=0.02)  # to 256 = 4 B_crit
     borders, (lead, _) = found(rows)
     assert borders.nothing_beyond is not None and math.isinf(borders.nothing_beyond.value)
@@ -53,17 +53,17 @@ def test_sparse_batches_do_not_resolve_a_border():
     assert "more than a factor 2 apart" in rest
 
 
-def test_raw_rules():
+def test_observed_limits():
     steps = {1: 100.0, 2: 50.0, 4: 29.0, 8: 16.0, 16: 11.0, 32: 10.2, 64: 10.0}
     assert observed_perfect_to(steps) == 4  # 8 * 16 = 128 > 1.2 * 100
     assert observed_least_from(steps) == 16  # exactly 1.1 times the least counts
     assert observed_least_from({1: 100.0, 2: 60.0}) is None
     assert observed_perfect_to({}) is None and observed_least_from({}) is None
-    # A later batch within the rule does not mend an earlier one beyond it.
+    # Perfect scaling ends at the first violation, even if a later batch size passes.
     assert observed_perfect_to({1: 100.0, 2: 70.0, 4: 26.0}) == 1
 
 
-def test_the_sentence_is_the_one_to_act_on():
+def test_finding_reports_the_regimes():
     rows = curve([2**k for k in range(13)], repeats=5, sd=0.03, b_crit=150)
     borders, (lead, rest) = found(rows)
     assert borders.perfect_to is not None
@@ -76,7 +76,7 @@ def test_the_sentence_is_the_one_to_act_on():
     assert rest.startswith("95 % intervals: ")
 
 
-def test_the_sentence_admits_what_is_not_resolved():
+def test_finding_reports_unresolved_regimes():
     borders, (lead, rest) = found(curve([1, 2, 4, 8, 16], repeats=3, sd=0.05))
     assert borders.perfect_to is None
     assert lead.startswith("Steps still fall at the largest measured batch, 16")
@@ -92,8 +92,8 @@ def test_the_sentence_admits_what_is_not_resolved():
     assert lead == "No search reached the goal within 500 steps."
 
 
-def test_what_is_not_resolved_contradicts_nothing_that_was_measured():
-    """B_crit is above the largest batch, or below the smallest; what is said beside that must agree."""
+def test_unresolved_finding_agrees_with_measurements():
+    """The summary stays consistent when B_crit is outside the measured batch sizes."""
     said = []
     for seed in range(8):
         _, (lead, _) = found(curve([1, 2, 4, 8, 16], repeats=2, sd=0.2, seed=seed))
@@ -105,12 +105,12 @@ def test_what_is_not_resolved_contradicts_nothing_that_was_measured():
     assert "perfect scaling to" not in rest
 
 
-def test_a_goal_met_before_any_training_says_nothing():
+def test_goal_met_at_step_0_gives_no_regimes():
     _, (lead, rest) = found([made(b, 0, 0) for b in (1, 2, 4)])
     assert "before any training" in lead and "harder goal" in rest
 
 
-def test_a_single_search_says_so_and_rough_intervals_say_so():
+def test_finding_warns_of_single_searches_and_wide_intervals():
     _, (lead, rest) = found(curve(POWERS))
     assert "1 search per point" in lead
     assert "a single search per point" in rest
@@ -137,5 +137,5 @@ def test_regimes_are_of_one_curve():
     ("value", "text"),
     [(31.2, "31"), (1487.0, "1,500"), (7.6, "8"), (0.3, "1"), (1024, "1,024"), (99.6, "100")],
 )
-def test_batches_in_the_first_sentence_can_be_set(value, text):
+def test_finding_uses_integer_batch_sizes(value, text):
     assert to_set(value) == text

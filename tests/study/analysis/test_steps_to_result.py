@@ -1,4 +1,4 @@
-"""S by its closed form against the words of its definition, and its corner cases by hand."""
+"""Check the closed form of S against its definition and on edge cases."""
 
 import math
 
@@ -91,7 +91,7 @@ def test_short_when_the_draws_run_out() -> None:
     assert (found.reach, found.end, found.draws, found.feasible) == (Reach.SHORT, 1, 3, 1)
     assert found.words == "short: 1 feasible trials in 3 draws"
     assert result("D", "D", n=1).reach is Reach.SHORT
-    # Crossing before the draws run out is a result; crossing at that very step is none.
+    # A crossing counts only if it comes strictly before the draws run out.
     assert result(".+.....", "..D", draws=2).steps == 1
     assert result("..+....", "..D", draws=2).reach is Reach.SHORT
 
@@ -100,7 +100,7 @@ def test_unfinished_curves_are_censored_at_the_last_common_step() -> None:
     found = result("....", "......", draws=3)
     assert (found.reach, found.end) == (Reach.UNFINISHED, 4)
     assert result("....", "......+", draws=3).reach is Reach.UNFINISHED
-    # What is unfinished beyond S does not matter.
+    # Missing evaluations after S do not matter.
     assert result("..+", "...", draws=3).steps == 2
     assert result(n=2, draws=2).end == -1
     # A missing replacement is unfinished from the divergence on.

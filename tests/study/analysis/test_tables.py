@@ -1,4 +1,4 @@
-"""What the analysis reads: one attempt per trial, the newest segment per step, values as measured."""
+"""Merging journals: one attempt per trial and the highest segment per step."""
 
 import math
 
@@ -44,7 +44,7 @@ def values(directory, number=0):
     return [(e.step, e.metrics[ERROR].value) for e in curve.evaluations]
 
 
-def test_everything_comes_back(tmp_path):
+def test_rows_round_trip(tmp_path):
     curve = Curve(
         evaluations=[
             Evaluation(step=0, metrics={ERROR: Measured(0.9), "test/x~/y": Measured(math.inf)}),
@@ -78,7 +78,7 @@ def test_everything_comes_back(tmp_path):
 
 
 def test_two_attempts_are_never_spliced(tmp_path):
-    """The given-up attempt went further and crossed the goal; none of it may show."""
+    """The abandoned attempt reached the goal, but must be ignored."""
     write(
         tmp_path / "rows" / "a.jsonl",
         (0, "old"),
@@ -97,7 +97,7 @@ def test_two_attempts_are_never_spliced(tmp_path):
     assert read_study(tmp_path)[KEY].crossings(Goal(metric=ERROR, value=0.1)) == [None]
 
 
-def test_what_a_replaced_owner_writes_late_does_not_count(tmp_path):
+def test_late_rows_of_a_replaced_owner_are_ignored(tmp_path):
     """Its segment is smaller, though its rows are the newest."""
     write(tmp_path / "rows" / "b.jsonl", (0, "new"), (0, "new", point(0, 0.8)), segment=1)
     write(tmp_path / "rows" / "a.jsonl", (0, "old"), (0, "old", point(0, 0.1)), segment=0)
@@ -185,7 +185,7 @@ def test_damage_inside_a_journal_is_named(tmp_path, damage):
         read_study(tmp_path)
 
 
-def test_tables_refuse_what_does_not_fit_together():
+def test_inconsistent_tables_are_refused():
     with pytest.raises(UsageError, match="one of each"):
         SearchData(key=KEY, trials=[trial(0)], curves=[], outcomes=[])
     with pytest.raises(UsageError, match="rising"):

@@ -1,4 +1,4 @@
-"""Validation noise: as large as theory says, common to all batches, and nothing without outcomes."""
+"""The validation bootstrap, checked against theory."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def made():
     return pairs, samples
 
 
-def test_it_is_as_large_as_theory_says_and_common_to_all(made):
+def test_noise_matches_theory_and_is_shared_across_batches(made):
     pairs, samples = made
     noises, curves = validation_noise(pairs, samples, STUDY.settings)
     assert len(noises) == 4
@@ -102,7 +102,7 @@ def test_the_measured_set_gives_the_measured_steps(made):
         assert steps.tolist() == [summary.steps]
 
 
-def test_it_is_repeatable_and_silent_without_outcomes(made):
+def test_bootstrap_is_deterministic_and_needs_outcomes(made):
     pairs, samples = made
     one = validation_noise(pairs, samples, STUDY.settings, resamples=30)
     assert one == validation_noise(pairs, samples, STUDY.settings, resamples=30)

@@ -1,4 +1,4 @@
-"""Imported archives: planted steps by the released rule, slices, borders, and equal numbers of trials."""
+"""Analysis of imported archives with known results."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from shoal.testing.synthetic_archive import SyntheticArchive
 from shoal.testing.synthetic_trials import SyntheticWorkload
 from shoal.trials.records import Goal
 
-# Its fixtures are made once, on one worker.
+# Keep the module on one worker so its fixtures are built once.
 pytestmark = pytest.mark.xdist_group("archive_analysis")
 
 BATCHES = [1, 4, 16, 64, 256, 1024, 4096]
@@ -178,7 +178,7 @@ def test_units_come_from_the_archived_space(cnn):
     assert set(cnn.parameters["momentum"]) >= {"lr", "momentum"}
 
 
-def test_equal_numbers_only(imported):
+def test_searches_use_equal_trial_counts(imported):
     with pytest.raises(UsageError, match="has 30 complete ones"):
         analyse_archive(imported, "mnist/cnn", goals=[CNN], trials=31)
     with pytest.raises(UsageError, match="name one of them"):
@@ -205,14 +205,14 @@ def test_a_search_without_enough_complete_trials_is_short_and_blocks_nothing(tmp
     assert concluded.warnings == (
         "sgd-b64-r0: short: 0 complete trials, and 9 are compared; it is left out",
     )
-    # More may be asked for where most searches have them.
+    # A higher trial count is allowed if some searches have enough.
     more = analyse_archive(out, goals=[CNN], trials=12, resamples=0)
     assert [r.global_batch for r in more.main.rows if r.reach == "short"] == [64, 256]
     with pytest.raises(UsageError, match=r"trials = 13; .* has 12 complete ones"):
         analyse_archive(out, goals=[CNN], trials=13)
 
 
-def test_nothing_complete_is_one_line(tmp_path):
+def test_archive_without_complete_trials_is_refused(tmp_path):
     one = workload("mnist/fc/sgd", 400, 64, counts={4: (1, 1, 1)}, rows=30)
     SyntheticArchive(seed=5, workloads=[one]).write(tmp_path / "released")
     give_up(tmp_path / "released")

@@ -1,4 +1,4 @@
-"""Paused searches: whole or absent, wherever the file is cut."""
+"""Atomic search checkpoints."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def paused(segment: int, value: float) -> Paused:
     )
 
 
-def test_comes_back_as_it_was(tmp_path: Path) -> None:
+def test_checkpoint_round_trip(tmp_path: Path) -> None:
     assert take_up(tmp_path) is None
     put_aside(tmp_path / "s", paused(0, 1.5))
     back = take_up(tmp_path / "s")
@@ -46,7 +46,7 @@ def test_a_new_segment_replaces_the_old_one(tmp_path: Path) -> None:
     put_aside(tmp_path, paused(0, 1.0))
     put_aside(tmp_path, paused(1, 2.0))
     assert [path.name for path in tmp_path.iterdir()] == ["1.safetensors"]
-    # A stopped owner that wakes up late does not win.
+    # A late write by a replaced owner is ignored.
     put_aside(tmp_path, paused(0, 1.0))
     back = take_up(tmp_path)
     assert back is not None and back.facts["value"] == 2.0

@@ -1,4 +1,4 @@
-"""Claims: one owner at a time, whoever is killed where."""
+"""Exclusive claims, leases and takeovers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from shoal.study.execution.claims import ClaimLost, Claims
 
 
-def test_one_of_many_gets_the_work(tmp_path: Path) -> None:
+def test_only_one_concurrent_claim_succeeds(tmp_path: Path) -> None:
     claims = [Claims(tmp_path, runner=f"r{i}") for i in range(8)]
     start = threading.Barrier(8)
     got: list[object] = []
@@ -31,14 +31,14 @@ def test_one_of_many_gets_the_work(tmp_path: Path) -> None:
     assert sum(claim is not None for claim in got) == 1
 
 
-def test_names_that_begin_alike_are_apart(tmp_path: Path) -> None:
+def test_names_with_a_common_prefix_are_independent(tmp_path: Path) -> None:
     claims = Claims(tmp_path, runner="r")
     assert claims.take("sgd-b1-r1") is not None
     assert claims.take("sgd-b1-r10") is not None
     assert claims.holder("sgd-b1-r100").number == -1
 
 
-def test_given_back_work_is_taken_under_the_next_number(tmp_path: Path) -> None:
+def test_released_claim_gets_the_next_number(tmp_path: Path) -> None:
     claims = Claims(tmp_path, runner="r")
     first = claims.take("a")
     assert first is not None and first.number == 0
@@ -107,7 +107,7 @@ def test_an_owner_in_another_container_is_judged_by_its_lease(tmp_path: Path) ->
     claim = claims.take("a")
     assert claim is not None
     path = tmp_path / "a.0"
-    # One machine, one name; but its process 1 is not the one that is seen here.
+    # Same host name, different PID namespace.
     there = json.loads(path.read_text()) | {"processes": "pid:[1]", "pid": 1, "born": "2"}
     path.write_text(json.dumps(there))
     assert claims.holder("a").alive
@@ -116,7 +116,7 @@ def test_an_owner_in_another_container_is_judged_by_its_lease(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("others", [["a.1"], ["a.1.released"], ["a.1.released", "a.2"]])
-def test_an_owner_that_was_replaced_finds_out(tmp_path: Path, others: list[str]) -> None:
+def test_replaced_owner_raises_claim_lost(tmp_path: Path, others: list[str]) -> None:
     claims = Claims(tmp_path, runner="r")
     claim = claims.take("a")
     assert claim is not None
@@ -129,7 +129,7 @@ def test_an_owner_that_was_replaced_finds_out(tmp_path: Path, others: list[str])
     assert (tmp_path / "a.0").exists()
 
 
-def test_the_lease_is_kept_fresh(tmp_path: Path) -> None:
+def test_lease_is_renewed(tmp_path: Path) -> None:
     claims = Claims(tmp_path, runner="r", lease_seconds=0.2)
     claim = claims.take("a")
     assert claim is not None

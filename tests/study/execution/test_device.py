@@ -1,4 +1,4 @@
-"""Where a study is trained: chosen once, one runner for each GPU."""
+"""Device selection and CUDA precision settings."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_without_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         settled("gpu", directory)
 
 
-def test_a_directory_that_does_not_say_was_trained_on_a_processor(tmp_path: Path) -> None:
+def test_recorded_device_defaults_to_cpu(tmp_path: Path) -> None:
     directory = StudyDirectory(tmp_path)
     begin(directory, spec(), confirm_seeds=0)
     content = json.loads((tmp_path / "study.json").read_text())
@@ -67,7 +67,7 @@ def test_a_directory_that_does_not_say_was_trained_on_a_processor(tmp_path: Path
 
 
 @pytest.mark.usefixtures("two_gpus")
-def test_each_gpu_has_one_runner_and_a_killed_ones_goes_to_its_successor(
+def test_replacement_runner_inherits_the_gpu(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[str] = []
@@ -108,7 +108,7 @@ def test_engines_and_evaluations_are_on_the_device(
     assert built == [device] and workshop.measuring(key).block_inputs.device == device
 
 
-def test_a_gpu_computes_exactly_while_a_study_is_trained(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cuda_uses_exact_deterministic_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "device", lambda _: nullcontext())
     monkeypatch.delenv("CUBLAS_WORKSPACE_CONFIG", raising=False)
 
@@ -129,7 +129,7 @@ def test_a_gpu_computes_exactly_while_a_study_is_trained(monkeypatch: pytest.Mon
     torch.set_float32_matmul_precision("highest")
 
 
-def test_the_command_says_it_in_one_line(
+def test_unknown_device_is_a_one_line_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     toml = Path(__file__).parents[3] / "examples" / "study_quick.toml"

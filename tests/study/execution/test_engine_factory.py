@@ -1,4 +1,4 @@
-"""The engine of a curve and batch is chosen once, and looked at again where something else computes."""
+"""Engine choices are recorded once and verified on other kinds of machine."""
 
 from pathlib import Path
 from typing import Any
@@ -52,7 +52,7 @@ def notes(path: Path) -> dict[str, EngineChoice]:
     return {p: EngineChoice.from_json(d.engine_of("sgd", 4, p) or {}) for p, d in found.items()}
 
 
-def test_a_contest_says_what_it_was_held_with(tmp_path: Path) -> None:
+def test_autotuning_records_the_platform(tmp_path: Path) -> None:
     chosen = engine_of(tmp_path, study())
     (choice,) = notes(tmp_path).values()
     assert (choice.candidate.engine, choice.made_with) == (chosen, HERE)
@@ -60,7 +60,7 @@ def test_a_contest_says_what_it_was_held_with(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("engine", ["layers", "pool"])
-def test_an_engine_chosen_elsewhere_is_kept_once_it_was_found_equal_here(
+def test_engine_from_another_platform_is_verified_and_reused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, engine: str
 ) -> None:
     slots = 1 if engine == "pool" else 8
@@ -73,7 +73,7 @@ def test_an_engine_chosen_elsewhere_is_kept_once_it_was_found_equal_here(
     assert engine_of(tmp_path, study()) == engine, "and is not looked at again"
 
 
-def test_an_engine_noted_elsewhere_during_the_contest_is_looked_at_here(
+def test_concurrent_choice_from_another_platform_is_verified(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def slower(task: Task, **facts: Any) -> EngineChoice:
@@ -92,7 +92,7 @@ def test_an_engine_noted_elsewhere_during_the_contest_is_looked_at_here(
     assert (first.made_with, here.made_with) == ("another torch", HERE)
 
 
-def test_an_engine_that_does_not_train_as_the_plain_loop_does_here_is_not_kept(
+def test_engine_that_fails_verification_is_replaced(
     tmp_path: Path,
 ) -> None:
     note(tmp_path, EngineConfig(engine="layers", slots=8), "another torch")

@@ -1,4 +1,4 @@
-"""Evaluation: early ends are exact, divergence by its rule, memory survives a restart."""
+"""Early exits, divergence detection and evaluator state."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_samples_that_were_wrong_come_first() -> None:
     assert sum(seen) < 0.2 * n
 
 
-def test_what_is_far_from_the_goal_costs_the_block_alone() -> None:
+def test_trial_far_from_the_goal_evaluates_only_the_first_block() -> None:
     workload = given(5000)
     seen = _counting(workload)
     wrong = np.random.default_rng(2).random(5000) < 0.9
@@ -183,7 +183,7 @@ def test_divergence_is_ten_times_step_zero(scale, losses, diverged: bool) -> Non
     assert evaluator.evaluate(0, 1, later, losses).diverged is diverged
 
 
-def test_memory_survives_a_restart_as_json() -> None:
+def test_state_round_trips_through_json() -> None:
     workload = given(3000)
     generator = np.random.default_rng(4)
     order = generator.random(3000)
@@ -225,7 +225,7 @@ def test_single_outcomes_are_kept_near_a_goal_only() -> None:
             assert set(found) == {ERROR}, "another metric is kept where a bit holds it"
 
 
-def test_of_a_trial_that_stays_near_a_goal_a_few_points_and_its_crossings_are_kept() -> None:
+def test_stored_outcomes_are_limited_but_include_crossings() -> None:
     goal = goals(0.5, 0.4, metric="val/cross_entropy_error")
     losses = [0.52] * (KEPT_POINTS + 5) + [0.49, 0.51, 0.48, 0.39]
     evaluator = Evaluator(given(2000), goal)
@@ -243,7 +243,7 @@ def test_of_a_trial_that_stays_near_a_goal_a_few_points_and_its_crossings_are_ke
     assert kept == [*range(KEPT_POINTS), KEPT_POINTS + 5, KEPT_POINTS + 8]
 
 
-def test_what_no_validation_set_of_this_size_would_change_is_not_kept() -> None:
+def test_outcomes_far_from_a_goal_are_not_stored() -> None:
     evaluator = Evaluator(given(20_000), goals(0.1))
     for step, (count, kept) in enumerate([(2300, False), (2050, True), (1700, False)]):
         wrong = np.arange(20_000) < count
@@ -251,7 +251,7 @@ def test_what_no_validation_set_of_this_size_would_change_is_not_kept() -> None:
         assert bool(evaluator.outcomes(0)) is kept
 
 
-def test_the_smaller_the_set_the_farther_from_a_goal_is_near() -> None:
+def test_smaller_validation_set_widens_the_near_goal_range() -> None:
     """Within three standard errors, sqrt(p (1 - p) / n), another set of this size may see the goal met."""
     for samples, share, kept in (
         (400, 0.15, True),
@@ -268,7 +268,7 @@ def test_the_smaller_the_set_the_farther_from_a_goal_is_near() -> None:
         assert bool(evaluator.outcomes(0)) is kept, (samples, share)
 
 
-def test_a_long_stay_near_an_easy_goal_leaves_room_for_the_hard_one() -> None:
+def test_outcome_quota_is_per_goal() -> None:
     evaluator = Evaluator(given(2000), goals(0.2, 0.1))
     kept = []
     for step, share in enumerate([0.21] * (KEPT_POINTS + 2) + [0.15, 0.11, 0.11]):
@@ -278,7 +278,7 @@ def test_a_long_stay_near_an_easy_goal_leaves_room_for_the_hard_one() -> None:
     assert kept == [*range(KEPT_POINTS), KEPT_POINTS + 3, KEPT_POINTS + 4]
 
 
-def test_what_was_put_aside_by_an_earlier_version_goes_on() -> None:
+def test_older_evaluator_state_loads() -> None:
     evaluator = Evaluator(given(2000), goals(0.2, 0.1))
     wrong = np.arange(2000) < 420
     evaluator.evaluate(0, 0, outcomes(wrong), NAN)
@@ -352,7 +352,7 @@ def test_a_negative_metric_is_refused_when_it_shows() -> None:
 
 @pytest.mark.parametrize("engine", ("pool", "layers"))
 @pytest.mark.parametrize("metric", ("classification_error", "cross_entropy_error"))
-def test_portions_are_measured_as_single_trials_are(engine, metric: str) -> None:
+def test_batched_evaluation_matches_single_trials(engine, metric: str) -> None:
     generator = torch.Generator().manual_seed(5)
     x = torch.randn((700, 6), generator=generator)
     y = (x[:, 0] > 0).long() + (x[:, 1] > 0.3).long()

@@ -1,4 +1,4 @@
-"""Trials trained and measured on a GPU, as far as that shows without one: :mod:`pretended_gpu`."""
+"""Training and evaluation on a simulated CUDA device."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.pretended_gpu import pretended_gpu
 def measured(
     device: str, engine: EngineName, model: Any, inputs: tuple[int, ...]
 ) -> tuple[list[dict[int, Evaluation]], list[dict[str, torch.Tensor]]]:
-    """What is seen of three trials, one of which was put aside meanwhile, and their weights."""
+    """Return the evaluations and weights of three trials, one of them restored from a checkpoint."""
     task = Task(
         workload=workload(model, inputs=inputs),
         curve=curve("nesterov"),
@@ -46,7 +46,7 @@ def measured(
 
 @pytest.mark.parametrize("engine", ["pool", "vmap", "layers"])
 @pytest.mark.parametrize(("model", "inputs"), [(mlp, (12,)), (image_net, (2, 8, 8))])
-def test_it_is_as_on_the_processor(engine: EngineName, model: Any, inputs: tuple[int, ...]) -> None:
+def test_cuda_matches_cpu(engine: EngineName, model: Any, inputs: tuple[int, ...]) -> None:
     here, weights = measured("cpu", engine, model, inputs)
     with pretended_gpu():
         there, also = measured("cuda", engine, model, inputs)
@@ -55,7 +55,7 @@ def test_it_is_as_on_the_processor(engine: EngineName, model: Any, inputs: tuple
             found = others[number].metrics
             assert found.keys() == evaluation.metrics.keys()
             for name, metric in evaluation.metrics.items():
-                # Convolutions of a processor are evaluated in another layout.
+                # CPU convolutions are evaluated in channels-last layout.
                 assert found[name].value == pytest.approx(metric.value, rel=1e-5)
     for mine, theirs in zip(weights, also, strict=True):
         assert all(torch.allclose(value, theirs[name], atol=1e-6) for name, value in mine.items())

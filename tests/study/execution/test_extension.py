@@ -1,4 +1,4 @@
-"""A study that asked for more trials later says what one says that asked for them from the start."""
+"""An extended study matches one that had the larger budget from the start."""
 
 import dataclasses
 import json
@@ -31,7 +31,7 @@ def larger(spec: StudySpec, **budget: Any) -> StudySpec:
 
 
 def said(path: Path, spec: StudySpec) -> dict[Any, Any]:
-    """What each search says of each goal, and its trials that count."""
+    """Collect each search's results and counted trials."""
     found: dict[Any, Any] = {}
     for place, (result, end, trials) in results(read_study(path), spec).items():  # type: ignore[misc]
         found[place] = (result, end, trials[: result.draws])
@@ -54,9 +54,7 @@ def confirmed(path: Path, spec: StudySpec) -> list[Any]:
 
 
 @pytest.mark.parametrize("full", [False, True])
-def test_a_grown_study_says_what_one_says_that_asked_for_all_at_once(
-    tmp_path: Path, full: bool
-) -> None:
+def test_extended_study_matches_a_fresh_one(tmp_path: Path, full: bool) -> None:
     small = study(full=full)
     assert work(tmp_path / "grown", small, never, "one")
     first, before = read_study(tmp_path / "grown"), said(tmp_path / "grown", small)
@@ -72,7 +70,7 @@ def test_a_grown_study_says_what_one_says_that_asked_for_all_at_once(
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_killed_and_stopped_while_it_grows_it_says_the_same(
+def test_interrupted_extension_gives_the_same_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     class Killed(BaseException):
@@ -107,7 +105,7 @@ def test_killed_and_stopped_while_it_grows_it_says_the_same(
     assert said(tmp_path / "grown", spec) == said(tmp_path / "whole", spec)
 
 
-def test_a_search_put_aside_before_the_study_grew_goes_on(tmp_path: Path) -> None:
+def test_checkpoint_from_before_the_extension_resumes(tmp_path: Path) -> None:
     small = study()
     looks = iter(range(25))
     assert not work(tmp_path / "grown", small, lambda: next(looks, None) is None, "one")
@@ -118,7 +116,7 @@ def test_a_search_put_aside_before_the_study_grew_goes_on(tmp_path: Path) -> Non
     assert said(tmp_path / "grown", spec) == said(tmp_path / "whole", spec)
 
 
-def test_a_search_whose_draws_ran_out_goes_on_when_it_may_draw_more(tmp_path: Path) -> None:
+def test_short_search_resumes_with_a_higher_draw_limit(tmp_path: Path) -> None:
     small = dataclasses.replace(study(feasible=6, draws=7), seed=1)
     assert work(tmp_path / "grown", small, never, "one")
     short = [k for k in small.searches() if _end(tmp_path / "grown", k)["state"] == "short"]
@@ -134,7 +132,7 @@ def test_a_search_whose_draws_ran_out_goes_on_when_it_may_draw_more(tmp_path: Pa
         assert (again == ends[key]) == (key not in short), "the others are left as they were"
 
 
-def test_with_more_steps_only_what_had_no_room_is_carried_out_again(tmp_path: Path) -> None:
+def test_more_steps_rerun_only_budget_limited_searches(tmp_path: Path) -> None:
     small = study(steps=300, kappa=1.0)
     assert work(tmp_path / "grown", small, never, "one")
     confirming = SearchKey(curve="sgd", global_batch=4, repeat=CONFIRM)
@@ -149,7 +147,7 @@ def test_with_more_steps_only_what_had_no_room_is_carried_out_again(tmp_path: Pa
     assert confirming in kept and 1 < len(kept) < len(ends)
 
 
-def test_a_directory_of_a_version_that_noted_less(tmp_path: Path) -> None:
+def test_older_study_directory_can_be_extended(tmp_path: Path) -> None:
     small = study()
     assert work(tmp_path / "grown", small, never, "one")
     for path in tmp_path.glob("grown/searches/*/done.*.json"):
@@ -166,7 +164,7 @@ def test_a_directory_of_a_version_that_noted_less(tmp_path: Path) -> None:
     assert said(tmp_path / "grown", spec) == said(tmp_path / "whole", spec)
 
 
-def test_those_who_look_on_see_what_is_left_to_do(tmp_path: Path) -> None:
+def test_status_counts_the_added_work(tmp_path: Path) -> None:
     small = study()
     assert work(tmp_path / "grown", small, never, "one")
     spec = larger(small, feasible=8, draws=24)
@@ -177,7 +175,9 @@ def test_those_who_look_on_see_what_is_left_to_do(tmp_path: Path) -> None:
     assert [(row.done, row.searches) for row in rows] == [(0, 1)] * 4
     assert all(row.seconds_left is not None and row.is_guess for row in rows)
     concluded = conclude(directory)
-    assert concluded.done == 0 and "0 of 4 searches are finished" in "".join(concluded.lines())
+    assert concluded.done == 0 and "0 of 4 searches are finished" in "".join(
+        concluded.lines(directory.path)
+    )
     assert all(row.steps is None for row in concluded.analysis.main.rows)
 
 
@@ -192,12 +192,12 @@ def test_a_search_that_has_to_draw_more_is_unfinished_and_not_short(tmp_path: Pa
     assert set(found) == {Reach.UNFINISHED}
 
 
-def test_a_runner_of_the_smaller_study_leaves_the_larger_one_to_others(tmp_path: Path) -> None:
+def test_outdated_runner_exits_after_an_extension(tmp_path: Path) -> None:
     small = study()
     spec, looks = larger(small, feasible=8, draws=24), iter(range(10_000))
 
     def grows() -> bool:
-        if next(looks) == 25:  # in the middle of a search, which is finished as it began
+        if next(looks) == 25:  # The current search finishes under its original budget.
             begin(StudyDirectory(tmp_path / "grown"), spec, confirm_seeds=3)
         return False
 
@@ -239,8 +239,8 @@ def test_fewer_trials_are_another_study(tmp_path: Path) -> None:
 
 @settings(max_examples=200)
 @given(worlds(), st.integers(0, 2**32))
-def test_a_larger_search_takes_over_what_a_smaller_one_was_told(world: World, seed: int) -> None:
-    """Some of its trials begin anew, as those do whose weights are gone."""
+def test_larger_search_reuses_earlier_evaluations(world: World, seed: int) -> None:
+    """Some trials restart, as they do when their weights are gone."""
     rng = random.Random(seed)
     draws = world.budget.draws
     feasible = rng.randint(1, world.budget.feasible)

@@ -1,4 +1,4 @@
-"""A disk that is full in mid-run: one line that says so, nothing lost, and the same command goes on."""
+"""A full disk gives a one-line error and leaves the study resumable."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ lr = { scale = "log", min = 3e-2, max = 1.0 }
 """
 
 
-def test_it_says_so_keeps_everything_and_goes_on(
+def test_full_disk_is_reported_and_resumable(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "full.toml").write_text(SPEC)
     command = ["study", "run", str(tmp_path / "full.toml"), "--out", str(tmp_path / "out")]
-    # No file may grow beyond this: the journal meets it among its rows, as it meets a full disk.
+    # A file size limit makes the journal fail as on a full disk.
     with no_file_beyond(12_000):
         status = shoal([*command, "--processes", "1", "--confirm", "0"])
     errors = capsys.readouterr().err
@@ -61,9 +61,7 @@ def test_it_says_so_keeps_everything_and_goes_on(
     assert all(directory.end_of(key) is not None for key in spec.searches())
 
 
-def test_a_log_without_room_does_not_change_the_exit_status(
-    tmp_path: Path, server: RunnerProcesses
-) -> None:
+def test_unwritable_log_keeps_the_exit_code(tmp_path: Path, server: RunnerProcesses) -> None:
     (tmp_path / "full.toml").write_text(SPEC)
     begin(StudyDirectory(tmp_path / "out"), load_spec(tmp_path / "full.toml"), confirm_seeds=0)
     server.start(tmp_path / "out", "only", most_bytes=5_000, log="/dev/full")

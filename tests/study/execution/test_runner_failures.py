@@ -1,4 +1,4 @@
-"""A study that is killed again and again says what an undisturbed one says."""
+"""A repeatedly killed study matches an uninterrupted one."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def searches_and_confirmations() -> list[SearchKey]:
 
 
 def ends(directory: StudyDirectory) -> dict[SearchKey, Any]:
-    """What finished searches and confirmations say; not how long it took."""
+    """Collect the results of searches and confirmations, without timings."""
     found: dict[SearchKey, Any] = {}
     for key in searches_and_confirmations():
         end = directory.end_of(key)
@@ -89,7 +89,7 @@ def begun(path: Path) -> StudyDirectory:
 
 
 class Journal:
-    """What a runner has measured so far, read while it writes."""
+    """Follow the journal of a running runner."""
 
     def __init__(self, directory: StudyDirectory, runner: str) -> None:
         self._path = directory.rows(runner)
@@ -116,20 +116,20 @@ class Journal:
 
 
 def put_aside(directory: StudyDirectory, keys: Iterable[SearchKey]) -> bool:
-    """Whether one of these searches has something to be taken up."""
+    """Return whether any of these searches has a checkpoint."""
     return any(any(directory.search(key).glob("*.safetensors")) for key in keys)
 
 
 @pytest.mark.processes
 @pytest.mark.xdist_group("processes")
 @pytest.mark.timeout(300)
-def test_killed_twenty_times_it_says_the_same(tmp_path: Path, server: RunnerProcesses) -> None:
+def test_twenty_kills_do_not_change_results(tmp_path: Path, server: RunnerProcesses) -> None:
     whole, killed = begun(tmp_path / "whole"), begun(tmp_path / "killed")
     server.start(whole.path, "whole")
     assert server.ended() == 0
     killed.engines.mkdir()
     for path in whole.engines.iterdir():
-        # Which engine is the fastest is decided by the clock; its results are compared here.
+        # Autotuning depends on timing, so both runs use the same recorded engines.
         (killed.engines / path.name).write_bytes(path.read_bytes())
     points = len(Journal(whole, "whole").read())
     draw = random.Random(7)
@@ -137,7 +137,7 @@ def test_killed_twenty_times_it_says_the_same(tmp_path: Path, server: RunnerProc
     lives: list[Journal] = []
     in_trials = with_paused = with_finished = 0
     for life in range(KILLS):
-        # Spread over what there is to measure; a little is left for the last life.
+        # Spread the kills over the study and leave some work for the last runner.
         until = (life + draw.random()) / KILLS * 0.95 * points
         pid = server.start(killed.path, f"life{life}", pause_seconds=0)
         journal = Journal(killed, f"life{life}")

@@ -1,4 +1,4 @@
-"""The search against the definition of S computed by brute force, whatever happens on the way."""
+"""Check the search scheduler against a brute-force computation of S."""
 
 import dataclasses
 import random
@@ -40,7 +40,7 @@ def _better(goal: Goal) -> Callable[[float], bool]:
 
 @settings(max_examples=300)
 @given(worlds(), st.integers(0, 2**32))
-def test_s_is_the_definition_whatever_the_order(world: World, seed: int) -> None:
+def test_s_matches_the_definition_in_any_order(world: World, seed: int) -> None:
     lockstep, shuffled = world.search(), world.search()
     carry_out(world, lockstep, everybody)
     carry_out(world, shuffled, at_random(random.Random(seed)))
@@ -75,7 +75,7 @@ def test_interruptions_change_nothing(world: World, seed: int) -> None:
 
 @settings(max_examples=150)
 @given(worlds(), st.integers(0, 2**32))
-def test_whatever_else_was_trained_counts_for_nothing(world: World, seed: int) -> None:
+def test_extra_training_does_not_change_results(world: World, seed: int) -> None:
     """An engine that trains on in chunks, beyond what was wanted."""
     rng = random.Random(seed)
     exact, eager = world.search(), world.search()
@@ -97,7 +97,7 @@ def test_whatever_else_was_trained_counts_for_nothing(world: World, seed: int) -
 
 @settings(max_examples=150)
 @given(worlds())
-def test_the_early_stop_and_the_full_audit_say_the_same(world: World) -> None:
+def test_early_stopping_matches_full_training(world: World) -> None:
     early = world.search()
     full = world.search(dataclasses.replace(world.budget, full=True))
     cost, full_cost = carry_out(world, early, everybody), carry_out(world, full, everybody)
@@ -203,7 +203,7 @@ def test_all_diverge_at_step_0() -> None:
     assert search.summary()["state"] == "short"
 
 
-def test_draws_that_ran_out_are_all_trained_to_where_they_did() -> None:
+def test_short_search_trains_to_where_draws_ran_out() -> None:
     """The last draw crossed long before it was needed; its curve counts up to the search's end."""
     values = [[0.9] * 6, [0.9] * 6, [0.9, 0.9, 0.9, 0.5, 0.9, 0.9], [0.9] + [0.2] * 7]
     world = World(
@@ -234,7 +234,7 @@ def test_a_goal_met_at_step_0_ends_at_once() -> None:
     assert (result.goals[0].steps, result.end, result.trial_steps) == (0, 0, 0)
 
 
-def test_the_last_row_names_everything() -> None:
+def test_summary_contents() -> None:
     search = _run([[0.9, 0.2, 0.1], [0.9, 0.9, 0.9]], feasible=2, draws=2, kappa=2.0)
     assert search.summary() == {
         "state": "done",
@@ -282,7 +282,7 @@ def test_rungs_are_at_most_kappa_apart_or_one_grid_step() -> None:
     assert rung_ends([0, 50, 100], 1) == [0, 50, 100]
 
 
-def test_what_cannot_be_is_refused() -> None:
+def test_invalid_evaluations_are_refused() -> None:
     search = Search([GOAL], Budget(feasible=1, draws=2, steps=5), (0, 1, 2))
     at_0 = Evaluation(step=0, metrics={})
     with pytest.raises(UsageError, match="at most 2 trials"):

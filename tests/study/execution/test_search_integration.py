@@ -1,4 +1,4 @@
-"""The search in real study directories, its trials planted: what is on file is the definition."""
+"""Searches over synthetic trials in real study directories."""
 
 import io
 import random
@@ -105,7 +105,7 @@ def results(tables: StudyTables, spec: StudySpec) -> dict[tuple[SearchKey, float
 
 
 @pytest.mark.parametrize("full", [False, True])
-def test_what_is_on_file_is_the_definition(tmp_path: Path, full: bool) -> None:
+def test_stored_results_match_the_definition(tmp_path: Path, full: bool) -> None:
     spec = study(full=full)
     assert work(tmp_path / "study", spec, never, "one")
     tables = read_study(tmp_path / "study")
@@ -166,10 +166,10 @@ def test_stopped_twenty_times_by_as_many_runners_changes_nothing(tmp_path: Path,
             assert repr(curve.evaluations[:common]) == repr(other[:common])
 
 
-def test_what_an_owner_put_aside_after_another_had_taken_over_is_gone_on_with(
+def test_late_checkpoint_of_a_replaced_owner_resumes(
     tmp_path: Path,
 ) -> None:
-    """That other one was killed; the attempts that it had begun do not count."""
+    """The second owner was killed, so its attempts do not count."""
 
     class Killed(BaseException):
         pass
@@ -206,7 +206,7 @@ def test_a_study_that_was_stopped_in_its_first_moments_can_be_read(tmp_path: Pat
     assert found and all(row[0].steps is None for row in found.values())  # type: ignore[index]
 
 
-def test_a_search_rebuilt_from_its_rows_says_the_same(tmp_path: Path) -> None:
+def test_search_rebuilt_from_rows_matches(tmp_path: Path) -> None:
     spec = study()
     assert work(tmp_path / "study", spec, never, "one")
     tables = read_study(tmp_path / "study")
@@ -310,7 +310,7 @@ def test_one_set_of_seeds_confirms_a_setting_that_won_with_several_trials(tmp_pa
         assert len(found.steps_of_seeds) == 3 and None not in found.steps_of_seeds
 
 
-def test_fewer_seeds_than_were_put_aside(tmp_path: Path) -> None:
+def test_resume_with_fewer_confirmation_seeds(tmp_path: Path) -> None:
     spec, directory, looks = study(), StudyDirectory(tmp_path), iter(range(4))
 
     def stopped() -> bool:
@@ -324,7 +324,7 @@ def test_fewer_seeds_than_were_put_aside(tmp_path: Path) -> None:
     assert end is not None and end["seeds"] == 2
 
 
-def test_a_goal_that_is_met_is_told_while_the_search_goes_on(tmp_path: Path) -> None:
+def test_progress_reports_a_goal_before_the_search_ends(tmp_path: Path) -> None:
     spec, directory = study(), StudyDirectory(tmp_path)
     early: dict[tuple[str, int], float] = {}
     said: list[str] = []

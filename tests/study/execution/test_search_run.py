@@ -1,4 +1,4 @@
-"""One search carried out: the same rows and the same end, however often it is put aside."""
+"""A search gives the same rows and result however often it is resumed."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class Halving:
 
 
 class Reading:
-    """The weight is the error; it counts its calls, to show that memory is taken up."""
+    """Report the weight as the error, and count calls to verify that state is restored."""
 
     def __init__(self) -> None:
         self.calls: dict[int, int] = {}
@@ -199,7 +199,7 @@ def test_a_search_ends_with_its_result_and_all_rows(tmp_path: Path) -> None:
     assert not list(bench.directory.search(KEY).glob("*.safetensors"))
 
 
-def test_a_goal_nothing_reaches_says_how_far_the_best_came(tmp_path: Path) -> None:
+def test_missed_goal_reports_the_best_value(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     assert bench.run(goals=[Goal(metric=ERROR, value=1e-9)])
     end: Any = bench.directory.end_of(KEY)
@@ -209,7 +209,7 @@ def test_a_goal_nothing_reaches_says_how_far_the_best_came(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("rounds", [0, 1, 2, 5])
-def test_put_aside_and_taken_up_it_says_the_same(tmp_path: Path, rounds: int) -> None:
+def test_resumed_search_gives_the_same_results(tmp_path: Path, rounds: int) -> None:
     whole, broken = Bench(tmp_path / "whole"), Bench(tmp_path / "broken")
     assert whole.run()
     runs = 0
@@ -230,10 +230,10 @@ def test_the_engines_portions_do_not_matter(tmp_path: Path) -> None:
     assert one.curves() == many.curves()
 
 
-def test_a_killed_search_begins_again_where_it_was_put_aside(
+def test_killed_search_resumes_from_its_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Rows after the last time count again, under a larger segment and the same attempt."""
+    """Rows after the last checkpoint are rewritten with a higher segment and the same attempt."""
     monkeypatch.setattr("shoal.study.execution.search_run.PAUSE_SECONDS", 0.0)
     monkeypatch.setattr("shoal.study.execution.search_run.PAUSE_SHARE", 1e9)
     bench, whole = Bench(tmp_path / "killed"), Bench(tmp_path / "whole")
@@ -253,7 +253,7 @@ def test_a_killed_search_begins_again_where_it_was_put_aside(
         monkeypatch.setattr(Reading, "evaluate", dies)
         with pytest.raises(Killed):
             bench.run()
-        # The dead owner's claim is given up by hand, as the kernel's word about it would.
+        # Release the claim to simulate the owner's death.
         newest = max((tmp_path / "killed/claims").glob("*[0-9]"), key=lambda p: int(p.suffix[1:]))
         newest.rename(newest.with_name(newest.name + ".released"))
     monkeypatch.setattr(Reading, "evaluate", evaluate)
@@ -284,7 +284,7 @@ def test_a_replaced_owner_writes_no_more(tmp_path: Path) -> None:
     assert not bench.rows("eval")
 
 
-def test_an_owner_replaced_in_its_last_round_leaves_the_end_to_the_other(tmp_path: Path) -> None:
+def test_owner_replaced_in_its_last_round_writes_no_result(tmp_path: Path) -> None:
     bench, wanting = Bench(tmp_path), search()
     claim = bench.claims.take(str(KEY))
     assert claim is not None

@@ -1,4 +1,4 @@
-"""A model evaluated with weights from elsewhere: the module's own numbers, whatever was done for speed."""
+"""The optimized evaluation model matches the original module."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def outputs(forward: Forward) -> Tensor:
     ids=str,
 )
 @pytest.mark.parametrize("side", (11, 12))
-def test_maxima_over_windows_are_the_layer_s_own(pool: nn.MaxPool2d, side: int) -> None:
+def test_sliced_pooling_matches_max_pool(pool: nn.MaxPool2d, side: int) -> None:
     def model() -> nn.Module:
         flat = nn.Sequential(nn.MaxPool2d(1), pool, nn.Flatten())
         width = flat(torch.zeros(1, 2, side, side)).shape[1]
@@ -73,7 +73,7 @@ class Own(nn.Module):
         return self.layer(functional.max_pool2d(x, self.pool.kernel_size).flatten(1))
 
 
-def test_a_forward_of_one_s_own_and_the_user_s_model_are_left_alone() -> None:
+def test_custom_forward_and_original_model_are_unchanged() -> None:
     model = Own()
     forward, workload = forward_of(lambda: model)
     x, _ = workload.split("val")
@@ -83,7 +83,7 @@ def test_a_forward_of_one_s_own_and_the_user_s_model_are_left_alone() -> None:
         assert torch.equal(outputs(forward), expected)
 
 
-def test_the_numbers_of_convolutions_agree_with_the_usual_layout() -> None:
+def test_channels_last_matches_the_default_layout() -> None:
     def model() -> nn.Module:
         return nn.Sequential(
             nn.Conv2d(2, 4, 3, padding=1),

@@ -1,8 +1,9 @@
-"""The plan: its arithmetic by hand, and everything it says before a study runs."""
+"""Cost estimates and design warnings."""
 
 from __future__ import annotations
 
 import dataclasses
+import json
 import math
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from shoal._support.format import format_bytes, format_duration
 from shoal.errors import UsageError
 from shoal.storage.study_writer import StudyWriter, pack_samples
 from shoal.study import (
@@ -33,7 +35,7 @@ from shoal.study.design import assumed_steps
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.evaluation import KEPT_POINTS
 from shoal.study.planning.pilot import Pilot, read_pilot
-from shoal.study.planning.plan import Plan, plan
+from shoal.study.planning.plan import Plan, plan, render
 from shoal.study.planning.probe import InitialError, evaluation_seconds, initial_error, step_seconds
 from shoal.study.planning.warnings import needed_for_loss, needed_val_samples
 from shoal.study.run import begin, run_study
@@ -99,7 +101,7 @@ def test_seconds_by_hand() -> None:
     assert made.seconds < made.seconds_at_most
 
 
-def test_paused_bytes_count_weights_and_what_the_optimizer_keeps() -> None:
+def test_checkpoint_size_includes_optimizer_state() -> None:
     made = _plan(_spec(), runners=3)
     numbers = 3 * 4 + 4
     by_curve = {p.curve: p.paused_bytes for p in made.points}
@@ -112,7 +114,7 @@ def test_paused_bytes_count_weights_and_what_the_optimizer_keeps() -> None:
 
 
 @pytest.mark.parametrize("full", [False, True])
-def test_row_bytes_are_what_a_journal_takes(tmp_path: Path, full: bool) -> None:
+def test_row_bytes_match_the_journal(tmp_path: Path, full: bool) -> None:
     spec = _spec(budget=Budget(feasible=20, draws=80, steps=1_000, full=full))
     made = _plan(spec)
     splits = ("val", "test", "train") if full else ("val",)
@@ -123,12 +125,12 @@ def test_row_bytes_are_what_a_journal_takes(tmp_path: Path, full: bool) -> None:
             evaluation = Evaluation(step=step, metrics=metrics)
             rows.evaluation(spec.searches()[0], 7, evaluation, attempt="f" * 32, segment=0)
     written = 20 * (tmp_path / "rows.jsonl").stat().st_size
-    # A bound in place of a value takes some more.
+    # A bound takes more bytes than an exact value.
     assert all(written < point.row_bytes < 1.3 * written for point in made.points)
     assert made.row_bytes == sum(5 * p.row_bytes for p in made.points) + made.outcome_bytes
 
 
-def test_outcome_bytes_count_what_the_rows_hold_of_single_samples() -> None:
+def test_outcome_bytes_match_stored_samples() -> None:
     wrong = np.arange(len(_spec().resolved.split("val")[0])) % 2
     bits, halves = len(pack_samples(wrong)), len(pack_samples(wrong + 0.25))
     by_errors = _plan(_spec())
@@ -138,7 +140,7 @@ def test_outcome_bytes_count_what_the_rows_hold_of_single_samples() -> None:
     assert by_loss.outcome_bytes == 3 * 2 * 5 * 20 * (KEPT_POINTS + 1) * (halves + bits)
 
 
-def test_steps_that_nobody_knows_are_assumed_and_said_to_be() -> None:
+def test_unknown_steps_are_marked_as_assumed() -> None:
     spec = _spec(global_batches=(1, 64), budget=Budget(feasible=20, draws=80, steps=3_000))
     first = assumed_steps(spec, 1)
     assert first == round(spec.steps / 3)
@@ -162,7 +164,7 @@ def _says(made: Plan, text: str) -> bool:
     return any(text in line for line in made.warnings)
 
 
-def test_a_plain_study_has_nothing_to_be_warned_of() -> None:
+def test_sound_study_has_no_warnings() -> None:
     assert _plan(_spec()).warnings == ()
 
 
@@ -210,7 +212,7 @@ def test_samples_that_a_loss_needs_follow_its_spread_and_goal() -> None:
     assert needed_for_loss(2.5, digits) == 0
 
 
-def test_a_study_that_has_begun_says_what_its_validation_set_does(tmp_path: Path) -> None:
+def test_started_study_supplies_validation_noise(tmp_path: Path) -> None:
     given = _spec(
         workload=load_workload("digits_mlp"),
         curves={"sgd": CurveSpec(optimizer="sgd", space=Space({"lr": Log(min=0.1, max=1.0)}))},
@@ -291,7 +293,7 @@ def test_a_decay_tied_to_the_budget() -> None:
         ({"budget": Budget(feasible=20, draws=39, steps=1_000)}, "room for 19 diverged"),
     ],
 )
-def test_designs_that_say_little(changes: dict[str, object], text: str) -> None:
+def test_weak_designs_get_warnings(changes: dict[str, object], text: str) -> None:
     assert _says(_plan(_spec(**changes)), text)
 
 
@@ -307,11 +309,11 @@ def test_designs_that_say_little(changes: dict[str, object], text: str) -> None:
         ({"workload": _workload(test=False)}, "no test data"),
     ],
 )
-def test_what_is_not_answered(changes: dict[str, object], text: str) -> None:
+def test_unanswered_questions(changes: dict[str, object], text: str) -> None:
     assert any(text in line for line in _plan(_spec(**changes)).unanswered)
 
 
-def test_probes_measure_the_real_thing() -> None:
+def test_probes_time_the_workload() -> None:
     spec = _spec()
     for curve in spec.curves:
         assert 0 < step_seconds(spec, curve, 4, seconds=0.002) < 5
@@ -356,3 +358,25 @@ def test_mistakes_show_before_anything_runs() -> None:
         _plan(_spec(global_batches=(4_096, 8_192), workload=_workload(val=4_096)))
     with pytest.raises(UsageError, match="runners = 0"):
         _plan(_spec(), runners=0)
+
+
+def test_text_and_json_agree() -> None:
+    made = _plan(_spec(repeats=2), runners=2, steps={("sgd", 8): 40})
+    facts = json.loads(json.dumps(made.to_dict()))
+    assert facts["searches"] == 12 and facts["trials"] == 240
+    assert facts["seconds"] == pytest.approx(made.seconds)
+    assert len(facts["points"]) == 6
+    text = "\n".join(render(made))
+    for part in (
+        "study s: 12 searches of 20 feasible trials (240 trials, at most 80 draws a search)",
+        f"estimated {format_duration(made.seconds, coarse=True)} on 2 processes",
+        f"up to {format_bytes(made.paused_bytes)} on disk",
+        f"up to {format_bytes(made.row_bytes)} on disk, including {format_bytes(made.outcome_bytes)}",
+        "not answered by this study:",
+        "warnings:",
+        *made.warnings,
+        *made.unanswered,
+    ):
+        assert part in text
+    rows = {(r[0], r[1]): r[4] for r in map(str.split, text.splitlines()) if len(r) > 8}
+    assert rows[("sgd", "8")] == "40" and rows[("sgd", "4")].startswith("~")

@@ -1,4 +1,4 @@
-"""The next version of a study whose optima lay at a boundary."""
+"""Follow-up studies with recentered ranges."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_only_the_flagged_batch_gets_another_space() -> None:
         recentred(spec(), [moved], name="first")
 
 
-def test_what_is_written_reads_back_equal(tmp_path: Path) -> None:
+def test_toml_round_trip(tmp_path: Path) -> None:
     moved = Proposal(curve="heavy_ball", global_batch=16, space=WIDER, changes=("lr: moved",))
     fresh = recentred(spec(), [moved], name='second "try"')
     file = tmp_path / "second.toml"
@@ -80,7 +80,7 @@ def test_what_is_written_reads_back_equal(tmp_path: Path) -> None:
     assert back.workload_parameters == fresh.workload_parameters
 
 
-def test_a_workload_of_ones_own_is_found_from_wherever_the_file_goes(tmp_path: Path) -> None:
+def test_workload_path_is_relative_to_the_new_file(tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()
     (tmp_path / "next").mkdir()
     own = replace(spec(), workload="data.py:houses", workload_parameters={}, base=tmp_path / "mine")

@@ -85,15 +85,6 @@ def complete_trials(data: SearchData, settings: AnalysisSettings) -> list[int]:
     return complete
 
 
-def require_full(settings: AnalysisSettings) -> None:
-    """Raise ``UsageError`` unless the trials were trained to the full budget."""
-    if settings.grid is not None and not settings.budget.full:
-        raise UsageError(
-            "The best error under a budget is unknown, because trials stopped soon after the "
-            "goal. Run the study with --full."
-        )
-
-
 def best_errors(
     column: MetricColumn,
     key: SearchKey,
