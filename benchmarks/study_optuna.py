@@ -45,8 +45,8 @@ from shoal.study import (
     load_workload,
 )
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.engine_factory import Workshop
-from shoal.study.execution.runner import Runner
+from shoal.study.execution.engine_factory import EngineFactory
+from shoal.study.execution.runner import StudyRunner
 from shoal.study.run import begin
 from shoal.trials.records import SearchKey
 
@@ -259,8 +259,8 @@ def ours(spec: StudySpec, place: Path, clock: Clock, *, plain: bool) -> int | No
             candidate=EngineConfig(engine="pool"), speedup=1.0, step_seconds={}, seconds=0.0
         )
         directory.write_engine(key.curve, key.global_batch, {"engine": "pool", **pool.as_json()})
-    workshop = ClockedWorkshop(Workshop(directory, spec), clock)
-    assert Runner(directory, spec, name="bench", workshop=workshop).work()
+    workshop = ClockedWorkshop(EngineFactory(directory, spec), clock)
+    assert StudyRunner(directory, spec, name="bench", factory=workshop).work()
     end: Any = directory.end_of(key)
     return end["goals"][-1]["steps"]
 
@@ -268,7 +268,7 @@ def ours(spec: StudySpec, place: Path, clock: Clock, *, plain: bool) -> int | No
 class ClockedWorkshop:
     """A workshop whose engines and evaluators tell a clock."""
 
-    def __init__(self, workshop: Workshop, clock: Clock) -> None:
+    def __init__(self, workshop: EngineFactory, clock: Clock) -> None:
         self._workshop, self._clock = workshop, clock
 
     def engine(self, key: SearchKey) -> Any:

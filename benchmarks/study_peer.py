@@ -20,7 +20,7 @@ from torch.func import functional_call
 from shoal.engines.eager import EagerEngine
 from shoal.engines.task import Task
 from shoal.study import StudySpec
-from shoal.study.design import draws
+from shoal.study.design import draw_trials
 from shoal.trials.records import Trial
 
 BLOCK = 256
@@ -123,7 +123,7 @@ def competent(spec: StudySpec, place: Path, clock: Clock) -> int | None:
         return float("inf")
 
     study = optuna.create_study(sampler=optuna.samplers.RandomSampler(seed=0))
-    points = draws(spec, key, 0, spec.budget.draws)
+    points = draw_trials(spec, key, 0, spec.budget.draws)
     for point in points:
         study.enqueue_trial({name: point.parameters[name] for name in ("lr", "momentum")})
 
@@ -173,7 +173,7 @@ def usual(spec: StudySpec, clock: Clock) -> int | None:
             "lr": trial.suggest_float("lr", low, high, log=True),
             "momentum": trial.suggest_float("momentum", 0.0, 0.99),
         }
-        drawn = draws(spec, key, trial.number, trial.number + 1)[0]
+        drawn = draw_trials(spec, key, trial.number, trial.number + 1)[0]
         trained = Trained(spec, replace(drawn, parameters={**drawn.parameters, **settings}), clock)
         value = math.inf
         for step in range(epoch, spec.steps + 1, epoch):

@@ -30,7 +30,7 @@ from shoal.engines.verification import (
     trials_of,
     verify_engine,
 )
-from shoal.study.execution.device import computing_on
+from shoal.study.execution.device import exact_arithmetic
 from shoal.sync import EASGD, SGP, Leader, PowerSGD, SyncRule
 from shoal.testing.fleets import check_in_fleets, train_in_turn
 from shoal.testing.processes import Herd
@@ -188,7 +188,7 @@ def test_stacks_in_cuda_graphs_train_as_the_plain_loop_does(
     engine: Any, model: Any, inputs: tuple[int, ...]
 ) -> None:
     device = torch.device(DEVICE, 0)
-    with computing_on(device):
+    with exact_arithmetic(device):
         task = Task(
             workload=workload(model, inputs=inputs),
             curve=curve("nesterov"),
@@ -211,7 +211,7 @@ class Plainly:
 
 def test_a_graph_gives_the_bits_of_the_steps_it_recorded() -> None:
     device = torch.device(DEVICE, 0)
-    with computing_on(device):
+    with exact_arithmetic(device):
         task = Task(workload=workload(mlp), curve=curve("adamw"), global_batch=8, device=device)
         trials, candidate = trials_of(task, 4, reach=0.5), EngineConfig(engine="layers", slots=4)
 

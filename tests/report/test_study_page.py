@@ -29,13 +29,13 @@ from shoal.report.study_tables import (
     tabulate_validation_noise,
 )
 from shoal.report.text import format_by_curve
-from shoal.study.analysis.boundaries import Edge, Place
-from shoal.study.analysis.intervals import Interval
+from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
+from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import StudyTables
 from shoal.study.analysis.validation_noise import CurveNoise
-from shoal.study.summary import cautions
+from shoal.study.summary import check_reliability
 from shoal.trials.records import Budget, Goal
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
@@ -326,29 +326,33 @@ def test_boundary_optima_produce_warnings(study: StudyAnalysis):
     flagged = {
         **study.main.edges,
         ("sgd", 4): [
-            Edge(parameter="lr", place=Place.BOUNDARY, side="upper", median=0.97, crossers=9)
+            BoundaryCheck(
+                parameter="lr", place=RangeLocation.BOUNDARY, side="upper", median=0.97, crossers=9
+            )
         ],
         ("sgd", 1): [
-            Edge(parameter="lr", place=Place.BOUNDARY, side="lower", median=0.02, crossers=9)
+            BoundaryCheck(
+                parameter="lr", place=RangeLocation.BOUNDARY, side="lower", median=0.02, crossers=9
+            )
         ],
     }
     changed = replace(study, goals=(replace(study.main, edges=flagged), *study.goals[1:]))
     assert any("boundary of their range: sgd at 1, 4." in note for note in list_warnings(changed))
     assert changed.exit_status == 3
-    said = "\n".join(cautions(changed))
+    said = "\n".join(check_reliability(changed))
     assert "sgd at batch 4: boundary: lr at its upper side" in said
     assert "sgd at batch 1: boundary: lr at its lower side" in said and "recenter" in said
     assert format_by_curve([("b", 2), ("a", 4), ("a", 1)]) == "a at 1, 4; b at 2"
 
 
 def test_too_few_steps_produce_a_console_warning(study: StudyAnalysis):
-    assert not any("20 steps" in line for line in cautions(study))
+    assert not any("20 steps" in line for line in check_reliability(study))
     quick = [
         replace(s, result=replace(s.result, steps=12)) if s.key.global_batch in (4, 64) else s
         for s in study.main.of("sgd")
     ]
     changed = replace(study, goals=(replace(study.main, summaries=tuple(quick)),))
-    (line,) = (line for line in cautions(changed) if "20 steps" in line)
+    (line,) = (line for line in check_reliability(changed) if "20 steps" in line)
     assert line.startswith("sgd at batch 4, 64: fewer than 20 steps") and "harder goal" in line
 
 
@@ -359,7 +363,9 @@ def test_validation_noise_and_noise_scale_get_their_tables(
     noise = CurveNoise(curve="sgd", common=0.123, between=0.04, samples=386, searches=10)
     more = replace(study, curve_noise=(noise,))
     assert tabulate_validation_noise(more).rows == [["sgd", "386", "0.12", "0.04", "10"]]
-    scale = NoiseScale(value=30.0, interval=Interval(20.0, 44.0), bins=(), measurements=40)
+    scale = NoiseScale(
+        value=30.0, interval=ConfidenceInterval(20.0, 44.0), bins=(), measurements=40
+    )
     text = write_study_report(more, tmp_path, noise_scales={"sgd": scale}).read_text()
     assert 'id="validation"' in text and 'id="noise-scale"' in text
     assert "within a factor of 10" in text

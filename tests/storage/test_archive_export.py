@@ -27,7 +27,7 @@ from shoal.study.analysis.tables import read_study
 from shoal.study.archive.export import export
 from shoal.study.archive.imported import analyse_archive, read_archive
 from shoal.study.run import run_study
-from shoal.study.summary import read_side_by_side
+from shoal.study.summary import load_for_comparison
 from shoal.trials.records import CONFIRM, Outcome, SearchKey
 from tests.storage.small_study import ERROR, KEY, OTHER, write_study, write_trial
 
@@ -119,8 +119,10 @@ def test_export_includes_study_metadata(tmp_path):
     again = analyse_archive(tmp_path / "again", goals=spec.goals, resamples=0)
     assert again.parameters == {"heavy": ("lr", "momentum")}
     assert again.settings.budget.feasible == 2
-    assert again.main.rows[0].steps == summary.analysed(tmp_path / "study")[2].main.rows[0].steps
-    both = read_side_by_side([tmp_path / "study", tmp_path / "again"], goals=spec.goals)
+    assert (
+        again.main.rows[0].steps == summary.load_analysis(tmp_path / "study")[2].main.rows[0].steps
+    )
+    both = load_for_comparison([tmp_path / "study", tmp_path / "again"], goals=spec.goals)
     assert list(both) == ["small one", "digits_mlp/small_one"]
 
 

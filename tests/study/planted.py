@@ -16,7 +16,7 @@ import numpy as np
 from shoal.storage.study_writer import StudyWriter
 from shoal.study.analysis.search_summary import AnalysisSettings
 from shoal.study.analysis.tables import SearchData, StudyTables
-from shoal.study.execution.search import Search
+from shoal.study.execution.search import SearchScheduler
 from shoal.study.grid import Grid
 from shoal.trials.records import (
     CONFIRM,
@@ -137,7 +137,7 @@ class Planted:
 
     def search(self, key: SearchKey) -> SearchData:
         trials = self.trials(key)
-        state = Search(self.goals, self.budget, self.grid)
+        state = SearchScheduler(self.goals, self.budget, self.grid)
         known: dict[int, dict[int, Evaluation]] = {}
         while not state.finished:
             for number, step in state.wanted().items():

@@ -1,6 +1,6 @@
 """Fork a runner for each input line, and print its pid and then its exit status.
 
-A line is ``DIRECTORY NAME MOST_BYTES LOG PAUSE_SECONDS``.
+A line is ``DIRECTORY NAME MOST_BYTES LOG CHECKPOINT_SECONDS``.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from shoal.study.execution import search_run
 from shoal.study.execution.runner import main
 
 # Checkpoint often, so that short-lived runners make progress.
-search_run.PAUSE_SHARE = 0.5
+search_run.CHECKPOINT_TIME_FRACTION = 0.5
 torch.set_num_threads(1)
 
 
 def run(directory: str, name: str, most_bytes: str, log: str, pause_seconds: str) -> int:
     """A runner in a process of its own."""
-    search_run.PAUSE_SECONDS = float(pause_seconds)
-    if search_run.PAUSE_SECONDS == 0:
-        search_run.PAUSE_SHARE = 2.0
+    search_run.CHECKPOINT_SECONDS = float(pause_seconds)
+    if search_run.CHECKPOINT_SECONDS == 0:
+        search_run.CHECKPOINT_TIME_FRACTION = 2.0
     said = os.open(log, os.O_WRONLY)
     os.dup2(said, 1)
     os.dup2(said, 2)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from hypothesis import strategies as st
 
-from shoal.study.execution.search import Search
+from shoal.study.execution.search import SearchScheduler
 from shoal.trials.records import Budget, Evaluation, Goal, Measured
 
 Points = list[tuple[int, float, bool]]
@@ -38,8 +38,8 @@ class World:
         bound = ">=" if (trial, step) in self.bounded else "="
         return Evaluation(step=step, metrics={"val/error": Measured(at[1], bound)}, diverged=at[2])
 
-    def search(self, budget: Budget | None = None, **more: object) -> Search:
-        return Search(self.goals, budget or self.budget, self.grid, **more)  # type: ignore[arg-type]
+    def search(self, budget: Budget | None = None, **more: object) -> SearchScheduler:
+        return SearchScheduler(self.goals, budget or self.budget, self.grid, **more)  # type: ignore[arg-type]
 
     def plain(self) -> list[Points]:
         """For the brute force: a bound meets no goal."""
@@ -50,7 +50,7 @@ class World:
 
 
 def carry_out(
-    world: World, search: Search, choose: Callable[[dict[int, int]], Sequence[int]]
+    world: World, search: SearchScheduler, choose: Callable[[dict[int, int]], Sequence[int]]
 ) -> int:
     """Run the search and return the steps trained. ``choose`` picks the trials to advance."""
     spent, rounds = 0, 0
@@ -66,7 +66,7 @@ def carry_out(
     return spent
 
 
-def _known(search: Search, trial: int) -> list[Evaluation]:
+def _known(search: SearchScheduler, trial: int) -> list[Evaluation]:
     curve = search.curves.get(trial)
     return curve.evaluations if curve else []
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shoal.errors import UsageError
-from shoal.study.confirmation import Confirmation, Winner, median_with_misses
+from shoal.study.confirmation import ConfirmationScheduler, WinningTrial, median_with_misses
 from shoal.trials.records import Evaluation, Goal, Measured, Outcome, SearchKey, Trial
 
 ERROR = "val/classification_error"
@@ -16,14 +16,14 @@ def evaluation(step: int, value: float, *, diverged: bool = False) -> Evaluation
     return Evaluation(step=step, metrics={ERROR: Measured(value)}, diverged=diverged)
 
 
-def winner(address: str, *goals: Goal) -> Winner:
+def winner(address: str, *goals: Goal) -> WinningTrial:
     key = SearchKey(curve="sgd", global_batch=4, repeat=0)
     trial = Trial(search=key, id=3, unit=(), parameters={}, seed=0, address=address)
-    return Winner(trial=trial, steps=2, goals=goals)
+    return WinningTrial(trial=trial, steps=2, goals=goals)
 
 
 def test_each_seed_runs_until_it_meets_the_hardest_goal() -> None:
-    confirmation = Confirmation([winner("a", EASY, HARD)], seeds=4, grid=[0, 1, 2, 4, 8])
+    confirmation = ConfirmationScheduler([winner("a", EASY, HARD)], seeds=4, grid=[0, 1, 2, 4, 8])
     curves = [
         {0: 0.9, 1: 0.2, 2: 0.05},
         {0: 0.9, 1: 0.4, 2: 0.29, 4: 0.1, 8: 0.09},
@@ -52,7 +52,7 @@ def test_each_seed_runs_until_it_meets_the_hardest_goal() -> None:
 def test_each_goal_reports_its_own_winner() -> None:
     middle = Goal(metric=ERROR, value=0.2)
     winners = [winner("a", HARD, EASY), winner("b", middle)]
-    confirmation = Confirmation(winners, seeds=2, grid=[0, 1, 2, 4])
+    confirmation = ConfirmationScheduler(winners, seeds=2, grid=[0, 1, 2, 4])
     curves = [{0: 0.9, 1: 0.25, 2: 0.05}] * 2 + [{0: 0.9, 1: 0.4, 2: 0.15}, {0: 0.9, 1: 0.12}]
     while not confirmation.finished:
         for trial, step in confirmation.wanted().items():
@@ -77,6 +77,6 @@ def test_median_counts_misses_as_long(steps: list[int | None], median: float | N
 
 def test_refusals() -> None:
     with pytest.raises(UsageError, match="at least 1 seed"):
-        Confirmation([winner("a", EASY)], seeds=0, grid=[0])
+        ConfirmationScheduler([winner("a", EASY)], seeds=0, grid=[0])
     with pytest.raises(UsageError, match="step 0"):
-        Confirmation([winner("a", EASY)], seeds=1, grid=[])
+        ConfirmationScheduler([winner("a", EASY)], seeds=1, grid=[])

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from shoal.errors import UsageError
 from shoal.study import Budget, CurveSpec, Goal, Grid, Log, ReverseLog, Space, StudySpec
-from shoal.study.design import confirmations, draws, search_seed, unit_points
+from shoal.study.design import draw_confirmations, draw_trials, search_seed, unit_points
 from shoal.trials.records import CONFIRM, SearchKey
 from shoal.trials.space import Linear
 
@@ -47,7 +47,7 @@ def _spec(**changes: object) -> StudySpec:
 @pytest.mark.parametrize("sampler", ["halton", "sobol"])
 def test_draws_are_prefix_stable(sampler: str) -> None:
     spec = _spec(sampler=sampler)
-    assert draws(spec, KEY, 0, 64)[:8] == draws(spec, KEY, 0, 8)
+    assert draw_trials(spec, KEY, 0, 64)[:8] == draw_trials(spec, KEY, 0, 8)
 
 
 @pytest.mark.parametrize("sampler", ["halton", "sobol"])
@@ -56,16 +56,16 @@ def test_draws_are_prefix_stable(sampler: str) -> None:
 def test_a_trial_does_not_depend_on_how_many_are_drawn(sampler: str, bounds: list[int]) -> None:
     start, stop = sorted(bounds)
     spec = _spec(sampler=sampler)
-    some = draws(spec, KEY, start, stop)
+    some = draw_trials(spec, KEY, start, stop)
     assert [trial.id for trial in some] == list(range(start, stop))
-    assert some == draws(spec, KEY, 0, 70)[start:stop]
+    assert some == draw_trials(spec, KEY, 0, 70)[start:stop]
 
 
 def test_searches_are_drawn_independently() -> None:
     spec = _spec()
     keys = spec.searches()
-    points = {draws(spec, key, 0, 1)[0].unit[0] for key in keys}
-    seeds = {trial.seed for key in keys for trial in draws(spec, key, 0, 20)}
+    points = {draw_trials(spec, key, 0, 1)[0].unit[0] for key in keys}
+    seeds = {trial.seed for key in keys for trial in draw_trials(spec, key, 0, 20)}
     assert len(points) == len(keys) == 20
     assert len(seeds) == 20 * len(keys)
     assert all(0 <= seed < 2**63 for seed in seeds)
@@ -78,7 +78,7 @@ def test_batch_sizes_have_uncorrelated_draws() -> None:
 
     def first(batch: int, repeat: int) -> list[float]:
         key = SearchKey(curve="nesterov", global_batch=batch, repeat=repeat)
-        return [trial.unit[0] for trial in draws(spec, key, 0, 64)]
+        return [trial.unit[0] for trial in draw_trials(spec, key, 0, 64)]
 
     together = [np.corrcoef(first(8, r), first(16, r))[0, 1] for r in range(60)]
     assert abs(np.mean(together)) < 4 * np.std(together) / len(together) ** 0.5
@@ -116,7 +116,7 @@ def test_parameters_hold_all_that_the_optimizer_needs() -> None:
         optimizer="adamw", space=Space({"lr": LR}), fixed={"weight_decay": 0.0, "beta1": 0.95}
     )
     spec = _spec(curves={"adamw": adamw})
-    trial = draws(spec, SearchKey(curve="adamw", global_batch=8, repeat=0), 0, 1)[0]
+    trial = draw_trials(spec, SearchKey(curve="adamw", global_batch=8, repeat=0), 0, 1)[0]
     assert trial.parameters == {
         "lr": LR.value(trial.unit[0]),
         "beta1": 0.95,
@@ -134,14 +134,14 @@ def test_a_space_of_one_batch_size_moves_only_its_own_trials() -> None:
     )
     for batch in (8, 16):
         key = SearchKey(curve="sgd", global_batch=batch, repeat=0)
-        a, b = draws(base, key, 0, 8), draws(moved, key, 0, 8)
+        a, b = draw_trials(base, key, 0, 8), draw_trials(moved, key, 0, 8)
         assert (a == b) == (batch == 8)
         assert [t.unit for t in a] == [t.unit for t in b]
 
 
 def test_address_depends_only_on_training_inputs() -> None:
     spec = _spec()
-    base = draws(spec, KEY, 3, 4)[0].address
+    base = draw_trials(spec, KEY, 3, 4)[0].address
     space = spec.curves["nesterov"].space
     other = {
         "workload": _spec(recorded_fingerprint="1" * 64),
@@ -168,19 +168,21 @@ def test_address_depends_only_on_training_inputs() -> None:
             }
         ),
     }
-    addresses = {name: draws(s, KEY, 3, 4)[0].address for name, s in other.items()}
-    addresses["batch"] = draws(spec, dataclasses.replace(KEY, global_batch=16), 3, 4)[0].address
-    addresses["id"] = draws(spec, KEY, 4, 5)[0].address
+    addresses = {name: draw_trials(s, KEY, 3, 4)[0].address for name, s in other.items()}
+    addresses["batch"] = draw_trials(spec, dataclasses.replace(KEY, global_batch=16), 3, 4)[
+        0
+    ].address
+    addresses["id"] = draw_trials(spec, KEY, 4, 5)[0].address
     assert base not in addresses.values()
     assert len(set(addresses.values())) == len(addresses)
     indifferent = _spec(
         name="t", repeats=1, budget=Budget(feasible=2, draws=3, steps=5, kappa=1, full=True)
     )
-    assert draws(indifferent, KEY, 3, 4)[0].address == base
+    assert draw_trials(indifferent, KEY, 3, 4)[0].address == base
 
 
 def test_trials_are_the_same_in_another_process_and_version() -> None:
-    trial = draws(_spec(), KEY, 3, 4)[0]
+    trial = draw_trials(_spec(), KEY, 3, 4)[0]
     here = {"unit": trial.unit, "seed": trial.seed, "address": trial.address}
     code = (
         "import json, sys; sys.path.insert(0, sys.argv[1])\n"
@@ -202,25 +204,25 @@ def test_trials_are_the_same_in_another_process_and_version() -> None:
 
 def test_confirmations_keep_the_setting_and_take_fresh_seeds() -> None:
     spec = _spec()
-    winner = draws(spec, KEY, 5, 6)[0]
-    again = confirmations(spec, winner, 0, 10)
+    winner = draw_trials(spec, KEY, 5, 6)[0]
+    again = draw_confirmations(spec, winner, 0, 10)
     assert {t.search for t in again} == {dataclasses.replace(KEY, repeat=CONFIRM)}
     assert all(t.parameters == winner.parameters and t.unit == winner.unit for t in again)
     assert len({t.seed for t in again} | {winner.seed}) == 11
-    assert confirmations(spec, winner, 4, 6) == again[4:6]
+    assert draw_confirmations(spec, winner, 4, 6) == again[4:6]
 
 
 def test_invalid_draws_are_refused() -> None:
     with pytest.raises(UsageError, match="curve = 'adam'"):
-        draws(_spec(), dataclasses.replace(KEY, curve="adam"), 0, 1)
+        draw_trials(_spec(), dataclasses.replace(KEY, curve="adam"), 0, 1)
     with pytest.raises(ValueError, match="start"):
-        draws(_spec(), KEY, 3, 2)
-    assert draws(_spec(), KEY, 3, 3) == []
+        draw_trials(_spec(), KEY, 3, 2)
+    assert draw_trials(_spec(), KEY, 3, 3) == []
 
 
 def test_a_linear_space_is_drawn_too() -> None:
     spec = _spec(
         curves={"sgd": CurveSpec(optimizer="sgd", space=Space({"lr": Linear(min=0.1, max=0.3)}))}
     )
-    drawn = draws(spec, SearchKey(curve="sgd", global_batch=8, repeat=0), 0, 64)
+    drawn = draw_trials(spec, SearchKey(curve="sgd", global_batch=8, repeat=0), 0, 64)
     assert np.mean([t.parameters["lr"] for t in drawn]) == pytest.approx(0.2, abs=0.01)

@@ -10,7 +10,7 @@ import torch
 
 from shoal.errors import UsageError
 from shoal.study import GhostBatchNorm, Workload, cross_entropy
-from shoal.study.design import draws
+from shoal.study.design import draw_trials
 from shoal.study.directory import StudyDirectory
 from shoal.study.run import begin, open_study
 from shoal.workloads.fingerprint import describe_code, versioned
@@ -98,6 +98,6 @@ def test_legacy_study_keeps_its_trials_across_a_library_upgrade(install, tmp_pat
         with pytest.raises(UsageError, match="the workload's data"):
             begin(directory, replace(study, workload=make_workload(library, 4)), confirm_seeds=0)
         resumed = begin(directory, replace(study, workload=make_workload(library)), confirm_seeds=0)
-        assert draws(resumed, key, 0, 4) == draws(old, key, 0, 4)
+        assert draw_trials(resumed, key, 0, 4) == draw_trials(old, key, 0, 4)
         assert directory.spec()["hash"] == old.hash
         assert open_study(directory.path)[1].matches_workload(make_workload(library))

@@ -18,13 +18,13 @@ from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.study import Budget, CurveSpec, Goal, Grid, Log, Space, StudySpec, load_workload
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.claims import Claims
-from shoal.study.execution.runner import Runner
-from shoal.study.execution.runner_pool import Runners, RunnersFailed, RunnersStopped
-from shoal.study.progress import cells, lines, title
+from shoal.study.execution.claims import ClaimStore
+from shoal.study.execution.runner import StudyRunner
+from shoal.study.execution.runner_pool import RunnerPool, RunnersFailed, RunnersStopped
+from shoal.study.progress import format_cells, format_lines, format_title
 from shoal.study.run import begin, open_study, run_study
-from shoal.study.status import seconds_left, status_of
-from shoal.study.summary import analysed, missing_rows
+from shoal.study.status import read_status, seconds_left
+from shoal.study.summary import check_missing_rows, load_analysis
 from shoal.trials.records import CONFIRM, SearchKey
 
 LOSS = "val/cross_entropy_error"
@@ -64,7 +64,7 @@ def test_a_study_grows_and_keeps_what_is_finished(tmp_path: Path) -> None:
     begin(directory, larger, confirm_seeds=0)
     directory, there = open_study(tmp_path)
     assert there.repeats == 2 and directory.end_of(key) == first
-    assert Runner(directory, there, name="more").work()
+    assert StudyRunner(directory, there, name="more").work()
     assert directory.end_of(key) == first
     assert directory.end_of(there.searches()[1]) is not None
     with pytest.raises(UsageError, match="repeats"):
@@ -103,16 +103,16 @@ def test_winners_are_confirmed_with_fresh_seeds(tmp_path: Path) -> None:
     assert end["seeds"] == 3 and len(end["goals"]) == 2
     assert all(goal["steps_confirmed"] for goal in end["goals"])
     assert [g["value"] for g in end["goals"]] == [g["value"] for g in search["goals"]]
-    row = status_of(directory, mine.searches())[0]
+    row = read_status(directory, mine.searches())[0]
     assert row.confirmed == end["goals"][-1]["steps_confirmed"]
     assert row.done == row.searches == 1 and row.running == 0 and row.seconds_left == 0
-    shown = lines([row])
+    shown = format_lines([row])
     assert shown[0].split()[:2] == ["curve", "batch"] and shown[1].split()[:3] == [
         "sgd",
         "64",
         "1/1",
     ]
-    assert title([row], "small") == "small: 1 of 1 searches done"
+    assert format_title([row], "small") == "small: 1 of 1 searches done"
 
 
 def setting(end: Any) -> Any:
@@ -143,15 +143,15 @@ def test_confirmations_follow_the_asked_seeds_and_the_winner(tmp_path: Path) -> 
 def test_analysis_accepts_other_measured_goals(tmp_path: Path) -> None:
     mine = replace(spec(), workload=load_workload("digits_mlp"))
     run_study(mine, tmp_path, confirm_seeds=0)
-    _, _, between = analysed(tmp_path, goals=[Goal(metric=LOSS, value=1.2)])
-    _, _, own = analysed(tmp_path)
+    _, _, between = load_analysis(tmp_path, goals=[Goal(metric=LOSS, value=1.2)])
+    _, _, own = load_analysis(tmp_path)
     steps = [goal.summaries[0].steps for goal in own.goals]
     found = between.main.summaries[0].steps
     assert found is not None and min(s or 0 for s in steps) <= found <= max(s or 0 for s in steps)
     with pytest.raises(UsageError, match=r"answer goals from 1 to 1\.5"):
-        analysed(tmp_path, goals=[Goal(metric=LOSS, value=0.5)])
+        load_analysis(tmp_path, goals=[Goal(metric=LOSS, value=0.5)])
     with pytest.raises(UsageError, match="was run for"):
-        analysed(tmp_path, goals=[Goal(metric="val/classification_error", value=0.5)])
+        load_analysis(tmp_path, goals=[Goal(metric="val/classification_error", value=0.5)])
 
 
 def test_missing_rows_are_reported(tmp_path: Path) -> None:
@@ -159,13 +159,13 @@ def test_missing_rows_are_reported(tmp_path: Path) -> None:
     directory = run_study(mine, tmp_path, confirm_seeds=0)
     key = mine.searches()[0]
     end: Any = directory.end_of(key)
-    _, _, whole = analysed(tmp_path)
-    assert missing_rows({key: end}, whole) == []
+    _, _, whole = load_analysis(tmp_path)
+    assert check_missing_rows({key: end}, whole) == []
     (journal,) = (tmp_path / "rows").glob("*.jsonl")
-    lines = journal.read_text().splitlines(keepends=True)
-    journal.write_text("".join(lines[: len(lines) // 3]))
-    _, _, cut = analysed(tmp_path)
-    said = missing_rows({key: end}, cut)
+    format_lines = journal.read_text().splitlines(keepends=True)
+    journal.write_text("".join(format_lines[: len(format_lines) // 3]))
+    _, _, cut = load_analysis(tmp_path)
+    said = check_missing_rows({key: end}, cut)
     assert said and all("rows are missing" in line and str(key) in line for line in said)
 
 
@@ -179,10 +179,10 @@ def test_no_runners_is_refused_before_anything_is_written(tmp_path: Path, proces
 def test_status_before_any_search(tmp_path: Path) -> None:
     directory = StudyDirectory(tmp_path)
     begin(directory, spec(), confirm_seeds=0)
-    row = status_of(directory, spec().searches())[0]
+    row = read_status(directory, spec().searches())[0]
     assert (row.done, row.running, row.steps, row.seconds_left) == (0, 0, None, None)
     assert seconds_left([row]) is None and not row.is_guess
-    assert "-" in cells(row)
+    assert "-" in format_cells(row)
     assert not directory.claims.exists(), "looking on leaves nothing behind"
 
 
@@ -190,15 +190,15 @@ def test_stopped_runner_checkpoints_and_another_resumes(tmp_path: Path) -> None:
     directory = StudyDirectory(tmp_path)
     begin(directory, spec(), confirm_seeds=0)
     asked = iter(range(6))
-    runner = Runner(directory, spec(), name="first", stopped=lambda: next(asked, None) is None)
+    runner = StudyRunner(directory, spec(), name="first", stopped=lambda: next(asked, None) is None)
     assert not runner.work()
     key = spec().searches()[0]
     assert list(directory.search(key).glob("*.safetensors"))
-    assert Runner(directory, spec(), name="second").work()
+    assert StudyRunner(directory, spec(), name="second").work()
     end: Any = directory.end_of(key)
     other = StudyDirectory(tmp_path / "other")
     begin(other, spec(), confirm_seeds=0)
-    assert Runner(other, spec(), name="whole").work()
+    assert StudyRunner(other, spec(), name="whole").work()
     whole: Any = other.end_of(key)
     assert end["goals"] == whole["goals"]
 
@@ -207,10 +207,10 @@ def test_runner_waits_for_claimed_searches(tmp_path: Path) -> None:
     directory = StudyDirectory(tmp_path)
     begin(directory, spec(), confirm_seeds=0)
     key = spec().searches()[0]
-    held = Claims(directory.claims, runner="other").take(str(key))
+    held = ClaimStore(directory.claims, runner="other").take(str(key))
     assert held is not None
     done: list[bool] = []
-    runner = Runner(directory, spec(), name="waiting")
+    runner = StudyRunner(directory, spec(), name="waiting")
     thread = threading.Thread(target=lambda: done.append(runner.work()))
     thread.start()
     thread.join(1.0)
@@ -262,7 +262,7 @@ def test_killed_runners_are_replaced_and_failing_ones_are_not(
     FakePopen.statuses, FakePopen.started = list(statuses), 0
     monkeypatch.setattr("shoal.study.execution.runner_pool.subprocess.Popen", FakePopen)
     monkeypatch.setattr("shoal.study.execution.runner_pool._POLL_SECONDS", 0.0)
-    runners = Runners(tmp_path, processes=1)
+    runners = RunnerPool(tmp_path, processes=1)
     with runners:
         if error is None:
             runners.wait(lambda: None)

@@ -18,7 +18,7 @@ from shoal.cli import application
 from shoal.study import Budget, CurveSpec, Goal, Grid, Log, Space, StudySpec
 from shoal.study.directory import StudyDirectory
 from shoal.study.run import begin
-from shoal.study.status import BatchStatus, status_of
+from shoal.study.status import BatchStatus, read_status
 from tests.study.execution.test_runner_failures import LOSS
 from tests.study.runner_processes import RunnerProcesses
 
@@ -82,7 +82,7 @@ def shoal_study(*words: str) -> Any:
 
 
 def rows(directory: StudyDirectory) -> list[BatchStatus]:
-    return status_of(directory, spec().searches())
+    return read_status(directory, spec().searches())
 
 
 def is_amid(directory: StudyDirectory) -> bool:

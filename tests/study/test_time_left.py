@@ -8,7 +8,13 @@ import pytest
 
 from shoal.study import Budget, CurveSpec, Goal, Log, Space, StudySpec
 from shoal.study.design import assumed_steps
-from shoal.study.status import Begun, Ended, Point, TimeLeft, time_left
+from shoal.study.status import (
+    BatchTimings,
+    FinishedSearchTiming,
+    RunningSearchTiming,
+    TimeLeft,
+    estimate_time_left,
+)
 
 KAPPA, TRIALS, BUDGET = 2.0, 10, 3000
 CURVE = CurveSpec(optimizer="sgd", space=Space({"lr": Log(min=0.1, max=1.0)}))
@@ -26,21 +32,21 @@ def spec(*, full: bool = False) -> StudySpec:
     )
 
 
-def point(batch: int, curve: str = "sgd", **known: object) -> Point:
-    return Point(curve=curve, global_batch=batch, searches=3, **known)  # type: ignore[arg-type]
+def point(batch: int, curve: str = "sgd", **known: object) -> BatchTimings:
+    return BatchTimings(curve=curve, global_batch=batch, searches=3, **known)  # type: ignore[arg-type]
 
 
-def left(*points: Point, full: bool = False) -> Mapping[tuple[str, int], TimeLeft]:
-    found = time_left(spec(full=full), points)
+def left(*points: BatchTimings, full: bool = False) -> Mapping[tuple[str, int], TimeLeft]:
+    found = estimate_time_left(spec(full=full), points)
     return {(p.curve, p.global_batch): t for p, t in zip(points, found, strict=True)}
 
 
 def test_estimate_uses_finished_searches() -> None:
-    ended = [Ended(steps=100, trial_steps=1500, seconds=s) for s in (8.0, 12.0)]
+    ended = [FinishedSearchTiming(steps=100, trial_steps=1500, seconds=s) for s in (8.0, 12.0)]
     assert left(point(8, ended=ended))["sgd", 8] == TimeLeft(seconds=10.0)
-    running = Begun(step=50, trial_steps=600, seconds=4.0)
+    running = RunningSearchTiming(step=50, trial_steps=600, seconds=4.0)
     assert left(point(8, ended=ended, begun=[running]))["sgd", 8].seconds == 6.0
-    slow = Begun(step=50, trial_steps=600, seconds=400.0)
+    slow = RunningSearchTiming(step=50, trial_steps=600, seconds=400.0)
     assert left(point(8, ended=ended, begun=[slow]))["sgd", 8].seconds == 1.0
     assert left(point(8, ended=[*ended, ended[0]]))["sgd", 8] == TimeLeft(seconds=0.0)
 
@@ -60,14 +66,14 @@ def test_estimate_falls_back_to_engine_speed() -> None:
 
 
 def test_running_search_overrides_the_autotuned_speed() -> None:
-    running = Begun(step=100, trial_steps=1000, seconds=4.0)
+    running = RunningSearchTiming(step=100, trial_steps=1000, seconds=4.0)
     found = left(point(8, step_seconds=1e-3, begun=[running]))["sgd", 8]
     assert found.is_guess
     assert found.seconds == pytest.approx(3 * TRIALS * BUDGET * 4e-3 - 4.0, rel=0.06)
 
 
 def test_estimate_extrapolates_from_other_batch_sizes() -> None:
-    known = point(64, ended=[Ended(steps=90, trial_steps=2000, seconds=2.0)])
+    known = point(64, ended=[FinishedSearchTiming(steps=90, trial_steps=2000, seconds=2.0)])
     found = left(point(8), known, point(512), point(8, "other"))
     assert found["sgd", 64] == TimeLeft(seconds=4.0)
     # S falls as the plan assumes; the speed of a smaller batch is at least the same.
@@ -83,7 +89,9 @@ def test_estimate_extrapolates_from_other_batch_sizes() -> None:
 
 def test_progress_overrides_the_assumed_horizon() -> None:
     few, many = (
-        left(point(512, begun=[Begun(step=at, trial_steps=1000, seconds=1.0)]))["sgd", 512].seconds
+        left(point(512, begun=[RunningSearchTiming(step=at, trial_steps=1000, seconds=1.0)]))[
+            "sgd", 512
+        ].seconds
         for at in (1, 2500)
     )
     assert few is not None and many is not None

@@ -14,11 +14,11 @@ from shoal.engines.eager import EagerEngine
 from shoal.engines.task import Task
 from shoal.errors import UsageError
 from shoal.study import Budget, CurveSpec, Discrete, Goal, Space, StudySpec
-from shoal.study.design import draws
+from shoal.study.design import draw_trials
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.runner import Runner
+from shoal.study.execution.runner import StudyRunner
 from shoal.study.run import begin
-from shoal.study.status import status_of
+from shoal.study.status import read_status
 from shoal.trials.records import SearchKey
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload, cross_entropy
@@ -180,8 +180,8 @@ def _particular() -> StudySpec:
 def test_exception_on_non_finite_values_counts_as_divergence(tmp_path: Path) -> None:
     directory, spec = StudyDirectory(tmp_path / "study"), _particular()
     begin(directory, spec, confirm_seeds=0)
-    assert Runner(directory, spec, name="one").work()
-    (row,) = status_of(directory, spec.searches())
+    assert StudyRunner(directory, spec, name="one").work()
+    (row,) = read_status(directory, spec.searches())
     assert (row.done, row.reached) == (1, 1)
     assert row.diverged > 0
 
@@ -189,7 +189,7 @@ def test_exception_on_non_finite_values_counts_as_divergence(tmp_path: Path) -> 
 def test_exception_in_a_diverged_trial_is_ignored() -> None:
     spec = _particular()
     task = Task(workload=spec.resolved, curve=spec.curves["sgd"], global_batch=4)
-    trials = draws(spec, SearchKey(curve="sgd", global_batch=4, repeat=0), 0, 8)
+    trials = draw_trials(spec, SearchKey(curve="sgd", global_batch=4, repeat=0), 0, 8)
     lost = next(trial for trial in trials if trial.parameters["lr"] > 1)
     engine = EagerEngine(task)
     engine.admit(lost)

@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from shoal.study import Budget, CurveSpec, Goal, Grid, Log, Space, StudySpec
-from shoal.study.analysis.boundaries import Place, cell_edges
+from shoal.study.analysis.boundaries import RangeLocation, check_boundaries
 from shoal.study.analysis.fit import TradeoffFit, fit_curve
 from shoal.study.analysis.intervals import repeated_steps
-from shoal.study.analysis.regimes import regimes
+from shoal.study.analysis.regimes import find_regimes
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, summarise
-from shoal.study.analysis.steps_to_result import Reach
+from shoal.study.analysis.steps_to_result import GoalStatus
 from shoal.testing.synthetic_curves import (
     SyntheticCurves,
     SyntheticEngine,
@@ -160,7 +160,7 @@ def test_the_fit_recovers_the_planted_curve_and_its_borders() -> None:
     assert fit.b_crit.value == pytest.approx(curves.critical_batch, rel=0.1)
     assert fit.s_min.value == pytest.approx(curves.smallest_steps, rel=0.1)
     assert fit.e_min.value == pytest.approx(curves.fewest_samples, rel=0.1)
-    found = regimes(fit, repeated_steps(rows))
+    found = find_regimes(fit, repeated_steps(rows))
     truth_ps, truth_max = 1.2 + 0.2 * curves.critical_batch, 10 * curves.critical_batch
     assert found.perfect_to is not None and found.nothing_beyond is not None
     assert abs(math.log2(found.perfect_to.value / truth_ps)) < 1
@@ -191,22 +191,22 @@ def test_too_many_divergences_make_a_search_short() -> None:
     curves = SyntheticCurves(stable_lr=0.01)
     budget = Budget(feasible=20, draws=25, steps=2_000)
     _, rows = study_of(curves, repeats=1, budget=budget, global_batches=(8,))
-    assert rows[0].is_short and rows[0].result.reach is Reach.SHORT
+    assert rows[0].is_short and rows[0].result.reach is GoalStatus.SHORT
 
 
 @pytest.mark.parametrize(
     ("space", "place", "side"),
     [
-        (rates(3e-3, 20.0), Place.INSIDE, None),
+        (rates(3e-3, 20.0), RangeLocation.INSIDE, None),
         # The optimum at B = 8 is 0.16: below, above, and inside but cut by divergence.
-        (rates(0.2, 3.0), Place.BOUNDARY, "lower"),
-        (rates(1e-3, 0.1), Place.BOUNDARY, "upper"),
+        (rates(0.2, 3.0), RangeLocation.BOUNDARY, "lower"),
+        (rates(1e-3, 0.1), RangeLocation.BOUNDARY, "upper"),
     ],
 )
-def test_planted_edges_are_flagged(space: Space, place: Place, side: str | None) -> None:
+def test_planted_edges_are_flagged(space: Space, place: RangeLocation, side: str | None) -> None:
     curves = SyntheticCurves()
     _, rows = study_of(curves, space=space, global_batches=(8,), repeats=3)
-    [[edge]] = cell_edges(rows, {"sgd": ["lr"]}).values()
+    [[edge]] = check_boundaries(rows, {"sgd": ["lr"]}).values()
     assert (edge.place, edge.side) == (place, side)
 
 
@@ -215,8 +215,8 @@ def test_a_planted_stability_limit_is_told_from_an_edge() -> None:
     budget = Budget(feasible=100, draws=120, steps=5_000)
     space = rates(1e-3, 0.1)
     _, rows = study_of(curves, space=space, budget=budget, global_batches=(8,), repeats=2)
-    [[edge]] = cell_edges(rows, {"sgd": ["lr"]}).values()
-    assert (edge.place, edge.side) == (Place.STABILITY, "upper")
+    [[edge]] = check_boundaries(rows, {"sgd": ["lr"]}).values()
+    assert (edge.place, edge.side) == (RangeLocation.STABILITY, "upper")
 
 
 def test_all_tied_goes_to_the_first_trial() -> None:

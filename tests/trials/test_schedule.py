@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from shoal.trials.schedule import Decay, linear_decay, lr_factor
+from shoal.trials.schedule import DecayRange, linear_decay, lr_factor
 
 
 def test_linear_decay_by_hand() -> None:
@@ -31,9 +31,11 @@ def test_per_trial_tensors_equal_the_numbers() -> None:
 
 
 def test_range_tied_to_the_budget_warns() -> None:
-    uniform = Decay(low=500, high=1_000, is_log=False)
+    uniform = DecayRange(low=500, high=1_000, is_log=False)
     lines = uniform.warnings(1_000)
     assert any("drawn uniformly" in line for line in lines)
     assert any("below 1000 they are void" in line for line in lines)
-    assert Decay(low=20, high=1_000, is_log=True).warnings(1_000) == []
-    assert "fixed at 700" in Decay(low=700, high=700, is_log=False, is_fixed=True).warnings(9)[0]
+    assert DecayRange(low=20, high=1_000, is_log=True).warnings(1_000) == []
+    assert (
+        "fixed at 700" in DecayRange(low=700, high=700, is_log=False, is_fixed=True).warnings(9)[0]
+    )

@@ -7,16 +7,16 @@ from collections.abc import Mapping
 from shoal.study import StudySpec
 from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parameters, settings_of
 from shoal.study.analysis.tables import SearchData, StudyTables
-from shoal.study.design import draws
-from shoal.study.execution.search import Search, State
+from shoal.study.design import draw_trials
+from shoal.study.execution.search import SearchScheduler, SearchState
 from shoal.testing.synthetic_curves import SyntheticCurves
 from shoal.trials.records import SearchKey
 
 
 def carry_out(study: StudySpec, curves: SyntheticCurves, key: SearchKey) -> SearchData:
     """One search."""
-    search = Search(study.goals, study.budget, study.grid.points(study.budget.steps))
-    drawn = draws(study, key, 0, study.budget.draws)
+    search = SearchScheduler(study.goals, study.budget, study.grid.points(study.budget.steps))
+    drawn = draw_trials(study, key, 0, study.budget.draws)
     while not search.finished:
         for number, step in search.wanted().items():
             search.add(number, curves.evaluation(drawn[number], step))
@@ -27,7 +27,7 @@ def carry_out(study: StudySpec, curves: SyntheticCurves, key: SearchKey) -> Sear
         curves=[search.curves[number] for number in range(result.members)],
         outcomes=[o.outcome for o in result.outcomes],
         end=result.end,
-        state="short" if result.state is State.SHORT else "done",
+        state="short" if result.state is SearchState.SHORT else "done",
         draws=result.members,
     )
 

@@ -14,7 +14,7 @@ import typer
 
 if TYPE_CHECKING:
     from shoal.study.spec import StudySpec
-    from shoal.study.summary import Conclusion
+    from shoal.study.summary import StudySummary
 
 NOT_TO_BE_USED = 3
 INTERRUPTED = 75
@@ -61,23 +61,23 @@ def plan(
 ) -> None:
     """Estimate a study's time and disk use, and check its design."""
     with one_line("plan"):
-        from shoal.study.execution.device import places
-        from shoal.study.planning.pilot import Pilot, read_pilot
+        from shoal.study.execution.device import count_runner_slots
+        from shoal.study.planning.pilot import PilotMeasurements, read_pilot
+        from shoal.study.planning.plan import format_plan
         from shoal.study.planning.plan import plan as planned
-        from shoal.study.planning.plan import render
 
         spec, there = _spec(study, full=full)
-        known = Pilot() if there is None else read_pilot(there)
+        known = PilotMeasurements() if there is None else read_pilot(there)
         found = planned(
             spec,
             steps=known.steps,
             validation_noise=known.validation_noise,
-            runners=places("cpu") if processes is None else processes,
+            runners=count_runner_slots("cpu") if processes is None else processes,
         )
         if as_json:
             typer.echo(json.dumps(found.to_dict()))
         else:
-            typer.echo("\n".join(render(found)))
+            typer.echo("\n".join(format_plan(found)))
 
 
 @study.command("run")
@@ -113,26 +113,26 @@ def run(
     """Run a study. Repeat the command to resume after an interruption."""
     with one_line("run"):
         from shoal.study.directory import StudyDirectory
-        from shoal.study.execution.device import places, settled
-        from shoal.study.progress import Onlooker
+        from shoal.study.execution.device import count_runner_slots, resolve_device
+        from shoal.study.progress import StudyProgressDisplay
         from shoal.study.run import Running, run_study
-        from shoal.study.summary import conclude
+        from shoal.study.summary import summarize_study
 
         spec, there = _spec(study, full=full)
         directory = out or there or Path("studies") / spec.name
-        on = settled(device, StudyDirectory(directory))
-        processes = places(on) if processes is None else processes
-        with Onlooker() as onlooker:
+        on = resolve_device(device, StudyDirectory(directory))
+        processes = count_runner_slots(on) if processes is None else processes
+        with StudyProgressDisplay() as display:
             done = run_study(
                 spec,
                 directory,
                 processes=processes,
                 device=on,
                 confirm_seeds=confirm,
-                look=onlooker.look,
+                look=display.look,
             )
-            onlooker.look(Running(directory=done, spec=spec, processes=processes), at_once=True)
-        summary = conclude(done)
+            display.look(Running(directory=done, spec=spec, processes=processes), at_once=True)
+        summary = summarize_study(done)
         report = _write_report(summary, done.path, as_json=as_json)
         if open_page and has_screen():
             typer.launch(str(report))
@@ -144,15 +144,15 @@ def run(
 def status(study: DirectoryArgument, as_json: JsonOption = False) -> None:
     """Show the progress of a study. Safe to use while it runs."""
     with one_line("status"):
-        from shoal.study.progress import lines, title
+        from shoal.study.progress import format_lines, format_title
         from shoal.study.run import open_study
-        from shoal.study.status import seconds_left, status_of
+        from shoal.study.status import read_status, seconds_left
 
         directory, spec = open_study(study)
-        rows = status_of(directory, spec.searches())
+        rows = read_status(directory, spec.searches())
         busy = sum(row.running for row in rows)
         if busy > 1:
-            rows = status_of(directory, spec.searches(), processes=busy)
+            rows = read_status(directory, spec.searches(), processes=busy)
         document: dict[str, object] = {
             "study": spec.name,
             "searches": sum(row.searches for row in rows),
@@ -160,7 +160,7 @@ def status(study: DirectoryArgument, as_json: JsonOption = False) -> None:
             "seconds_left": seconds_left(rows),
             "batches": [row.to_dict() for row in rows],
         }
-        _print(document, [title(rows, spec.name), *lines(rows)], as_json=as_json)
+        _print(document, [format_title(rows, spec.name), *format_lines(rows)], as_json=as_json)
 
 
 @study.command("curve")
@@ -215,10 +215,10 @@ def curve(
     with one_line("curve"):
         from shoal.errors import UsageError
         from shoal.study.run import open_study
-        from shoal.study.summary import conclude, conclude_archive, is_archive, parse_goal
+        from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
 
         if is_archive(study):
-            summary = conclude_archive(
+            summary = summarize_archive(
                 study,
                 goals=[parse_goal(text) for text in goal or ()],
                 study=name,
@@ -233,13 +233,13 @@ def curve(
             )
         else:
             goals = [parse_goal(text) for text in goal or ()]
-            summary = conclude(open_study(study)[0], goals=goals, noise_scale=noise_scale)
+            summary = summarize_study(open_study(study)[0], goals=goals, noise_scale=noise_scale)
         _write_report(summary, out or study, as_json=as_json)
         if summary.not_to_be_used:
             raise typer.Exit(NOT_TO_BE_USED)
 
 
-def _write_report(summary: Conclusion, out: Path, *, as_json: bool) -> Path:
+def _write_report(summary: StudySummary, out: Path, *, as_json: bool) -> Path:
     """Write the report and print the summary."""
     from shoal.report.study_page import write_study_report
 
@@ -306,9 +306,9 @@ def one_line(verb: str) -> Iterator[None]:
             error, duckdb.IOException | duckdb.InvalidInputException
         ):
             raise
-        said = str(error).partition("\n")[0]
+        message = str(error).partition("\n")[0]
         print(
-            f"shoal study {verb}: {said}. If a file in tables/ is corrupt, remove the folder "
+            f"shoal study {verb}: {message}. If a file in tables/ is corrupt, remove the folder "
             "tables/ and run the command again to rebuild it from rows/, which is unchanged.",
             file=sys.stderr,
             flush=True,

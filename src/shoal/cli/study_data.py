@@ -102,17 +102,17 @@ def recenter(
     """Propose new search ranges for a study whose best trials lie at a range boundary."""
     with one_line("recenter"):
         from shoal.errors import UsageError
-        from shoal.study.planning.recenter import as_toml, proposals, recentred
-        from shoal.study.summary import analysed
+        from shoal.study.planning.recenter import apply_proposals, as_toml, propose_spaces
+        from shoal.study.summary import load_analysis
 
-        directory, spec, analysis = analysed(study)
-        found = proposals(spec, analysis, how="widen" if widen else "move")
+        directory, spec, analysis = load_analysis(study)
+        found = propose_spaces(spec, analysis, how="widen" if widen else "move")
         said = [
             f"{p.curve} at batch {p.global_batch:,}: {line}"
             for p in found
             for line in (*p.changes, *(f"kept: {reason}" for reason in p.kept))
         ]
-        fresh = recentred(spec, found, name=name or f"{spec.name}-recentred")
+        fresh = apply_proposals(spec, found, name=name or f"{spec.name}-recentred")
         text = as_toml(fresh, Path() if out is None else out.parent)
         if out is not None:
             if out.exists():
@@ -168,9 +168,9 @@ def compare(
     with one_line("compare"):
         from shoal.report.study_page import write_comparison
         from shoal.study.analysis.compare_studies import compare_studies
-        from shoal.study.summary import parse_goal, read_side_by_side
+        from shoal.study.summary import load_for_comparison, parse_goal
 
-        found = read_side_by_side(
+        found = load_for_comparison(
             studies,
             goals=[parse_goal(goal)] if goal is not None else (),
             studies=name or (),

@@ -38,7 +38,7 @@ from shoal.report.study_tables import (
     tabulate_validation_noise,
 )
 from shoal.report.text import format_by_curve, format_count
-from shoal.study.analysis.boundaries import Place
+from shoal.study.analysis.boundaries import RangeLocation
 from shoal.study.analysis.curve_table import as_csv
 from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
@@ -181,7 +181,7 @@ def list_warnings(study: StudyAnalysis) -> list[str]:
     at = format_by_curve(
         place
         for place, edges in goal.edges.items()
-        if any(e.place is Place.BOUNDARY for e in edges)
+        if any(e.place is RangeLocation.BOUNDARY for e in edges)
     )
     if at:
         notes.append(

@@ -29,9 +29,15 @@ from shoal.report.plotting import (
 from shoal.report.run import Row
 from shoal.report.study_curves import BATCH
 from shoal.report.text import format_by_curve
-from shoal.study.analysis.boundaries import INNER, Place
-from shoal.study.analysis.budgets import ScatterPoint, scatter, share_within, usual_budgets
-from shoal.study.analysis.optima import effective_lr, learning_rate, momentum_of, monotone, rule
+from shoal.study.analysis.boundaries import INNER, RangeLocation
+from shoal.study.analysis.budgets import ScatterPoint, choose_budgets, fraction_reached, scatter
+from shoal.study.analysis.optima import (
+    effective_lr,
+    fit_effective_lr,
+    learning_rate,
+    momentum_of,
+    rule,
+)
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.search_summary import SearchSummary, cells
 from shoal.trials.records import Outcome
@@ -151,7 +157,7 @@ def _draw_optima(goal: GoalAnalysis, curve: str, width: float) -> Figure:
         if name != "1 - momentum":
             _draw_rules(ax, batches, best)
         if name == "effective learning rate":
-            rising = monotone(points)
+            rising = fit_effective_lr(points)
             span = np.geomspace(batches[0], batches[-1], 60)
             ax.plot(
                 span, [rising.at(b) for b in span], color=INK, linewidth=1.2, label="monotone fit"
@@ -190,7 +196,7 @@ def plot_outcomes(study: StudyAnalysis) -> list[PageFigure]:
         found.append(_scatter_figure(curve, points, "", "by the end of each search"))
         if study.settings.grid is not None and not study.settings.budget.full:
             continue
-        for unit, budgets in usual_budgets(searches).items():
+        for unit, budgets in choose_budgets(searches).items():
             if len(budgets) > 2:
                 budget = budgets[1]
                 under = [p for s in searches for p in scatter(s, budget=budget, unit=unit)]
@@ -243,7 +249,7 @@ def _draw_scatter(points: Sequence[ScatterPoint], width: float) -> Figure:
         if not flat:
             _draw_contours(ax, lrs, rests)
         _draw_outcomes(ax, here, flat=flat)
-        set_title(ax, f"batch {batch:,}: {100 * share_within(here):.0f} %")
+        set_title(ax, f"batch {batch:,}: {100 * fraction_reached(here):.0f} %")
         set_log_axis(ax, "x", lrs, base=10, ticks=4)
         if flat:
             ax.set_yticks(sorted({p.key.repeat for p in points}))
@@ -381,7 +387,7 @@ def _draw_space(goal: GoalAnalysis, curve: str, axis: int, width: float) -> Figu
         edges = goal.edges.get((curve, batch), ())
         edge = edges[axis] if axis < len(edges) else None
         word = "" if edge is None else f": {edge.place}"
-        if edge is not None and edge.place is Place.INSIDE and edge.is_insensitive:
+        if edge is not None and edge.place is RangeLocation.INSIDE and edge.is_insensitive:
             word = ": insensitive"
         set_title(ax, f"batch {batch:,}{word}")
         if crossed:

@@ -9,13 +9,13 @@ from shoal.report.html import (
     PageTable,
 )
 from shoal.report.text import format_count, format_number
-from shoal.study.analysis.boundaries import Place
-from shoal.study.analysis.confirmation import Confirmed
+from shoal.study.analysis.boundaries import RangeLocation
+from shoal.study.analysis.confirmation import ConfirmationResult
 from shoal.study.analysis.finding import number
-from shoal.study.analysis.fit import Estimate, TradeoffFit
-from shoal.study.analysis.intervals import Interval
+from shoal.study.analysis.fit import FitEstimate, TradeoffFit
+from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.noise_scale import NoiseScale
-from shoal.study.analysis.regimes import Border
+from shoal.study.analysis.regimes import RegimeLimit
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 
 
@@ -71,7 +71,7 @@ def tabulate_steps(goal: GoalAnalysis) -> PageTable:
     )
 
 
-def _confirmed(again: Confirmed | None) -> str:
+def _confirmed(again: ConfirmationResult | None) -> str:
     if again is None:
         return "–"
     if again.steps is not None:
@@ -86,7 +86,7 @@ def _centre(value: float | None, censored: Sequence[int]) -> str:
     return f"> {format_count(min(censored))}" if censored else "–"
 
 
-def _format_interval(interval: Interval | None) -> str:
+def _format_interval(interval: ConfidenceInterval | None) -> str:
     return f"{format_count(interval.low)} to {format_count(interval.high)}" if interval else "–"
 
 
@@ -196,13 +196,13 @@ def _format_formula(goal: GoalAnalysis) -> str:
     return f"S = S_min (1 + B_crit (1/B - 1/n)), n = {samples:,} training samples."
 
 
-def _estimate(estimate: Estimate) -> str:
+def _estimate(estimate: FitEstimate) -> str:
     low, high = estimate.profile
     upper = number(high) if math.isfinite(high) else "…"
     return f"{number(estimate.value)}\n({number(low)} to {upper})"
 
 
-def _border(border: Border | None) -> str:
+def _border(border: RegimeLimit | None) -> str:
     if border is None:
         return "not resolved"
     if math.isinf(border.value):
@@ -317,7 +317,9 @@ def tabulate_ranges(goal: GoalAnalysis) -> PageTable:
             curve,
             f"{batch:,}",
             edge.parameter,
-            edge.words if edge.place in (Place.BOUNDARY, Place.STABILITY) else str(edge.place),
+            edge.words
+            if edge.place in (RangeLocation.BOUNDARY, RangeLocation.STABILITY)
+            else str(edge.place),
             f"{edge.median:.2f}" if math.isfinite(edge.median) else "–",
             {None: "–", True: "yes", False: "no"}[edge.is_insensitive],
             str(edge.crossers),

@@ -18,13 +18,13 @@ from typing import Any
 from shoal.errors import UsageError
 from shoal.trials.records import Curve, Evaluation, Goal, Outcome, Trial, easiest_first, hardest
 
-FEWEST_SEEDS = 10
-REACH = 10.0
+DEFAULT_CONFIRM_SEEDS = 10
+MAX_STEPS_FACTOR = 10.0
 """A seed stops at this multiple of S."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Winner:
+class WinningTrial:
     """The trial that won ``goals``, and its steps to the hardest of them."""
 
     trial: Trial
@@ -32,7 +32,7 @@ class Winner:
     goals: Sequence[Goal]
 
 
-class Confirmation:
+class ConfirmationScheduler:
     """Schedule fresh seeds for each winner until they reach its hardest goal.
 
     Winner k has the trial ids from k * seeds to (k + 1) * seeds - 1.
@@ -41,7 +41,7 @@ class Confirmation:
         UsageError: ``seeds`` is below 1 or the grid is empty.
     """
 
-    def __init__(self, winners: Sequence[Winner], *, seeds: int, grid: Sequence[int]) -> None:
+    def __init__(self, winners: Sequence[WinningTrial], *, seeds: int, grid: Sequence[int]) -> None:
         if seeds < 1:
             raise UsageError(f"A confirmation needs at least 1 seed, got {seeds}.")
         if not grid:

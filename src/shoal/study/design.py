@@ -24,7 +24,7 @@ ASSUMED_B_CRIT = 64
 _SEEDS = 2**63
 
 
-def draws(spec: StudySpec, key: SearchKey, start: int, stop: int) -> list[Trial]:
+def draw_trials(spec: StudySpec, key: SearchKey, start: int, stop: int) -> list[Trial]:
     """Draw the trials with ids in [start, stop). They are identical in every process.
 
     Raises:
@@ -58,7 +58,7 @@ def draws(spec: StudySpec, key: SearchKey, start: int, stop: int) -> list[Trial]
     return trials
 
 
-def confirmations(spec: StudySpec, winner: Trial, start: int, stop: int) -> list[Trial]:
+def draw_confirmations(spec: StudySpec, winner: Trial, start: int, stop: int) -> list[Trial]:
     """Return confirmation trials [start, stop) with the winner's parameters and fresh seeds."""
     key = SearchKey(
         curve=winner.search.curve, global_batch=winner.search.global_batch, repeat=CONFIRM

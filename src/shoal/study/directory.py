@@ -77,7 +77,7 @@ class StudyDirectory:
         """
         try:
             self.path.mkdir(parents=True, exist_ok=True)
-            return _link_fresh(self.path / "study.json", {"format": FORMAT, **content})
+            return _create_exclusive(self.path / "study.json", {"format": FORMAT, **content})
         except OSError as error:
             raise UsageError(
                 f"{self.path} cannot be written ({error.strerror}). Choose another directory."
@@ -115,7 +115,7 @@ class StudyDirectory:
     ) -> dict[str, object]:
         """Record an engine choice unless one exists, and return the recorded choice."""
         self.engines.mkdir(parents=True, exist_ok=True)
-        _link_fresh(self._engine_note(curve, global_batch, place), content)
+        _create_exclusive(self._engine_note(curve, global_batch, place), content)
         noted = self.engine_of(curve, global_batch, place)
         assert noted is not None
         return noted
@@ -149,7 +149,7 @@ def _replace(path: Path, content: Mapping[str, object]) -> None:
     atomic_write(path, json.dumps(content, indent=1))
 
 
-def _link_fresh(path: Path, content: Mapping[str, object]) -> bool:
+def _create_exclusive(path: Path, content: Mapping[str, object]) -> bool:
     """Create ``path`` atomically with its content; return False if it already exists."""
     if path.exists():
         return False

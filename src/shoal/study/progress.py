@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TextIO
 from shoal._support.console import LiveDisplay
 from shoal._support.format import format_duration
 from shoal.study.run import Running
-from shoal.study.status import BatchStatus, seconds_left, status_of
+from shoal.study.status import BatchStatus, read_status, seconds_left
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -27,13 +27,13 @@ COLUMNS = (
 )
 
 
-def cells(row: BatchStatus) -> tuple[str, ...]:
+def format_cells(row: BatchStatus) -> tuple[str, ...]:
     """Format one row of :data:`COLUMNS`."""
     searches = f"{row.done}/{row.searches}"
     if row.running:
         searches += f" +{row.running}"
-    told = row.reached + row.missed
-    reached = f"{row.reached}/{told}" if told else "-"
+    reported = row.reached + row.missed
+    reached = f"{row.reached}/{reported}" if reported else "-"
     if row.short:
         reached += f", {row.short} short"
     return (
@@ -50,7 +50,7 @@ def cells(row: BatchStatus) -> tuple[str, ...]:
     )
 
 
-def table(rows: Sequence[BatchStatus], title: str) -> Table:
+def build_table(rows: Sequence[BatchStatus], title: str) -> Table:
     """Build the table for a terminal."""
     from rich.table import Table
 
@@ -58,11 +58,11 @@ def table(rows: Sequence[BatchStatus], title: str) -> Table:
     for column in COLUMNS:
         shown.add_column(column, justify="left" if column in ("curve", "engine") else "right")
     for row in rows:
-        shown.add_row(*cells(row))
+        shown.add_row(*format_cells(row))
     return shown
 
 
-def title(rows: Sequence[BatchStatus], name: str) -> str:
+def format_title(rows: Sequence[BatchStatus], name: str) -> str:
     """Summarize the study's progress in one line."""
     done, searches = sum(r.done for r in rows), sum(r.searches for r in rows)
     left = seconds_left(rows)
@@ -74,9 +74,9 @@ def title(rows: Sequence[BatchStatus], name: str) -> str:
     return f"{name}: {done} of {searches} searches done{rest}"
 
 
-def lines(rows: Sequence[BatchStatus]) -> list[str]:
+def format_lines(rows: Sequence[BatchStatus]) -> list[str]:
     """Format the table as plain text."""
-    content = [COLUMNS, *(cells(row) for row in rows)]
+    content = [COLUMNS, *(format_cells(row) for row in rows)]
     widths = [max(len(line[i]) for line in content) for i in range(len(COLUMNS))]
     return [
         "  ".join(c.ljust(w) for c, w in zip(line, widths, strict=True)).rstrip()
@@ -84,15 +84,17 @@ def lines(rows: Sequence[BatchStatus]) -> list[str]:
     ]
 
 
-def words(row: BatchStatus) -> str:
+def describe_status(row: BatchStatus) -> str:
     """Describe one curve and batch size in a line of text."""
     place = f"{row.curve} at batch {row.global_batch:,}"
     if row.is_confirming:
         return f"{place}: confirming winners with fresh seeds"
-    told = row.reached + row.missed
+    reported = row.reached + row.missed
     parts = [_now(row) or "begun"]
     if row.trials:
-        parts.append(f"goal reached by {row.reached} of {told}" if told else "goal not reached yet")
+        parts.append(
+            f"goal reached by {row.reached} of {reported}" if reported else "goal not reached yet"
+        )
         if row.steps is not None:
             parts.append(f"S {row.steps:,.0f}")
         parts.append(f"{row.diverged} of {row.trials} trials diverged")
@@ -105,13 +107,13 @@ def _now(row: BatchStatus) -> str:
     return f"step {row.step:,}" if row.running and row.step else ""
 
 
-class Onlooker:
+class StudyProgressDisplay:
     """A context manager that displays progress. Pass :meth:`look` to ``run_study``."""
 
     def __init__(self, out: TextIO | None = None) -> None:
         self._display = LiveDisplay(out, refresh_seconds=1.0, line_seconds=10.0)
 
-    def __enter__(self) -> Onlooker:
+    def __enter__(self) -> StudyProgressDisplay:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -121,11 +123,11 @@ class Onlooker:
         """Refresh the display if an update is due or ``at_once`` is set."""
         if not (at_once or self._display.due):
             return
-        rows = status_of(running.directory, running.spec.searches(), processes=running.processes)
-        heading = title(rows, running.spec.name)
-        active = "; ".join(words(row) for row in rows if row.running)
+        rows = read_status(running.directory, running.spec.searches(), processes=running.processes)
+        heading = format_title(rows, running.spec.name)
+        active = "; ".join(describe_status(row) for row in rows if row.running)
         line = f"{heading} · {active}" if active else heading
-        self._display.update(line, lambda: table(rows, heading), force=True)
+        self._display.update(line, lambda: build_table(rows, heading), force=True)
 
 
 def _left(row: BatchStatus) -> str:

@@ -15,11 +15,11 @@ from typing import Any
 import torch
 
 from shoal.errors import UsageError
-from shoal.study.confirmation import FEWEST_SEEDS
+from shoal.study.confirmation import DEFAULT_CONFIRM_SEEDS
 from shoal.study.directory import FORMAT, StudyDirectory
-from shoal.study.execution.device import DeviceName, noted, places, settled
+from shoal.study.execution.device import DeviceName, count_runner_slots, read_device, resolve_device
 from shoal.study.execution.extension import FIRST_TRIALS, first_trials
-from shoal.study.execution.runner_pool import STOPPED, Runners, RunnersStopped
+from shoal.study.execution.runner_pool import STOPPED, RunnerPool, RunnersStopped
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import load_spec, open_study
 
@@ -41,7 +41,7 @@ def run_study(
     *,
     processes: int = 1,
     device: DeviceName | None = None,
-    confirm_seeds: int = FEWEST_SEEDS,
+    confirm_seeds: int = DEFAULT_CONFIRM_SEEDS,
     look: Look | None = None,
 ) -> StudyDirectory:
     """Run or resume a study and return its directory. ``shoal study curve`` writes the report.
@@ -69,10 +69,10 @@ def run_study(
             "file.py:function, or use processes=1."
         )
     directory = StudyDirectory(Path(out))
-    on = settled(device, directory)
-    if on == "cuda" and processes > places(on):
+    on = resolve_device(device, directory)
+    if on == "cuda" and processes > count_runner_slots(on):
         raise UsageError(
-            f"Cannot run {processes} processes on {places(on)} GPUs. Use at most one process per "
+            f"Cannot run {processes} processes on {count_runner_slots(on)} GPUs. Use at most one process per "
             "GPU."
         )
     spec = begin(directory, spec, confirm_seeds=confirm_seeds, device=on)
@@ -145,7 +145,7 @@ def _in_processes(
     running = Running(directory=directory, spec=spec, processes=processes)
     with (
         _interruptible() as interrupted,
-        Runners(directory.path, processes=processes, device=noted(directory)) as runners,
+        RunnerPool(directory.path, processes=processes, device=read_device(directory)) as runners,
     ):
 
         def looking() -> None:
@@ -158,14 +158,14 @@ def _in_processes(
 
 
 def _in_this_process(directory: StudyDirectory, spec: StudySpec) -> None:
-    from shoal.study.execution.runner import Runner
+    from shoal.study.execution.runner import StudyRunner
 
     with _interruptible() as interrupted:
-        runner = Runner(
+        runner = StudyRunner(
             directory,
             spec,
             name=uuid.uuid4().hex[:12],
-            device=torch.device("cuda:0" if noted(directory) == "cuda" else "cpu"),
+            device=torch.device("cuda:0" if read_device(directory) == "cuda" else "cpu"),
             stopped=interrupted,
         )
         if not runner.work():

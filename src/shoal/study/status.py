@@ -16,8 +16,8 @@ from typing import Any
 from shoal.engines.autotuning import EngineChoice
 from shoal.study.design import assumed_end, assumed_steps
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.claims import Claims
-from shoal.study.execution.extension import Finished
+from shoal.study.execution.claims import ClaimStore
+from shoal.study.execution.extension import FinishedSearches
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import spec_from_canonical
 from shoal.trials.records import CONFIRM, Goal, SearchKey, hardest
@@ -68,22 +68,22 @@ class BatchStatus:
         return dict(vars(self))
 
 
-def status_of(
+def read_status(
     directory: StudyDirectory, keys: Sequence[SearchKey], *, processes: int = 1
 ) -> list[BatchStatus]:
     """Read the status of each curve and batch size.
 
     ``keys`` excludes confirmations. The remaining time is divided among ``processes``.
     """
-    claims = Claims(directory.claims, runner="status") if directory.claims.is_dir() else None
+    claims = ClaimStore(directory.claims, runner="status") if directory.claims.is_dir() else None
     groups: dict[tuple[str, int], list[SearchKey]] = {}
     for key in keys:
         groups.setdefault((key.curve, key.global_batch), []).append(key)
     content: Any = directory.spec()
     spec = spec_from_canonical(content["spec"])
-    finished = Finished(directory, spec)
+    finished = FinishedSearches(directory, spec)
     found = [_status(directory, finished, claims, group, spec) for group in groups.values()]
-    left = time_left(spec, [point for _, point in found])
+    left = estimate_time_left(spec, [point for _, point in found])
     return [
         replace(
             row,
@@ -102,18 +102,18 @@ def seconds_left(rows: Iterable[BatchStatus]) -> float | None:
 
 def _status(
     directory: StudyDirectory,
-    finished: Finished,
-    claims: Claims | None,
+    finished: FinishedSearches,
+    claims: ClaimStore | None,
     keys: list[SearchKey],
     spec: StudySpec,
-) -> tuple[BatchStatus, Point]:
+) -> tuple[BatchStatus, BatchTimings]:
     """Return a point's status and the timings from which to estimate its remaining time."""
     curve, batch = keys[0].curve, keys[0].global_batch
     confirm = SearchKey(curve=curve, global_batch=batch, repeat=CONFIRM)
     ends: list[Any] = [finished.end_of(key) for key in keys]
     done = [end for end in ends if end is not None]
     # Prefer the final result to the progress record.
-    heard: list[Any] = [
+    records: list[Any] = [
         end or directory.progress_of(key) or {} for key, end in zip(keys, ends, strict=True)
     ]
     open_keys = [key for key, end in zip(keys, ends, strict=True) if end is None]
@@ -124,18 +124,18 @@ def _status(
         running = sum(claims.holder(str(key)).alive for key in open_keys)
     steps = [steps_to_hardest(end) for end in done]
     note: Any = directory.engine_of(curve, batch) or {}
-    begun = [word for word, end in zip(heard, ends, strict=True) if end is None and word]
+    begun = [record for record, end in zip(records, ends, strict=True) if end is None and record]
     # Ignore S found with fewer trials, before the study was extended.
     asked = spec.budget.feasible
-    early = [steps_to_hardest(word) for word in begun if word.get("trials_asked") == asked]
+    early = [steps_to_hardest(record) for record in begun if record.get("trials_asked") == asked]
     reached = [step for step in (*steps, *early) if step is not None]
     counted = [step for step in reached if step]
-    point = Point(
+    point = BatchTimings(
         curve=curve,
         global_batch=batch,
         searches=len(keys),
         ended=[
-            Ended(
+            FinishedSearchTiming(
                 steps=s,
                 trial_steps=int(e.get("trial_steps", 0)),
                 seconds=float(e.get("seconds", 0.0)),
@@ -143,12 +143,12 @@ def _status(
             for s, e in zip(steps, done, strict=True)
         ],
         begun=[
-            Begun(
-                step=int(word.get("step", 0)),
-                trial_steps=int(word.get("trial_steps", 0)),
-                seconds=float(word.get("seconds", 0.0)),
+            RunningSearchTiming(
+                step=int(record.get("step", 0)),
+                trial_steps=int(record.get("trial_steps", 0)),
+                seconds=float(record.get("seconds", 0.0)),
             )
-            for word in begun
+            for record in begun
         ],
         step_seconds=_step_seconds(note),
     )
@@ -161,8 +161,8 @@ def _status(
         reached=len(reached),
         missed=steps.count(None),
         short=sum(end.get("state") == "short" for end in done),
-        diverged=sum(int(word.get("diverged", 0)) for word in heard),
-        trials=sum(int(word.get("trials", 0)) for word in heard),
+        diverged=sum(int(record.get("diverged", 0)) for record in records),
+        trials=sum(int(record.get("trials", 0)) for record in records),
         steps=statistics.geometric_mean(counted) if counted else None,
         confirmed=_steps_confirmed(directory.end_of(confirm), hardest(spec.goals)),
         engine=str(note.get("engine", "")),
@@ -194,7 +194,7 @@ def steps_to_hardest(end: Any) -> int | None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ended:
+class FinishedSearchTiming:
     """The cost of a finished search. ``steps`` is S, or None if the goal was missed."""
 
     steps: int | None
@@ -203,7 +203,7 @@ class Ended:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Begun:
+class RunningSearchTiming:
     """The cost so far of a search that has trained to ``step``."""
 
     step: int
@@ -212,22 +212,22 @@ class Begun:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Point:
+class BatchTimings:
     """Timings of one curve and batch size. ``step_seconds`` comes from the autotuner."""
 
     curve: str
     global_batch: int
     searches: int
-    ended: Sequence[Ended] = ()
-    begun: Sequence[Begun] = ()
+    ended: Sequence[FinishedSearchTiming] = ()
+    begun: Sequence[RunningSearchTiming] = ()
     step_seconds: float | None = None
 
     @property
     def speed(self) -> float | None:
         """Seconds per trial step, including evaluation once a search has reported."""
-        told = [entry for entry in (*self.ended, *self.begun) if entry.trial_steps]
-        if told:
-            return math.fsum(e.seconds for e in told) / sum(e.trial_steps for e in told)
+        reported = [entry for entry in (*self.ended, *self.begun) if entry.trial_steps]
+        if reported:
+            return math.fsum(e.seconds for e in reported) / sum(e.trial_steps for e in reported)
         return self.step_seconds
 
 
@@ -239,12 +239,14 @@ class TimeLeft:
     is_guess: bool = False
 
 
-def time_left(spec: StudySpec, points: Sequence[Point]) -> list[TimeLeft]:
+def estimate_time_left(spec: StudySpec, points: Sequence[BatchTimings]) -> list[TimeLeft]:
     """Estimate the remaining time of each point."""
-    return [_of(spec, point, points) for point in points]
+    return [_estimate_point(spec, point, points) for point in points]
 
 
-def _of(spec: StudySpec, point: Point, points: Sequence[Point]) -> TimeLeft:
+def _estimate_point(
+    spec: StudySpec, point: BatchTimings, points: Sequence[BatchTimings]
+) -> TimeLeft:
     left = point.searches - len(point.ended)
     if left <= 0:
         return TimeLeft(seconds=0.0)
@@ -260,7 +262,7 @@ def _of(spec: StudySpec, point: Point, points: Sequence[Point]) -> TimeLeft:
     return TimeLeft(seconds=math.fsum(begun) + each * (left - len(begun)), is_guess=not point.ended)
 
 
-def _speed(point: Point, points: Sequence[Point]) -> float | None:
+def _speed(point: BatchTimings, points: Sequence[BatchTimings]) -> float | None:
     if point.speed is not None:
         return point.speed
     known = [other for other in points if other.speed is not None]
@@ -272,7 +274,7 @@ def _speed(point: Point, points: Sequence[Point]) -> float | None:
     return nearest.speed * max(1.0, point.global_batch / nearest.global_batch)
 
 
-def _end(spec: StudySpec, point: Point, points: Sequence[Point]) -> int:
+def _end(spec: StudySpec, point: BatchTimings, points: Sequence[BatchTimings]) -> int:
     """Estimate the horizon of the point's searches."""
     steps = float(assumed_steps(spec, point.global_batch))
     alike = [other for other in points if other.curve == point.curve and other.ended]
@@ -286,5 +288,5 @@ def _end(spec: StudySpec, point: Point, points: Sequence[Point]) -> int:
     return max(assumed_end(spec, max(1, round(steps))), min(spec.steps, at))
 
 
-def _distance(one: Point, other: Point) -> tuple[float, bool]:
+def _distance(one: BatchTimings, other: BatchTimings) -> tuple[float, bool]:
     return abs(math.log(one.global_batch / other.global_batch)), one.curve != other.curve

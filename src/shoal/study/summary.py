@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UsageError
-from shoal.study.analysis.boundaries import Place
+from shoal.study.analysis.boundaries import RangeLocation
 from shoal.study.analysis.fit import RESAMPLES
 from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parameters, settings_of
@@ -17,14 +17,14 @@ from shoal.study.analysis.steps_to_result import FEW_STEPS
 from shoal.study.analysis.tables import read_study
 from shoal.study.archive.imported import analyse_archive, archived_studies
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.extension import Finished
+from shoal.study.execution.extension import FinishedSearches
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
 from shoal.trials.records import Goal, SearchKey
 
 
 @dataclass(frozen=True, kw_only=True)
-class Conclusion:
+class StudySummary:
     """A study's analysis with its warnings. ``done`` of its ``searches`` are finished."""
 
     directory: Path
@@ -41,17 +41,17 @@ class Conclusion:
 
     def lines(self, report: Path) -> list[str]:
         """Format the findings, the warnings and the report's path as lines of text."""
-        said: list[str] = []
+        messages: list[str] = []
         for goal in self.analysis.goals:
             head = f"{goal.goal.metric} below {goal.goal.value:g}"
-            for curve, (lead, sureness) in goal.findings.items():
-                said += [f"{curve}, {head}: {lead}", f"  {sureness}"]
+            for curve, (lead, uncertainty) in goal.findings.items():
+                messages += [f"{curve}, {head}: {lead}", f"  {uncertainty}"]
         if self.done < self.searches:
-            said.append(
+            messages.append(
                 f"{self.done} of {self.searches} searches are finished, so these results may "
                 "change."
             )
-        return [*said, *self.warnings, str(report)]
+        return [*messages, *self.warnings, str(report)]
 
     def to_dict(self, report: Path) -> dict[str, object]:
         """Convert to a JSON document that includes the report's path."""
@@ -67,7 +67,9 @@ class Conclusion:
                 {
                     "metric": goal.goal.metric,
                     "value": goal.goal.value,
-                    "findings": {curve: list(said) for curve, said in goal.findings.items()},
+                    "findings": {
+                        curve: list(messages) for curve, messages in goal.findings.items()
+                    },
                     "points": [
                         {
                             "curve": row.curve,
@@ -90,9 +92,9 @@ class Conclusion:
         }
 
 
-def conclude(
+def summarize_study(
     directory: StudyDirectory, *, goals: Sequence[Goal] = (), noise_scale: bool = False
-) -> Conclusion:
+) -> StudySummary:
     """Compact a study's journals and analyze them.
 
     Args:
@@ -105,18 +107,22 @@ def conclude(
     from shoal.storage.compaction import compact
 
     compact(directory.path)
-    directory, spec, analysis = analysed(directory.path, goals=goals)
+    directory, spec, analysis = load_analysis(directory.path, goals=goals)
     scales = noise_scales(spec, analysis) if noise_scale else None
     keys = spec.searches()
-    finished = Finished(directory, spec)
+    finished = FinishedSearches(directory, spec)
     ends = {key: end for key in keys if (end := finished.end_of(key)) is not None}
-    return Conclusion(
+    return StudySummary(
         directory=directory.path,
         analysis=analysis,
         noise_scales=scales,
         searches=len(keys),
         done=len(ends),
-        warnings=(*warnings(ends), *cautions(analysis), *missing_rows(ends, analysis)),
+        warnings=(
+            *check_searches(ends),
+            *check_reliability(analysis),
+            *check_missing_rows(ends, analysis),
+        ),
     )
 
 
@@ -145,7 +151,7 @@ def noise_scales(spec: StudySpec, analysis: StudyAnalysis) -> dict[str, NoiseSca
     return found
 
 
-def conclude_archive(
+def summarize_archive(
     directory: Path,
     *,
     goals: Sequence[Goal],
@@ -153,7 +159,7 @@ def conclude_archive(
     trials: int | None = None,
     split_by: str | None = None,
     train_samples: int | None = None,
-) -> Conclusion:
+) -> StudySummary:
     """Summarize an imported study. The arguments are those of :func:`analyse_archive`."""
 
     analysis = analyse_archive(
@@ -171,12 +177,12 @@ def conclude_archive(
         for summary in analysis.main.summaries
         if summary.is_short
     ]
-    return Conclusion(
+    return StudySummary(
         directory=directory,
         analysis=analysis,
         searches=searches,
         done=searches,
-        warnings=(*short, *cautions(analysis)),
+        warnings=(*short, *check_reliability(analysis)),
     )
 
 
@@ -206,7 +212,7 @@ def parse_goal(text: str) -> Goal:
     )
 
 
-def analysed(
+def load_analysis(
     path: Path, *, goals: Sequence[Goal] = ()
 ) -> tuple[StudyDirectory, StudySpec, StudyAnalysis]:
     """Open and analyze a study, optionally for other goals.
@@ -230,12 +236,12 @@ def analysed(
     return directory, spec, analysis
 
 
-def cautions(analysis: StudyAnalysis) -> list[str]:
+def check_reliability(analysis: StudyAnalysis) -> list[str]:
     """Warn about optima at a boundary and about S too small to resolve."""
     places: dict[tuple[str, str], set[int]] = {}
     for (curve, batch), edges in analysis.main.edges.items():
         for edge in edges:
-            if edge.place is Place.BOUNDARY:
+            if edge.place is RangeLocation.BOUNDARY:
                 what = (
                     f"{edge.words}. S may be overestimated. Move the range with `shoal study "
                     "recenter`."
@@ -251,21 +257,21 @@ def cautions(analysis: StudyAnalysis) -> list[str]:
     ]
 
 
-def missing_rows(ends: Mapping[SearchKey, Any], analysis: StudyAnalysis) -> list[str]:
+def check_missing_rows(ends: Mapping[SearchKey, Any], analysis: StudyAnalysis) -> list[str]:
     """Warn about finished searches whose stored rows no longer reproduce their result."""
-    said: list[str] = []
+    messages: list[str] = []
     for goal in analysis.goals:
         for summary in goal.summaries:
             end = ends.get(summary.key)
             for found in end["goals"] if end is not None else ():
                 if found["value"] == goal.goal.value and found.get("steps") != summary.steps:
-                    said.append(
+                    messages.append(
                         f"{summary.key}: rows are missing. The runner found {found.get('steps')} "
                         f"steps to {goal.goal.value:g}, but the stored rows give {summary.steps}. "
                         f"Restore rows/ from a backup, or remove searches/{summary.key} and run the "
                         "study again."
                     )
-    return said
+    return messages
 
 
 def _check_answerable(spec: StudySpec, goal: Goal) -> None:
@@ -284,9 +290,9 @@ def _check_answerable(spec: StudySpec, goal: Goal) -> None:
         )
 
 
-def warnings(ends: dict[SearchKey, Any]) -> list[str]:
+def check_searches(ends: dict[SearchKey, Any]) -> list[str]:
     """Warn about finished searches that are short, missed a goal or met one at step 0."""
-    said: list[str] = []
+    messages: list[str] = []
     for key, end in ends.items():
         closest = end.get("closest")
         missed = [goal["value"] for goal in end["goals"] if goal.get("steps") is None]
@@ -296,21 +302,21 @@ def warnings(ends: dict[SearchKey, Any]) -> list[str]:
                 if end["diverged"] == end["trials"]
                 else "lower the largest lr or raise draw_limit"
             )
-            said.append(
+            messages.append(
                 f"{key}: short: {end['diverged']} of {end['trials']} trials diverged, which "
                 f"exhausted the draw limit. To fix this, {remedy}."
             )
         elif missed and closest:
-            said.append(
+            messages.append(
                 f"{key}: no trial got below {max(missed):g}. The best ended at "
                 f"{closest['value']:.4g} at step {closest['step']:,} (trial {closest['trial']}). "
                 "Choose an easier goal or more steps."
             )
         if any(goal.get("steps") == 0 for goal in end["goals"]):
-            said.append(
+            messages.append(
                 f"{key}: a goal was met at step 0, before any training. Choose a harder goal."
             )
-    return said
+    return messages
 
 
 @dataclass(frozen=True)
@@ -331,7 +337,7 @@ class _Imported:
         )
 
 
-def read_side_by_side(
+def load_for_comparison(
     paths: Sequence[Path],
     *,
     goals: Sequence[Goal] = (),
@@ -366,7 +372,7 @@ def read_side_by_side(
             "--study, --trials and --train-samples are for imported archives, and there is none "
             f"among {', '.join(map(str, paths))}. Omit them."
         )
-    found = [(path, analysed(path, goals=goals)[2]) for path in paths if not is_archive(path)]
+    found = [(path, load_analysis(path, goals=goals)[2]) for path in paths if not is_archive(path)]
     if trials is None and imported:
         counted = [study for _, study in found] + [one.analysed(None, 0) for one in imported]
         trials = min(study.settings.budget.feasible for study in counted)

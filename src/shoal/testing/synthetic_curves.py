@@ -29,8 +29,8 @@ import torch
 from torch import Tensor, nn
 
 from shoal.engines.contract import Engine, SavedTrial
-from shoal.study.execution.evaluation import SampleOutcomes
-from shoal.study.execution.search_run import Measuring
+from shoal.study.execution.evaluation import PerSampleMetric
+from shoal.study.execution.search_run import SearchEvaluator
 from shoal.trials.records import Curve, Evaluation, Measured, SearchKey, Trial
 from shoal.workloads.study_workload import Workload, classification_error, cross_entropy
 
@@ -279,7 +279,7 @@ class SyntheticMeasuring:
         measured = self._curves.evaluation(trial, self._seen[trial.id]).metrics
         return {name: value for name, value in measured.items() if name.startswith(f"{split}/")}
 
-    def outcomes(self, trial: int) -> Sequence[SampleOutcomes]:
+    def outcomes(self, trial: int) -> Sequence[PerSampleMetric]:
         return ()
 
     def forget(self, trial: int) -> None:
@@ -315,7 +315,7 @@ class SyntheticWorkshop:
         self._engines[key] = _Admissions()
         return self._engines[key]
 
-    def measuring(self, key: SearchKey) -> Measuring:
+    def measuring(self, key: SearchKey) -> SearchEvaluator:
         """Create an evaluator for the search's most recent engine."""
         return SyntheticMeasuring(self._curves, self._engines[key].trials)
 

@@ -50,7 +50,7 @@ def lr_factor(schedule: str, step: int, parameters: Mapping[str, float]) -> floa
 
 
 @dataclass(frozen=True, kw_only=True)
-class Decay:
+class DecayRange:
     """The searched range of a linear decay's length, in steps."""
 
     low: float

@@ -243,7 +243,7 @@ SCALES: Mapping[str, Callable[..., Scale]] = {
 }
 
 
-class Limits:
+class ParameterLimits:
     """A parameter's valid range [least, below), which excludes ``least`` with ``open_below``."""
 
     def __init__(self, least: float, below: float = math.inf, *, open_below: bool = False) -> None:
@@ -263,15 +263,15 @@ class Limits:
             raise UsageError(f"{name} must be {rule} {self.least:g}, got {low:g}.")
 
 
-LIMITS: Mapping[str, Limits] = {
-    "lr": Limits(0.0, open_below=True),
-    "momentum": Limits(0.0, 1.0),
-    "beta1": Limits(0.0, 1.0),
-    "beta2": Limits(0.0, 1.0),
-    "eps": Limits(0.0, open_below=True),
-    "weight_decay": Limits(0.0),
-    "decay_steps": Limits(1.0),
-    "end_factor": Limits(0.0),
+LIMITS: Mapping[str, ParameterLimits] = {
+    "lr": ParameterLimits(0.0, open_below=True),
+    "momentum": ParameterLimits(0.0, 1.0),
+    "beta1": ParameterLimits(0.0, 1.0),
+    "beta2": ParameterLimits(0.0, 1.0),
+    "eps": ParameterLimits(0.0, open_below=True),
+    "weight_decay": ParameterLimits(0.0),
+    "decay_steps": ParameterLimits(1.0),
+    "end_factor": ParameterLimits(0.0),
 }
 """The valid range of every optimizer and schedule parameter."""
 

@@ -17,7 +17,7 @@ from shoal.workloads.study_registry import REGISTRY, registered_factory
 from shoal.workloads.study_workload import (
     Workload,
 )
-from shoal.workloads.user_errors import users_code
+from shoal.workloads.user_errors import wrap_user_errors
 
 
 def load_workload(
@@ -49,7 +49,7 @@ def load_workload(
             "or file.py:function."
         )
     _check_arguments(reference, factory, {**preset, **given})
-    with users_code(f"workload {reference!r}"):
+    with wrap_user_errors(f"workload {reference!r}"):
         workload = factory(**{**preset, **given})
     if not isinstance(workload, Workload):
         raise UsageError(
@@ -73,7 +73,7 @@ def _users_factory(reference: str, base: Path) -> Callable[..., object]:
 def _module(reference: str, where: str) -> ModuleType:
     try:
         # ImportError gets its own advice below.
-        with users_code(f"workload {where!r}", but=ImportError):
+        with wrap_user_errors(f"workload {where!r}", but=ImportError):
             return importlib.import_module(where)
     except ImportError as error:
         raise UsageError(
@@ -101,7 +101,7 @@ def _file_module(path: Path) -> ModuleType:
         # Make sibling modules importable, as when the file runs as a script.
         sys.path.insert(0, str(path.parent))
     try:
-        with users_code(f"workload {path.name!r}"):
+        with wrap_user_errors(f"workload {path.name!r}"):
             spec.loader.exec_module(module)
     except BaseException:
         del sys.modules[name]

@@ -19,7 +19,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from shoal.errors import UsageError
 from shoal.workloads.fingerprint import describe_code, versioned
 from shoal.workloads.study_ghost_norm import GhostBatchNorm
-from shoal.workloads.user_errors import users_code
+from shoal.workloads.user_errors import wrap_user_errors
 
 Split: TypeAlias = tuple[Tensor, Tensor]
 """Inputs [n, ...] and targets [n, ...] of the same samples."""
@@ -87,7 +87,7 @@ class Workload:
         for name in SPLITS:
             given: Split | MapDataset | None = getattr(self, name)
             if given is not None:
-                object.__setattr__(self, name, materialised(given, f"workload.{name}"))
+                object.__setattr__(self, name, materialize(given, f"workload.{name}"))
         self._check_splits()
         object.__setattr__(self, "metrics", dict(self.metrics) or self._default_metrics())
         for name in self.metrics:
@@ -210,15 +210,15 @@ class Workload:
     def _check_functions(self) -> None:
         x, y = self.split("train")
         rows = torch.arange(_PROBE_SAMPLES) % len(x)
-        with users_code("workload.model"):
+        with wrap_user_errors("workload.model"):
             model = self.build(0).eval()
         if not any(p.requires_grad for p in model.parameters()):
             raise UsageError("workload.model returned a model without trainable parameters.")
         with torch.no_grad():
-            with users_code("workload.model, called with a batch of x,"):
+            with wrap_user_errors("workload.model, called with a batch of x,"):
                 output = model(x[rows])
             _check_output(output)
-            with users_code("workload.loss"):
+            with wrap_user_errors("workload.loss"):
                 loss = self.loss(output, y[rows])
             _check_per_sample("loss", loss, output, y[rows])
             if not bool(torch.isfinite(loss).all()):
@@ -228,7 +228,7 @@ class Workload:
                     "not finite."
                 )
             for name, metric in self.metrics.items():
-                with users_code(f"workload.metrics[{name!r}]"):
+                with wrap_user_errors(f"workload.metrics[{name!r}]"):
                     values = metric(output, y[rows])
                 _check_per_sample(f"metrics[{name!r}]", values, output, y[rows])
                 if bool((values < 0).any()):
@@ -239,14 +239,14 @@ class Workload:
                     )
             # Spread the samples out, since neighbors often share a target.
             rows = torch.linspace(0, len(x) - 1, min(len(x), _COMPARED_SAMPLES)).long()
-            with users_code("workload.model, called with a batch of x,"):
+            with wrap_user_errors("workload.model, called with a batch of x,"):
                 output = model(x[rows])
             _check_independent("loss", self.loss, output, y[rows])
             for name, metric in self.metrics.items():
                 _check_independent(f"metrics[{name!r}]", metric, output, y[rows])
 
 
-def materialised(data: Split | MapDataset, name: str = "data") -> Split:
+def materialize(data: Split | MapDataset, name: str = "data") -> Split:
     """Read a map-style dataset into ``(x, y)`` tensors. A tensor pair is returned as is.
 
     A dataset's float64 values become float32, and its signed integer targets int64.
@@ -329,7 +329,7 @@ def _broadcast(output: Tensor, target: Tensor) -> tuple[int, ...] | None:
 
 def _check_independent(name: str, function: PerSample, output: Tensor, target: Tensor) -> None:
     """Reject a function whose value for a sample depends on the rest of the batch."""
-    with users_code(f"workload.{name}"):
+    with wrap_user_errors(f"workload.{name}"):
         together = function(output, target)[:1].double()
         alone = function(output[:1], target[:1]).double()
     if not torch.allclose(alone, together, rtol=1e-3, atol=1e-5, equal_nan=True):

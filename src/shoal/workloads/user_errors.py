@@ -13,7 +13,7 @@ _SHOAL_ROOT = Path(__file__).resolve().parents[1]
 
 
 @contextlib.contextmanager
-def users_code(what: str, *, but: type[Exception] = ShoalError) -> Iterator[None]:
+def wrap_user_errors(what: str, *, but: type[Exception] = ShoalError) -> Iterator[None]:
     """Wrap exceptions in a ``UsageError`` that names ``what``.
 
     shoal's own errors and those of type ``but`` pass through.

@@ -28,7 +28,7 @@ from shoal.reproduce.result import ClaimVerdict, ReproductionResult
 from shoal.study import Budget, Log, ReverseLog, Space, StudySpec, load_workload
 from shoal.study.analysis.tables import MetricColumn, read_study
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.runner import Runner
+from shoal.study.execution.runner import StudyRunner
 from shoal.study.run import begin, run_study
 from shoal.testing.synthetic_curves import SyntheticCurves, SyntheticWorkshop
 
@@ -60,7 +60,7 @@ def synthetic(directory: Path, is_full: bool = False) -> studies.AnalyzedStudy:
     spec = synthetic_spec(is_full)
     begin(StudyDirectory(directory), spec, confirm_seeds=0)
     workshop = SyntheticWorkshop(CURVES)
-    Runner(StudyDirectory(directory), spec, name="one", workshop=workshop).work()
+    StudyRunner(StudyDirectory(directory), spec, name="one", factory=workshop).work()
     return studies.analyze_tables(spec, directory, read_study(directory))
 
 

@@ -10,17 +10,17 @@ import pytest
 
 from shoal.study.analysis.boundaries import (
     BOUNDARY_EXIT,
-    Edge,
-    Place,
-    cell_edges,
-    edge_limited,
+    BoundaryCheck,
+    RangeLocation,
+    check_boundaries,
+    check_search_boundaries,
     exit_status,
+    find_boundary_searches,
+    find_void_searches,
     recenter,
-    search_edges,
-    void,
 )
 from shoal.study.analysis.search_summary import SearchSummary, TrialSummary, summarise
-from shoal.study.analysis.steps_to_result import Reach, StepsToResult
+from shoal.study.analysis.steps_to_result import GoalStatus, StepsToResult
 from shoal.trials.records import Goal, SearchKey, Trial
 from shoal.trials.space import Discrete, Integer, Linear, Log, ReverseLog, Space
 from tests.study.planted import Planted, Truth
@@ -49,7 +49,7 @@ def search(
     known = [c for c in crossings if c is not None]
     result = StepsToResult(
         goal=GOAL,
-        reach=Reach.REACHED,
+        reach=GoalStatus.REACHED,
         steps=min(known),
         previous=min(known) - 1,
         winner=crossings.index(min(known)),
@@ -73,22 +73,22 @@ def upward(repeat: int = 0, diverging: bool = False) -> SearchSummary:
 
 def test_an_edge_is_flagged_with_its_side_and_the_exit_status_is_3():
     rows = [upward(r) for r in range(3)]
-    edges = cell_edges(rows, {"sgd": ["lr", "momentum"]})
+    edges = check_boundaries(rows, {"sgd": ["lr", "momentum"]})
     lr, momentum = edges[("sgd", 8)]
-    assert lr.place is Place.BOUNDARY and lr.side == "upper"
+    assert lr.place is RangeLocation.BOUNDARY and lr.side == "upper"
     assert lr.words == "boundary: lr at its upper side"
-    assert momentum.place is Place.INSIDE
+    assert momentum.place is RangeLocation.INSIDE
     assert exit_status(edges) == BOUNDARY_EXIT == 3
-    limited = edge_limited(rows, {"sgd": ["lr", "momentum"]})
+    limited = find_boundary_searches(rows, {"sgd": ["lr", "momentum"]})
     assert set(limited) == {r.key for r in rows}
     assert set(limited.values()) == {"boundary: lr at its upper side"}
 
 
 def test_optimum_next_to_divergence_is_a_stability_limit():
     rows = [upward(r, diverging=True) for r in range(3)]
-    (lr, _) = cell_edges(rows, {"sgd": ["lr", "momentum"]})[("sgd", 8)]
+    (lr, _) = check_boundaries(rows, {"sgd": ["lr", "momentum"]})[("sgd", 8)]
     # The best five lie at 0.84 ... 0.94 now, their median just below 0.9: inside. Shift them.
-    assert lr.place is Place.INSIDE
+    assert lr.place is RangeLocation.INSIDE
     shifted = [
         replace(
             row,
@@ -99,18 +99,18 @@ def test_optimum_next_to_divergence_is_a_stability_limit():
         )
         for row in rows
     ]
-    (lr, _) = cell_edges(shifted, {"sgd": ["lr", "momentum"]})[("sgd", 8)]
-    assert lr.place is Place.STABILITY and lr.side == "upper"
+    (lr, _) = check_boundaries(shifted, {"sgd": ["lr", "momentum"]})[("sgd", 8)]
+    assert lr.place is RangeLocation.STABILITY and lr.side == "upper"
     assert exit_status({("sgd", 8): [lr]}) == 0
-    assert edge_limited(shifted, {"sgd": ["lr", "momentum"]}) == {}
+    assert find_boundary_searches(shifted, {"sgd": ["lr", "momentum"]}) == {}
 
 
 def test_boundary_is_unknown_below_five_crossings():
     units = [(0.99,)] * 4 + [(0.5,)] * 6
-    (edge,) = search_edges(search(units, [1, 2, 3, 4] + [None] * 6), ["lr"])
-    assert edge.place is Place.UNKNOWN and edge.crossers == 4 and math.isnan(edge.median)
-    (edge,) = search_edges(search(units, [1, 2, 3, 4, 5] + [None] * 5), ["lr"])
-    assert edge.place is Place.BOUNDARY and edge.median == 0.99
+    (edge,) = check_search_boundaries(search(units, [1, 2, 3, 4] + [None] * 6), ["lr"])
+    assert edge.place is RangeLocation.UNKNOWN and edge.crossers == 4 and math.isnan(edge.median)
+    (edge,) = check_search_boundaries(search(units, [1, 2, 3, 4, 5] + [None] * 5), ["lr"])
+    assert edge.place is RangeLocation.BOUNDARY and edge.median == 0.99
 
 
 def test_a_flat_dimension_is_insensitive_and_seldom_at_an_edge():
@@ -126,13 +126,13 @@ def test_a_flat_dimension_is_insensitive_and_seldom_at_an_edge():
             )
             for r in range(5)
         ]
-        (edge,) = cell_edges(rows, {"sgd": ["momentum"]})[("sgd", 8)]
-        flagged += edge.place is Place.BOUNDARY
+        (edge,) = check_boundaries(rows, {"sgd": ["momentum"]})[("sgd", 8)]
+        flagged += edge.place is RangeLocation.BOUNDARY
         insensitive += bool(edge.is_insensitive)
     assert flagged == 0
     assert insensitive > 0.85 * studies
     rows = [upward(r) for r in range(3)]
-    (lr, _) = cell_edges(rows, {"sgd": ["lr", "momentum"]})[("sgd", 8)]
+    (lr, _) = check_boundaries(rows, {"sgd": ["lr", "momentum"]})[("sgd", 8)]
     assert lr.is_insensitive is False
 
 
@@ -141,27 +141,30 @@ def test_one_outlier_search_is_not_flagged():
         search([(0.4 + i / 100,) for i in range(10)], list(range(1, 11)), repeat=r) for r in (1, 2)
     ]
     odd = search([(0.95,)] * 10, list(range(1, 11)), repeat=0)
-    edges = cell_edges([odd, *inside], {"sgd": ["lr"]})[("sgd", 8)]
-    assert edges[0].place is Place.INSIDE
-    assert edge_limited([odd, *inside], {"sgd": ["lr"]}) == {}
+    edges = check_boundaries([odd, *inside], {"sgd": ["lr"]})[("sgd", 8)]
+    assert edges[0].place is RangeLocation.INSIDE
+    assert find_boundary_searches([odd, *inside], {"sgd": ["lr"]}) == {}
 
 
 def test_a_decay_at_its_lower_edge_voids_the_search():
     units = [(i / 50, 0.5) for i in range(20)]
     row = search(units, list(range(1, 21)))
-    assert void([row], {"sgd": ["decay_steps", "lr"]}) == [row.key]
-    assert void([row], {"sgd": ["lr", "decay_steps"]}) == []
+    assert find_void_searches([row], {"sgd": ["decay_steps", "lr"]}) == [row.key]
+    assert find_void_searches([row], {"sgd": ["lr", "decay_steps"]}) == []
     high = search([(1 - u, v) for u, v in units], list(range(1, 21)))
-    assert void([high], {"sgd": ["decay_steps", "lr"]}) == []
+    assert find_void_searches([high], {"sgd": ["decay_steps", "lr"]}) == []
 
 
-def edge(parameter: str, place: Place, side: str | None, median: float) -> Edge:
-    return Edge(parameter=parameter, place=place, side=side, median=median, crossers=20)  # type: ignore[arg-type]
+def edge(parameter: str, place: RangeLocation, side: str | None, median: float) -> BoundaryCheck:
+    return BoundaryCheck(parameter=parameter, place=place, side=side, median=median, crossers=20)  # type: ignore[arg-type]
 
 
 def test_recentring_keeps_the_width_or_adds_a_decade():
     space = Space({"lr": Log(min=1e-3, max=1.0), "momentum": ReverseLog(min=0.0, max=0.99)})
-    edges = [edge("lr", Place.BOUNDARY, "upper", 0.95), edge("momentum", Place.INSIDE, None, 0.4)]
+    edges = [
+        edge("lr", RangeLocation.BOUNDARY, "upper", 0.95),
+        edge("momentum", RangeLocation.INSIDE, None, 0.4),
+    ]
     moved = recenter(("sgd", 8), space, edges)
     lr = moved.space["lr"]
     assert lr.max / lr.min == pytest.approx(1000)
@@ -171,18 +174,18 @@ def test_recentring_keeps_the_width_or_adds_a_decade():
     assert moved.changes == ("lr: 0.001 ... 1 becomes 0.02239 ... 22.39",)
     wider = recenter(("sgd", 8), space, edges, how="widen").space["lr"]
     assert (wider.min, wider.max) == (pytest.approx(1e-3), pytest.approx(10.0))
-    down = [edge("lr", Place.BOUNDARY, "lower", 0.03), edges[1]]
+    down = [edge("lr", RangeLocation.BOUNDARY, "lower", 0.03), edges[1]]
     wider = recenter(("sgd", 8), space, down, how="widen").space["lr"]
     assert (wider.min, wider.max) == (pytest.approx(1e-4), pytest.approx(1.0))
 
 
 def test_recentered_momentum_stays_valid():
     space = Space({"momentum": ReverseLog(min=0.9, max=0.999)})
-    up = [edge("momentum", Place.BOUNDARY, "upper", 0.97)]
+    up = [edge("momentum", RangeLocation.BOUNDARY, "upper", 0.97)]
     wider = recenter(("sgd", 8), space, up, how="widen").space["momentum"]
     assert wider.max == pytest.approx(0.9999) and wider.min == pytest.approx(0.9)
     floor = Space({"momentum": ReverseLog(min=0.0, max=0.99)})
-    down = [edge("momentum", Place.BOUNDARY, "lower", 0.02)]
+    down = [edge("momentum", RangeLocation.BOUNDARY, "lower", 0.02)]
     kept = recenter(("sgd", 8), floor, down, how="widen")
     assert kept.changes == ()
     assert kept.kept == ("momentum: it cannot be moved further to the lower side",)
@@ -198,10 +201,10 @@ def test_other_scales_and_stability_limits():
         }
     )
     edges = [
-        edge("end_factor", Place.BOUNDARY, "upper", 0.96),
-        edge("decay_steps", Place.BOUNDARY, "lower", 0.04),
-        edge("eps", Place.BOUNDARY, "upper", 0.95),
-        edge("lr", Place.STABILITY, "upper", 0.93),
+        edge("end_factor", RangeLocation.BOUNDARY, "upper", 0.96),
+        edge("decay_steps", RangeLocation.BOUNDARY, "lower", 0.04),
+        edge("eps", RangeLocation.BOUNDARY, "upper", 0.95),
+        edge("lr", RangeLocation.STABILITY, "upper", 0.93),
     ]
     found = recenter(("sgd", 8), space, edges, how="widen")
     assert found.space["end_factor"] == Linear(min=0.0, max=1.0)
@@ -216,13 +219,13 @@ def test_recentering_removes_a_boundary_optimum():
     truth = Truth(lr_per_sample=0.02, lr_cap=0.4, width=1.0, space=low)
     study = Planted(truths={"sgd": truth}, batches=(16,), repeats=2)
 
-    def edges_of(planted: Planted) -> list[Edge]:
+    def edges_of(planted: Planted) -> list[BoundaryCheck]:
         goal = planted.goals[0]
         rows = [summarise(d, goal, planted.settings) for d in planted.tables()]
-        return cell_edges(rows, planted.parameters)[("sgd", 16)]
+        return check_boundaries(rows, planted.parameters)[("sgd", 16)]
 
     before = edges_of(study)
-    assert before[0].place is Place.BOUNDARY and before[0].side == "upper"
+    assert before[0].place is RangeLocation.BOUNDARY and before[0].side == "upper"
     proposal = recenter(("sgd", 16), low, before)
     after = edges_of(replace(study, truths={"sgd": replace(truth, space=proposal.space)}))
-    assert after[0].place is Place.INSIDE
+    assert after[0].place is RangeLocation.INSIDE

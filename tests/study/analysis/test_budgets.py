@@ -12,10 +12,10 @@ from shoal.report.study_page import list_warnings
 from shoal.report.study_tables import tabulate_late_divergence
 from shoal.study.analysis.budgets import (
     best_errors,
+    choose_budgets,
     complete_trials,
+    fraction_reached,
     scatter,
-    share_within,
-    usual_budgets,
 )
 from shoal.study.analysis.results import analyse
 from shoal.study.analysis.search_summary import summarise
@@ -110,12 +110,12 @@ def test_late_divergence_excludes_only_that_trial(tables):
 
 def test_usual_budgets_lie_between_the_goal_and_the_end(tables):
     rows = [summarise(d, FULL.goals[0], FULL.settings) for d in tables]
-    found = usual_budgets(rows)
+    found = choose_budgets(rows)
     least = min(r.steps for r in rows)
     assert found["steps"][0] == least and found["steps"][-1] == FULL.grid[-1]
     assert found["samples"][0] == min(r.steps * r.key.global_batch for r in rows)
     assert all(values == sorted(set(values)) for values in found.values())
-    assert usual_budgets([]) == {"steps": [], "samples": []}
+    assert choose_budgets([]) == {"steps": [], "samples": []}
 
 
 def test_scatter_classifies_trials_under_the_budget(tables):
@@ -135,11 +135,11 @@ def test_scatter_classifies_trials_under_the_budget(tables):
         assert same == at
         before = scatter(row, budget=row.previous)
         assert not any(p.is_best for p in before)
-        assert share_within(before) < share_within(at) <= share_within(whole)
+        assert fraction_reached(before) < fraction_reached(at) <= fraction_reached(whole)
         for p in whole:
             assert p.effective_lr == pytest.approx(p.lr / p.one_minus_momentum)
         diverged = {p.trial for p in whole if p.outcome is Outcome.DIVERGED}
         assert diverged == {
             t.id for t, c in zip(data.trials, data.curves, strict=True) if c.diverged_at is not None
         }
-    assert math.isnan(share_within([]))
+    assert math.isnan(fraction_reached([]))

@@ -11,17 +11,17 @@ import pytest
 from shoal.errors import UsageError
 from shoal.study.analysis.compare import (
     MARGIN,
-    Verdict,
+    RatioVerdict,
     compare_fits,
+    compare_log_difference,
     compare_steps,
-    judge,
-    normalised,
+    normalize_steps,
     repeats_needed,
     require_equal_budgets,
 )
 from shoal.study.analysis.fit import fit_curve
 from shoal.study.analysis.search_summary import AnalysisSettings
-from shoal.study.analysis.steps_to_result import Reach
+from shoal.study.analysis.steps_to_result import GoalStatus
 from shoal.trials.records import Budget, Goal, SearchKey
 from tests.study.analysis.test_fit import POWERS, curve, made
 
@@ -47,27 +47,27 @@ def test_different_equivalent_not_resolved():
         ratio_sd: {c.verdict for c in compare_steps(*pair(*ratio_sd))}
         for ratio_sd in ((2.0, 0.1), (1.0, 0.02))
     }
-    assert verdicts[(2.0, 0.1)] == {Verdict.DIFFERENT}
-    assert Verdict.DIFFERENT not in verdicts[(1.0, 0.02)] or len(verdicts[(1.0, 0.02)]) > 1
+    assert verdicts[(2.0, 0.1)] == {RatioVerdict.DIFFERENT}
+    assert RatioVerdict.DIFFERENT not in verdicts[(1.0, 0.02)] or len(verdicts[(1.0, 0.02)]) > 1
     unclear = compare_steps(*pair(1.1, 0.3, repeats=2))
-    assert all(c.verdict is not Verdict.EQUIVALENT for c in unclear)
-    waiting = [c for c in unclear if c.verdict is Verdict.NOT_RESOLVED]
+    assert all(c.verdict is not RatioVerdict.EQUIVALENT for c in unclear)
+    waiting = [c for c in unclear if c.verdict is RatioVerdict.NOT_RESOLVED]
     assert waiting and all(c.repeats_needed is None or c.repeats_needed > 2 for c in waiting)
     assert any(c.repeats_needed for c in waiting)
 
 
 def test_the_verdict_is_read_off_the_intervals():
-    clear = judge("S", math.log(1.5), 0.05, 40)
-    assert clear.verdict is Verdict.DIFFERENT and not clear.is_within_margin
+    clear = compare_log_difference("S", math.log(1.5), 0.05, 40)
+    assert clear.verdict is RatioVerdict.DIFFERENT and not clear.is_within_margin
     assert clear.interval is not None and clear.interval.low > 1
-    small = judge("S", math.log(1.1), 0.02, 40)
-    assert small.verdict is Verdict.DIFFERENT and small.is_within_margin
-    same = judge("S", math.log(1.02), 0.05, 40)
-    assert same.verdict is Verdict.EQUIVALENT
+    small = compare_log_difference("S", math.log(1.1), 0.02, 40)
+    assert small.verdict is RatioVerdict.DIFFERENT and small.is_within_margin
+    same = compare_log_difference("S", math.log(1.02), 0.05, 40)
+    assert same.verdict is RatioVerdict.EQUIVALENT
     assert same.narrow is not None
     assert same.narrow.low > 1 / MARGIN and same.narrow.high < MARGIN
-    open_ = judge("S", math.log(1.02), 0.3, 40, sd=0.3)
-    assert open_.verdict is Verdict.NOT_RESOLVED and open_.repeats_needed is not None
+    open_ = compare_log_difference("S", math.log(1.02), 0.3, 40, sd=0.3)
+    assert open_.verdict is RatioVerdict.NOT_RESOLVED and open_.repeats_needed is not None
 
 
 def test_repeats_needed_is_minimal():
@@ -76,8 +76,8 @@ def test_repeats_needed_is_minimal():
         assert needed is not None and needed > 2
         for repeats, settled in ((needed, True), (needed - 1, False)):
             error = sd * math.sqrt(2 / repeats)
-            verdict = judge("S", difference, error, 2 * repeats - 2).verdict
-            assert (verdict is not Verdict.NOT_RESOLVED) is settled
+            verdict = compare_log_difference("S", difference, error, 2 * repeats - 2).verdict
+            assert (verdict is not RatioVerdict.NOT_RESOLVED) is settled
     assert repeats_needed(math.log(MARGIN), 10.0) is None
 
 
@@ -89,11 +89,13 @@ def test_verdicts_have_nominal_error_rates():
         for truth in (0.0, math.log(MARGIN)):
             a, b = truth + 0.1 * random.standard_normal(5), 0.1 * random.standard_normal(5)
             sd = math.sqrt((np.var(a, ddof=1) + np.var(b, ddof=1)) / 2)
-            found = judge("S", float(a.mean() - b.mean()), sd * math.sqrt(2 / 5), 8)
+            found = compare_log_difference(
+                "S", float(a.mean() - b.mean()), sd * math.sqrt(2 / 5), 8
+            )
             if truth == 0.0:
-                false_different += found.verdict is Verdict.DIFFERENT
+                false_different += found.verdict is RatioVerdict.DIFFERENT
             else:
-                false_equal += found.verdict is Verdict.EQUIVALENT
+                false_equal += found.verdict is RatioVerdict.EQUIVALENT
     assert abs(false_different / studies - 0.05) < 0.02
     assert false_equal / studies < 0.065
 
@@ -120,7 +122,7 @@ def test_a_censored_side_has_no_verdict():
     one, two = pair(1.0, 0.05)
     two[0] = renamed([made(1, 0, 10**6, end=5000)], "nesterov")[0]
     rows = compare_steps(one, two)
-    assert rows[0].verdict is Verdict.NOT_RESOLVED and rows[0].interval is None
+    assert rows[0].verdict is RatioVerdict.NOT_RESOLVED and rows[0].interval is None
     assert rows[0].note == "nesterov did not reach the goal in every search"
     assert rows[1].note == ""
 
@@ -128,21 +130,21 @@ def test_a_censored_side_has_no_verdict():
 def test_short_search_is_excluded_not_censored():
     one, two = pair(2.0, 0.05)
     sound = compare_steps(one, two[1:])
-    result = replace(two[0].result, reach=Reach.SHORT, steps=None, winner=None)
+    result = replace(two[0].result, reach=GoalStatus.SHORT, steps=None, winner=None)
     two[0] = replace(two[0], result=result)
     assert compare_steps(one, two) == sound
-    assert sound[0].verdict is Verdict.DIFFERENT
+    assert sound[0].verdict is RatioVerdict.DIFFERENT
     first = [s for s in two if s.key.global_batch == two[0].key.global_batch]
     gone = [replace(s, result=result) if s in first else s for s in two]
     rows = compare_steps(one, gone)
     assert rows[0].note == "every search of nesterov is void or short"
-    assert rows[1].verdict is Verdict.DIFFERENT
+    assert rows[1].verdict is RatioVerdict.DIFFERENT
 
 
 def test_single_searches_have_a_ratio_and_no_verdict():
     one, two = pair(2.0, 0.0, repeats=1)
     rows = compare_steps(one, two)
-    assert all(r.verdict is Verdict.NOT_RESOLVED and r.interval is None for r in rows)
+    assert all(r.verdict is RatioVerdict.NOT_RESOLVED and r.interval is None for r in rows)
     assert rows[0].ratio == pytest.approx(2.0, rel=0.06)
 
 
@@ -152,11 +154,11 @@ def test_fits_compare_and_normalise():
     assert first is not None and second is not None
     found = {c.what: c for c in compare_fits(first, second)}
     assert set(found) == {"E_min", "S_min", "B_crit"}
-    assert found["E_min"].verdict is Verdict.DIFFERENT
+    assert found["E_min"].verdict is RatioVerdict.DIFFERENT
     assert found["E_min"].ratio == pytest.approx(3, rel=0.1)
-    assert found["B_crit"].verdict in (Verdict.EQUIVALENT, Verdict.NOT_RESOLVED)
+    assert found["B_crit"].verdict in (RatioVerdict.EQUIVALENT, RatioVerdict.NOT_RESOLVED)
     # After normalising, the small batches of both curves lie on 1/B.
-    assert normalised(first, first.steps(1)) == pytest.approx(1 + 1 / first.b_crit.value)
+    assert normalize_steps(first, first.steps(1)) == pytest.approx(1 + 1 / first.b_crit.value)
     refused = fit_curve(curve([1, 2, 4, 8]), resamples=0)
     assert refused is not None
     assert [c.what for c in compare_fits(first, refused)] == ["E_min"]

@@ -14,8 +14,8 @@ import pytest
 from shoal.report.study_curves import plot_samples
 from shoal.report.study_searches import plot_optima
 from shoal.report.study_tables import tabulate_steps
-from shoal.study.analysis.compare import Verdict
-from shoal.study.analysis.compare_studies import CurvesCompared, compare_studies
+from shoal.study.analysis.compare import RatioVerdict
+from shoal.study.analysis.compare_studies import CurveComparison, compare_studies
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import StudyTables
 from shoal.study.summary import noise_scales
@@ -50,7 +50,7 @@ def with_truth(name: str = "sgd", seed: int = 1, **truth: float) -> Planted:
     return replace(BASE, truths={name: planted}, seed=seed)
 
 
-def compared(one: StudyAnalysis, two: StudyAnalysis) -> CurvesCompared:
+def compared(one: StudyAnalysis, two: StudyAnalysis) -> CurveComparison:
     (found,) = compare_studies({"one": one, "two": two})
     json.dumps(found.to_dict())
     return found
@@ -61,13 +61,13 @@ def test_a_curve_twice_as_high_is_different_at_every_batch(base: StudyAnalysis) 
     assert (found.one, found.two) == (("one", "sgd"), ("two", "sgd"))
     assert [c.what for c in found.comparisons][:4] == [f"S at {b}" for b in (1, 8, 64, 512)]
     for entry in found.comparisons[:4]:
-        assert entry.verdict is Verdict.DIFFERENT
+        assert entry.verdict is RatioVerdict.DIFFERENT
         assert entry.ratio == pytest.approx(0.25, rel=0.3)
         assert entry.interval is not None and entry.interval.high < 1
     fits = {c.what: c for c in found.comparisons[4:]}
     assert set(fits) == {"E_min", "S_min", "B_crit"}
-    assert fits["E_min"].verdict is Verdict.DIFFERENT
-    assert fits["B_crit"].verdict is not Verdict.DIFFERENT
+    assert fits["E_min"].verdict is RatioVerdict.DIFFERENT
+    assert fits["B_crit"].verdict is not RatioVerdict.DIFFERENT
     assert found.refusals == ()
     assert found.lines()[0] == "one: sgd against two: sgd"
     assert found.lines()[1].startswith("  S at 1: different, ratio 0.2")
@@ -77,7 +77,7 @@ def test_different_goals_compare_only_b_crit(base: StudyAnalysis) -> None:
     other = analysed(replace(with_truth(b_crit=8.0), goals=(Goal(metric=METRIC, value=0.12),)))
     found = compared(base, other)
     assert [c.what for c in found.comparisons] == ["B_crit"]
-    assert found.comparisons[0].verdict is Verdict.DIFFERENT
+    assert found.comparisons[0].verdict is RatioVerdict.DIFFERENT
     (reason,) = found.refusals
     assert "0.1" in reason and "0.12" in reason and "one goal" in reason
     assert f"  not compared: {reason}" in found.lines()
@@ -121,7 +121,7 @@ def test_a_search_that_missed_the_goal_has_no_verdict(base: StudyAnalysis) -> No
     short = replace(BASE, budget=replace(BASE.budget, steps=100))
     found = compared(analysed(short), analysed(replace(short, seed=2)))
     at_one = next(c for c in found.comparisons if c.what == "S at 1")
-    assert at_one.verdict is Verdict.NOT_RESOLVED and "did not reach" in at_one.note
+    assert at_one.verdict is RatioVerdict.NOT_RESOLVED and "did not reach" in at_one.note
 
 
 def test_void_searches_have_no_verdict_and_no_optimum(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -168,8 +168,8 @@ def test_void_searches_have_no_verdict_and_no_optimum(monkeypatch: pytest.Monkey
     across = next(p for p in compare_studies({"a": study, "b": study}) if p.one[1] == "two")
     for rows, names in ((inside, "one and two"), (across.comparisons, "a: two and b: two")):
         verdicts = {entry.what: entry for entry in rows}
-        assert verdicts["S at 1"].verdict is Verdict.NOT_RESOLVED
+        assert verdicts["S at 1"].verdict is RatioVerdict.NOT_RESOLVED
         assert verdicts["S at 1"].ratio is None
         assert verdicts["S at 1"].note == f"every search of {names} is void or short"
         assert verdicts["S at 512"].ratio is not None
-    assert {entry.what: entry.verdict for entry in inside}["S at 512"] is Verdict.DIFFERENT
+    assert {entry.what: entry.verdict for entry in inside}["S at 512"] is RatioVerdict.DIFFERENT

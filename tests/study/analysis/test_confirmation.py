@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from shoal.study.analysis.confirmation import confirmed, median_interval
+from shoal.study.analysis.confirmation import median_interval, summarize_confirmations
 from shoal.study.analysis.curve_table import curve_table
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import SearchData
@@ -26,7 +26,7 @@ def test_fresh_seeds_take_longer_than_the_winner():
         b: min((r for r in rows if r.key.global_batch == b), key=lambda r: r.steps) for b in (8, 64)
     }
     again = [STUDY.confirmation(best[b].winner.trial, seeds=20) for b in (8, 64)]
-    found = confirmed([*again, *tables], goal, rows)
+    found = summarize_confirmations([*again, *tables], goal, rows)
     assert [(c.curve, c.global_batch) for c in found] == [("sgd", 8), ("sgd", 64)]
     for entry in found:
         row = best[entry.global_batch]
@@ -51,13 +51,13 @@ def test_misses_and_divergences_count_as_infinite():
         cut = Curve(evaluations=curves[place].evaluations[:2])
         curves[place], outcomes[place] = cut, Outcome.NOT_REACHED
     missed = SearchData(key=data.key, trials=data.trials, curves=curves, outcomes=outcomes)
-    (entry,) = confirmed([missed], goal, [row])
+    (entry,) = summarize_confirmations([missed], goal, [row])
     assert entry.steps_of_seeds.count(None) == 5
     assert entry.steps is None and entry.ratio is None and entry.search_steps == row.steps
     under_way = SearchData(
         key=data.key, trials=data.trials, curves=curves, outcomes=[None] * 5 + outcomes[5:]
     )
-    (entry,) = confirmed([under_way], goal, [row])
+    (entry,) = summarize_confirmations([under_way], goal, [row])
     assert len(entry.steps_of_seeds) == 5 and entry.steps is not None
     assert not entry.has_enough_seeds
 
@@ -68,7 +68,7 @@ def test_confirmation_applies_only_to_the_goals_winner():
     best, other = sorted(rows, key=lambda r: r.steps)
     assert best.steps < other.steps
     second = STUDY.confirmation(other.winner.trial)
-    assert confirmed([second], goal, rows) == []
+    assert summarize_confirmations([second], goal, rows) == []
     first = STUDY.confirmation(best.winner.trial)
     both = SearchData(
         key=first.key,
@@ -76,8 +76,10 @@ def test_confirmation_applies_only_to_the_goals_winner():
         curves=[*first.curves, *second.curves],
         outcomes=[*first.outcomes, *second.outcomes],
     )
-    assert confirmed([both], goal, rows) == confirmed([first], goal, rows)
-    (entry,) = confirmed([both], goal, [other])
+    assert summarize_confirmations([both], goal, rows) == summarize_confirmations(
+        [first], goal, rows
+    )
+    (entry,) = summarize_confirmations([both], goal, [other])
     assert (entry.search_steps, entry.repeat) == (other.steps, other.key.repeat)
     assert entry.steps_of_seeds == tuple(second.crossings(goal))
 
@@ -89,9 +91,9 @@ def test_easier_goal_does_not_confirm_a_harder_one():
     assert row.winner is not None
     short = STUDY.confirmation(row.winner.trial)
     assert None in short.crossings(hard) and None not in short.crossings(easy)
-    assert confirmed([short], hard, [row]) == []
+    assert summarize_confirmations([short], hard, [row]) == []
     further = replace(STUDY, goals=(easy, hard)).confirmation(row.winner.trial)
-    (entry,) = confirmed([further], hard, [row])
+    (entry,) = summarize_confirmations([further], hard, [row])
     assert entry.steps_of_seeds == tuple(further.crossings(hard)) and entry.steps is not None
     grown = SearchData(
         key=further.key,
@@ -100,7 +102,9 @@ def test_easier_goal_does_not_confirm_a_harder_one():
         outcomes=[*further.outcomes, *short.outcomes],
         draws=10,
     )
-    assert confirmed([grown], hard, [row]) == [entry], "what an earlier confirmation left"
+    assert summarize_confirmations([grown], hard, [row]) == [entry], (
+        "what an earlier confirmation left"
+    )
 
 
 def test_the_interval_of_a_median_covers():
@@ -120,7 +124,7 @@ def test_the_interval_of_a_median_covers():
 
 def test_ordinary_searches_are_ignored():
     tables = STUDY.tables()
-    assert confirmed(list(tables), STUDY.goals[0], []) == []
+    assert summarize_confirmations(list(tables), STUDY.goals[0], []) == []
     with pytest.raises(ValueError, match="re-runs one setting"):
         key = SearchKey(curve="sgd", global_batch=8, repeat=CONFIRM)
         data = SearchData(key=key, trials=[], curves=[], outcomes=[])

@@ -10,14 +10,14 @@ from dataclasses import replace
 import pytest
 
 from shoal.errors import UsageError
-from shoal.study.analysis.boundaries import Edge, Place
+from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
 from shoal.study.analysis.budgets import BestError
 from shoal.study.analysis.curve_table import as_csv, cell, curve_table
-from shoal.study.analysis.fit import Estimate
-from shoal.study.analysis.intervals import Interval
+from shoal.study.analysis.fit import FitEstimate
+from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.results import analyse, searched_parameters, settings_of
 from shoal.study.analysis.search_summary import AnalysisSettings, summarise
-from shoal.study.analysis.steps_to_result import Reach
+from shoal.study.analysis.steps_to_result import GoalStatus
 from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.spec import StudySpec
 from shoal.trials.curve_spec import CurveSpec
@@ -68,14 +68,16 @@ def test_csv_of_keys_intervals_and_odd_values():
     assert as_csv([row]) == (
         "curve,global_batch,repeat,metric,unit,budget,value\na,2,0,val/x,steps,3,inf\n"
     )
-    estimate = Estimate(value=1.5, profile=Interval(1.0, math.inf), bootstrap=None)
+    estimate = FitEstimate(value=1.5, profile=ConfidenceInterval(1.0, math.inf), bootstrap=None)
     assert as_csv([estimate]) == "value,profile_low,profile_high,bootstrap\n1.5,1,inf,\n"
     assert cell(True) == "yes" and cell(None) == "" and cell(1 / 3) == "0.3333333333"
 
 
 def test_flags_are_in_words(tables):
     summary = summarise(next(iter(tables)), STUDY.goals[0], STUDY.settings)
-    edge = Edge(parameter="lr", place=Place.BOUNDARY, side="upper", median=0.97, crossers=9)
+    edge = BoundaryCheck(
+        parameter="lr", place=RangeLocation.BOUNDARY, side="upper", median=0.97, crossers=9
+    )
     (row,) = curve_table([summary], edges={summary.key: [edge]}, void=[summary.key])
     assert "boundary: lr at its upper side" in row.flags
     assert any(flag.startswith("void") for flag in row.flags)
@@ -101,7 +103,7 @@ def test_an_unfinished_search_is_cut_at_its_last_common_step(tables):
     ]
     part = replace(data, curves=cut, outcomes=[None] * len(cut), end=None, state=None)
     found = summarise(part, goal, STUDY.settings)
-    assert found.result.reach is Reach.UNFINISHED
+    assert found.result.reach is GoalStatus.UNFINISHED
     if data.curves[0].diverged_at is None:
         assert found.censored_at == stop and found.end == stop
     assert all(t.crossing is None for t in found.trials)
@@ -205,7 +207,9 @@ def test_boundary_checks_need_unit_coordinates(tables):
         if d.key.curve == "sgd"
     ]
     found = analyse(StudyTables.of(bare), STUDY.settings, parameters={"sgd": ["lr"]}, resamples=0)
-    assert {e.place for edges in found.main.edges.values() for e in edges} == {Place.UNKNOWN}
+    assert {e.place for edges in found.main.edges.values() for e in edges} == {
+        RangeLocation.UNKNOWN
+    }
     none = analyse(StudyTables.of(bare), STUDY.settings, resamples=0)
     assert all(edges == [] for edges in none.main.edges.values())
     assert none.exit_status == 0

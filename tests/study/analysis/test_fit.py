@@ -9,8 +9,8 @@ import pytest
 
 from shoal.errors import UsageError
 from shoal.study.analysis.fit import (
+    CensoredLikelihood,
     FitPoint,
-    Likelihood,
     fit_curve,
     interval_terms,
     least_sigma,
@@ -18,7 +18,7 @@ from shoal.study.analysis.fit import (
     refusal,
 )
 from shoal.study.analysis.search_summary import SearchSummary, summarise
-from shoal.study.analysis.steps_to_result import Reach, StepsToResult
+from shoal.study.analysis.steps_to_result import GoalStatus, StepsToResult
 from shoal.study.grid import Grid
 from shoal.trials.records import Goal, SearchKey
 from tests.study.planted import METRIC, Planted, Truth
@@ -33,7 +33,7 @@ def made(batch: int, repeat: int, steps: float, end: float = math.inf) -> Search
     reached = GRID[place] <= end
     result = StepsToResult(
         goal=GOAL,
-        reach=Reach.REACHED if reached else Reach.NOT_REACHED,
+        reach=GoalStatus.REACHED if reached else GoalStatus.NOT_REACHED,
         steps=int(GRID[place]) if reached else None,
         previous=int(GRID[place - 1]) if reached else None,
         end=int(GRID[place]) if reached else int(end),
@@ -154,7 +154,7 @@ def test_b_crit_outside_the_measured_range_is_refused():
 
 def test_short_and_edge_limited_searches_are_left_out_by_name():
     rows = curve(POWERS, repeats=2, sd=0.1, seed=1)
-    short = StepsToResult(goal=GOAL, reach=Reach.SHORT, end=10, draws=60, feasible=7)
+    short = StepsToResult(goal=GOAL, reach=GoalStatus.SHORT, end=10, draws=60, feasible=7)
     key = SearchKey(curve="sgd", global_batch=8, repeat=2)
     rows.append(SearchSummary(key=key, result=short, feasible=20, end=10, trials=()))
     edge = rows[0].key
@@ -198,7 +198,7 @@ def test_several_curves_are_refused():
 
 def test_likelihood_gradients_are_correct():
     rows = [FitPoint(1, 950, 1000), FitPoint(8, 150, 160), FitPoint(64, 99, math.inf)]
-    likelihood = Likelihood(rows, train_samples=None, least_sigma=0.01)
+    likelihood = CensoredLikelihood(rows, train_samples=None, least_sigma=0.01)
     at = np.array([4.5, 2.0, -1.0])
     value, slope = likelihood._slope(*at)
     assert value == pytest.approx(likelihood.value(*at))

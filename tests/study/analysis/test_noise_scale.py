@@ -20,7 +20,7 @@ from shoal.study.analysis.noise_scale import (
     replay,
 )
 from shoal.study.analysis.search_summary import SearchSummary, TrialSummary
-from shoal.study.analysis.steps_to_result import Reach, StepsToResult
+from shoal.study.analysis.steps_to_result import GoalStatus, StepsToResult
 from shoal.trials.curve_spec import CurveSpec
 from shoal.trials.records import Goal, SearchKey, Trial
 from shoal.trials.space import Log, Space
@@ -211,7 +211,7 @@ def test_noise_scale_of_a_winner(workload):
     goal = Goal(metric="val/loss", value=0.5)
     row = TrialSummary(trial=trial, crossing=60, diverged=None, last=60, is_feasible=True)
     result = StepsToResult(
-        goal=goal, reach=Reach.REACHED, steps=60, winner=0, end=60, draws=1, feasible=1
+        goal=goal, reach=GoalStatus.REACHED, steps=60, winner=0, end=60, draws=1, feasible=1
     )
     search = SearchSummary(key=key, result=result, feasible=1, end=60, trials=(row,))
     curve = task(workload).curve

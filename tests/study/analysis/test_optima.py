@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 
 from shoal.errors import UsageError
 from shoal.study.analysis.optima import (
-    Optimum,
+    BatchOptimum,
     effective_lr,
-    exponents,
+    find_optima,
+    fit_effective_lr,
+    fit_exponents,
     isotonic,
-    monotone,
-    optima,
     rule,
 )
 from shoal.study.analysis.search_summary import summarise
@@ -39,12 +39,12 @@ def summaries():
 
 
 def test_planted_optima_and_exponents_are_recovered(summaries):
-    found = {(o.curve, o.global_batch): o for o in optima(summaries)}
+    found = {(o.curve, o.global_batch): o for o in find_optima(summaries)}
     assert set(found) == {(c, b) for c in STUDY.truths for b in STUDY.batches}
     for (_, batch), optimum in found.items():
         assert optimum.effective_lr == pytest.approx(0.02 * batch, rel=0.35)
         assert optimum.trials == 5 and len(optimum.winners) == 3
-    for rows in exponents(summaries).values():
+    for rows in fit_exponents(summaries).values():
         slope = {e.parameter: e for e in rows}["effective_lr"]
         assert slope.value == pytest.approx(1.0, abs=0.15)
         assert slope.interval is not None and slope.interval.holds(slope.value)
@@ -67,16 +67,16 @@ def test_effective_lr_varies_less_than_lr(summaries):
 
 
 def test_exponents_cover_the_searched_parameters(summaries):
-    found = exponents(summaries)
+    found = fit_exponents(summaries)
     assert [e.parameter for e in found["sgd"]] == ["effective_lr", "lr"]
     assert [e.parameter for e in found["heavy"]] == ["effective_lr", "lr", "one_minus_momentum"]
-    part = exponents(summaries, largest=16)
+    part = fit_exponents(summaries, largest=16)
     assert part["sgd"][0].largest == 16 and part["sgd"][0].winners == 6
-    assert exponents(summaries, largest=4) == {}
+    assert fit_exponents(summaries, largest=4) == {}
 
 
-def point(batch: int, value: float, trials: int = 5) -> Optimum:
-    return Optimum(
+def point(batch: int, value: float, trials: int = 5) -> BatchOptimum:
+    return BatchOptimum(
         curve="sgd",
         global_batch=batch,
         winners=(),
@@ -89,7 +89,7 @@ def point(batch: int, value: float, trials: int = 5) -> Optimum:
 
 
 def test_interpolation_is_log_log_and_never_falls():
-    curve = monotone([point(1, 0.1), point(4, 0.4), point(16, 0.3), point(64, 0.9)])
+    curve = fit_effective_lr([point(1, 0.1), point(4, 0.4), point(16, 0.3), point(64, 0.9)])
     assert curve.at(2) == pytest.approx(0.1 * (math.sqrt(0.12) / 0.1) ** 0.5)
     assert curve.at(4) == pytest.approx(math.sqrt(0.4 * 0.3)) == curve.at(16)
     assert curve.at(0.5) == pytest.approx(0.1) and curve.at(1000) == pytest.approx(0.9)
@@ -97,7 +97,7 @@ def test_interpolation_is_log_log_and_never_falls():
     values = [curve.at(b) for b in np.geomspace(0.5, 200, 60)]
     assert all(a <= b + 1e-12 for a, b in itertools.pairwise(values))
     with pytest.raises(UsageError):
-        monotone([])
+        fit_effective_lr([])
 
 
 @given(st.lists(st.floats(-5, 5), min_size=1, max_size=12))

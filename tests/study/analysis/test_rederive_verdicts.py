@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from shoal.study.analysis.budgets import share_within
-from shoal.study.analysis.compare import judge, repeats_needed
+from shoal.study.analysis.budgets import fraction_reached
+from shoal.study.analysis.compare import compare_log_difference, repeats_needed
 from shoal.study.analysis.fit import fit_curve
 from shoal.study.analysis.noise_scale import NoiseMeasurement, noise_scale
-from shoal.study.analysis.optima import monotone
+from shoal.study.analysis.optima import fit_effective_lr
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import read_study
 from shoal.trials.records import Budget
@@ -112,7 +112,7 @@ def test_borders_and_the_first_sentence(analysis, profiles):
         lead, _ = analysis.main.findings[curve]
         for words, name in (
             ("Perfect scaling to batch", "perfect_to"),
-            ("worth having to", "worth_to"),
+            ("diminishing returns to", "worth_to"),
         ):
             said = lead.split(words)[1].split()[0].strip(",;")
             # The text rounds to two significant digits and to an integer.
@@ -154,7 +154,7 @@ def test_verdicts_and_repeats_needed():
         (-0.4, -0.21, 0.0, 0.05, 0.15, 0.23, 0.6), (0.05, 0.2, 0.5), (2, 5, 20)
     ):
         error, freedom = sd * math.sqrt(2 / repeats), 2 * repeats - 2
-        found = judge("S", difference, error, freedom, sd=sd)
+        found = compare_log_difference("S", difference, error, freedom, sd=sd)
         assert found.verdict == rederive_fits.verdict(difference, error, freedom)
         seen.add(str(found.verdict))
         needed = rederive_fits.repeats_needed(difference, sd)
@@ -219,7 +219,7 @@ def test_shares_of_trials_that_reached_the_goal(analysis, searches):
         points = [p for p in analysis.scatter if (p.key.curve, p.key.global_batch) == place]
         trials = [t for s in rows for t in s.trials]
         reached = sum(t.crossing < t.diverged for t in trials)
-        assert share_within(points) == pytest.approx(reached / len(trials))
+        assert fraction_reached(points) == pytest.approx(reached / len(trials))
         ends = sorted(str(p.outcome) for p in points)
         diverged = sum(t.diverged <= t.crossing and t.diverged < math.inf for t in trials)
         assert ends.count("diverged") == diverged
@@ -269,7 +269,7 @@ def test_best_settings_and_their_rising_line(analysis, searches):
             rest = np.prod([1 - p.get("momentum", 0.0) for p in best]) ** (1 / len(best))
             assert point.momentum == pytest.approx(1 - rest)
         line = rederive.never_falling(logs, [5] * len(logs))
-        assert monotone(points).values == pytest.approx(np.exp(line))
+        assert fit_effective_lr(points).values == pytest.approx(np.exp(line))
 
 
 def test_fit_residuals(analysis, terms):

@@ -8,17 +8,17 @@ import re
 import pytest
 
 from shoal.errors import UsageError
-from shoal.study.analysis.finding import finding, to_set
+from shoal.study.analysis.finding import describe_regimes, format_batch_size
 from shoal.study.analysis.fit import fit_curve
 from shoal.study.analysis.intervals import repeated_steps
-from shoal.study.analysis.regimes import observed_least_from, observed_perfect_to, regimes
+from shoal.study.analysis.regimes import find_regimes, observed_least_from, observed_perfect_to
 from tests.study.analysis.test_fit import POWERS, curve, made
 
 
 def found(rows):
     fit, cells = fit_curve(rows, resamples=0), repeated_steps(rows)
-    borders = regimes(fit, cells)
-    return borders, finding(borders, fit, cells)
+    borders = find_regimes(fit, cells)
+    return borders, describe_regimes(borders, fit, cells)
 
 
 def test_borders_follow_the_fit():
@@ -68,8 +68,8 @@ def test_finding_reports_the_regimes():
     borders, (lead, rest) = found(rows)
     assert borders.perfect_to is not None
     assert lead == (
-        f"Perfect scaling to batch {to_set(borders.perfect_to.value)}, worth having to "
-        f"{to_set(borders.worth_to.value)}, nothing beyond {to_set(borders.nothing_beyond.value)}; "
+        f"Perfect scaling to batch {format_batch_size(borders.perfect_to.value)}, diminishing returns to "
+        f"{format_batch_size(borders.worth_to.value)}, no gain beyond {format_batch_size(borders.nothing_beyond.value)}; "
         "measured with 5 searches per point."
     )
     assert 28 <= borders.perfect_to.value <= 34
@@ -130,7 +130,7 @@ def test_overlooked_batches_are_named():
 
 def test_regimes_are_of_one_curve():
     with pytest.raises(UsageError):
-        regimes(None, [])
+        find_regimes(None, [])
 
 
 @pytest.mark.parametrize(
@@ -138,4 +138,4 @@ def test_regimes_are_of_one_curve():
     [(31.2, "31"), (1487.0, "1,500"), (7.6, "8"), (0.3, "1"), (1024, "1,024"), (99.6, "100")],
 )
 def test_finding_uses_integer_batch_sizes(value, text):
-    assert to_set(value) == text
+    assert format_batch_size(value) == text

@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal.errors import UsageError
-from shoal.study.analysis.steps_to_result import Reach, StepsToResult, steps_to_result
+from shoal.study.analysis.steps_to_result import GoalStatus, StepsToResult, steps_to_result
 from shoal.trials.records import Curve, Evaluation, Goal, Measured
-from tests.study.brute_force import steps as by_words
+from tests.study.brute_force import steps as brute_force_steps
 
 GRID = (0, 1, 2, 4, 8, 16, 32)
 GOAL = Goal(metric="val/error", value=0.3)
@@ -47,7 +47,7 @@ def result(*values: str, n: int = 2, draws: int | None = None, **more: object) -
 
 def test_the_first_strictly_better_evaluation_counts_and_need_not_last() -> None:
     found = result(".=..+..", "...+...")
-    assert (found.reach, found.steps, found.previous, found.winner) == (Reach.REACHED, 4, 2, 1)
+    assert (found.reach, found.steps, found.previous, found.winner) == (GoalStatus.REACHED, 4, 2, 1)
     assert found.test_metric == Measured(0.2 + 0.04)
     assert found.words == "4 steps" and found.is_too_coarse
 
@@ -60,7 +60,7 @@ def test_a_tie_goes_to_the_lowest_id() -> None:
 @pytest.mark.parametrize("worse", ["=======", "nnnnnnn", ">>>>>>>", "......."])
 def test_ties_with_the_goal_nan_and_bounds_are_not_better(worse: str) -> None:
     found = result(worse, worse)
-    assert (found.reach, found.steps, found.end) == (Reach.NOT_REACHED, None, 32)
+    assert (found.reach, found.steps, found.end) == (GoalStatus.NOT_REACHED, None, 32)
     assert found.words == "not reached, censored at 32"
     assert found.feasible == 2 and not found.is_too_coarse
 
@@ -88,30 +88,30 @@ def test_a_trial_that_diverges_after_crossing_stays_feasible_and_one_at_the_cros
 
 def test_short_when_the_draws_run_out() -> None:
     found = result("..D", ".D", ".......", draws=3)
-    assert (found.reach, found.end, found.draws, found.feasible) == (Reach.SHORT, 1, 3, 1)
+    assert (found.reach, found.end, found.draws, found.feasible) == (GoalStatus.SHORT, 1, 3, 1)
     assert found.words == "short: 1 feasible trials in 3 draws"
-    assert result("D", "D", n=1).reach is Reach.SHORT
+    assert result("D", "D", n=1).reach is GoalStatus.SHORT
     # A crossing counts only if it comes strictly before the draws run out.
     assert result(".+.....", "..D", draws=2).steps == 1
-    assert result("..+....", "..D", draws=2).reach is Reach.SHORT
+    assert result("..+....", "..D", draws=2).reach is GoalStatus.SHORT
 
 
 def test_unfinished_curves_are_censored_at_the_last_common_step() -> None:
     found = result("....", "......", draws=3)
-    assert (found.reach, found.end) == (Reach.UNFINISHED, 4)
-    assert result("....", "......+", draws=3).reach is Reach.UNFINISHED
+    assert (found.reach, found.end) == (GoalStatus.UNFINISHED, 4)
+    assert result("....", "......+", draws=3).reach is GoalStatus.UNFINISHED
     # Missing evaluations after S do not matter.
     assert result("..+", "...", draws=3).steps == 2
     assert result(n=2, draws=2).end == -1
     # A missing replacement is unfinished from the divergence on.
     missing = result("...D", ".......", draws=3)
-    assert (missing.reach, missing.end) == (Reach.UNFINISHED, 2)
+    assert (missing.reach, missing.end) == (GoalStatus.UNFINISHED, 2)
 
 
 def test_crossings_and_divergences_beyond_the_end_do_not_count() -> None:
     curves = [curve(".....+."), curve("......D")]
     found = steps_to_result(curves, GOAL, feasible=2, grid=GRID[:5])
-    assert (found.reach, found.end) == (Reach.NOT_REACHED, 8)
+    assert (found.reach, found.end) == (GoalStatus.NOT_REACHED, 8)
 
 
 def test_every_second_point_and_confirmation() -> None:
@@ -162,7 +162,7 @@ def test_the_closed_form_is_the_definition(letters: list[str], n: int) -> None:
         ]
         for c in curves
     ]
-    kind, step, winner = by_words(plain, lambda value: value < 0.3, n, GRID)
+    kind, step, winner = brute_force_steps(plain, lambda value: value < 0.3, n, GRID)
     assert found.reach == kind
     if kind == "reached":
         assert (found.steps, found.winner) == (step, winner)

@@ -10,9 +10,9 @@ import pytest
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.storage.archive import import_archive
-from shoal.study.analysis.boundaries import Place
+from shoal.study.analysis.boundaries import RangeLocation
 from shoal.study.archive.imported import analyse_archive
-from shoal.study.summary import conclude_archive, read_side_by_side
+from shoal.study.summary import load_for_comparison, summarize_archive
 from shoal.testing.synthetic_archive import SyntheticArchive
 from shoal.testing.synthetic_trials import SyntheticWorkload
 from shoal.trials.records import Goal
@@ -108,7 +108,7 @@ def test_studies_of_an_archive_are_compared(imported, tmp_path, capsys):
 
 def test_each_study_has_training_samples_of_its_own(imported):
     both = {"goals": [CNN], "studies": ["mnist/cnn", "mnist/fc"]}
-    found = read_side_by_side([imported], **both, train_samples=[55_000, 8_192], resamples=0)
+    found = load_for_comparison([imported], **both, train_samples=[55_000, 8_192], resamples=0)
     settings = [study.settings for study in found.values()]
     assert [s.train_samples for s in settings] == [55_000, 8_192]
     assert [s.budget.feasible for s in settings] == [20, 20], "as many as both have"
@@ -174,7 +174,7 @@ def test_slices_are_curves_of_their_own(imported):
 
 def test_units_come_from_the_archived_space(cnn):
     places = {e.place for edges in cnn.main.edges.values() for e in edges}
-    assert Place.INSIDE in places
+    assert RangeLocation.INSIDE in places
     assert set(cnn.parameters["momentum"]) >= {"lr", "momentum"}
 
 
@@ -195,7 +195,7 @@ def test_a_search_without_enough_complete_trials_is_short_and_blocks_nothing(tmp
     out = tmp_path / "imported"
     assert import_archive(tmp_path / "released", out).problems == []
     expected = {s.global_batch: s.result(9) for s in planted.searches() if s.global_batch != 64}
-    concluded = conclude_archive(out, goals=[CNN])
+    concluded = summarize_archive(out, goals=[CNN])
     found = concluded.analysis.main
     assert concluded.analysis.settings.budget.feasible == 9
     assert {

@@ -7,11 +7,16 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal.study.execution.checkpoint import Paused, clear, put_aside, take_up
+from shoal.study.execution.checkpoint import (
+    SearchCheckpoint,
+    delete_checkpoints,
+    load_checkpoint,
+    save_checkpoint,
+)
 
 
-def paused(segment: int, value: float) -> Paused:
-    return Paused(
+def paused(segment: int, value: float) -> SearchCheckpoint:
+    return SearchCheckpoint(
         segment=segment,
         facts={"steps": [1, 2], "value": value},
         tensors={"3/p/w": torch.full((2, 3), value)},
@@ -19,9 +24,9 @@ def paused(segment: int, value: float) -> Paused:
 
 
 def test_checkpoint_round_trip(tmp_path: Path) -> None:
-    assert take_up(tmp_path) is None
-    put_aside(tmp_path / "s", paused(0, 1.5))
-    back = take_up(tmp_path / "s")
+    assert load_checkpoint(tmp_path) is None
+    save_checkpoint(tmp_path / "s", paused(0, 1.5))
+    back = load_checkpoint(tmp_path / "s")
     assert back is not None
     assert back.segment == 0 and back.facts == {"steps": [1, 2], "value": 1.5}
     assert list(back.tensors) == ["3/p/w"]
@@ -29,40 +34,40 @@ def test_checkpoint_round_trip(tmp_path: Path) -> None:
 
 
 def test_without_tensors(tmp_path: Path) -> None:
-    put_aside(tmp_path, Paused(segment=2, facts={}, tensors={}))
-    back = take_up(tmp_path)
+    save_checkpoint(tmp_path, SearchCheckpoint(segment=2, facts={}, tensors={}))
+    back = load_checkpoint(tmp_path)
     assert back is not None and not back.tensors and back.segment == 2
 
 
 def test_a_file_cut_at_any_byte_counts_as_absent(tmp_path: Path) -> None:
-    whole = put_aside(tmp_path, paused(0, 1.0)).read_bytes()
+    whole = save_checkpoint(tmp_path, paused(0, 1.0)).read_bytes()
     for cut in range(len(whole)):
         (tmp_path / "1.safetensors").write_bytes(whole[:cut])
-        back = take_up(tmp_path)
+        back = load_checkpoint(tmp_path)
         assert back is not None and back.segment == 0
 
 
 def test_a_new_segment_replaces_the_old_one(tmp_path: Path) -> None:
-    put_aside(tmp_path, paused(0, 1.0))
-    put_aside(tmp_path, paused(1, 2.0))
+    save_checkpoint(tmp_path, paused(0, 1.0))
+    save_checkpoint(tmp_path, paused(1, 2.0))
     assert [path.name for path in tmp_path.iterdir()] == ["1.safetensors"]
     # A late write by a replaced owner is ignored.
-    put_aside(tmp_path, paused(0, 1.0))
-    back = take_up(tmp_path)
+    save_checkpoint(tmp_path, paused(0, 1.0))
+    back = load_checkpoint(tmp_path)
     assert back is not None and back.facts["value"] == 2.0
-    clear(tmp_path)
-    assert take_up(tmp_path) is None
+    delete_checkpoints(tmp_path)
+    assert load_checkpoint(tmp_path) is None
 
 
 def test_a_full_disk_leaves_the_old_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    put_aside(tmp_path, paused(0, 1.0))
+    save_checkpoint(tmp_path, paused(0, 1.0))
 
     def full(*_: object, **__: object) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr("shoal.study.execution.checkpoint.save_file", full)
     with pytest.raises(OSError, match="No space"):
-        put_aside(tmp_path, paused(1, 2.0))
-    back = take_up(tmp_path)
+        save_checkpoint(tmp_path, paused(1, 2.0))
+    back = load_checkpoint(tmp_path)
     assert back is not None and back.segment == 0
     assert [path.name for path in tmp_path.iterdir()] == ["0.safetensors"]

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from shoal.study.execution.claims import ClaimLost, Claims
+from shoal.study.execution.claims import ClaimLost, ClaimStore
 
 
 def test_only_one_concurrent_claim_succeeds(tmp_path: Path) -> None:
-    claims = [Claims(tmp_path, runner=f"r{i}") for i in range(8)]
+    claims = [ClaimStore(tmp_path, runner=f"r{i}") for i in range(8)]
     start = threading.Barrier(8)
     got: list[object] = []
 
@@ -32,14 +32,14 @@ def test_only_one_concurrent_claim_succeeds(tmp_path: Path) -> None:
 
 
 def test_names_with_a_common_prefix_are_independent(tmp_path: Path) -> None:
-    claims = Claims(tmp_path, runner="r")
+    claims = ClaimStore(tmp_path, runner="r")
     assert claims.take("sgd-b1-r1") is not None
     assert claims.take("sgd-b1-r10") is not None
     assert claims.holder("sgd-b1-r100").number == -1
 
 
 def test_released_claim_gets_the_next_number(tmp_path: Path) -> None:
-    claims = Claims(tmp_path, runner="r")
+    claims = ClaimStore(tmp_path, runner="r")
     first = claims.take("a")
     assert first is not None and first.number == 0
     assert claims.take("a") is None
@@ -51,13 +51,13 @@ def test_released_claim_gets_the_next_number(tmp_path: Path) -> None:
 
 def test_work_of_a_killed_process_is_free_at_once(tmp_path: Path) -> None:
     code = (
-        "import os, signal, sys; from pathlib import Path; from shoal.study.execution.claims import Claims\n"
-        "assert Claims(Path(sys.argv[1]), runner='killed').take('a')\n"
+        "import os, signal, sys; from pathlib import Path; from shoal.study.execution.claims import ClaimStore\n"
+        "assert ClaimStore(Path(sys.argv[1]), runner='killed').take('a')\n"
         "os.kill(os.getpid(), signal.SIGKILL)"
     )
     done = subprocess.run([sys.executable, "-c", code, str(tmp_path)], check=False)
     assert done.returncode == -9
-    claims = Claims(tmp_path, runner="next")
+    claims = ClaimStore(tmp_path, runner="next")
     assert not claims.holder("a").alive
     claim = claims.take("a")
     assert claim is not None and claim.number == 1
@@ -65,8 +65,8 @@ def test_work_of_a_killed_process_is_free_at_once(tmp_path: Path) -> None:
 
 def test_a_killed_owner_that_is_not_reaped_counts_as_dead(tmp_path: Path) -> None:
     code = (
-        "import sys; from pathlib import Path; from shoal.study.execution.claims import Claims\n"
-        "assert Claims(Path(sys.argv[1]), runner='killed').take('a')\n"
+        "import sys; from pathlib import Path; from shoal.study.execution.claims import ClaimStore\n"
+        "assert ClaimStore(Path(sys.argv[1]), runner='killed').take('a')\n"
         "print('taken', flush=True); sys.stdin.read()"
     )
     process = subprocess.Popen(
@@ -77,7 +77,7 @@ def test_a_killed_owner_that_is_not_reaped_counts_as_dead(tmp_path: Path) -> Non
     )
     assert process.stdout is not None and process.stdin is not None
     assert process.stdout.readline() == "taken\n"
-    claims = Claims(tmp_path, runner="next")
+    claims = ClaimStore(tmp_path, runner="next")
     assert claims.take("a") is None
     process.kill()
     os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
@@ -96,14 +96,14 @@ def test_a_foreign_or_unfinished_claim_ends_with_its_lease(
             {"runner": "x", "host": "elsewhere", "boot": "b", "pid": 1, "born": "2"}
         )
     (tmp_path / "a.0").write_text(content)
-    claims = Claims(tmp_path, runner="r", lease_seconds=100)
+    claims = ClaimStore(tmp_path, runner="r", lease_seconds=100)
     assert claims.take("a") is None
     os.utime(tmp_path / "a.0", (0, 0))
     assert claims.take("a") is not None
 
 
 def test_an_owner_in_another_container_is_judged_by_its_lease(tmp_path: Path) -> None:
-    claims = Claims(tmp_path, runner="r", lease_seconds=100)
+    claims = ClaimStore(tmp_path, runner="r", lease_seconds=100)
     claim = claims.take("a")
     assert claim is not None
     path = tmp_path / "a.0"
@@ -117,7 +117,7 @@ def test_an_owner_in_another_container_is_judged_by_its_lease(tmp_path: Path) ->
 
 @pytest.mark.parametrize("others", [["a.1"], ["a.1.released"], ["a.1.released", "a.2"]])
 def test_replaced_owner_raises_claim_lost(tmp_path: Path, others: list[str]) -> None:
-    claims = Claims(tmp_path, runner="r")
+    claims = ClaimStore(tmp_path, runner="r")
     claim = claims.take("a")
     assert claim is not None
     claim.check()
@@ -130,7 +130,7 @@ def test_replaced_owner_raises_claim_lost(tmp_path: Path, others: list[str]) -> 
 
 
 def test_lease_is_renewed(tmp_path: Path) -> None:
-    claims = Claims(tmp_path, runner="r", lease_seconds=0.2)
+    claims = ClaimStore(tmp_path, runner="r", lease_seconds=0.2)
     claim = claims.take("a")
     assert claim is not None
     path = tmp_path / "a.0"
@@ -150,7 +150,7 @@ def test_lease_ignores_the_local_clock(tmp_path, monkeypatch, skew_seconds):
     path.write_text(json.dumps({"host": "elsewhere"}))
     now = path.stat().st_mtime
     monkeypatch.setattr("time.time", lambda: now + skew_seconds)
-    claims = Claims(tmp_path, runner="r", lease_seconds=3600)
+    claims = ClaimStore(tmp_path, runner="r", lease_seconds=3600)
     assert claims.holder("a").alive
     os.utime(path, (now - 7200, now - 7200))
     assert not claims.holder("a").alive

@@ -15,9 +15,14 @@ from shoal._support.cpu import available_cpus
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.device import computing_on, noted, places, settled
-from shoal.study.execution.engine_factory import Workshop
-from shoal.study.execution.runner_pool import Runners
+from shoal.study.execution.device import (
+    count_runner_slots,
+    exact_arithmetic,
+    read_device,
+    resolve_device,
+)
+from shoal.study.execution.engine_factory import EngineFactory
+from shoal.study.execution.runner_pool import RunnerPool
 from shoal.study.run import begin, run_study
 from tests.study.test_run import spec
 
@@ -31,29 +36,29 @@ def two_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("two_gpus")
 def test_a_study_keeps_the_device_it_was_begun_on(tmp_path: Path) -> None:
     new = StudyDirectory(tmp_path / "new")
-    assert [settled(asked, new) for asked in (None, "auto", "cpu", "cuda")] == [
+    assert [resolve_device(asked, new) for asked in (None, "auto", "cpu", "cuda")] == [
         "cpu", "cuda", "cpu", "cuda",
     ]  # fmt: skip
     for began, other in (("cpu", "cuda"), ("cuda", "cpu")):
         directory = StudyDirectory(tmp_path / began)
         begin(directory, spec(), confirm_seeds=0, device=began)
-        assert [settled(asked, directory) for asked in (None, "auto", began)] == [began] * 3
+        assert [resolve_device(asked, directory) for asked in (None, "auto", began)] == [began] * 3
         with pytest.raises(UsageError, match=f"was begun on {began}"):
-            settled(other, directory)
+            resolve_device(other, directory)
 
 
 def test_without_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     directory = StudyDirectory(tmp_path / "study")
-    assert settled("auto", directory) == "cpu"
+    assert resolve_device("auto", directory) == "cpu"
     with pytest.raises(UsageError, match="finds no GPU here"):
         run_study(spec(), directory.path, device="cuda")
     assert not directory.path.exists()
     begin(directory, spec(), confirm_seeds=0, device="cuda")
     with pytest.raises(UsageError, match="finds no GPU here"):
-        settled(None, directory)
+        resolve_device(None, directory)
     with pytest.raises(UsageError, match="known are auto, cpu, cuda"):
-        settled("gpu", directory)
+        resolve_device("gpu", directory)
 
 
 def test_recorded_device_defaults_to_cpu(tmp_path: Path) -> None:
@@ -62,7 +67,7 @@ def test_recorded_device_defaults_to_cpu(tmp_path: Path) -> None:
     content = json.loads((tmp_path / "study.json").read_text())
     del content["device"]
     (tmp_path / "study.json").write_text(json.dumps(content))
-    assert noted(directory) == "cpu"
+    assert read_device(directory) == "cpu"
     begin(directory, spec(), confirm_seeds=0)
 
 
@@ -82,12 +87,12 @@ def test_replacement_runner_inherits_the_gpu(
 
     monkeypatch.setattr("shoal.study.execution.runner_pool.subprocess.Popen", Process)
     monkeypatch.setattr("shoal.study.execution.runner_pool._POLL_SECONDS", 0.0)
-    with Runners(tmp_path, processes=places("cuda"), device="cuda") as runners:
+    with RunnerPool(tmp_path, processes=count_runner_slots("cuda"), device="cuda") as runners:
         runners.wait(lambda: None)
     assert started == ["cuda:0", "cuda:1", "cuda:1"]
     with pytest.raises(UsageError, match="processes = 3 on 2 GPUs"):
         run_study(spec(), tmp_path / "out", processes=3, device="cuda")
-    assert places("cpu") == available_cpus()
+    assert count_runner_slots("cpu") == available_cpus()
 
 
 def test_engines_and_evaluations_are_on_the_device(
@@ -103,9 +108,9 @@ def test_engines_and_evaluations_are_on_the_device(
         lambda task, candidate: built.append(task.inputs.device),
     )
     device, key = torch.device("meta"), spec().searches()[0]
-    workshop = Workshop(directory, spec(), device)
-    workshop.engine(key)
-    assert built == [device] and workshop.measuring(key).block_inputs.device == device
+    factory = EngineFactory(directory, spec(), device)
+    factory.engine(key)
+    assert built == [device] and factory.measuring(key).block_inputs.device == device
 
 
 def test_cuda_uses_exact_deterministic_settings(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -122,7 +127,7 @@ def test_cuda_uses_exact_deterministic_settings(monkeypatch: pytest.MonkeyPatch)
 
     torch.set_float32_matmul_precision("high")
     before = settings()
-    with computing_on(torch.device("cuda", 0)):
+    with exact_arithmetic(torch.device("cuda", 0)):
         assert settings() == ("highest", False, True, True)
         assert os.environ["CUBLAS_WORKSPACE_CONFIG"] == ":4096:8"
     assert settings() == before
@@ -153,7 +158,7 @@ def test_precision_set_by_the_workload_is_overridden_and_restored(
     def load_workload():
         monkeypatch.setattr(operation, "fp32_precision", precision)
 
-    with computing_on(torch.device("cuda", 0), setup=load_workload):
+    with exact_arithmetic(torch.device("cuda", 0), setup=load_workload):
         assert operation.fp32_precision == "ieee"
         assert not torch.backends.cuda.matmul.allow_tf32 and not torch.backends.cudnn.allow_tf32
     assert operation.fp32_precision == precision

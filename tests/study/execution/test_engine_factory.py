@@ -12,7 +12,7 @@ from shoal.engines.registry import EngineConfig
 from shoal.engines.task import Task
 from shoal.study import Budget, CurveSpec, Goal, Log, Space, StudySpec, Workload, cross_entropy
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.engine_factory import Workshop
+from shoal.study.execution.engine_factory import EngineFactory
 
 X, Y = torch.rand(64, 3, generator=torch.Generator().manual_seed(0)), torch.arange(64) % 2
 HERE = describe_platform(torch.device("cpu"))
@@ -36,7 +36,7 @@ def study(*layers: nn.Module) -> StudySpec:
 
 
 def engine_of(path: Path, spec: StudySpec) -> str:
-    return Workshop(StudyDirectory(path), spec).engine(spec.searches()[0]).name
+    return EngineFactory(StudyDirectory(path), spec).engine(spec.searches()[0]).name
 
 
 def note(path: Path, engine: EngineConfig, made_with: str) -> None:

@@ -14,7 +14,7 @@ from shoal.engines.registry import EngineConfig, build_engine
 from shoal.engines.task import Task
 from shoal.engines.verification import trials_of
 from shoal.errors import UsageError
-from shoal.study.execution.evaluation import KEPT_POINTS, Evaluator
+from shoal.study.execution.evaluation import KEPT_POINTS, TrialEvaluator
 from shoal.study.execution.validation import BLOCK_SAMPLES
 from shoal.trials.curve_spec import CurveSpec
 from shoal.trials.records import Goal, Measured
@@ -66,7 +66,7 @@ def goals(*values: float, metric: str = ERROR) -> list[Goal]:
 def test_bounds_and_values_agree_with_whole_passes(metric: str) -> None:
     n = 1500
     workload = given(n)
-    ours = Evaluator(workload, goals(0.2, 0.1, 0.05, metric=f"val/{metric}"))
+    ours = TrialEvaluator(workload, goals(0.2, 0.1, 0.05, metric=f"val/{metric}"))
     generator = np.random.default_rng(1)
     order = generator.random(n)
     kinds = set()
@@ -92,7 +92,7 @@ def test_bounds_and_values_agree_with_whole_passes(metric: str) -> None:
 def test_a_value_on_the_goal_is_measured_whole() -> None:
     wrong = np.zeros(1000, dtype=bool)
     wrong[:100] = True
-    evaluation = Evaluator(given(1000), goals(0.1)).evaluate(0, 0, outcomes(wrong), NAN)
+    evaluation = TrialEvaluator(given(1000), goals(0.1)).evaluate(0, 0, outcomes(wrong), NAN)
     assert evaluation.metrics[ERROR] == Measured(0.1, "=")
     assert not goals(0.1)[0].is_met_by(evaluation.metrics[ERROR])
 
@@ -114,7 +114,7 @@ def test_samples_that_were_wrong_come_first() -> None:
     n = 20_000
     workload = given(n)
     seen = _counting(workload)
-    evaluator = Evaluator(workload, goals(0.1))
+    evaluator = TrialEvaluator(workload, goals(0.1))
     wrong = np.random.default_rng(2).random(n) < 0.15
     evaluator.evaluate(0, 0, outcomes(wrong), NAN)
     first = sum(seen)
@@ -129,13 +129,15 @@ def test_trial_far_from_the_goal_evaluates_only_the_first_block() -> None:
     workload = given(5000)
     seen = _counting(workload)
     wrong = np.random.default_rng(2).random(5000) < 0.9
-    Evaluator(workload, goals(0.02)).evaluate(0, 0, outcomes(wrong), NAN)
+    TrialEvaluator(workload, goals(0.02)).evaluate(0, 0, outcomes(wrong), NAN)
     assert seen == [BLOCK_SAMPLES]
 
 
 def test_full_measures_everything_everywhere() -> None:
     wrong = np.random.default_rng(3).random(800) < 0.7
-    evaluation = Evaluator(given(800), goals(0.1), full=True).evaluate(0, 0, outcomes(wrong), NAN)
+    evaluation = TrialEvaluator(given(800), goals(0.1), full=True).evaluate(
+        0, 0, outcomes(wrong), NAN
+    )
     names = {f"{s}/{m}" for s in ("train", "val", "test") for m in given(4).metrics}
     assert set(evaluation.metrics) == names
     assert all(m.bound == "=" for m in evaluation.metrics.values())
@@ -144,7 +146,7 @@ def test_full_measures_everything_everywhere() -> None:
 
 
 def test_other_splits_are_measured_where_a_goal_is_first_met() -> None:
-    evaluator = Evaluator(given(400), goals(0.3, 0.1))
+    evaluator = TrialEvaluator(given(400), goals(0.3, 0.1))
     measured = []
     for step, count in enumerate([200, 100, 90, 130, 20, 10]):
         wrong = np.zeros(400, dtype=bool)
@@ -174,7 +176,7 @@ def test_divergence_is_ten_times_step_zero(scale, losses, diverged: bool) -> Non
     workload = given(300)
     target = float(np.log(np.e - 1))  # the logit difference at which the loss is 1
     start = {"logits": torch.tensor([[-target, 0.0]]).repeat(300, 1)}
-    evaluator = Evaluator(workload, goals(0.5))
+    evaluator = TrialEvaluator(workload, goals(0.5))
     assert not evaluator.evaluate(0, 0, start, NAN).diverged
     # Far from the right side the loss is the logit difference.
     later = {"logits": torch.tensor([[-scale if scale > 1 else -target, 0.0]]).repeat(300, 1)}
@@ -189,13 +191,13 @@ def test_state_round_trips_through_json() -> None:
     order = generator.random(3000)
     shares = [0.6, 0.3, 0.22, 0.15, 0.18, 0.09, 0.12]
     points = [outcomes(order + generator.normal(0, 0.03, 3000) < s) for s in shares]
-    straight = Evaluator(workload, goals(0.1))
+    straight = TrialEvaluator(workload, goals(0.1))
     expected = [straight.evaluate(5, t, w, (1.0, 1.0)) for t, w in enumerate(points)]
     for cut in range(len(points)):
-        first = Evaluator(workload, goals(0.1))
+        first = TrialEvaluator(workload, goals(0.1))
         for t in range(cut):
             first.evaluate(5, t, points[t], (1.0, 1.0))
-        second = Evaluator(workload, goals(0.1))
+        second = TrialEvaluator(workload, goals(0.1))
         second.load_state_dict(json.loads(json.dumps(first.state_dict())))
         rest = [second.evaluate(5, t, points[t], (1.0, 1.0)) for t in range(cut, len(points))]
         assert rest == expected[cut:]
@@ -204,7 +206,7 @@ def test_state_round_trips_through_json() -> None:
 
 
 def test_an_unknown_trial_in_mid_course_is_refused() -> None:
-    evaluator = Evaluator(given(40), goals(0.1))
+    evaluator = TrialEvaluator(given(40), goals(0.1))
     weights = outcomes(np.zeros(40, dtype=bool))
     evaluator.evaluate(1, 0, weights, NAN)
     evaluator.forget(1)
@@ -214,7 +216,7 @@ def test_an_unknown_trial_in_mid_course_is_refused() -> None:
 
 
 def test_single_outcomes_are_kept_near_a_goal_only() -> None:
-    evaluator = Evaluator(given(1000), goals(0.1))
+    evaluator = TrialEvaluator(given(1000), goals(0.1))
     for step, (count, kept) in enumerate([(300, False), (110, True), (85, True), (50, False)]):
         wrong = np.random.default_rng(step).permutation(1000) < count
         evaluator.evaluate(0, step, outcomes(wrong), (1.0, 1.0))
@@ -228,12 +230,12 @@ def test_single_outcomes_are_kept_near_a_goal_only() -> None:
 def test_stored_outcomes_are_limited_but_include_crossings() -> None:
     goal = goals(0.5, 0.4, metric="val/cross_entropy_error")
     losses = [0.52] * (KEPT_POINTS + 5) + [0.49, 0.51, 0.48, 0.39]
-    evaluator = Evaluator(given(2000), goal)
+    evaluator = TrialEvaluator(given(2000), goal)
     kept = []
     for step, loss in enumerate(losses):
         if step == 7:
             state = json.loads(json.dumps(evaluator.state_dict()))
-            evaluator = Evaluator(given(2000), goal)
+            evaluator = TrialEvaluator(given(2000), goal)
             evaluator.load_state_dict(state)
         # Half the samples lie far above the mean and half far below.
         each = loss * torch.tensor([0.1, 1.9]).repeat(1000)
@@ -244,7 +246,7 @@ def test_stored_outcomes_are_limited_but_include_crossings() -> None:
 
 
 def test_outcomes_far_from_a_goal_are_not_stored() -> None:
-    evaluator = Evaluator(given(20_000), goals(0.1))
+    evaluator = TrialEvaluator(given(20_000), goals(0.1))
     for step, (count, kept) in enumerate([(2300, False), (2050, True), (1700, False)]):
         wrong = np.arange(20_000) < count
         evaluator.evaluate(0, step, outcomes(wrong), (1.0, 1.0))
@@ -261,7 +263,7 @@ def test_smaller_validation_set_widens_the_near_goal_range() -> None:
         (400, 0.065, True),
         (400, 0.05, False),
     ):
-        evaluator = Evaluator(given(samples), goals(0.1))
+        evaluator = TrialEvaluator(given(samples), goals(0.1))
         wrong = np.random.default_rng(0).permutation(samples) < share * samples
         evaluator.evaluate(0, 0, outcomes(np.ones(samples, dtype=bool)), NAN)
         evaluator.evaluate(0, 1, outcomes(wrong), (1.0, 1.0))
@@ -269,7 +271,7 @@ def test_smaller_validation_set_widens_the_near_goal_range() -> None:
 
 
 def test_outcome_quota_is_per_goal() -> None:
-    evaluator = Evaluator(given(2000), goals(0.2, 0.1))
+    evaluator = TrialEvaluator(given(2000), goals(0.2, 0.1))
     kept = []
     for step, share in enumerate([0.21] * (KEPT_POINTS + 2) + [0.15, 0.11, 0.11]):
         wrong = np.arange(2000) < share * 2000
@@ -279,7 +281,7 @@ def test_outcome_quota_is_per_goal() -> None:
 
 
 def test_older_evaluator_state_loads() -> None:
-    evaluator = Evaluator(given(2000), goals(0.2, 0.1))
+    evaluator = TrialEvaluator(given(2000), goals(0.2, 0.1))
     wrong = np.arange(2000) < 420
     evaluator.evaluate(0, 0, outcomes(wrong), NAN)
     state = evaluator.state_dict()
@@ -318,7 +320,7 @@ def test_evaluation_leaves_no_trace_and_equals_the_module(model, shape) -> None:
     module = workload.build(3)
     weights = {**dict(module.named_parameters()), **dict(module.named_buffers())}
     before = {name: tensor.detach().clone() for name, tensor in weights.items()}
-    evaluator = Evaluator(workload, goals(0.9))
+    evaluator = TrialEvaluator(workload, goals(0.9))
     evaluation = evaluator.evaluate(0, 0, weights, NAN)
     assert all(torch.equal(weights[name], tensor) for name, tensor in before.items())
     wrong = (module.eval()(x).argmax(1) != y).double().mean()
@@ -328,7 +330,7 @@ def test_evaluation_leaves_no_trace_and_equals_the_module(model, shape) -> None:
 
 def test_larger_is_better_ends_no_pass_early() -> None:
     goal = Goal(metric=ERROR, value=0.05, larger_is_better=True)
-    evaluation = Evaluator(given(600), [goal]).evaluate(
+    evaluation = TrialEvaluator(given(600), [goal]).evaluate(
         0, 0, outcomes(np.ones(600, dtype=bool)), NAN
     )
     assert evaluation.metrics[ERROR] == Measured(1.0)
@@ -337,15 +339,15 @@ def test_larger_is_better_ends_no_pass_early() -> None:
 def test_goals_it_cannot_measure_are_refused() -> None:
     for bad in ("val/accuracy", "test/classification_error"):
         with pytest.raises(UsageError, match="measures val/classification_error"):
-            Evaluator(given(4), goals(0.1, metric=bad))
+            TrialEvaluator(given(4), goals(0.1, metric=bad))
     with pytest.raises(UsageError, match="at least one goal"):
-        Evaluator(given(4), [])
+        TrialEvaluator(given(4), [])
 
 
 def test_a_negative_metric_is_refused_when_it_shows() -> None:
     workload = given(20)
     workload.metrics["classification_error"] = lambda o, t: o[:, 0]  # pyright: ignore
-    evaluator = Evaluator(workload, goals(0.1))
+    evaluator = TrialEvaluator(workload, goals(0.1))
     with pytest.raises(UsageError, match="never negative"):
         evaluator.evaluate(0, 0, outcomes(np.ones(20, dtype=bool)), NAN)
 
@@ -370,7 +372,7 @@ def test_batched_evaluation_matches_single_trials(engine, metric: str) -> None:
     for trial in trials:
         held.admit(trial)
     limits = goals(0.25, 0.12, metric=f"val/{metric}")
-    together, alone = Evaluator(workload, limits), Evaluator(workload, limits)
+    together, alone = TrialEvaluator(workload, limits), TrialEvaluator(workload, limits)
     kinds = set()
     for step in (0, 1, 5, 20, 60, 150):
         held.advance({trial.id: step for trial in trials})

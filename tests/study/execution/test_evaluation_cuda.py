@@ -10,7 +10,7 @@ import torch
 from shoal.engines.registry import EngineConfig, EngineName, build_engine
 from shoal.engines.task import Task
 from shoal.engines.verification import trials_of
-from shoal.study.execution.evaluation import Evaluator
+from shoal.study.execution.evaluation import TrialEvaluator
 from shoal.trials.records import Evaluation, Goal
 from tests.engines.tape import Tape
 from tests.engines.test_engines import curve, image_net, mlp, workload
@@ -30,7 +30,7 @@ def measured(
     candidate = EngineConfig(engine=engine, slots=1 if engine == "pool" else 4)
     made = build_engine(task, candidate, recorder=Tape())
     goals = [Goal(metric="val/classification_error", value=0.1)]
-    evaluator = Evaluator(task.workload, goals, full=True, device=task.device)
+    evaluator = TrialEvaluator(task.workload, goals, full=True, device=task.device)
     trials = trials_of(task, 3, reach=0.5)
     for trial in trials:
         made.admit(trial)

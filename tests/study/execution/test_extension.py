@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 
 from shoal.errors import UsageError
 from shoal.study import Budget, StudySpec
-from shoal.study.analysis.steps_to_result import Reach
+from shoal.study.analysis.steps_to_result import GoalStatus
 from shoal.study.analysis.tables import StudyTables, read_study
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.runner_pool import GROWN, Runners, StudyGrown
+from shoal.study.execution.runner_pool import GROWN, RunnerPool, StudyGrown
 from shoal.study.run import begin, open_study
-from shoal.study.status import status_of
-from shoal.study.summary import conclude
+from shoal.study.status import read_status
+from shoal.study.summary import summarize_study
 from shoal.testing.synthetic_curves import SyntheticMeasuring
 from shoal.trials.records import CONFIRM, SearchKey
 from tests.study.execution.test_search_integration import never, results, study, work
@@ -156,7 +156,7 @@ def test_older_study_directory_can_be_extended(tmp_path: Path) -> None:
             content.pop(name, None)
         path.write_text(json.dumps(content))
     directory = StudyDirectory(tmp_path / "grown")
-    assert [row.done for row in status_of(directory, small.searches())] == [1] * 4
+    assert [row.done for row in read_status(directory, small.searches())] == [1] * 4
     for feasible in (7, 8):
         spec = larger(small, feasible=feasible, draws=24)
         assert work(tmp_path / "grown", spec, never, f"to{feasible}")
@@ -171,10 +171,10 @@ def test_status_counts_the_added_work(tmp_path: Path) -> None:
     assert not work(tmp_path / "grown", spec, lambda: True, "two")
     directory, there = open_study(tmp_path / "grown")
     assert there.budget.feasible == 8
-    rows = status_of(directory, spec.searches())
+    rows = read_status(directory, spec.searches())
     assert [(row.done, row.searches) for row in rows] == [(0, 1)] * 4
     assert all(row.seconds_left is not None and row.is_guess for row in rows)
-    concluded = conclude(directory)
+    concluded = summarize_study(directory)
     assert concluded.done == 0 and "0 of 4 searches are finished" in "".join(
         concluded.lines(directory.path)
     )
@@ -189,7 +189,7 @@ def test_a_search_that_has_to_draw_more_is_unfinished_and_not_short(tmp_path: Pa
     drawn = [len(data.trials) for data in read_study(tmp_path) if data.key.repeat != CONFIRM]
     assert max(drawn) >= 6, "one has as many as are asked for now, and some of them diverged"
     found = [row[0].reach for row in results(read_study(tmp_path), spec).values()]  # type: ignore[index]
-    assert set(found) == {Reach.UNFINISHED}
+    assert set(found) == {GoalStatus.UNFINISHED}
 
 
 def test_outdated_runner_exits_after_an_extension(tmp_path: Path) -> None:
@@ -224,7 +224,7 @@ def test_runner_processes_of_the_smaller_study_are_replaced(
 
     monkeypatch.setattr("shoal.study.execution.runner_pool.subprocess.Popen", Process)
     monkeypatch.setattr("shoal.study.execution.runner_pool._POLL_SECONDS", 0.0)
-    with Runners(tmp_path, processes=1) as runners:
+    with RunnerPool(tmp_path, processes=1) as runners:
         runners.wait(lambda: None)
     assert next(statuses, None) is None
 

@@ -9,29 +9,37 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal.errors import UsageError
-from shoal.study.analysis.steps_to_result import Reach
-from shoal.study.execution.search import Search, State, rung_ends
+from shoal.study.analysis.steps_to_result import GoalStatus
+from shoal.study.execution.search import SearchScheduler, SearchState, rung_ends
 from shoal.trials.records import Budget, Curve, Evaluation, Goal, Measured, Outcome
-from tests.study.brute_force import steps as by_words
+from tests.study.brute_force import steps as brute_force_steps
 from tests.study.search_worlds import World, at_random, carry_out, everybody, worlds
 
 GOAL = Goal(metric="val/error", value=0.3)
 
 
-def agrees_with_the_definition(world: World, search: Search) -> None:
+def agrees_with_the_definition(world: World, search: SearchScheduler) -> None:
     grid = [p for p in world.grid if p <= world.budget.steps]
     result = search.result()
-    hardest = by_words(world.plain(), _better(world.goals[-1]), world.budget.feasible, grid)
-    expected = {"reached": State.DONE, "not reached": State.DONE, "short": State.SHORT}
+    hardest = brute_force_steps(
+        world.plain(), _better(world.goals[-1]), world.budget.feasible, grid
+    )
+    expected = {
+        "reached": SearchState.DONE,
+        "not reached": SearchState.DONE,
+        "short": SearchState.SHORT,
+    }
     assert result.state is expected[hardest[0]]
     for goal, found in zip(world.goals, result.goals, strict=True):
-        kind, step, winner = by_words(world.plain(), _better(goal), world.budget.feasible, grid)
+        kind, step, winner = brute_force_steps(
+            world.plain(), _better(goal), world.budget.feasible, grid
+        )
         if kind == "reached" and (hardest[0] != "short" or step <= hardest[1]):
-            assert (found.reach, found.steps, found.winner) == (Reach.REACHED, step, winner)
+            assert (found.reach, found.steps, found.winner) == (GoalStatus.REACHED, step, winner)
         elif hardest[0] == "short":
-            assert (found.reach, found.steps) == (Reach.SHORT, None)
+            assert (found.reach, found.steps) == (GoalStatus.SHORT, None)
         else:
-            assert (found.reach, found.steps, found.end) == (Reach.NOT_REACHED, None, grid[-1])
+            assert (found.reach, found.steps, found.end) == (GoalStatus.NOT_REACHED, None, grid[-1])
 
 
 def _better(goal: Goal) -> Callable[[float], bool]:
@@ -134,16 +142,16 @@ def test_work_is_bounded_by_the_horizon(world: World) -> None:
     for trial in range(result.members):
         curve = search.curves[trial]
         outcome = result.outcomes[trial]
-        if result.state is State.DONE:
+        if result.state is SearchState.DONE:
             assert curve.diverged_at is not None or curve.step >= result.end
         assert outcome.outcome is search.outcome(trial)
 
 
 def _run(
     values: list[list[float]], *, diverge: dict[int, int] | None = None, **budget: object
-) -> Search:
+) -> SearchScheduler:
     grid = tuple(range(len(values[0])))
-    search = Search(
+    search = SearchScheduler(
         [GOAL],
         Budget(**({"steps": grid[-1], "kappa": 1.0} | budget)),  # type: ignore[arg-type]
         grid,
@@ -164,7 +172,7 @@ def _run(
 
 def test_a_replacement_starts_at_step_0_and_catches_up() -> None:
     values = [[0.9] * 8, [0.9] * 8, [0.9] * 8]
-    search = Search([GOAL], Budget(feasible=2, draws=3, steps=7), tuple(range(8)))
+    search = SearchScheduler([GOAL], Budget(feasible=2, draws=3, steps=7), tuple(range(8)))
     assert search.draws_needed == 2
     assert search.wanted() == {0: 0, 1: 0} and search.targets() == {0: 7, 1: 7}
     for step in range(6):
@@ -185,7 +193,9 @@ def test_a_replacement_starts_at_step_0_and_catches_up() -> None:
 def test_nothing_is_trained_beyond_a_sure_crossing() -> None:
     fast = [0.9, 0.9, 0.2, 0.9, 0.9, 0.9]
     slow = [0.9] * 6
-    search = Search([GOAL], Budget(feasible=2, draws=2, steps=5, kappa=1.0), tuple(range(6)))
+    search = SearchScheduler(
+        [GOAL], Budget(feasible=2, draws=2, steps=5, kappa=1.0), tuple(range(6))
+    )
     for step in range(3):
         search.add(0, Evaluation(step=step, metrics={"val/error": Measured(fast[step])}))
     assert search.targets() == {1: 2}
@@ -197,8 +207,8 @@ def test_all_diverge_at_step_0() -> None:
     values = [[0.9] * 4] * 5
     search = _run(values, feasible=2, draws=5, diverge=dict.fromkeys(range(5), 0))
     result = search.result()
-    assert (result.state, result.end, result.members) == (State.SHORT, 0, 5)
-    assert result.goals[0].feasible == 0 and result.goals[0].reach is Reach.SHORT
+    assert (result.state, result.end, result.members) == (SearchState.SHORT, 0, 5)
+    assert result.goals[0].feasible == 0 and result.goals[0].reach is GoalStatus.SHORT
     assert {o.outcome for o in result.outcomes} == {Outcome.DIVERGED}
     assert search.summary()["state"] == "short"
 
@@ -221,10 +231,10 @@ def test_short_search_trains_to_where_draws_ran_out() -> None:
     carry_out(world, exact, everybody)
     carry_out(world, eager, everybody)
     result = exact.result()
-    assert (result.state, result.end, result.trial_steps) == (State.SHORT, 5, 4 * 5)
+    assert (result.state, result.end, result.trial_steps) == (SearchState.SHORT, 5, 4 * 5)
     assert [(g.reach, g.confirmed) for g in result.goals] == [
-        (Reach.REACHED, 5),
-        (Reach.SHORT, None),
+        (GoalStatus.REACHED, 5),
+        (GoalStatus.SHORT, None),
     ]
     assert result == eager.result()
 
@@ -262,14 +272,14 @@ def test_summary_contents() -> None:
 
 
 def test_while_running_the_result_is_censored_at_the_last_common_step() -> None:
-    search = Search([GOAL], Budget(feasible=1, draws=1, steps=5), tuple(range(6)))
+    search = SearchScheduler([GOAL], Budget(feasible=1, draws=1, steps=5), tuple(range(6)))
     assert search.result().goals[0].end == -1
     for step in range(3):
         search.add(0, Evaluation(step=step, metrics={"val/error": Measured(0.9)}))
     result = search.result()
-    assert (result.state, result.end, result.outcomes) == (State.RUNNING, 2, ())
+    assert (result.state, result.end, result.outcomes) == (SearchState.RUNNING, 2, ())
     assert (search.summary()["state"], search.summary()["end"]) == ("running", None)
-    assert (result.goals[0].reach, result.goals[0].end) == (Reach.UNFINISHED, 2)
+    assert (result.goals[0].reach, result.goals[0].end) == (GoalStatus.UNFINISHED, 2)
     assert not search.finished
 
 
@@ -283,7 +293,7 @@ def test_rungs_are_at_most_kappa_apart_or_one_grid_step() -> None:
 
 
 def test_invalid_evaluations_are_refused() -> None:
-    search = Search([GOAL], Budget(feasible=1, draws=2, steps=5), (0, 1, 2))
+    search = SearchScheduler([GOAL], Budget(feasible=1, draws=2, steps=5), (0, 1, 2))
     at_0 = Evaluation(step=0, metrics={})
     with pytest.raises(UsageError, match="at most 2 trials"):
         search.add(2, at_0)
@@ -294,15 +304,15 @@ def test_invalid_evaluations_are_refused() -> None:
     with pytest.raises(UsageError, match="diverged at step 1"):
         search.add(0, Evaluation(step=2, metrics={}))
     with pytest.raises(UsageError, match="starts at step 0"):
-        Search([GOAL], Budget(feasible=1, draws=2, steps=5), (1, 2))
+        SearchScheduler([GOAL], Budget(feasible=1, draws=2, steps=5), (1, 2))
 
 
 def test_goals_are_kept_easiest_first() -> None:
     goals = [Goal(metric="val/e", value=v) for v in (0.1, 0.3, 0.2)]
     budget = Budget(feasible=1, draws=1, steps=5)
-    assert [g.value for g in Search(goals, budget, (0, 1)).goals] == [0.3, 0.2, 0.1]
+    assert [g.value for g in SearchScheduler(goals, budget, (0, 1)).goals] == [0.3, 0.2, 0.1]
     up = [Goal(metric="val/e", value=v, larger_is_better=True) for v in (0.1, 0.3, 0.2)]
-    assert [g.value for g in Search(up, budget, (0, 1)).goals] == [0.1, 0.2, 0.3]
+    assert [g.value for g in SearchScheduler(up, budget, (0, 1)).goals] == [0.1, 0.2, 0.3]
 
 
 def test_trial_steps_saved_are_real_on_a_search_with_planted_truth() -> None:

@@ -22,19 +22,19 @@ from shoal.study import (
 )
 from shoal.study.analysis.search_summary import AnalysisSettings, summarise
 from shoal.study.analysis.tables import SearchData, StudyTables, read_study
-from shoal.study.design import draws
+from shoal.study.design import draw_trials
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.claims import Claims
-from shoal.study.execution.runner import Runner
-from shoal.study.execution.search import Search
-from shoal.study.progress import Onlooker
+from shoal.study.execution.claims import ClaimStore
+from shoal.study.execution.runner import StudyRunner
+from shoal.study.execution.search import SearchScheduler
+from shoal.study.progress import StudyProgressDisplay
 from shoal.study.run import Running, begin
-from shoal.study.status import status_of
-from shoal.study.summary import analysed
+from shoal.study.status import read_status
+from shoal.study.summary import load_analysis
 from shoal.testing.synthetic_curves import SyntheticCurves, SyntheticWorkshop
 from shoal.trials.records import CONFIRM, Curve, SearchKey, Trial
 from tests.study import rederive
-from tests.study.brute_force import steps as by_words
+from tests.study.brute_force import steps as brute_force_steps
 
 CURVES = SyntheticCurves(
     smallest_steps=40,
@@ -71,11 +71,11 @@ def study(**budget: object) -> StudySpec:
 def work(path: Path, spec: StudySpec, stopped: Callable[[], bool], runner: str) -> bool:
     directory = StudyDirectory(path)
     begin(directory, spec, confirm_seeds=3)
-    return Runner(
+    return StudyRunner(
         directory,
         spec,
         name=runner,
-        workshop=SyntheticWorkshop(CURVES),
+        factory=SyntheticWorkshop(CURVES),
         stopped=stopped,
     ).work()
 
@@ -119,13 +119,13 @@ def test_stored_results_match_the_definition(tmp_path: Path, full: bool) -> None
                 (e.step, e.metrics["val/classification_error"].value, e.diverged)
                 for e in CURVES.curve(trial, grid).evaluations
             ]
-            for trial in draws(spec, key, 0, spec.budget.draws)
+            for trial in draw_trials(spec, key, 0, spec.budget.draws)
         ]
         end = StudyDirectory(tmp_path / "study").end_of(key)
         assert end is not None
         noted = {goal["value"]: goal for goal in end["goals"]}  # type: ignore[index]
         for goal in spec.goals:
-            kind, step, winner = by_words(
+            kind, step, winner = brute_force_steps(
                 curves, lambda value, at=goal.value: value < at, spec.budget.feasible, grid
             )
             row = summarise(tables[key], goal, settings)
@@ -213,7 +213,9 @@ def test_search_rebuilt_from_rows_matches(tmp_path: Path) -> None:
     for key in spec.searches():
         data = tables[key]
         known = {t.id: c for t, c in zip(data.trials, data.curves, strict=True)}
-        search = Search(spec.goals, spec.budget, spec.grid.points(spec.steps), curves=known)
+        search = SearchScheduler(
+            spec.goals, spec.budget, spec.grid.points(spec.steps), curves=known
+        )
         end = StudyDirectory(tmp_path / "study").end_of(key)
         assert end is not None and search.finished
         assert search.summary() == {name: end[name] for name in search.summary()}
@@ -222,7 +224,7 @@ def test_search_rebuilt_from_rows_matches(tmp_path: Path) -> None:
 def test_the_winner_of_every_goal_is_confirmed(tmp_path: Path) -> None:
     spec = study()
     assert work(tmp_path, spec, never, "one")
-    _, _, analysis = analysed(tmp_path)
+    _, _, analysis = load_analysis(tmp_path)
     settings: dict[tuple[str, int], set[str]] = {}
     for goal in analysis.goals:
         reached = {(s.key.curve, s.key.global_batch): s for s in goal.summaries if s.steps}
@@ -263,8 +265,10 @@ def test_winners_of_void_searches_get_no_seeds(tmp_path: Path) -> None:
     )
     directory = StudyDirectory(tmp_path)
     begin(directory, spec, confirm_seeds=3)
-    assert Runner(directory, spec, name="a", workshop=SyntheticWorkshop(ShortDecaysWin())).work()
-    _, _, analysis = analysed(tmp_path)
+    assert StudyRunner(
+        directory, spec, name="a", factory=SyntheticWorkshop(ShortDecaysWin())
+    ).work()
+    _, _, analysis = load_analysis(tmp_path)
     raw = rederive.Raw(rederive.journal_rows(tmp_path))
     grid = list(spec.grid.points(spec.steps))
     for goal in analysis.goals:
@@ -283,14 +287,14 @@ def test_the_status_shows_no_easier_goals_confirmation(tmp_path: Path) -> None:
     spec = study()
     assert work(tmp_path / "all", spec, never, "one")
     directory, points = StudyDirectory(tmp_path / "all"), spec.searches()
-    assert any(row.confirmed for row in status_of(directory, points))
+    assert any(row.confirmed for row in read_status(directory, points))
     unreachable = Goal(metric=GOALS[0].metric, value=1e-6)
     spec = replace(spec, goals=(unreachable, *GOALS))
     assert work(tmp_path / "one", spec, never, "one")
     directory = StudyDirectory(tmp_path / "one")
     end: Any = directory.end_of(SearchKey(curve="sgd", global_batch=4, repeat=CONFIRM))
     assert end["goals"][-1]["steps_confirmed"] is not None
-    assert {(row.steps, row.confirmed) for row in status_of(directory, points)} == {(None, None)}
+    assert {(row.steps, row.confirmed) for row in read_status(directory, points)} == {(None, None)}
 
 
 def test_one_set_of_seeds_confirms_a_setting_that_won_with_several_trials(tmp_path: Path) -> None:
@@ -298,7 +302,7 @@ def test_one_set_of_seeds_confirms_a_setting_that_won_with_several_trials(tmp_pa
     curves = {"sgd": CurveSpec(optimizer="sgd", space=few)}
     spec = replace(study(feasible=12, draws=20), curves=curves, seed=9)
     assert work(tmp_path, spec, never, "one")
-    _, _, analysis = analysed(tmp_path)
+    _, _, analysis = load_analysis(tmp_path)
     won = [s.winner for goal in analysis.goals for s in goal.summaries if s.key.global_batch == 4]
     trials = {w.trial.id for w in won if w is not None}
     settings = {w.trial.parameters["lr"] for w in won if w is not None}
@@ -319,7 +323,7 @@ def test_resume_with_fewer_confirmation_seeds(tmp_path: Path) -> None:
     assert not work(tmp_path, spec, stopped, "one")
     assert list(tmp_path.glob("searches/*confirm/*.safetensors"))
     begin(directory, spec, confirm_seeds=2)
-    assert Runner(directory, spec, name="two", workshop=SyntheticWorkshop(CURVES)).work()
+    assert StudyRunner(directory, spec, name="two", factory=SyntheticWorkshop(CURVES)).work()
     end = directory.end_of(SearchKey(curve="sgd", global_batch=4, repeat=CONFIRM))
     assert end is not None and end["seeds"] == 2
 
@@ -332,20 +336,22 @@ def test_progress_reports_a_goal_before_the_search_ends(tmp_path: Path) -> None:
         left = iter(range(9))
         if work(tmp_path, spec, lambda left=left: next(left, None) is None, f"runner-{number}"):
             break
-        for key, row in zip(spec.searches(), status_of(directory, spec.searches()), strict=True):
+        for key, row in zip(spec.searches(), read_status(directory, spec.searches()), strict=True):
             if row.done or not row.reached:
                 continue
             assert row.steps is not None and row.missed == 0
             early[row.curve, row.global_batch] = row.steps
-            claim = Claims(directory.claims, runner="at work").take(str(key))
+            claim = ClaimStore(directory.claims, runner="at work").take(str(key))
             assert claim is not None
             out = io.StringIO()
-            Onlooker(out).look(Running(directory=directory, spec=spec, processes=1), at_once=True)
+            StudyProgressDisplay(out).look(
+                Running(directory=directory, spec=spec, processes=1), at_once=True
+            )
             claim.release()
             said.append(out.getvalue())
             assert f"goal reached by 1 of 1, S {row.steps:,.0f}" in said[-1]
             assert f"{row.diverged} of {row.trials} trials diverged, ~" in said[-1]
     assert early and said
-    for row in status_of(directory, spec.searches()):
+    for row in read_status(directory, spec.searches()):
         assert row.done == row.reached + row.missed == 1
         assert early.get((row.curve, row.global_batch), row.steps) == row.steps

@@ -15,10 +15,10 @@ from shoal._support.journal import read
 from shoal.engines.contract import SavedTrial
 from shoal.storage.study_writer import StudyWriter, unpack_samples
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.claims import ClaimLost, Claims
-from shoal.study.execution.evaluation import SampleOutcomes
-from shoal.study.execution.search import Search
-from shoal.study.execution.search_run import SearchRun, Tools
+from shoal.study.execution.claims import ClaimLost, ClaimStore
+from shoal.study.execution.evaluation import PerSampleMetric
+from shoal.study.execution.search import SearchScheduler
+from shoal.study.execution.search_run import SearchComponents, SearchRun
 from shoal.trials.records import Budget, Evaluation, Goal, Measured, SearchKey, Trial
 
 ERROR = "val/classification_error"
@@ -109,11 +109,11 @@ class Reading:
         assert split == "val"
         return {ERROR: Measured(float(weights["w"]))}
 
-    def outcomes(self, trial: int) -> list[SampleOutcomes]:
+    def outcomes(self, trial: int) -> list[PerSampleMetric]:
         if self.calls[trial] % 2:
             return []
         values = np.array([1.0, 0.0, float(trial == 0)], dtype=np.float32)
-        return [SampleOutcomes(metric=ERROR, values=values)]
+        return [PerSampleMetric(metric=ERROR, values=values)]
 
     def forget(self, trial: int) -> None:
         del self.calls[trial]
@@ -125,8 +125,8 @@ class Reading:
         self.calls = {int(k): v for k, v in state.items()}
 
 
-def search(goals: Sequence[Goal] = GOALS) -> Search:
-    return Search(goals, Budget(feasible=4, draws=9, steps=32, kappa=2.0), GRID)
+def search(goals: Sequence[Goal] = GOALS) -> SearchScheduler:
+    return SearchScheduler(goals, Budget(feasible=4, draws=9, steps=32, kappa=2.0), GRID)
 
 
 class Bench:
@@ -134,7 +134,7 @@ class Bench:
 
     def __init__(self, path: Path) -> None:
         self.directory = StudyDirectory(path)
-        self.claims = Claims(self.directory.claims, runner="r")
+        self.claims = ClaimStore(self.directory.claims, runner="r")
         self.trained = 0
 
     def run(
@@ -145,12 +145,12 @@ class Bench:
         left = iter(range(rounds if rounds is not None else 10**9))
         engine = Halving(portion)
         with StudyWriter(self.directory.rows(f"r{claim.number}")) as rows:
-            tools = Tools(
-                trials=trial, wanting=search(goals), engine=engine, measuring=Reading(), rows=rows,
+            tools = SearchComponents(
+                trials=trial, scheduler=search(goals), engine=engine, evaluator=Reading(), rows=rows,
                 directory=self.directory,
             )  # fmt: skip
             run = SearchRun(KEY, tools, claim=claim, stopped=lambda: next(left, None) is None)
-            finished = run.go()
+            finished = run.run()
         self.trained += engine.trained
         claim.release()
         return finished
@@ -234,8 +234,8 @@ def test_killed_search_resumes_from_its_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rows after the last checkpoint are rewritten with a higher segment and the same attempt."""
-    monkeypatch.setattr("shoal.study.execution.search_run.PAUSE_SECONDS", 0.0)
-    monkeypatch.setattr("shoal.study.execution.search_run.PAUSE_SHARE", 1e9)
+    monkeypatch.setattr("shoal.study.execution.search_run.CHECKPOINT_SECONDS", 0.0)
+    monkeypatch.setattr("shoal.study.execution.search_run.CHECKPOINT_TIME_FRACTION", 1e9)
     bench, whole = Bench(tmp_path / "killed"), Bench(tmp_path / "whole")
 
     class Killed(BaseException):
@@ -275,23 +275,23 @@ def test_a_replaced_owner_writes_no_more(tmp_path: Path) -> None:
     assert claim is not None
     (bench.directory.claims / f"{KEY}.1").write_text("{}")
     with StudyWriter(bench.directory.rows("r")) as rows:
-        tools = Tools(
-            trials=trial, wanting=search(), engine=Halving(), measuring=Reading(), rows=rows,
+        tools = SearchComponents(
+            trials=trial, scheduler=search(), engine=Halving(), evaluator=Reading(), rows=rows,
             directory=bench.directory,
         )  # fmt: skip
         with pytest.raises(ClaimLost):
-            SearchRun(KEY, tools, claim=claim, stopped=lambda: False).go()
+            SearchRun(KEY, tools, claim=claim, stopped=lambda: False).run()
     assert not bench.rows("eval")
 
 
 def test_owner_replaced_in_its_last_round_writes_no_result(tmp_path: Path) -> None:
-    bench, wanting = Bench(tmp_path), search()
+    bench, scheduler = Bench(tmp_path), search()
     claim = bench.claims.take(str(KEY))
     assert claim is not None
     others = bench.directory.search(KEY) / "2.safetensors"
 
     def stood_still() -> bool:
-        if wanting.finished:
+        if scheduler.finished:
             (bench.directory.claims / f"{KEY}.1.released").write_text("{}")
             (bench.directory.claims / f"{KEY}.2").write_text("{}")
             others.parent.mkdir(parents=True, exist_ok=True)
@@ -299,11 +299,11 @@ def test_owner_replaced_in_its_last_round_writes_no_result(tmp_path: Path) -> No
         return False
 
     with StudyWriter(bench.directory.rows("r")) as rows:
-        tools = Tools(
-            trials=trial, wanting=wanting, engine=Halving(), measuring=Reading(), rows=rows,
+        tools = SearchComponents(
+            trials=trial, scheduler=scheduler, engine=Halving(), evaluator=Reading(), rows=rows,
             directory=bench.directory,
         )  # fmt: skip
         with pytest.raises(ClaimLost):
-            SearchRun(KEY, tools, claim=claim, stopped=stood_still).go()
+            SearchRun(KEY, tools, claim=claim, stopped=stood_still).run()
     assert bench.directory.end_of(KEY) is None
     assert others.exists() and not bench.rows("outcome")

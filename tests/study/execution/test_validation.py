@@ -10,21 +10,21 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn import functional
 
-from shoal.study.execution.validation import Forward
+from shoal.study.execution.validation import EvaluationModel
 from shoal.workloads.study_workload import Workload, cross_entropy
 
 SAMPLES = 20
 
 
-def forward_of(model: Callable[[], nn.Module], side: int = 11) -> tuple[Forward, Workload]:
+def forward_of(model: Callable[[], nn.Module], side: int = 11) -> tuple[EvaluationModel, Workload]:
     generator = torch.Generator().manual_seed(1)
     x = torch.randn((SAMPLES, 2, side, side), generator=generator)
     y = torch.randint(0, 3, (SAMPLES,), generator=generator)
     workload = Workload(name="images", model=model, loss=cross_entropy, train=(x, y), val=(x, y))
-    return Forward(workload), workload
+    return EvaluationModel(workload), workload
 
 
-def outputs(forward: Forward) -> Tensor:
+def outputs(forward: EvaluationModel) -> Tensor:
     return forward(forward.prepared("val"), slice(None))[0]
 
 

@@ -34,8 +34,8 @@ from shoal.study import (
 from shoal.study.design import assumed_steps
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.evaluation import KEPT_POINTS
-from shoal.study.planning.pilot import Pilot, read_pilot
-from shoal.study.planning.plan import Plan, plan, render
+from shoal.study.planning.pilot import PilotMeasurements, read_pilot
+from shoal.study.planning.plan import StudyPlan, format_plan, plan
 from shoal.study.planning.probe import InitialError, evaluation_seconds, initial_error, step_seconds
 from shoal.study.planning.warnings import needed_for_loss, needed_val_samples
 from shoal.study.run import begin, run_study
@@ -75,7 +75,7 @@ def _spec(**changes: object) -> StudySpec:
     return StudySpec(**(settings | changes))  # pyright: ignore
 
 
-def _plan(spec: StudySpec, *, errors: Sequence[float] = (0.75,), **settings: object) -> Plan:
+def _plan(spec: StudySpec, *, errors: Sequence[float] = (0.75,), **settings: object) -> StudyPlan:
     given: dict[str, object] = {
         "seconds_per_step": lambda spec, curve, batch: 1e-3 * batch,
         "seconds_per_evaluation": lambda workload: 1e-2,
@@ -160,7 +160,7 @@ def test_full_trains_everything_to_the_budget() -> None:
     assert any("--full" in line for line in _plan(_spec()).unanswered)
 
 
-def _says(made: Plan, text: str) -> bool:
+def _says(made: StudyPlan, text: str) -> bool:
     return any(text in line for line in made.warnings)
 
 
@@ -222,7 +222,7 @@ def test_started_study_supplies_validation_noise(tmp_path: Path) -> None:
         repeats=2,
     )
     begin(StudyDirectory(tmp_path), given, confirm_seeds=0)
-    assert read_pilot(tmp_path) == Pilot()
+    assert read_pilot(tmp_path) == PilotMeasurements()
     run_study(given, tmp_path, confirm_seeds=0)
     found = read_pilot(tmp_path)
     assert 5 < found.steps[("sgd", 64)] < 200
@@ -366,7 +366,7 @@ def test_text_and_json_agree() -> None:
     assert facts["searches"] == 12 and facts["trials"] == 240
     assert facts["seconds"] == pytest.approx(made.seconds)
     assert len(facts["points"]) == 6
-    text = "\n".join(render(made))
+    text = "\n".join(format_plan(made))
     for part in (
         "study s: 12 searches of 20 feasible trials (240 trials, at most 80 draws a search)",
         f"estimated {format_duration(made.seconds, coarse=True)} on 2 processes",

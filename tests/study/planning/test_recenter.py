@@ -20,8 +20,8 @@ from shoal.study import (
     StudySpec,
     load_spec,
 )
-from shoal.study.analysis.boundaries import Proposal
-from shoal.study.planning.recenter import as_toml, recentred
+from shoal.study.analysis.boundaries import SpaceProposal
+from shoal.study.planning.recenter import apply_proposals, as_toml
 
 SPACE = Space({"lr": Log(min=0.01, max=1.0), "momentum": ReverseLog(min=0.0, max=0.99)})
 WIDER = Space({"lr": Log(min=0.1, max=10.0), "momentum": ReverseLog(min=0.0, max=0.99)})
@@ -53,22 +53,24 @@ def spec() -> StudySpec:
 
 
 def test_only_the_flagged_batch_gets_another_space() -> None:
-    moved = Proposal(curve="heavy_ball", global_batch=16, space=WIDER, changes=("lr: moved",))
-    limit = Proposal(curve="decayed", global_batch=8, space=SPACE, changes=(), kept=("lr: stable",))
-    fresh = recentred(spec(), [moved, limit], name="second")
+    moved = SpaceProposal(curve="heavy_ball", global_batch=16, space=WIDER, changes=("lr: moved",))
+    limit = SpaceProposal(
+        curve="decayed", global_batch=8, space=SPACE, changes=(), kept=("lr: stable",)
+    )
+    fresh = apply_proposals(spec(), [moved, limit], name="second")
     assert fresh.curves["heavy_ball"].space_at(16) == WIDER
     assert fresh.curves["heavy_ball"].space_at(8) == SPACE
     assert fresh.curves["decayed"] == spec().curves["decayed"]
     assert fresh.name == "second"
     with pytest.raises(UsageError, match="nothing to change"):
-        recentred(spec(), [limit], name="second")
+        apply_proposals(spec(), [limit], name="second")
     with pytest.raises(UsageError, match="another one"):
-        recentred(spec(), [moved], name="first")
+        apply_proposals(spec(), [moved], name="first")
 
 
 def test_toml_round_trip(tmp_path: Path) -> None:
-    moved = Proposal(curve="heavy_ball", global_batch=16, space=WIDER, changes=("lr: moved",))
-    fresh = recentred(spec(), [moved], name='second "try"')
+    moved = SpaceProposal(curve="heavy_ball", global_batch=16, space=WIDER, changes=("lr: moved",))
+    fresh = apply_proposals(spec(), [moved], name='second "try"')
     file = tmp_path / "second.toml"
     file.write_text(as_toml(fresh))
     back = load_spec(file)

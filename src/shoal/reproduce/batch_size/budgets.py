@@ -12,7 +12,13 @@ import numpy as np
 from shoal.reproduce.batch_size import criteria
 from shoal.reproduce.batch_size.studies import GOALS, HEAVY, METRIC, AnalyzedStudy
 from shoal.reproduce.result import ClaimResult
-from shoal.study.analysis.budgets import Unit, best_errors, complete_trials, scatter, share_within
+from shoal.study.analysis.budgets import (
+    Unit,
+    best_errors,
+    complete_trials,
+    fraction_reached,
+    scatter,
+)
 from shoal.study.analysis.fit import TradeoffFit, fit_curve
 from shoal.study.analysis.intervals import pooled_spread
 from shoal.study.analysis.search_summary import summarise
@@ -144,7 +150,7 @@ def good_shares(full: AnalyzedStudy) -> dict[Unit, dict[int, float]]:
         for unit, budget in (("steps", SHARE_STEPS), ("samples", SHARE_SAMPLES)):
             rows = scatter(summary, budget=budget, unit="steps" if unit == "steps" else "samples")
             points["steps" if unit == "steps" else "samples"].setdefault(batch, []).append(
-                share_within(rows)
+                fraction_reached(rows)
             )
     return {
         unit: {batch: float(np.mean(shares)) for batch, shares in sorted(rows.items())}

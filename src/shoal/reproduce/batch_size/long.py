@@ -27,7 +27,7 @@ from shoal.study.analysis.fit import TradeoffFit
 from shoal.study.analysis.tables import read_study
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.runner_pool import RunnersStopped
-from shoal.study.progress import Onlooker
+from shoal.study.progress import StudyProgressDisplay
 from shoal.study.run import Running, run_study
 
 METRIC = "val/classification_error"
@@ -176,7 +176,7 @@ def _goal(
 
 def _run_limited(spec: StudySpec, path: Path, stream: TextIO, limit: int | None) -> None:
     directory = StudyDirectory(path)
-    with Onlooker(stream) as onlooker:
+    with StudyProgressDisplay(stream) as onlooker:
 
         def look(running: Running) -> None:
             onlooker.look(running)

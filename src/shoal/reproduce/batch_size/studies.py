@@ -11,10 +11,10 @@ from typing import TextIO
 
 from shoal._support.cpu import available_cpus
 from shoal.study import Budget, CurveSpec, Goal, Log, ReverseLog, Space, StudySpec
-from shoal.study.analysis.boundaries import Place, recenter
+from shoal.study.analysis.boundaries import RangeLocation, recenter
 from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parameters, settings_of
 from shoal.study.analysis.tables import SearchData, StudyTables, read_study
-from shoal.study.progress import Onlooker
+from shoal.study.progress import StudyProgressDisplay
 from shoal.study.run import run_study
 from shoal.trials.records import SearchKey
 
@@ -93,7 +93,7 @@ class AnalyzedStudy:
 
 def run_and_analyze(spec: StudySpec, directory: Path, stream: TextIO = sys.stderr) -> AnalyzedStudy:
     """Run or resume a study and analyze it. An interrupted study keeps its measurements."""
-    with Onlooker(stream) as onlooker:
+    with StudyProgressDisplay(stream) as onlooker:
         run_study(spec, directory, processes=available_cpus(), confirm_seeds=0, look=onlooker.look)
     return analyze_tables(spec, directory, read_study(directory))
 
@@ -118,7 +118,7 @@ def at_boundary(analysis: StudyAnalysis) -> list[tuple[str, int]]:
     return sorted(
         place
         for place, edges in analysis.main.edges.items()
-        if any(edge.place is Place.BOUNDARY for edge in edges)
+        if any(edge.place is RangeLocation.BOUNDARY for edge in edges)
     )
 
 

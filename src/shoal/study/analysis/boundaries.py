@@ -44,7 +44,7 @@ DECAYS = ("decay_steps", "learning_rate_decay_steps")
 Side = Literal["lower", "upper"]
 
 
-class Place(StrEnum):
+class RangeLocation(StrEnum):
     """The location of a parameter's best values within its range."""
 
     INSIDE = "inside"
@@ -57,7 +57,7 @@ class Place(StrEnum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Edge:
+class BoundaryCheck:
     """The boundary check of one parameter, for one search or all repeats at a batch size.
 
     Attributes:
@@ -67,7 +67,7 @@ class Edge:
     """
 
     parameter: str
-    place: Place
+    place: RangeLocation
     side: Side | None
     median: float
     crossers: int
@@ -83,17 +83,19 @@ class Edge:
         return f"{self.place}: {self.parameter} at its {self.side} side"
 
 
-def search_edges(search: SearchSummary, parameters: Sequence[str]) -> list[Edge]:
+def check_search_boundaries(
+    search: SearchSummary, parameters: Sequence[str]
+) -> list[BoundaryCheck]:
     """Check each parameter of a search. ``parameters`` is in unit-coordinate order."""
     best = search.best(BEST)
     crossers = len(search.best(len(search.trials)))
-    found: list[Edge] = []
+    found: list[BoundaryCheck] = []
     for axis, parameter in enumerate(parameters):
         if len(best) < BEST or any(math.isnan(_unit(t, axis)) for t in best):
             found.append(
-                Edge(
+                BoundaryCheck(
                     parameter=parameter,
-                    place=Place.UNKNOWN,
+                    place=RangeLocation.UNKNOWN,
                     side=None,
                     median=math.nan,
                     crossers=crossers,
@@ -101,9 +103,11 @@ def search_edges(search: SearchSummary, parameters: Sequence[str]) -> list[Edge]
             )
             continue
         median = float(np.median([t.trial.unit[axis] for t in best]))
-        place, side = _place([search], axis, median)
+        place, side = _locate([search], axis, median)
         found.append(
-            Edge(parameter=parameter, place=place, side=side, median=median, crossers=crossers)
+            BoundaryCheck(
+                parameter=parameter, place=place, side=side, median=median, crossers=crossers
+            )
         )
     return found
 
@@ -113,56 +117,59 @@ def _unit(trial: TrialSummary, axis: int) -> float:
     return unit[axis] if axis < len(unit) else math.nan
 
 
-def _place(
+def _locate(
     searches: Sequence[SearchSummary], axis: int, median: float
-) -> tuple[Place, Side | None]:
+) -> tuple[RangeLocation, Side | None]:
     if INNER[0] <= median <= INNER[1]:
-        return Place.INSIDE, None
+        return RangeLocation.INSIDE, None
     side: Side = "upper" if median > INNER[1] else "lower"
     drawn = [(_unit(t, axis), t.diverged is not None) for s in searches for t in s.trials]
     beyond = [diverged for u, diverged in drawn if (u > median if side == "upper" else u < median)]
     if len(beyond) >= FEWEST_BEYOND and sum(beyond) > MOSTLY * len(beyond):
-        return Place.STABILITY, side
-    return Place.BOUNDARY, side
+        return RangeLocation.STABILITY, side
+    return RangeLocation.BOUNDARY, side
 
 
-def cell_edges(
+def check_boundaries(
     summaries: Iterable[SearchSummary], parameters: Mapping[str, Sequence[str]]
-) -> dict[tuple[str, int], list[Edge]]:
+) -> dict[tuple[str, int], list[BoundaryCheck]]:
     """Check each curve and batch size over its repeats, for one goal.
 
     The median of the per-search medians makes the check robust to one outlier. ``parameters`` lists
     each curve's parameter names in unit-coordinate order.
     """
-    found: dict[tuple[str, int], list[Edge]] = {}
+    found: dict[tuple[str, int], list[BoundaryCheck]] = {}
     for place, searches in cells(summaries).items():
         names = parameters[place[0]]
-        each = [search_edges(search, names) for search in searches]
+        each = [check_search_boundaries(search, names) for search in searches]
         found[place] = [
-            _together(searches, [edges[axis] for edges in each], axis) for axis in range(len(names))
+            _combine_repeats(searches, [edges[axis] for edges in each], axis)
+            for axis in range(len(names))
         ]
     return found
 
 
-def _together(searches: Sequence[SearchSummary], edges: Sequence[Edge], axis: int) -> Edge:
+def _combine_repeats(
+    searches: Sequence[SearchSummary], edges: Sequence[BoundaryCheck], axis: int
+) -> BoundaryCheck:
     known = [
         (search, edge)
         for search, edge in zip(searches, edges, strict=True)
-        if edge.place is not Place.UNKNOWN
+        if edge.place is not RangeLocation.UNKNOWN
     ]
     crossers = sum(edge.crossers for edge in edges)
     if not known:
-        return Edge(
+        return BoundaryCheck(
             parameter=edges[0].parameter,
-            place=Place.UNKNOWN,
+            place=RangeLocation.UNKNOWN,
             side=None,
             median=math.nan,
             crossers=crossers,
         )
     median = float(np.median([edge.median for _, edge in known]))
-    place, side = _place([search for search, _ in known], axis, median)
+    place, side = _locate([search for search, _ in known], axis, median)
     best = [t.trial.unit[axis] for search, _ in known for t in search.best(BEST)]
-    return Edge(
+    return BoundaryCheck(
         parameter=edges[0].parameter,
         place=place,
         side=side,
@@ -180,7 +187,7 @@ def _is_insensitive(coordinates: Sequence[float]) -> bool:
     return bool(high - low > 0.3 and float(kstest(coordinates, "uniform").pvalue) > 0.05)
 
 
-def edge_limited(
+def find_boundary_searches(
     summaries: Iterable[SearchSummary], parameters: Mapping[str, Sequence[str]]
 ) -> dict[SearchKey, str]:
     """Return the searches at a boundary, with reasons. The fit excludes them.
@@ -189,36 +196,39 @@ def edge_limited(
     can be flagged by chance.
     """
     rows = list(summaries)
-    together = cell_edges(rows, parameters)
+    together = check_boundaries(rows, parameters)
     limited: dict[SearchKey, str] = {}
     for search in rows:
         cell = together[(search.key.curve, search.key.global_batch)]
-        own = search_edges(search, parameters[search.key.curve])
+        own = check_search_boundaries(search, parameters[search.key.curve])
         reasons = [
             a.words
             for a, b in zip(own, cell, strict=True)
-            if a.place is Place.BOUNDARY and b.place is Place.BOUNDARY and a.side == b.side
+            if a.place is RangeLocation.BOUNDARY
+            and b.place is RangeLocation.BOUNDARY
+            and a.side == b.side
         ]
         if reasons:
             limited[search.key] = "; ".join(reasons)
     return limited
 
 
-def void(
+def find_void_searches(
     summaries: Iterable[SearchSummary], parameters: Mapping[str, Sequence[str]]
 ) -> list[SearchKey]:
     """Return the searches whose best decay length is at the lower boundary."""
     found: list[SearchKey] = []
     for search in summaries:
-        edges = search_edges(search, parameters[search.key.curve])
+        edges = check_search_boundaries(search, parameters[search.key.curve])
         if any(
-            e.parameter in DECAYS and e.place is Place.BOUNDARY and e.side == "lower" for e in edges
+            e.parameter in DECAYS and e.place is RangeLocation.BOUNDARY and e.side == "lower"
+            for e in edges
         ):
             found.append(search.key)
     return found
 
 
-def void_goals(
+def find_void_goals(
     spec: StudySpec,
     key: SearchKey,
     trials: Sequence[Trial],
@@ -238,20 +248,20 @@ def void_goals(
     return [
         goal.value
         for goal in spec.goals
-        if void(
+        if find_void_searches(
             [summary_of_curves(key, trials, curves, goal, settings, end=end)], {key.curve: names}
         )
     ]
 
 
-def exit_status(edges: Mapping[tuple[str, int], Sequence[Edge]]) -> int:
+def exit_status(edges: Mapping[tuple[str, int], Sequence[BoundaryCheck]]) -> int:
     """Return exit code 3 if any optimum is at a boundary, else 0."""
-    flagged = any(e.place is Place.BOUNDARY for row in edges.values() for e in row)
+    flagged = any(e.place is RangeLocation.BOUNDARY for row in edges.values() for e in row)
     return BOUNDARY_EXIT if flagged else 0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Proposal:
+class SpaceProposal:
     """A proposed search space for one curve and batch size.
 
     Attributes:
@@ -269,10 +279,10 @@ class Proposal:
 def recenter(
     place: tuple[str, int],
     space: Space,
-    edges: Sequence[Edge],
+    edges: Sequence[BoundaryCheck],
     *,
     how: Literal["move", "widen"] = "move",
-) -> Proposal:
+) -> SpaceProposal:
     """Propose new ranges for the parameters at a boundary. Discrete parameters never change.
 
     Args:
@@ -286,12 +296,12 @@ def recenter(
     kept: list[str] = []
     for edge, (name, scale) in zip(edges, space.items(), strict=True):
         scales[name] = scale
-        if edge.place is Place.STABILITY:
+        if edge.place is RangeLocation.STABILITY:
             kept.append(
                 f"{name}: most trials beyond the best values diverged, so a wider range would not "
                 "help"
             )
-        if edge.place is not Place.BOUNDARY or edge.side is None:
+        if edge.place is not RangeLocation.BOUNDARY or edge.side is None:
             continue
         if how == "move":
             moved = scale.window(edge.median - 0.5, edge.median + 0.5)
@@ -306,7 +316,7 @@ def recenter(
         changes.append(
             f"{name}: {scale.min:.4g} ... {scale.max:.4g} becomes {moved.min:.4g} ... {moved.max:.4g}"
         )
-    return Proposal(
+    return SpaceProposal(
         curve=place[0],
         global_batch=place[1],
         space=Space(scales),

@@ -64,7 +64,7 @@ def audit(search: SearchSummary) -> BudgetAudit:
     )
 
 
-def lasting_trials(data: SearchData, settings: AnalysisSettings) -> list[int]:
+def select_stable_trials(data: SearchData, settings: AnalysisSettings) -> list[int]:
     """Return the ids of the first N trials that never diverged. There may be fewer than N."""
     return [
         trial.id
@@ -75,7 +75,7 @@ def lasting_trials(data: SearchData, settings: AnalysisSettings) -> list[int]:
 
 def complete_trials(data: SearchData, settings: AnalysisSettings) -> list[int]:
     """Return the ids of the first N trials that never diverged, or raise ``UsageError``."""
-    complete = lasting_trials(data, settings)
+    complete = select_stable_trials(data, settings)
     if len(complete) < settings.budget.feasible:
         raise UsageError(
             f"{data.key} has only {len(complete)} trials that did not diverge, but a budget "
@@ -118,7 +118,7 @@ def best_errors(
     return found
 
 
-def usual_budgets(summaries: Sequence[SearchSummary], count: int = 4) -> dict[Unit, list[int]]:
+def choose_budgets(summaries: Sequence[SearchSummary], count: int = 4) -> dict[Unit, list[int]]:
     """Choose up to ``count`` geometrically spaced budgets per unit.
 
     They start at the lowest cost of reaching the goal. The lists are empty if no search reached it.
@@ -184,7 +184,7 @@ def scatter(
     return rows
 
 
-def share_within(points: Sequence[ScatterPoint]) -> float:
+def fraction_reached(points: Sequence[ScatterPoint]) -> float:
     """Return the fraction of trials that reached the goal."""
     if not points:
         return math.nan

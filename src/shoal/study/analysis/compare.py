@@ -22,8 +22,13 @@ from enum import StrEnum
 import numpy as np
 
 from shoal.errors import UsageError
-from shoal.study.analysis.fit import Estimate, TradeoffFit
-from shoal.study.analysis.intervals import Interval, PooledSpread, pooled_spread, rounding_sd
+from shoal.study.analysis.fit import FitEstimate, TradeoffFit
+from shoal.study.analysis.intervals import (
+    ConfidenceInterval,
+    PooledSpread,
+    pooled_spread,
+    rounding_sd,
+)
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, cells
 from shoal.trials.records import SearchKey
 
@@ -31,7 +36,7 @@ MARGIN = 1.25
 MOST_REPEATS = 1000
 
 
-class Verdict(StrEnum):
+class RatioVerdict(StrEnum):
     """The result of testing a ratio against 1."""
 
     DIFFERENT = "different"
@@ -40,7 +45,7 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Comparison:
+class RatioComparison:
     """The ratio of two quantities, first over second. Unknown values are None.
 
     Attributes:
@@ -54,9 +59,9 @@ class Comparison:
 
     what: str
     ratio: float | None
-    interval: Interval | None
-    narrow: Interval | None
-    verdict: Verdict
+    interval: ConfidenceInterval | None
+    narrow: ConfidenceInterval | None
+    verdict: RatioVerdict
     is_within_margin: bool = False
     repeats_needed: int | None = None
     note: str = ""
@@ -86,7 +91,7 @@ def compare_steps(
     second: Iterable[SearchSummary],
     *,
     void: Iterable[SearchKey] = (),
-) -> list[Comparison]:
+) -> list[RatioComparison]:
     """Compare S of two curves at every batch size they share.
 
     The variance of log S is pooled over both curves, so two repeats suffice. Void and short
@@ -112,12 +117,12 @@ def compare_steps(
     spread = pooled_spread([*groups_one.values(), *groups_two.values()])
     if spread is not None:
         spread = PooledSpread(max(spread.sd, rounding_sd([*one, *two])), spread.freedom)
-    found: list[Comparison] = []
+    found: list[RatioComparison] = []
     for a, b in ((a, b) for a, b in itertools.product(*places) if a[1] == b[1]):
         gone = [place[0] for place in (a, b) if place not in groups_one | groups_two]
         if gone:
             note = f"every search of {' and '.join(gone)} is void or short"
-            found.append(_unsettled(f"S at {a[1]}", note))
+            found.append(_unresolved(f"S at {a[1]}", note))
             continue
         found.append(_compare_cells(a[1], groups_one[a], groups_two[b], spread, censored & {a, b}))
     return found
@@ -136,22 +141,27 @@ def _compare_cells(
     two: Sequence[float],
     spread: PooledSpread | None,
     censored: set[tuple[str, int]],
-) -> Comparison:
+) -> RatioComparison:
     what = f"S at {batch}"
     if not one or not two or censored:
         who = " and ".join(sorted(name for name, _ in censored)) or "one of them"
-        return _unsettled(what, f"{who} did not reach the goal in every search")
+        return _unresolved(what, f"{who} did not reach the goal in every search")
     difference = float(np.mean(one) - np.mean(two))
     if spread is None:
-        return _unsettled(what, "no batch was searched twice", ratio=math.exp(difference))
+        return _unresolved(what, "no batch was searched twice", ratio=math.exp(difference))
     sd, freedom = spread
     error = sd * math.sqrt(1 / len(one) + 1 / len(two))
-    return judge(what, difference, error, freedom, sd=sd)
+    return compare_log_difference(what, difference, error, freedom, sd=sd)
 
 
 def compare_estimates(
-    what: str, first: Estimate, second: Estimate, freedom: int, *, repeats: float | None = None
-) -> Comparison:
+    what: str,
+    first: FitEstimate,
+    second: FitEstimate,
+    freedom: int,
+    *,
+    repeats: float | None = None,
+) -> RatioComparison:
     """Compare two fitted quantities using the log widths of their profile intervals.
 
     Args:
@@ -161,14 +171,14 @@ def compare_estimates(
     difference = math.log(first.value / second.value)
     errors = [_log_error(first, freedom), _log_error(second, freedom)]
     if not all(map(math.isfinite, errors)):
-        return _unsettled(what, "an interval is open", ratio=math.exp(difference))
+        return _unresolved(what, "an interval is open", ratio=math.exp(difference))
     error = math.hypot(*errors)
     # The standard error scales with 1 / sqrt(repeats); derive the per-search sd from it.
     sd = None if repeats is None else error * math.sqrt(repeats / 2)
-    return judge(what, difference, error, freedom, sd=sd)
+    return compare_log_difference(what, difference, error, freedom, sd=sd)
 
 
-def compare_fits(first: TradeoffFit, second: TradeoffFit) -> list[Comparison]:
+def compare_fits(first: TradeoffFit, second: TradeoffFit) -> list[RatioComparison]:
     """Compare E_min and, if both fits are usable, S_min and B_crit."""
     freedom = max(min(first.searches, second.searches) - 2, 1)
     repeats = min(fit.searches / len(fit.batches) for fit in (first, second))
@@ -182,7 +192,7 @@ def compare_fits(first: TradeoffFit, second: TradeoffFit) -> list[Comparison]:
     ]
 
 
-def _log_error(estimate: Estimate, freedom: int) -> float:
+def _log_error(estimate: FitEstimate, freedom: int) -> float:
     from scipy.stats import t as student
 
     low, high = estimate.profile
@@ -191,9 +201,9 @@ def _log_error(estimate: Estimate, freedom: int) -> float:
     return math.log(high / low) / 2 / float(student.ppf(0.975, freedom))
 
 
-def judge(
+def compare_log_difference(
     what: str, difference: float, error: float, freedom: int, *, sd: float | None = None
-) -> Comparison:
+) -> RatioComparison:
     """Test a difference of logs, given its standard error and degrees of freedom.
 
     ``sd`` is the per-search standard deviation, used to estimate the repeats needed.
@@ -204,17 +214,17 @@ def judge(
     narrow = float(student.ppf(0.95, freedom)) * error
     inside = abs(difference) + narrow < math.log(MARGIN)
     if abs(difference) > wide:
-        verdict = Verdict.DIFFERENT
+        verdict = RatioVerdict.DIFFERENT
     else:
-        verdict = Verdict.EQUIVALENT if inside else Verdict.NOT_RESOLVED
+        verdict = RatioVerdict.EQUIVALENT if inside else RatioVerdict.NOT_RESOLVED
     needed = None
-    if verdict is Verdict.NOT_RESOLVED and sd is not None:
+    if verdict is RatioVerdict.NOT_RESOLVED and sd is not None:
         needed = repeats_needed(difference, sd)
-    return Comparison(
+    return RatioComparison(
         what=what,
         ratio=math.exp(difference),
-        interval=Interval(math.exp(difference - wide), math.exp(difference + wide)),
-        narrow=Interval(math.exp(difference - narrow), math.exp(difference + narrow)),
+        interval=ConfidenceInterval(math.exp(difference - wide), math.exp(difference + wide)),
+        narrow=ConfidenceInterval(math.exp(difference - narrow), math.exp(difference + narrow)),
         verdict=verdict,
         is_within_margin=inside,
         repeats_needed=needed,
@@ -239,17 +249,17 @@ def repeats_needed(difference: float, sd: float) -> int | None:
     return int(repeats[settled[0]]) if len(settled) else None
 
 
-def normalised(fit: TradeoffFit, steps: float) -> float:
+def normalize_steps(fit: TradeoffFit, steps: float) -> float:
     """Return S / E_min, which is 1/B under perfect scaling for any workload."""
     return steps / fit.e_min.value
 
 
-def _unsettled(what: str, note: str, ratio: float | None = None) -> Comparison:
-    return Comparison(
+def _unresolved(what: str, note: str, ratio: float | None = None) -> RatioComparison:
+    return RatioComparison(
         what=what,
         ratio=ratio,
         interval=None,
         narrow=None,
-        verdict=Verdict.NOT_RESOLVED,
+        verdict=RatioVerdict.NOT_RESOLVED,
         note=note,
     )

@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 
 from shoal.errors import UsageError
 from shoal.study.analysis.compare import (
-    Comparison,
+    RatioComparison,
     compare_fits,
     compare_steps,
     require_equal_budgets,
@@ -23,12 +23,12 @@ from shoal.trials.records import SearchKey
 
 
 @dataclass(frozen=True, kw_only=True)
-class CurvesCompared:
+class CurveComparison:
     """A comparison of two (study, curve) pairs. ``refusals`` explains what was skipped."""
 
     one: tuple[str, str]
     two: tuple[str, str]
-    comparisons: tuple[Comparison, ...]
+    comparisons: tuple[RatioComparison, ...]
     refusals: tuple[str, ...]
 
     def to_dict(self) -> dict[str, object]:
@@ -52,17 +52,17 @@ class CurvesCompared:
         ]
 
 
-def compare_studies(studies: Mapping[str, StudyAnalysis]) -> list[CurvesCompared]:
+def compare_studies(studies: Mapping[str, StudyAnalysis]) -> list[CurveComparison]:
     """Compare each pair of studies at their first goals.
 
     Curves are paired by name. If no name is shared, all pairs of curves are compared.
     """
-    found: list[CurvesCompared] = []
+    found: list[CurveComparison] = []
     for one, two in itertools.combinations(studies, 2):
-        refusals = _why_not_steps(studies[one], studies[two])
+        refusals = _check_comparable(studies[one], studies[two])
         for a, b in _curves(studies[one].main, studies[two].main):
             found.append(
-                _compared((one, a, studies[one].main), (two, b, studies[two].main), refusals)
+                _compare_curves((one, a, studies[one].main), (two, b, studies[two].main), refusals)
             )
     return found
 
@@ -74,7 +74,7 @@ def _curves(one: GoalAnalysis, two: GoalAnalysis) -> Iterator[tuple[str, str]]:
         yield from itertools.product(one.curves, two.curves)
 
 
-def _why_not_steps(one: StudyAnalysis, two: StudyAnalysis) -> list[str]:
+def _check_comparable(one: StudyAnalysis, two: StudyAnalysis) -> list[str]:
     first, second = one.main.goal, two.main.goal
     found: list[str] = []
     if first != second:
@@ -89,11 +89,11 @@ def _why_not_steps(one: StudyAnalysis, two: StudyAnalysis) -> list[str]:
     return found
 
 
-def _compared(
+def _compare_curves(
     one: tuple[str, str, GoalAnalysis], two: tuple[str, str, GoalAnalysis], refusals: list[str]
-) -> CurvesCompared:
+) -> CurveComparison:
     said = list(refusals)
-    rows: list[Comparison] = []
+    rows: list[RatioComparison] = []
     if not refusals:
         void = [_renamed(key, study) for study, _, goal in (one, two) for key in goal.void]
         rows = compare_steps(_named(*one), _named(*two), void=void)
@@ -102,7 +102,7 @@ def _compared(
     if one[2].summaries[0].feasible != two[2].summaries[0].feasible:
         # More trials lower S by a factor that depends on the batch size, which changes the shape.
         said.append("B_crit: the shape of a curve also depends on the number of trials")
-        return CurvesCompared(one=one[:2], two=two[:2], comparisons=(), refusals=tuple(said))
+        return CurveComparison(one=one[:2], two=two[:2], comparisons=(), refusals=tuple(said))
     fits = [goal.fits.get(curve) for _, curve, goal in (one, two)]
     missing = [
         ": ".join(side[:2]) for side, fit in zip((one, two), fits, strict=True) if fit is None
@@ -117,7 +117,7 @@ def _compared(
         for side, fit in zip((one, two), (first, second), strict=True):
             if not fit.is_usable:
                 said.append(f"B_crit: {': '.join(side[:2])}: {fit.refusal}")
-    return CurvesCompared(one=one[:2], two=two[:2], comparisons=tuple(rows), refusals=tuple(said))
+    return CurveComparison(one=one[:2], two=two[:2], comparisons=tuple(rows), refusals=tuple(said))
 
 
 def _named(study: str, curve: str, goal: GoalAnalysis) -> list[SearchSummary]:
@@ -128,7 +128,7 @@ def _renamed(key: SearchKey, study: str) -> SearchKey:
     return replace(key, curve=f"{study}: {key.curve}")
 
 
-def _line(found: Comparison) -> str:
+def _line(found: RatioComparison) -> str:
     said = f"{found.what}: {found.verdict}"
     if found.ratio is not None:
         said += f", ratio {found.ratio:.2f}"

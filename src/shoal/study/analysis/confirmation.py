@@ -10,17 +10,17 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from shoal.study.analysis.intervals import Interval
+from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import SearchSummary
 from shoal.study.analysis.tables import SearchData
-from shoal.study.confirmation import FEWEST_SEEDS, median_with_misses
+from shoal.study.confirmation import DEFAULT_CONFIRM_SEEDS, median_with_misses
 from shoal.trials.records import CONFIRM, Goal, Outcome
 
 LEVEL = 0.95
 
 
 @dataclass(frozen=True, kw_only=True)
-class Confirmed:
+class ConfirmationResult:
     """The result of rerunning one winning setting.
 
     Attributes:
@@ -35,7 +35,7 @@ class Confirmed:
     global_batch: int
     steps_of_seeds: tuple[int | None, ...]
     steps: float | None
-    interval: Interval | None
+    interval: ConfidenceInterval | None
     search_steps: int
     repeat: int
 
@@ -49,12 +49,12 @@ class Confirmed:
     @property
     def has_enough_seeds(self) -> bool:
         """Whether at least ten seeds were run."""
-        return len(self.steps_of_seeds) >= FEWEST_SEEDS
+        return len(self.steps_of_seeds) >= DEFAULT_CONFIRM_SEEDS
 
 
-def confirmed(
+def summarize_confirmations(
     confirmations: Iterable[SearchData], goal: Goal, summaries: Iterable[SearchSummary]
-) -> list[Confirmed]:
+) -> list[ConfirmationResult]:
     """Compute S_conf wherever the winner for ``goal`` was confirmed.
 
     The winner is the trial with the smallest S over the repeats. Diverged seeds count as misses,
@@ -64,7 +64,7 @@ def confirmed(
     for row in sorted(summaries, key=lambda s: (s.steps or 0, s.key.repeat)):
         if row.steps is not None:
             best.setdefault((row.key.curve, row.key.global_batch), row)
-    found: list[Confirmed] = []
+    found: list[ConfirmationResult] = []
     for data in sorted(confirmations, key=lambda d: d.key):
         search = best.get((data.key.curve, data.key.global_batch))
         if data.key.repeat != CONFIRM or search is None:
@@ -83,7 +83,7 @@ def confirmed(
         if not steps or any(_stopped_before(data, place, goal) for place in seeds):
             continue
         found.append(
-            Confirmed(
+            ConfirmationResult(
                 curve=data.key.curve,
                 global_batch=data.key.global_batch,
                 steps_of_seeds=steps,
@@ -108,7 +108,7 @@ def _steps(data: SearchData, place: int, goal: Goal) -> int | None:
     return crossing
 
 
-def median_interval(steps: Sequence[int | None], level: float = LEVEL) -> Interval | None:
+def median_interval(steps: Sequence[int | None], level: float = LEVEL) -> ConfidenceInterval | None:
     """Return the narrowest symmetric pair of order statistics that covers the median.
 
     None in ``steps`` counts as infinite. Returns None if no pair has coverage ``level``, which at
@@ -123,4 +123,4 @@ def median_interval(steps: Sequence[int | None], level: float = LEVEL) -> Interv
             best = rank
     if best is None:
         return None
-    return Interval(ordered[best - 1], ordered[count - best])
+    return ConfidenceInterval(ordered[best - 1], ordered[count - best])

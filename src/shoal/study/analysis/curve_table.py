@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 
 from shoal._support.names import format_csv
-from shoal.study.analysis.boundaries import Edge, Place
-from shoal.study.analysis.confirmation import Confirmed
+from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
+from shoal.study.analysis.confirmation import ConfirmationResult
 from shoal.study.analysis.optima import effective_lr, learning_rate, momentum_of
 from shoal.study.analysis.search_summary import SearchSummary
 from shoal.trials.records import SearchKey
@@ -63,9 +63,9 @@ class CurveRow:
 def curve_table(
     summaries: Iterable[SearchSummary],
     *,
-    edges: Mapping[SearchKey, Sequence[Edge]] | None = None,
+    edges: Mapping[SearchKey, Sequence[BoundaryCheck]] | None = None,
     void: Iterable[SearchKey] = (),
-    confirmations: Iterable[Confirmed] = (),
+    confirmations: Iterable[ConfirmationResult] = (),
 ) -> list[CurveRow]:
     """Build the rows, sorted by curve, batch size and repeat."""
     voided = set(void)
@@ -79,7 +79,10 @@ def curve_table(
 
 
 def _row(
-    summary: SearchSummary, edges: Sequence[Edge], is_void: bool, confirmation: Confirmed | None
+    summary: SearchSummary,
+    edges: Sequence[BoundaryCheck],
+    is_void: bool,
+    confirmation: ConfirmationResult | None,
 ) -> CurveRow:
     result, winner, key = summary.result, summary.winner, summary.key
     parameters = dict(winner.trial.parameters) if winner is not None else {}
@@ -113,7 +116,7 @@ def _row(
     )
 
 
-def _flags(summary: SearchSummary, edges: Sequence[Edge], is_void: bool) -> list[str]:
+def _flags(summary: SearchSummary, edges: Sequence[BoundaryCheck], is_void: bool) -> list[str]:
     flags: list[str] = []
     result = summary.result
     if result.steps is None:
@@ -124,7 +127,11 @@ def _flags(summary: SearchSummary, edges: Sequence[Edge], is_void: bool) -> list
         flags.append("below 20 steps: too few to resolve")
     if is_void:
         flags.append("void: the decay's length is at its lower edge")
-    flags += [edge.words for edge in edges if edge.place in (Place.BOUNDARY, Place.STABILITY)]
+    flags += [
+        edge.words
+        for edge in edges
+        if edge.place in (RangeLocation.BOUNDARY, RangeLocation.STABILITY)
+    ]
     flags += [f"{edge.parameter} insensitive" for edge in edges if edge.is_insensitive]
     return flags
 

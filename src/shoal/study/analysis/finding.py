@@ -7,14 +7,14 @@ from collections.abc import Sequence
 
 from shoal.study.analysis.fit import TradeoffFit
 from shoal.study.analysis.intervals import RepeatedSteps
-from shoal.study.analysis.regimes import Border, Regimes
+from shoal.study.analysis.regimes import RegimeLimit, ScalingRegimes
 
 WIDE = 4.0
 """An interval that extends beyond this factor each way gives only an order of magnitude."""
 
 
-def finding(
-    found: Regimes, fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]
+def describe_regimes(
+    found: ScalingRegimes, fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]
 ) -> tuple[str, str]:
     """Return one sentence with the result for a curve and one with its uncertainty."""
     if not any(cell.steps for cell in cells):
@@ -27,19 +27,20 @@ def finding(
     if found.perfect_to is None or found.worth_to is None or found.nothing_beyond is None:
         return _unresolved(found, fit, cells)
     beyond = (
-        f"no gain beyond {to_set(found.nothing_beyond.value)}"
+        f"no gain beyond {format_batch_size(found.nothing_beyond.value)}"
         if math.isfinite(found.nothing_beyond.value)
         else f"still falling at the largest batch, {number(found.largest)}"
     )
     worth = found.worth_to.value
-    till = f"diminishing returns to {to_set(worth)}" + (
+    till = f"diminishing returns to {format_batch_size(worth)}" + (
         "" if worth <= found.largest else f" by the fit (measured to {number(found.largest)})"
     )
     lead = (
-        f"Perfect scaling to batch {to_set(found.perfect_to.value)}, {till}, {beyond}; measured with "
+        f"Perfect scaling to batch {format_batch_size(found.perfect_to.value)}, {till}, "
+        f"{beyond}; measured with "
         f"{_searches(cells)}."
     )
-    return lead, _sureness(found, fit, cells)
+    return lead, _describe_uncertainty(found, fit, cells)
 
 
 def _nothing_reached(cells: Sequence[RepeatedSteps]) -> tuple[str, str]:
@@ -52,7 +53,7 @@ def _nothing_reached(cells: Sequence[RepeatedSteps]) -> tuple[str, str]:
 
 
 def _unresolved(
-    found: Regimes, fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]
+    found: ScalingRegimes, fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]
 ) -> tuple[str, str]:
     known = [cell for cell in cells if cell.centre is not None]
     perfect_to = found.observed_perfect_to
@@ -86,7 +87,9 @@ def _unresolved(
     return f"{lead}; measured with {_searches(cells)}.", f"{rest}."
 
 
-def _sureness(found: Regimes, fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]) -> str:
+def _describe_uncertainty(
+    found: ScalingRegimes, fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]
+) -> str:
     assert found.perfect_to is not None and found.worth_to is not None
     parts = [
         f"95 % intervals: {_interval(found.perfect_to, found.largest)} for perfect scaling, "
@@ -114,7 +117,7 @@ def _sureness(found: Regimes, fit: TradeoffFit | None, cells: Sequence[RepeatedS
     return "; ".join(parts) + "."
 
 
-def _interval(border: Border, largest: int | None) -> str:
+def _interval(border: RegimeLimit, largest: int | None) -> str:
     low, high = border.interval
     if math.isinf(low):
         return f"beyond {number(largest or low)}"
@@ -150,11 +153,11 @@ def number(value: float) -> str:
     return f"{rounded:,.0f}"
 
 
-def to_set(value: float) -> str:
+def format_batch_size(value: float) -> str:
     """Format a fitted batch size as an integer of at least 1.
 
     Example:
-        >>> to_set(31.2), to_set(7.6), to_set(0.3)
+        >>> tuple(map(format_batch_size, (31.2, 7.6, 0.3)))
         ('31', '8', '1')
     """
     return number(max(1, round(value)) if value < 10 else value)

@@ -31,15 +31,15 @@ from scipy.optimize import minimize
 from scipy.special import log_ndtr
 
 from shoal.errors import UsageError
-from shoal.study.analysis.intervals import Interval, pooled_spread
+from shoal.study.analysis.intervals import ConfidenceInterval, pooled_spread
 from shoal.study.analysis.search_summary import SearchSummary
 from shoal.trials.records import SearchKey
 
 Floats = NDArray[np.float64]
 HALF_LOG_TAU = 0.5 * math.log(2 * math.pi)
-REACH = 7.0
+LOG_SEARCH_MARGIN = 7.0
 """B_crit is bounded to within a factor e^7 of the measured batch sizes."""
-WIDEST_SIGMA = 3.0
+MAX_SIGMA = 3.0
 
 
 class FitPoint(NamedTuple):
@@ -62,7 +62,7 @@ class FitPoint(NamedTuple):
         return 0.5 * (math.log(max(self.above, 0.5)) + math.log(self.upto))
 
 
-class Optimum(NamedTuple):
+class LikelihoodOptimum(NamedTuple):
     """The maximum-likelihood parameters as natural logs, and the log-likelihood ``value``."""
 
     log_s_min: float
@@ -76,7 +76,7 @@ class Optimum(NamedTuple):
         return self.log_s_min + self.log_b_crit
 
 
-class Likelihood:
+class CensoredLikelihood:
     """The likelihood of a set of searches, with ``least_sigma`` as the lower bound on sigma.
 
     ``train_samples`` is n, or None for sampling with replacement.
@@ -100,7 +100,9 @@ class Likelihood:
     @property
     def bounds(self) -> tuple[float, float]:
         """The search range of ln B_crit."""
-        return math.log(self.batches.min()) - REACH, math.log(self.batches.max()) + REACH
+        return math.log(self.batches.min()) - LOG_SEARCH_MARGIN, math.log(
+            self.batches.max()
+        ) + LOG_SEARCH_MARGIN
 
     def mean(self, log_s_min: float, log_b_crit: float) -> Floats:
         """Return mu for every point."""
@@ -116,11 +118,11 @@ class Likelihood:
     def maximise(
         self,
         *,
-        start: Optimum | None = None,
+        start: LikelihoodOptimum | None = None,
         s_min: float | None = None,
         b_crit: float | None = None,
         e_min: float | None = None,
-    ) -> Optimum:
+    ) -> LikelihoodOptimum:
         """Maximize the likelihood with at most one quantity fixed at a positive value.
 
         Without ``start``, several starting points across the batch sizes are tried.
@@ -129,17 +131,19 @@ class Likelihood:
         starts = self._starts() if start is None else [start]
         return max((self._climb(s, held) for s in starts), key=lambda found: found.value)
 
-    def _starts(self) -> list[Optimum]:
+    def _starts(self) -> list[LikelihoodOptimum]:
         low, high = math.log(self.batches.min()), math.log(self.batches.max())
-        found: list[Optimum] = []
+        found: list[LikelihoodOptimum] = []
         for log_b_crit in np.linspace(low - 1.0, high + 1.0, 4):
             shape = self.mean(0.0, float(log_b_crit))
             log_s_min = float(np.median(self._middle - shape))
             spread = max(float(np.std(self._middle - shape)), math.exp(self._least))
-            found.append(Optimum(log_s_min, float(log_b_crit), math.log(spread), -math.inf))
+            found.append(
+                LikelihoodOptimum(log_s_min, float(log_b_crit), math.log(spread), -math.inf)
+            )
         return found
 
-    def _climb(self, start: Optimum, held: Sequence[float | None]) -> Optimum:
+    def _climb(self, start: LikelihoodOptimum, held: Sequence[float | None]) -> LikelihoodOptimum:
         """Run L-BFGS-B over the free parameters."""
         log_s_min, log_b_crit, log_e_min = held
         low, high = self.bounds
@@ -159,7 +163,7 @@ class Likelihood:
             value, gradient = self._slope(a, b, float(x[-1]))
             return -value, -np.append(chain @ gradient[:2], gradient[2])
 
-        sigma_box = (self._least, math.log(WIDEST_SIGMA))
+        sigma_box = (self._least, math.log(MAX_SIGMA))
         begin = [min(max(start.log_sigma, sigma_box[0]), sigma_box[1])]
         box: list[tuple[float | None, float | None]] = [sigma_box]
         if log_s_min is not None or log_e_min is not None:
@@ -171,7 +175,7 @@ class Likelihood:
             box = [(None, None), (low, high), *box]
         found = minimize(cost, np.array(begin), jac=True, method="L-BFGS-B", bounds=box)
         a, b, _ = placed(found.x)
-        return Optimum(a, b, float(found.x[-1]), -float(found.fun))
+        return LikelihoodOptimum(a, b, float(found.x[-1]), -float(found.fun))
 
     def _best_level(self, log_b_crit: float) -> float:
         return float(np.median(self._middle - self.mean(0.0, log_b_crit)))
@@ -215,7 +219,7 @@ RESAMPLES = 200
 
 
 @dataclass(frozen=True, kw_only=True)
-class Estimate:
+class FitEstimate:
     """A fitted value with 95 % intervals.
 
     Attributes:
@@ -224,8 +228,8 @@ class Estimate:
     """
 
     value: float
-    profile: Interval
-    bootstrap: Interval | None
+    profile: ConfidenceInterval
+    bootstrap: ConfidenceInterval | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -260,9 +264,9 @@ class TradeoffFit:
 
     curve: str
     refusal: str
-    s_min: Estimate
-    e_min: Estimate
-    b_crit: Estimate
+    s_min: FitEstimate
+    e_min: FitEstimate
+    b_crit: FitEstimate
     sigma: float
     rms: float
     lack_of_fit: LackOfFit | None
@@ -353,7 +357,9 @@ def _fit(
     seed: int,
 ) -> TradeoffFit:
     points = [point for _, point in keyed]
-    likelihood = Likelihood(points, train_samples=train_samples, least_sigma=least_sigma(points))
+    likelihood = CensoredLikelihood(
+        points, train_samples=train_samples, least_sigma=least_sigma(points)
+    )
     best = likelihood.maximise()
     drawn = _bootstrap(points, best, train_samples, resamples, seed)
     threshold = profile_threshold(len(points))
@@ -363,7 +369,7 @@ def _fit(
         "e_min": math.exp(best.log_e_min),
     }
     estimates = {
-        name: Estimate(
+        name: FitEstimate(
             value=value[name],
             profile=_profile(likelihood, best, name, value[name], threshold),
             bootstrap=_percentiles(drawn, name),
@@ -422,15 +428,19 @@ def profile_threshold(count: int, level: float = LEVEL) -> float:
 
 
 def _profile(
-    likelihood: Likelihood, best: Optimum, name: str, value: float, threshold: float
-) -> Interval:
+    likelihood: CensoredLikelihood,
+    best: LikelihoodOptimum,
+    name: str,
+    value: float,
+    threshold: float,
+) -> ConfidenceInterval:
 
     def fallen(log_value: float) -> float:
         held = likelihood.maximise(start=best, **{name: math.exp(log_value)})
         return 2 * (best.value - held.value) - threshold
 
     centre = math.log(value)
-    return Interval(
+    return ConfidenceInterval(
         _crossing(fallen, centre, -1, default=0.0), _crossing(fallen, centre, 1, default=math.inf)
     )
 
@@ -453,11 +463,11 @@ def _crossing(
 
 def _bootstrap(
     points: Sequence[FitPoint],
-    best: Optimum,
+    best: LikelihoodOptimum,
     train_samples: int | None,
     resamples: int,
     seed: int,
-) -> list[Optimum]:
+) -> list[LikelihoodOptimum]:
     """Refit after resampling the searches within each batch size."""
     groups: dict[int, list[FitPoint]] = {}
     for point in points:
@@ -465,7 +475,7 @@ def _bootstrap(
     if min(map(len, groups.values())) < 2:
         return []
     random = np.random.default_rng(seed)
-    found: list[Optimum] = []
+    found: list[LikelihoodOptimum] = []
     for _ in range(resamples):
         again = [
             group[place]
@@ -474,19 +484,19 @@ def _bootstrap(
         ]
         if all(p.is_censored for p in again):
             continue
-        again_likelihood = Likelihood(
+        again_likelihood = CensoredLikelihood(
             again, train_samples=train_samples, least_sigma=least_sigma(points)
         )
         found.append(again_likelihood.maximise(start=best))
     return found
 
 
-def _percentiles(drawn: Sequence[Optimum], name: str) -> Interval | None:
+def _percentiles(drawn: Sequence[LikelihoodOptimum], name: str) -> ConfidenceInterval | None:
     if not drawn:
         return None
     logs = [getattr(optimum, f"log_{name}") for optimum in drawn]
     low, high = np.quantile(logs, [(1 - LEVEL) / 2, (1 + LEVEL) / 2])
-    return Interval(math.exp(low), math.exp(high))
+    return ConfidenceInterval(math.exp(low), math.exp(high))
 
 
 def _lack_of_fit(points: Sequence[FitPoint], mean: Mapping[int, float]) -> LackOfFit | None:

@@ -19,7 +19,7 @@ from shoal.errors import UsageError
 from shoal.study.analysis.search_summary import SearchSummary, cells
 
 
-class Interval(NamedTuple):
+class ConfidenceInterval(NamedTuple):
     """A closed interval whose ends may be infinite."""
 
     low: float
@@ -58,7 +58,7 @@ class RepeatedSteps:
     censored_at: tuple[int, ...]
     left_out: tuple[str, ...]
     centre: float | None
-    interval: Interval | None
+    interval: ConfidenceInterval | None
     lowest: float | None
     highest: float | None
     why_not: str
@@ -71,7 +71,7 @@ def mean_interval(
     level: float = 0.95,
     pooled: PooledSpread | None = None,
     least_sd: float = 0.0,
-) -> Interval | None:
+) -> ConfidenceInterval | None:
     """Return exp(mean -/+ t sd / sqrt(R)) for R natural logs.
 
     Returns None for one value, or for two without ``pooled``. ``least_sd`` is a floor on the sd,
@@ -87,7 +87,7 @@ def mean_interval(
         return None
     half = float(student.ppf(0.5 + level / 2, freedom)) * max(sd, least_sd) / math.sqrt(count)
     mean = float(np.mean(logs))
-    return Interval(math.exp(mean - half), math.exp(mean + half))
+    return ConfidenceInterval(math.exp(mean - half), math.exp(mean + half))
 
 
 def pooled_spread(groups: Iterable[Sequence[float]]) -> PooledSpread | None:

@@ -29,7 +29,7 @@ from shoal.engines.contract import Engine
 from shoal.engines.eager import EagerEngine
 from shoal.engines.task import Task
 from shoal.errors import UsageError
-from shoal.study.analysis.intervals import Interval
+from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import SearchSummary
 from shoal.trials.curve_spec import CurveSpec
 from shoal.trials.records import Trial
@@ -61,7 +61,7 @@ class NoiseScale:
     """
 
     value: float
-    interval: Interval
+    interval: ConfidenceInterval
     bins: tuple[tuple[float, float, float], ...]
     measurements: int
 
@@ -118,7 +118,7 @@ def noise_scale(
     low, high = np.quantile(drawn, [0.025, 0.975]) if drawn else (math.nan, math.nan)
     return NoiseScale(
         value=value,
-        interval=Interval(float(low), float(high)),
+        interval=ConfidenceInterval(float(low), float(high)),
         bins=tuple((edges[k], edges[k + 1], scales[k]) for k in range(bins) if (places == k).any()),
         measurements=len(measurements),
     )
@@ -156,7 +156,7 @@ def _blocks(count: int, block: int, random: np.random.Generator) -> np.ndarray:
     return ((starts[:, None] + np.arange(block)) % count).reshape(-1)[:count]
 
 
-class Trainable(Protocol):
+class ReplayWorkload(Protocol):
     """The part of ``Workload`` that a replay needs."""
 
     def build(self, seed: int) -> nn.Module:
@@ -174,7 +174,7 @@ class Trainable(Protocol):
 
 
 def replay(
-    workload: Trainable,
+    workload: ReplayWorkload,
     engine: Engine,
     trial: Trial,
     steps: Sequence[int],
@@ -271,7 +271,7 @@ def noise_scale_of_winner(
 
 def _measure(
     model: nn.Module,
-    workload: Trainable,
+    workload: ReplayWorkload,
     weights: Mapping[str, Tensor],
     inputs: Tensor,
     targets: Tensor,

@@ -18,14 +18,14 @@ from dataclasses import dataclass
 import numpy as np
 
 from shoal.errors import UsageError
-from shoal.study.analysis.intervals import Interval
+from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import SearchSummary, TrialSummary, cells
 
 BEST = 5
 
 
 @dataclass(frozen=True, kw_only=True)
-class Optimum:
+class BatchOptimum:
     """Geometric means over the five best trials of all repeats at one batch size.
 
     Attributes:
@@ -46,7 +46,7 @@ class Optimum:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Exponent:
+class ScalingExponent:
     """The log-log slope of a winning hyperparameter against the batch size.
 
     Attributes:
@@ -59,7 +59,7 @@ class Exponent:
 
     parameter: str
     value: float
-    interval: Interval | None
+    interval: ConfidenceInterval | None
     smallest: int
     largest: int
     winners: int
@@ -90,9 +90,9 @@ def learning_rate(parameters: Mapping[str, float]) -> float:
     )
 
 
-def optima(summaries: Iterable[SearchSummary]) -> list[Optimum]:
+def find_optima(summaries: Iterable[SearchSummary]) -> list[BatchOptimum]:
     """Return the best settings for each curve and batch size that reached the goal."""
-    found: list[Optimum] = []
+    found: list[BatchOptimum] = []
     for (curve, batch), searches in cells(summaries).items():
         best = best_of(searches)
         if not best:
@@ -100,7 +100,7 @@ def optima(summaries: Iterable[SearchSummary]) -> list[Optimum]:
         settings = [trial.trial.parameters for trial in best]
         effective = np.log([effective_lr(p) for p in settings])
         found.append(
-            Optimum(
+            BatchOptimum(
                 curve=curve,
                 global_batch=batch,
                 winners=tuple(s.winner.trial.parameters for s in searches if s.winner is not None),
@@ -125,16 +125,16 @@ def best_of(searches: Sequence[SearchSummary], count: int = BEST) -> list[TrialS
     return [row[3] for row in sorted(ranked, key=lambda row: row[:3])[:count]]
 
 
-def exponents(
+def fit_exponents(
     summaries: Iterable[SearchSummary], *, largest: float = math.inf
-) -> dict[str, list[Exponent]]:
+) -> dict[str, list[ScalingExponent]]:
     """Fit each curve's exponents by least squares over its winners up to batch ``largest``."""
     rows: dict[str, list[tuple[int, Mapping[str, float]]]] = {}
     for search in summaries:
         if search.winner is not None and search.key.global_batch <= largest:
             place = (search.key.global_batch, search.winner.trial.parameters)
             rows.setdefault(search.key.curve, []).append(place)
-    found: dict[str, list[Exponent]] = {}
+    found: dict[str, list[ScalingExponent]] = {}
     for curve, winners in sorted(rows.items()):
         batches = [batch for batch, _ in winners]
         if len(set(batches)) < 2:
@@ -149,7 +149,7 @@ def exponents(
     return found
 
 
-def _exponent(parameter: str, batches: Sequence[int], logs: Sequence[float]) -> Exponent:
+def _exponent(parameter: str, batches: Sequence[int], logs: Sequence[float]) -> ScalingExponent:
     from scipy.stats import t as student
 
     x, y = np.log(np.asarray(batches, dtype=np.float64)), np.asarray(logs, dtype=np.float64)
@@ -161,8 +161,8 @@ def _exponent(parameter: str, batches: Sequence[int], logs: Sequence[float]) -> 
         residuals = y - y.mean() - slope * centred
         error = math.sqrt(float(residuals @ residuals) / freedom / squares)
         half = float(student.ppf(0.975, freedom)) * error
-        interval = Interval(slope - half, slope + half)
-    return Exponent(
+        interval = ConfidenceInterval(slope - half, slope + half)
+    return ScalingExponent(
         parameter=parameter,
         value=slope,
         interval=interval,
@@ -202,7 +202,7 @@ class EffectiveLr:
         return self.at(global_batch) * (1 - momentum)
 
 
-def monotone(points: Sequence[Optimum]) -> EffectiveLr:
+def fit_effective_lr(points: Sequence[BatchOptimum]) -> EffectiveLr:
     """Fit an isotonic regression to the log optima of exactly one curve, weighted by trials."""
     if len({p.curve for p in points}) != 1:
         raise UsageError("Expected the optima of exactly one curve.")

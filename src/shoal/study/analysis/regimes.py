@@ -22,7 +22,7 @@ from dataclasses import dataclass
 
 from shoal.errors import UsageError
 from shoal.study.analysis.fit import TradeoffFit
-from shoal.study.analysis.intervals import Interval, RepeatedSteps
+from shoal.study.analysis.intervals import ConfidenceInterval, RepeatedSteps
 
 OVERHEAD = 1.2
 NEAR_LEAST = 1.1
@@ -30,7 +30,7 @@ STILL_FALLING = -0.2
 
 
 @dataclass(frozen=True, kw_only=True)
-class Border:
+class RegimeLimit:
     """The batch size at which a regime ends.
 
     Attributes:
@@ -40,12 +40,12 @@ class Border:
     """
 
     value: float
-    interval: Interval
+    interval: ConfidenceInterval
     is_resolved_by_batches: bool
 
 
 @dataclass(frozen=True, kw_only=True)
-class Regimes:
+class ScalingRegimes:
     """The scaling regimes of one curve.
 
     Attributes:
@@ -60,15 +60,15 @@ class Regimes:
     curve: str
     smallest: int
     largest: int
-    perfect_to: Border | None
-    worth_to: Border | None
-    nothing_beyond: Border | None
+    perfect_to: RegimeLimit | None
+    worth_to: RegimeLimit | None
+    nothing_beyond: RegimeLimit | None
     observed_perfect_to: int | None
     observed_least_from: int | None
     overlooked: tuple[int, ...]
 
 
-def regimes(fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]) -> Regimes:
+def find_regimes(fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]) -> ScalingRegimes:
     """Find the regimes of exactly one curve. The fitted limits require a usable fit."""
     if len({cell.curve for cell in cells}) != 1:
         raise UsageError("Expected the results of exactly one curve.")
@@ -80,10 +80,10 @@ def regimes(fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]) -> Regimes:
     }
     batches = list(known)
     compared = known if len(known) > 1 else {}
-    borders: tuple[Border | None, Border | None, Border | None] = (None, None, None)
+    borders: tuple[RegimeLimit | None, RegimeLimit | None, RegimeLimit | None] = (None, None, None)
     if fit is not None and fit.is_usable:
         borders = _fitted(fit)
-    return Regimes(
+    return ScalingRegimes(
         curve=ordered[0].curve,
         smallest=batches[0] if batches else ordered[0].global_batch,
         largest=batches[-1] if batches else ordered[-1].global_batch,
@@ -96,19 +96,19 @@ def regimes(fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]) -> Regimes:
     )
 
 
-def _fitted(fit: TradeoffFit) -> tuple[Border, Border, Border]:
+def _fitted(fit: TradeoffFit) -> tuple[RegimeLimit, RegimeLimit, RegimeLimit]:
     smallest, largest = fit.batches[0], fit.batches[-1]
     b_crit, interval = fit.b_crit.value, fit.b_crit.profile
 
-    def border(offset: float, factor: float, *, must_be_measured: bool) -> Border:
+    def border(offset: float, factor: float, *, must_be_measured: bool) -> RegimeLimit:
         def at(crit: float) -> float:
             place = offset + factor * crit
             return math.inf if must_be_measured and place > largest else place
 
         value = at(b_crit)
-        return Border(
+        return RegimeLimit(
             value=value,
-            interval=Interval(at(interval.low), at(interval.high)),
+            interval=ConfidenceInterval(at(interval.low), at(interval.high)),
             is_resolved_by_batches=_is_dense(fit.batches, value),
         )
 

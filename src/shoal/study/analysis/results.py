@@ -9,16 +9,16 @@ from dataclasses import dataclass
 from shoal.errors import UsageError
 from shoal.study.analysis import budgets as budgets_
 from shoal.study.analysis.boundaries import (
-    Edge,
-    cell_edges,
-    edge_limited,
+    BoundaryCheck,
+    check_boundaries,
+    check_search_boundaries,
     exit_status,
-    search_edges,
-    void,
+    find_boundary_searches,
+    find_void_searches,
 )
 from shoal.study.analysis.budgets import BestError, BudgetAudit, ScatterPoint, Unit
-from shoal.study.analysis.compare import Comparison, compare_fits, compare_steps
-from shoal.study.analysis.confirmation import Confirmed, confirmed
+from shoal.study.analysis.compare import RatioComparison, compare_fits, compare_steps
+from shoal.study.analysis.confirmation import ConfirmationResult, summarize_confirmations
 from shoal.study.analysis.curve_table import CurveRow, curve_table
 from shoal.study.analysis.expected_best import (
     BudgetStep,
@@ -27,11 +27,11 @@ from shoal.study.analysis.expected_best import (
     expected_best,
     still_falls,
 )
-from shoal.study.analysis.finding import finding
+from shoal.study.analysis.finding import describe_regimes
 from shoal.study.analysis.fit import RESAMPLES, TradeoffFit, fit_curve
 from shoal.study.analysis.intervals import RepeatedSteps, repeated_steps
-from shoal.study.analysis.optima import Exponent, Optimum, exponents, optima
-from shoal.study.analysis.regimes import Regimes, regimes
+from shoal.study.analysis.optima import BatchOptimum, ScalingExponent, find_optima, fit_exponents
+from shoal.study.analysis.regimes import ScalingRegimes, find_regimes
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, summarise
 from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.analysis.validation_noise import CurveNoise, ValidationNoise, validation_noise
@@ -57,18 +57,18 @@ class GoalAnalysis:
     summaries: tuple[SearchSummary, ...]
     rows: tuple[CurveRow, ...]
     cells: tuple[RepeatedSteps, ...]
-    edges: Mapping[tuple[str, int], Sequence[Edge]]
+    edges: Mapping[tuple[str, int], Sequence[BoundaryCheck]]
     edge_limited: Mapping[SearchKey, str]
     void: tuple[SearchKey, ...]
     fits: Mapping[str, TradeoffFit | None]
-    regimes: Mapping[str, Regimes]
+    regimes: Mapping[str, ScalingRegimes]
     findings: Mapping[str, tuple[str, str]]
-    optima: tuple[Optimum, ...]
-    exponents: Mapping[str, Sequence[Exponent]]
-    rising: Mapping[str, Sequence[Exponent]]
+    optima: tuple[BatchOptimum, ...]
+    exponents: Mapping[str, Sequence[ScalingExponent]]
+    rising: Mapping[str, Sequence[ScalingExponent]]
     expected: tuple[ExpectedBest, ...]
-    confirmed: tuple[Confirmed, ...]
-    comparisons: Mapping[tuple[str, str], Sequence[Comparison]]
+    confirmed: tuple[ConfirmationResult, ...]
+    comparisons: Mapping[tuple[str, str], Sequence[RatioComparison]]
 
     def of(self, curve: str) -> list[SearchSummary]:
         """Return the searches of a curve."""
@@ -193,11 +193,11 @@ def _analyse_goal(
     confirmations: Sequence[SearchData],
     resamples: int,
 ) -> GoalAnalysis:
-    limited = edge_limited(summaries, parameters)
-    voided = void(summaries, parameters)
+    limited = find_boundary_searches(summaries, parameters)
+    voided = find_void_searches(summaries, parameters)
     reasons = limited | dict.fromkeys(voided, "void: the decay's length is at its lower edge")
     sound = [s for s in summaries if s.key not in set(voided)]
-    found = confirmed(confirmations, goal, sound)
+    found = summarize_confirmations(confirmations, goal, sound)
     cells = repeated_steps(summaries, void=voided)
     curves = sorted({s.key.curve for s in summaries})
     fits = {
@@ -210,21 +210,23 @@ def _analyse_goal(
         for curve in curves
     }
     of = {curve: [c for c in cells if c.curve == curve] for curve in curves}
-    borders = {curve: regimes(fits[curve], of[curve]) for curve in curves}
-    single = {s.key: search_edges(s, parameters[s.key.curve]) for s in summaries}
+    borders = {curve: find_regimes(fits[curve], of[curve]) for curve in curves}
+    single = {s.key: check_search_boundaries(s, parameters[s.key.curve]) for s in summaries}
     return GoalAnalysis(
         goal=goal,
         summaries=tuple(summaries),
         rows=tuple(curve_table(summaries, edges=single, void=voided, confirmations=found)),
         cells=tuple(cells),
-        edges=cell_edges(summaries, parameters),
+        edges=check_boundaries(summaries, parameters),
         edge_limited=limited,
         void=tuple(voided),
         fits=fits,
         regimes=borders,
-        findings={curve: finding(borders[curve], fits[curve], of[curve]) for curve in curves},
-        optima=tuple(optima(sound)),
-        exponents=exponents(sound),
+        findings={
+            curve: describe_regimes(borders[curve], fits[curve], of[curve]) for curve in curves
+        },
+        optima=tuple(find_optima(sound)),
+        exponents=fit_exponents(sound),
         rising=_rising(sound, fits),
         expected=tuple(expected_best(sound)),
         confirmed=tuple(found),
@@ -234,13 +236,13 @@ def _analyse_goal(
 
 def _rising(
     summaries: Sequence[SearchSummary], fits: Mapping[str, TradeoffFit | None]
-) -> dict[str, list[Exponent]]:
+) -> dict[str, list[ScalingExponent]]:
     """Fit exponents up to B_crit, beyond which the best learning rate levels off."""
-    found: dict[str, list[Exponent]] = {}
+    found: dict[str, list[ScalingExponent]] = {}
     for curve, fit in fits.items():
         if fit is not None and fit.is_usable:
             own = [s for s in summaries if s.key.curve == curve]
-            found |= exponents(own, largest=fit.b_crit.value)
+            found |= fit_exponents(own, largest=fit.b_crit.value)
     return found
 
 
@@ -249,8 +251,8 @@ def _comparisons(
     fits: Mapping[str, TradeoffFit | None],
     curves: Sequence[str],
     voided: Sequence[SearchKey],
-) -> dict[tuple[str, str], list[Comparison]]:
-    found: dict[tuple[str, str], list[Comparison]] = {}
+) -> dict[tuple[str, str], list[RatioComparison]]:
+    found: dict[tuple[str, str], list[RatioComparison]] = {}
     for one, two in itertools.combinations(curves, 2):
         rows = compare_steps(
             [s for s in summaries if s.key.curve == one],
@@ -287,7 +289,7 @@ def _best_errors(
     if settings.grid is not None and not settings.budget.full:
         return []
     metric = analysis.goal.metric
-    usual: dict[Unit, list[int]] = budgets_.usual_budgets(analysis.summaries)
+    usual: dict[Unit, list[int]] = budgets_.choose_budgets(analysis.summaries)
     found: list[BestError] = []
     for summary in analysis.summaries:
         if summary.is_short:
@@ -295,7 +297,7 @@ def _best_errors(
         data = tables[summary.key]
         if data.end is None and settings.grid is not None:
             continue
-        members = budgets_.lasting_trials(data, settings)
+        members = budgets_.select_stable_trials(data, settings)
         column = tables.metric(summary.key, metric)
         for unit, budgets in usual.items():
             found += budgets_.best_errors(

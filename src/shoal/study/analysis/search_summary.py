@@ -8,7 +8,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from shoal.errors import UsageError
-from shoal.study.analysis.steps_to_result import NEVER, Reach, StepsToResult, marks, steps_to_result
+from shoal.study.analysis.steps_to_result import (
+    NEVER,
+    GoalStatus,
+    StepsToResult,
+    extract_events,
+    steps_to_result,
+)
 from shoal.study.analysis.tables import SearchData
 from shoal.trials.records import (
     CONFIRM,
@@ -105,7 +111,10 @@ class SearchSummary:
     @property
     def is_censored(self) -> bool:
         """Whether S is only known to lie beyond :attr:`censored_at`."""
-        return self.result.reach in (Reach.NOT_REACHED, Reach.UNFINISHED) and self.result.end > 0
+        return (
+            self.result.reach in (GoalStatus.NOT_REACHED, GoalStatus.UNFINISHED)
+            and self.result.end > 0
+        )
 
     @property
     def censored_at(self) -> int:
@@ -115,7 +124,7 @@ class SearchSummary:
     @property
     def is_short(self) -> bool:
         """Whether fewer than N trials were feasible, which leaves S undefined."""
-        return self.result.reach is Reach.SHORT
+        return self.result.reach is GoalStatus.SHORT
 
     @property
     def winner(self) -> TrialSummary | None:
@@ -180,7 +189,7 @@ def summary_of_curves(
     draws = max(budget.draws, len(placed), needed)
     result = steps_to_result(placed, goal, feasible=needed, grid=grid, draws=draws)
     # Unfinished curves are only comparable up to the last step they have in common.
-    censored = result.reach in (Reach.NOT_REACHED, Reach.UNFINISHED)
+    censored = result.reach in (GoalStatus.NOT_REACHED, GoalStatus.UNFINISHED)
     stop = max(result.end, 0) if censored else grid[-1]
     return SearchSummary(
         key=key,
@@ -201,7 +210,7 @@ def _trials(
     at = result.steps if result.steps is not None else stop
     rows: list[TrialSummary] = []
     for trial, curve in zip(trials, curves, strict=True):
-        mark = marks(curve, goal, stop)
+        mark = extract_events(curve, goal, stop)
         rows.append(
             TrialSummary(
                 trial=trial,
@@ -265,16 +274,16 @@ def _imported_result(
     draws = max(chosen, default=-1) + 1
     if short:
         return StepsToResult(
-            goal=goal, reach=Reach.SHORT, end=end, draws=draws, feasible=len(chosen)
+            goal=goal, reach=GoalStatus.SHORT, end=end, draws=draws, feasible=len(chosen)
         )
     if not math.isfinite(best[0]):
         return StepsToResult(
-            goal=goal, reach=Reach.NOT_REACHED, end=end, draws=draws, feasible=len(chosen)
+            goal=goal, reach=GoalStatus.NOT_REACHED, end=end, draws=draws, feasible=len(chosen)
         )
     steps = int(best[0])
     return StepsToResult(
         goal=goal,
-        reach=Reach.REACHED,
+        reach=GoalStatus.REACHED,
         steps=steps,
         previous=before[best[1]],
         winner=best[1],

@@ -41,7 +41,7 @@ FEW_STEPS = 20
 """Below this, one step changes S by more than 5 %."""
 
 
-class Reach(StrEnum):
+class GoalStatus(StrEnum):
     """Whether a search reached a goal."""
 
     REACHED = "reached"
@@ -54,7 +54,7 @@ class Reach(StrEnum):
     """The search is still running. S exceeds the last step that all trials have reached."""
 
 
-class Marks(NamedTuple):
+class TrialEvents(NamedTuple):
     """A trial's crossing, divergence and last step. ``NEVER`` means it did not happen."""
 
     crossing: float
@@ -94,7 +94,7 @@ class StepsToResult:
     """
 
     goal: Goal
-    reach: Reach
+    reach: GoalStatus
     steps: int | None = None
     previous: int | None = None
     winner: int | None = None
@@ -119,19 +119,19 @@ class StepsToResult:
     @property
     def words(self) -> str:
         """A short description of the result."""
-        if self.reach is Reach.REACHED:
+        if self.reach is GoalStatus.REACHED:
             return f"{self.steps} steps"
-        if self.reach is Reach.NOT_REACHED:
+        if self.reach is GoalStatus.NOT_REACHED:
             return f"not reached, censored at {self.end}"
-        if self.reach is Reach.SHORT:
+        if self.reach is GoalStatus.SHORT:
             return f"short: {self.feasible} feasible trials in {self.draws} draws"
         return f"unfinished, not reached by {self.end}"
 
 
-def marks(curve: Curve, goal: Goal, end: float = NEVER) -> Marks:
+def extract_events(curve: Curve, goal: Goal, end: float = NEVER) -> TrialEvents:
     """Extract C_i, D_i and the last step from a curve, ignoring events after ``end``."""
     crossing, diverged = curve.crossing(goal), curve.diverged_at
-    return Marks(
+    return TrialEvents(
         NEVER if crossing is None or crossing > end else crossing,
         NEVER if diverged is None or diverged > end else diverged,
         curve.step,
@@ -139,7 +139,7 @@ def marks(curve: Curve, goal: Goal, end: float = NEVER) -> Marks:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Prefix:
+class FeasiblePrefix:
     """The closed form of P from the module docstring.
 
     Attributes:
@@ -149,16 +149,16 @@ class Prefix:
         result: The smallest known max(C_i, e_i).
     """
 
-    marks: Sequence[Marks]
+    marks: Sequence[TrialEvents]
     feasible: int
     entry: Sequence[float]
     short_from: float
     result: float
 
     @classmethod
-    def of(cls, known: Sequence[Marks], feasible: int, draws: int) -> Prefix:
+    def of(cls, known: Sequence[TrialEvents], feasible: int, draws: int) -> FeasiblePrefix:
         """Compute P from the known trials, with a limit of ``draws``."""
-        unborn = [Marks(NEVER, NEVER, -1)] * (draws - len(known))
+        unborn = [TrialEvents(NEVER, NEVER, -1)] * (draws - len(known))
         trials = [*known[:draws], *unborn]
         infeasible: list[float] = []
         entry: list[float] = []
@@ -186,7 +186,7 @@ class Prefix:
         """Return the first grid step at which P or its crossings depend on further training."""
         return min(
             (
-                max(entry, after(grid, trial.last))
+                max(entry, next_grid_point(grid, trial.last))
                 for entry, trial in zip(self.entry, self.marks, strict=True)
                 if entry < NEVER and trial.is_open
             ),
@@ -212,13 +212,13 @@ class Prefix:
         )
 
 
-def after(grid: Sequence[int], step: int) -> float:
+def next_grid_point(grid: Sequence[int], step: int) -> float:
     """Return the first grid point after ``step``, or ``NEVER``."""
     place = bisect_right(grid, step)
     return grid[place] if place < len(grid) else NEVER
 
 
-def before(grid: Sequence[int], step: float) -> int:
+def previous_grid_point(grid: Sequence[int], step: float) -> int:
     """Return the last grid point before ``step``, or -1."""
     place = bisect_left(grid, step)
     return grid[place - 1] if place else -1
@@ -261,18 +261,20 @@ def steps_to_result(
             f"draws={limit} and {len(curves)} curves."
         )
     end = grid[-1]
-    prefix = Prefix.of([marks(curve, goal, end) for curve in curves], feasible, limit)
+    prefix = FeasiblePrefix.of(
+        [extract_events(curve, goal, end) for curve in curves], feasible, limit
+    )
     unknown = prefix.first_unknown(grid)
     if prefix.result < min(unknown, prefix.short_from):
         return _reached(curves, goal, prefix, grid)
     if prefix.short_from < unknown:
-        reach, stop = Reach.SHORT, prefix.short_from
-        known = before(grid, stop)
+        reach, stop = GoalStatus.SHORT, prefix.short_from
+        known = previous_grid_point(grid, stop)
     elif unknown < NEVER:
-        reach, known = Reach.UNFINISHED, before(grid, unknown)
+        reach, known = GoalStatus.UNFINISHED, previous_grid_point(grid, unknown)
         stop = known
     else:
-        reach, known, stop = Reach.NOT_REACHED, end, end
+        reach, known, stop = GoalStatus.NOT_REACHED, end, end
     return StepsToResult(
         goal=goal,
         reach=reach,
@@ -283,7 +285,7 @@ def steps_to_result(
 
 
 def _reached(
-    curves: Sequence[Curve], goal: Goal, prefix: Prefix, grid: Sequence[int]
+    curves: Sequence[Curve], goal: Goal, prefix: FeasiblePrefix, grid: Sequence[int]
 ) -> StepsToResult:
     steps = int(prefix.result)
     winner, count = prefix.winner(steps), prefix.members(steps)
@@ -294,7 +296,7 @@ def _reached(
     met = [_met(curve, goal) for curve in curves[:count]]
     return StepsToResult(
         goal=goal,
-        reach=Reach.REACHED,
+        reach=GoalStatus.REACHED,
         steps=steps,
         previous=grid[place - 1] if place else None,
         winner=winner,
@@ -333,5 +335,5 @@ def _first(
         points = grid[place : place + consecutive]
         for values, start in zip(met, entry, strict=True):
             if all(values.get(point, False) for point in points):
-                best = min(best, max(step, after(grid, math.ceil(start) - 1)))
+                best = min(best, max(step, next_grid_point(grid, math.ceil(start) - 1)))
     return None if best == NEVER else int(best)

@@ -50,7 +50,7 @@ class SampleOutcomes(NamedTuple):
     values: np.ndarray
 
 
-class Ending(NamedTuple):
+class SearchRecord(NamedTuple):
     """The most recently recorded state of a search."""
 
     state: str
@@ -82,7 +82,7 @@ class StudyArrays:
 
     rows: list[TrialRow] = field(default_factory=list)
     keys: dict[SearchKey, range] = field(default_factory=dict)
-    endings: dict[str, Ending] = field(default_factory=dict)
+    endings: dict[str, SearchRecord] = field(default_factory=dict)
     first: np.ndarray
     step: np.ndarray
     diverged: np.ndarray
@@ -114,16 +114,16 @@ class StudyArrays:
         columns = fetch_arrays(connection, _wide([name for (name,) in names]))
         value, kind = {}, {}
         for i, (name,) in enumerate(names):
-            kind[name] = filled(columns[f"k{i}"], ABSENT).astype(np.int8)
-            value[name] = with_non_finite(filled(columns[f"v{i}"], np.nan), kind[name])
-        place = filled(columns["place"], 0)
+            kind[name] = fill_nulls(columns[f"k{i}"], ABSENT).astype(np.int8)
+            value[name] = with_non_finite(fill_nulls(columns[f"v{i}"], np.nan), kind[name])
+        place = fill_nulls(columns["place"], 0)
         return cls(
             rows=rows,
             keys=keys,
             endings=_endings(connection),
             first=np.searchsorted(place, np.arange(len(rows) + 1)),
-            step=filled(columns["step"], 0),
-            diverged=filled(columns["diverged"], False).astype(bool),
+            step=fill_nulls(columns["step"], 0),
+            diverged=fill_nulls(columns["diverged"], False).astype(bool),
             value=value,
             kind=kind,
             sample_rows=_samples(connection) if with_samples else {},
@@ -199,9 +199,9 @@ def _trials(connection: duckdb.DuckDBPyConnection) -> list[TrialRow]:
     return rows
 
 
-def _endings(connection: duckdb.DuckDBPyConnection) -> dict[str, Ending]:
+def _endings(connection: duckdb.DuckDBPyConnection) -> dict[str, SearchRecord]:
     found = connection.execute('SELECT search, state, "end", draws FROM searches').fetchall()
-    return {search: Ending(state, end, draws or 0) for search, state, end, draws in found}
+    return {search: SearchRecord(state, end, draws or 0) for search, state, end, draws in found}
 
 
 def _samples(
@@ -239,7 +239,7 @@ def with_non_finite(values: np.ndarray, kinds: np.ndarray) -> np.ndarray:
     return values
 
 
-def filled(column: np.ndarray, missing: float) -> np.ndarray:
+def fill_nulls(column: np.ndarray, missing: float) -> np.ndarray:
     """Copy a DuckDB column, replacing NULL with ``missing``."""
     if isinstance(column, np.ma.MaskedArray):
         return column.filled(missing)

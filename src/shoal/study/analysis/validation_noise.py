@@ -15,9 +15,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from shoal.study.analysis.intervals import Interval
+from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary
-from shoal.study.analysis.steps_to_result import NEVER, Marks, Prefix
+from shoal.study.analysis.steps_to_result import NEVER, FeasiblePrefix, TrialEvents
 from shoal.study.analysis.tables import SampleOutcomes, SearchData
 from shoal.trials.records import Goal, SearchKey
 
@@ -36,7 +36,7 @@ class ValidationNoise:
 
     key: SearchKey
     steps: int
-    interval: Interval
+    interval: ConfidenceInterval
     sd: float
     missed: float
 
@@ -98,7 +98,7 @@ def _noise(summary: SearchSummary, steps: np.ndarray) -> ValidationNoise:
     return ValidationNoise(
         key=summary.key,
         steps=summary.steps,
-        interval=Interval(float(low), float(high)),
+        interval=ConfidenceInterval(float(low), float(high)),
         sd=float(np.std(np.log(np.maximum(reached, 1)), ddof=1)) if len(reached) > 1 else math.nan,
         missed=1 - len(reached) / len(steps),
     )
@@ -137,8 +137,10 @@ def _resampled(
     draws = max(len(diverged), settings.budget.feasible)
     found = np.empty(len(drawn))
     for place, row in enumerate(crossings):
-        marks = [Marks(c, d, end) for c, d in zip(row.tolist(), diverged.tolist(), strict=True)]
-        prefix = Prefix.of(marks, summary.feasible, draws)
+        marks = [
+            TrialEvents(c, d, end) for c, d in zip(row.tolist(), diverged.tolist(), strict=True)
+        ]
+        prefix = FeasiblePrefix.of(marks, summary.feasible, draws)
         is_known = prefix.result < prefix.short_from and prefix.result <= end
         found[place] = prefix.result if is_known else NEVER
     return found

@@ -31,13 +31,13 @@ from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.search_summary import AnalysisSettings
 from shoal.study.analysis.tables import (
     ABSENT,
-    Ending,
     SearchData,
+    SearchRecord,
     StudyArrays,
     StudyTables,
     TrialRow,
     code_of_kind,
-    filled,
+    fill_nulls,
     with_non_finite,
 )
 from shoal.trials.records import CONFIRM, Budget, Goal, Outcome, SearchKey, Trial
@@ -126,9 +126,11 @@ def read_archive(
 Facts = dict[str, dict[str, object]]
 
 
-def _searches(connection: duckdb.DuckDBPyConnection, study: str) -> tuple[Facts, dict[str, Ending]]:
+def _searches(
+    connection: duckdb.DuckDBPyConnection, study: str
+) -> tuple[Facts, dict[str, SearchRecord]]:
     facts: Facts = {}
-    endings: dict[str, Ending] = {}
+    endings: dict[str, SearchRecord] = {}
     for curve, batch, repeat, optimizer, steps, configs, extra, draws in connection.execute(
         "SELECT curve, global_batch, repeat, optimizer, train_steps, parameter_configs, extra, "
         "(SELECT count(*) FROM trial_rows t WHERE t.search = s.search) FROM searches s "
@@ -140,7 +142,7 @@ def _searches(connection: duckdb.DuckDBPyConnection, study: str) -> tuple[Facts,
         at[str(batch)] = parse_space(configs)
         ours = json.loads(extra) if extra else {"end": steps or None, "state": "done"}
         key = SearchKey(curve=curve, global_batch=batch, repeat=repeat)
-        endings[str(key)] = Ending(ours["state"], ours["end"], ours.get("draws", draws))
+        endings[str(key)] = SearchRecord(ours["state"], ours["end"], ours.get("draws", draws))
     return facts, endings
 
 
@@ -231,10 +233,10 @@ def _arrays(
         f"WHERE place BETWEEN {min(places, default=0)} AND {max(places, default=-1)}",
     )
     mine = np.array([order.get(place, -1) for place in found["place"].tolist()], dtype=np.int64)
-    by_trial = np.lexsort((filled(found["step"], 0), mine))
+    by_trial = np.lexsort((fill_nulls(found["step"], 0), mine))
     by_trial = by_trial[mine[by_trial] >= 0]
     taken = {name: np.ma.asarray(column)[by_trial] for name, column in found.items()}
-    step = filled(taken["step"], 0)
+    step = fill_nulls(taken["step"], 0)
     first = np.searchsorted(mine[by_trial], np.arange(len(rows) + 1))
     diverged = np.zeros(step.size, dtype=bool)
     for i, place in enumerate(places):
@@ -246,8 +248,8 @@ def _arrays(
             diverged[part] = np.isin(step[part], flagged)
     value, kind = {}, {}
     for i, name in enumerate(names):
-        kind[name] = filled(taken[f"k{i}"], ABSENT).astype(np.int8)
-        value[name] = with_non_finite(filled(taken[f"v{i}"], np.nan), kind[name])
+        kind[name] = fill_nulls(taken[f"k{i}"], ABSENT).astype(np.int8)
+        value[name] = with_non_finite(fill_nulls(taken[f"v{i}"], np.nan), kind[name])
     return StudyArrays(
         rows=rows, keys=keys, first=first, step=step, diverged=diverged, value=value, kind=kind
     )

@@ -23,7 +23,7 @@ _SUFFIX = ".safetensors"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Paused:
+class SearchCheckpoint:
     """A search's state. ``segment`` is the writer's claim number and ``facts`` is JSON."""
 
     segment: int
@@ -31,7 +31,7 @@ class Paused:
     tensors: Mapping[str, Tensor]
 
 
-def put_aside(directory: Path, paused: Paused) -> Path:
+def save_checkpoint(directory: Path, paused: SearchCheckpoint) -> Path:
     """Write a checkpoint atomically, then delete older ones. They survive a failed write."""
     path = directory / f"{paused.segment}{_SUFFIX}"
     metadata = {"format": str(FORMAT), "facts": json.dumps(paused.facts)}
@@ -50,7 +50,7 @@ def put_aside(directory: Path, paused: Paused) -> Path:
     return path
 
 
-def take_up(directory: Path) -> Paused | None:
+def load_checkpoint(directory: Path) -> SearchCheckpoint | None:
     """Load the newest readable checkpoint, if any. Corrupt files are skipped."""
     for number, path in sorted(_files(directory), reverse=True):
         try:
@@ -62,11 +62,11 @@ def take_up(directory: Path) -> Paused | None:
                 tensors = {name: file.get_tensor(name) for name in file.keys() if name != "_"}  # noqa: SIM118
         except (OSError, SafetensorError, ValueError, KeyError):
             continue
-        return Paused(segment=number, facts=facts, tensors=tensors)
+        return SearchCheckpoint(segment=number, facts=facts, tensors=tensors)
     return None
 
 
-def clear(directory: Path) -> None:
+def delete_checkpoints(directory: Path) -> None:
     """Delete the checkpoints of a finished search."""
     for _, path in _files(directory):
         with contextlib.suppress(OSError):

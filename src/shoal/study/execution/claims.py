@@ -30,7 +30,7 @@ class ClaimLost(ShoalError):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Holder:
+class ClaimStatus:
     """The state of the newest claim on a search.
 
     Attributes:
@@ -43,16 +43,16 @@ class Holder:
     owner: dict[str, object]
 
 
-class Claim:
+class SearchClaim:
     """A claim held by this process. A thread renews its lease until it is released."""
 
-    def __init__(self, claims: Claims, name: str, number: int) -> None:
+    def __init__(self, claims: ClaimStore, name: str, number: int) -> None:
         self.name = name
         self.number = number
         self._claims = claims
         self._path = claims.path(name, number)
         self._ended = threading.Event()
-        self._beat = threading.Thread(target=self._keep_fresh, name=f"claim {name}", daemon=True)
+        self._beat = threading.Thread(target=self._renew_lease, name=f"claim {name}", daemon=True)
         self._beat.start()
 
     def check(self) -> None:
@@ -74,13 +74,13 @@ class Claim:
         with contextlib.suppress(FileNotFoundError):
             self._path.rename(_released(self._path))
 
-    def _keep_fresh(self) -> None:
+    def _renew_lease(self) -> None:
         while not self._ended.wait(self._claims.lease_seconds / 4):
             with contextlib.suppress(OSError):
                 os.utime(self._path)
 
 
-class Claims:
+class ClaimStore:
     """The claim files of one study. The directory is created if necessary."""
 
     def __init__(
@@ -95,7 +95,7 @@ class Claims:
         """Return the path of an unreleased claim."""
         return self.directory / f"{name}.{number}"
 
-    def take(self, name: str) -> Claim | None:
+    def take(self, name: str) -> SearchClaim | None:
         """Claim ``name``, or return None if a live process holds it."""
         holder = self.holder(name)
         if holder.alive:
@@ -110,10 +110,10 @@ class Claims:
         except FileExistsError:
             return None
         with os.fdopen(descriptor, "w") as file:
-            json.dump({"runner": self.runner, **_me()}, file)
-        return Claim(self, name, number)
+            json.dump({"runner": self.runner, **_identify_process()}, file)
+        return SearchClaim(self, name, number)
 
-    def holder(self, name: str) -> Holder:
+    def holder(self, name: str) -> ClaimStatus:
         """Return the state of the newest claim on ``name``."""
         number, released = -1, False
         with os.scandir(self.directory) as entries:
@@ -122,7 +122,7 @@ class Claims:
                 if stem == name and end.isdecimal() and int(end) > number:
                     number, released = int(end), entry.name.endswith(_RELEASED)
         if number < 0 or released:
-            return Holder(number=number, alive=False, owner={})
+            return ClaimStatus(number=number, alive=False, owner={})
         path = self.path(name, number)
         owner: dict[str, object] = {}
         try:
@@ -133,13 +133,13 @@ class Claims:
                     owner = json.load(file)
         except FileNotFoundError:
             # The claim was released after the directory scan.
-            return Holder(number=number, alive=False, owner={})
-        return Holder(number=number, alive=self._is_alive(owner, changed), owner=owner)
+            return ClaimStatus(number=number, alive=False, owner={})
+        return ClaimStatus(number=number, alive=self._is_alive(owner, changed), owner=owner)
 
     def _is_alive(self, owner: dict[str, object], changed: float) -> bool:
-        me = _me()
+        me = _identify_process()
         if owner and all(owner.get(name) == me[name] for name in ("host", "boot", "processes")):
-            return _born(int(str(owner["pid"]))) == owner["born"]
+            return _read_start_time(int(str(owner["pid"]))) == owner["born"]
         # The owner is on another machine or container, or died before writing its identity.
         return self._read_filesystem_time() - changed < self.lease_seconds
 
@@ -157,7 +157,7 @@ def _released(path: Path) -> Path:
     return path.with_name(path.name + _RELEASED)
 
 
-def _me() -> dict[str, object]:
+def _identify_process() -> dict[str, object]:
     boot = processes = ""
     with contextlib.suppress(OSError):
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -170,20 +170,20 @@ def _me() -> dict[str, object]:
         "boot": boot,
         "processes": processes,
         "pid": pid,
-        "born": _born(pid),
+        "born": _read_start_time(pid),
     }
 
 
-def _born(pid: int) -> str | None:
+def _read_start_time(pid: int) -> str | None:
     """Return a process's start time in kernel ticks, or None if it is gone or a zombie."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
-        return _born_elsewhere(pid)
+        return _probe_without_procfs(pid)
     return None if fields[0] in ("Z", "X") else fields[19]
 
 
-def _born_elsewhere(pid: int) -> str | None:
+def _probe_without_procfs(pid: int) -> str | None:
     if Path("/proc/self").exists():
         return None
     try:

@@ -16,7 +16,7 @@ from shoal.study.directory import StudyDirectory
 DeviceName = Literal["auto", "cpu", "cuda"]
 
 
-def settled(asked: str | None, directory: StudyDirectory) -> Literal["cpu", "cuda"]:
+def resolve_device(asked: str | None, directory: StudyDirectory) -> Literal["cpu", "cuda"]:
     """Choose the device for a new or resumed study.
 
     For a new study, "auto" prefers a GPU and None means the CPU. With either, a resumed study keeps
@@ -29,7 +29,7 @@ def settled(asked: str | None, directory: StudyDirectory) -> Literal["cpu", "cud
         raise UsageError(
             f"Unknown device {asked!r}. Expected one of: {', '.join(get_args(DeviceName))}."
         )
-    began = noted(directory) if (directory.path / "study.json").exists() else None
+    began = read_device(directory) if (directory.path / "study.json").exists() else None
     if began is None:
         has_gpu = asked == "auto" and torch.cuda.is_available()
         chosen = "cuda" if has_gpu or asked == "cuda" else "cpu"
@@ -47,13 +47,13 @@ def settled(asked: str | None, directory: StudyDirectory) -> Literal["cpu", "cud
     return chosen
 
 
-def noted(directory: StudyDirectory) -> str:
+def read_device(directory: StudyDirectory) -> str:
     """Return the device on which a study began."""
     content: Any = directory.spec()
     return str(content.get("device", "cpu"))
 
 
-def places(device: str) -> int:
+def count_runner_slots(device: str) -> int:
     """Return the number of usable cores or GPUs."""
     if device == "cuda":
         return torch.cuda.device_count()
@@ -61,7 +61,7 @@ def places(device: str) -> int:
 
 
 @contextmanager
-def computing_on(
+def exact_arithmetic(
     device: torch.device, setup: Callable[[], object] = lambda: None
 ) -> Generator[None, None, None]:
     """Use full float32 precision and deterministic kernels on CUDA.

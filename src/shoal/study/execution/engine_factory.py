@@ -12,12 +12,12 @@ from shoal.engines.registry import build_engine
 from shoal.engines.task import Task
 from shoal.study.design import assumed_steps
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.evaluation import Evaluator
+from shoal.study.execution.evaluation import TrialEvaluator
 from shoal.study.spec import StudySpec
 from shoal.trials.records import CONFIRM, SearchKey
 
 
-class Workshop:
+class EngineFactory:
     """Create engines and evaluators, and record the autotuned choices in the study directory."""
 
     def __init__(
@@ -40,10 +40,10 @@ class Workshop:
         )
         return build_engine(task, self._choice(key, task).candidate)
 
-    def measuring(self, key: SearchKey) -> Evaluator:
+    def measuring(self, key: SearchKey) -> TrialEvaluator:
         """Build an evaluator for a search."""
         full = self._spec.budget.full and key.repeat != CONFIRM
-        return Evaluator(self._spec.resolved, self._spec.goals, full=full, device=self._device)
+        return TrialEvaluator(self._spec.resolved, self._spec.goals, full=full, device=self._device)
 
     def _choice(self, key: SearchKey, task: Task) -> EngineChoice:
         """Reuse the first recorded choice; on another kind of machine, verify it first."""

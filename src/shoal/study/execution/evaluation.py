@@ -27,19 +27,26 @@ from torch import Tensor
 from shoal.engines.contract import Engine
 from shoal.engines.trial_progress import DIVERGED_FACTOR, has_diverged
 from shoal.errors import UsageError
-from shoal.study.execution.validation import Block, Forward, Memory, Meter, Pass, decides
+from shoal.study.execution.validation import (
+    EvaluationModel,
+    MetricComputer,
+    TrialEvaluationState,
+    ValidationBlock,
+    ValidationPass,
+    proves_bound,
+)
 from shoal.trials.records import Evaluation, Goal, Measured, hardest
 from shoal.workloads.study_workload import Workload
 
 TRAIN_SAMPLES = 1024
 """Number of evenly spaced samples used for training metrics."""
-KEPT_ERRORS = 3.0
+NEAR_GOAL_STANDARD_ERRORS = 3.0
 """Within this many standard errors of a goal, passes are complete and outcomes are stored."""
 KEPT_POINTS = 12
 """Evaluations with stored outcomes per trial and goal, in addition to first crossings."""
 _KEPT_SAMPLES = 2000
 """Validation sets below this size store more evaluations."""
-_MOST_FAR = 2.5
+_MAX_GOAL_RATIO = 2.5
 """A mean above this multiple of the goal is never near it, however large its outliers."""
 
 
@@ -52,14 +59,14 @@ def kept_points(samples: int) -> int:
 
 
 @dataclass(frozen=True, kw_only=True)
-class SampleOutcomes:
+class PerSampleMetric:
     """The value of the metric ``val/name`` for each validation sample."""
 
     metric: str
     values: npt.NDArray[np.float32]
 
 
-class Evaluator:
+class TrialEvaluator:
     """Evaluate trials. With ``full``, measure every metric and split and never exit early.
 
     Raises:
@@ -85,8 +92,8 @@ class Evaluator:
         self._workload = workload
         self._goals = tuple(goals)
         self._full = full
-        self._forward = Forward(workload, device=device)
-        self._meter = Meter(workload, self._metric, self._forward)
+        self._forward = EvaluationModel(workload, device=device)
+        self._meter = MetricComputer(workload, self._metric, self._forward)
         self._test = None if workload.test is None else self._forward.prepared("test")
         count = workload.samples("train")
         rows = torch.from_numpy(np.arange(min(count, TRAIN_SAMPLES)) * count) // min(
@@ -97,8 +104,8 @@ class Evaluator:
         self._easiest = (
             math.inf if full or goals[0].larger_is_better else max(g.value for g in goals)
         )
-        self._trials: dict[int, Memory] = {}
-        self._outcomes: dict[int, list[SampleOutcomes]] = {}
+        self._trials: dict[int, TrialEvaluationState] = {}
+        self._outcomes: dict[int, list[PerSampleMetric]] = {}
 
     @property
     def block_inputs(self) -> Tensor:
@@ -158,23 +165,23 @@ class Evaluator:
         self,
         trial: int,
         step: int,
-        block: Block,
+        block: ValidationBlock,
         weights: Callable[[], Mapping[str, Tensor]] | None,
         losses: tuple[float, float],
     ) -> Evaluation:
         """Continue after the first block. ``weights`` is None if they are already bound."""
-        memory = self._remembered(trial, step, block)
+        memory = self._get_state(trial, step, block)
         diverged = self._has_diverged(memory, block.loss, losses)
         self._outcomes.pop(trial, None)
         threshold = self._ends_early_from(block) * self._meter.samples
-        if decides(block.total, block.largest, threshold):
+        if proves_bound(block.total, block.largest, threshold):
             bound = block.total / self._meter.samples
             metrics = {f"val/{self._metric}": Measured(bound, ">=")}
             return Evaluation(step=step, metrics=metrics, diverged=diverged)
         if weights is not None:
             self._forward.bind(weights())
-        run = Pass(self._meter, block)
-        reached = run.screened(memory, threshold)
+        run = ValidationPass(self._meter, block)
+        reached = run.try_early_exit(memory, threshold)
         if reached is not None:
             metrics = {f"val/{self._metric}": Measured(reached / self._meter.samples, ">=")}
         else:
@@ -188,7 +195,7 @@ class Evaluator:
             metrics |= self._meter.means("train", self._train)
         return Evaluation(step=step, metrics=metrics, diverged=diverged)
 
-    def _remembered(self, trial: int, step: int, block: Block) -> Memory:
+    def _get_state(self, trial: int, step: int, block: ValidationBlock) -> TrialEvaluationState:
         memory = self._trials.get(trial)
         if memory is None:
             if step != 0:
@@ -196,7 +203,7 @@ class Evaluator:
                     f"Cannot evaluate trial {trial} at step {step} without its initial loss. "
                     "Evaluate it at step 0 or load its state first."
                 )
-            memory = Memory(
+            memory = TrialEvaluationState(
                 block_loss=block.loss,
                 heavy=np.zeros(self._meter.samples, dtype=bool),
                 kept=[0] * len(self._goals),
@@ -204,7 +211,7 @@ class Evaluator:
             self._trials[trial] = memory
         return memory
 
-    def outcomes(self, trial: int) -> list[SampleOutcomes]:
+    def outcomes(self, trial: int) -> list[PerSampleMetric]:
         """Return the per-sample outcomes of the last evaluation, if it was near a goal."""
         return self._outcomes.get(trial, [])
 
@@ -245,7 +252,7 @@ class Evaluator:
         self._trials = {}
         for number, entry in state["trials"].items():
             bits = np.frombuffer(base64.b64decode(entry["heavy"]), dtype=np.uint8)
-            self._trials[int(number)] = Memory(
+            self._trials[int(number)] = TrialEvaluationState(
                 block_loss=float(entry["block_loss"]),
                 heavy=np.unpackbits(bits, count=self._meter.samples).astype(bool),
                 heavy_mean=entry["heavy_mean"],
@@ -253,7 +260,9 @@ class Evaluator:
                 kept=_by_goal(entry.get("kept", 0), len(self._goals)),
             )
 
-    def _has_diverged(self, memory: Memory, block_loss: float, losses: tuple[float, float]) -> bool:
+    def _has_diverged(
+        self, memory: TrialEvaluationState, block_loss: float, losses: tuple[float, float]
+    ) -> bool:
         first, recent = losses
         reference = memory.block_loss
         if not block_loss <= DIVERGED_FACTOR * reference or not math.isfinite(block_loss):
@@ -263,25 +272,25 @@ class Evaluator:
         limit = DIVERGED_FACTOR * max(first, reference) if math.isfinite(first) else -math.inf
         return not (recent <= limit and math.isfinite(recent))
 
-    def _newly_met(self, memory: Memory, metrics: Mapping[str, Measured]) -> bool:
+    def _newly_met(self, memory: TrialEvaluationState, metrics: Mapping[str, Measured]) -> bool:
         met = {n for n, goal in enumerate(self._goals) if goal.is_met_by(metrics[goal.metric])}
         is_new = bool(met - memory.met)
         memory.met |= met
         return is_new
 
-    def _ends_early_from(self, block: Block) -> float:
+    def _ends_early_from(self, block: ValidationBlock) -> float:
         """Return the mean above which no resampled validation set would meet a goal."""
         total, goal = block.total, self._easiest
         if not (math.isfinite(total) and math.isfinite(goal)):
             return goal
         # The typical non-zero value. For a 0/1 error it is 1 in any sample order.
         size = max(float((block.values**2).sum()) / total if total > 0 else 1.0, goal)
-        return min(_farthest(goal, size, self._meter.samples), _MOST_FAR * goal)
+        return min(_wilson_upper_limit(goal, size, self._meter.samples), _MAX_GOAL_RATIO * goal)
 
-    def _is_kept(self, run: Pass, memory: Memory, *, crossed: bool) -> bool:
+    def _is_kept(self, run: ValidationPass, memory: TrialEvaluationState, *, crossed: bool) -> bool:
         """Decide whether to store outcomes: the value is near a goal whose quota is not used up."""
         values = run.values[self._metric]
-        reach = KEPT_ERRORS * float(values.std()) / math.sqrt(len(values))
+        reach = NEAR_GOAL_STANDARD_ERRORS * float(values.std()) / math.sqrt(len(values))
         near = [n for n, g in enumerate(self._goals) if abs(values.mean() - g.value) <= reach]
         if crossed:
             return bool(near)
@@ -291,18 +300,18 @@ class Evaluator:
             memory.kept[n] += 1
         return is_kept
 
-    def _outcomes_of(self, run: Pass) -> list[SampleOutcomes]:
+    def _outcomes_of(self, run: ValidationPass) -> list[PerSampleMetric]:
         return [
-            SampleOutcomes(metric=f"val/{name}", values=values.astype(np.float32))
+            PerSampleMetric(metric=f"val/{name}", values=values.astype(np.float32))
             for name, values in run.values.items()
             # Other metrics are stored only if they need one bit per sample.
             if name == self._metric or np.isin(values, (0.0, 1.0)).all()
         ]
 
 
-def _farthest(goal: float, size: float, samples: int) -> float:
+def _wilson_upper_limit(goal: float, size: float, samples: int) -> float:
     """Return Wilson's upper limit for values that are 0 or ``size`` with mean ``goal``."""
-    share = KEPT_ERRORS**2 / samples
+    share = NEAR_GOAL_STANDARD_ERRORS**2 / samples
     root = math.sqrt(share * goal * (size - goal) + (share * size / 2) ** 2)
     return (goal + share * size / 2 + root) / (1 + share)
 

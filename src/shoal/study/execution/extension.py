@@ -22,7 +22,7 @@ FIRST_TRIALS = "first_trials"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Stored:
+class PreviousSearch:
     """The curves and attempts by trial id, and the result, of a search before its extension."""
 
     curves: Mapping[int, Curve]
@@ -35,7 +35,7 @@ def first_trials(content: Mapping[str, Any]) -> int:
     return int(content.get(FIRST_TRIALS, content["spec"]["budget"]["trials"]))
 
 
-class Finished:
+class FinishedSearches:
     """Check stored search results against the study's current budget."""
 
     def __init__(self, directory: StudyDirectory, spec: StudySpec) -> None:
@@ -62,9 +62,9 @@ class Finished:
             return self._spec.steps
         return self._spec.grid.floor(int(min(budget.steps, budget.kappa * steps)))
 
-    def left_by(
+    def load_previous(
         self, key: SearchKey, drawn: Callable[[int], Trial], grid: Sequence[int]
-    ) -> Stored | None:
+    ) -> PreviousSearch | None:
         """Load a search's earlier trials, if any. Trials with missing rows are omitted."""
         end = self._directory.end_of(key)
         if end is None or key.repeat == CONFIRM or key not in self._tables.searches:
@@ -77,7 +77,7 @@ class Finished:
             is_whole = steps and steps == list(grid[: len(steps)])
             if is_whole and drawn(trial.id).address == trial.address:
                 curves[trial.id], attempts[trial.id] = curve, attempt
-        return Stored(curves=curves, attempts=attempts, end=end)
+        return PreviousSearch(curves=curves, attempts=attempts, end=end)
 
     @cached_property
     def _tables(self) -> StudyTables:

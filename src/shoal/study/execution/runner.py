@@ -24,25 +24,35 @@ from shoal._support.processes import die_with_parent
 from shoal.engines.denormals import flushed_denormals
 from shoal.errors import ShoalError
 from shoal.storage.study_writer import StudyWriter
-from shoal.study.analysis.boundaries import void_goals
-from shoal.study.confirmation import FEWEST_SEEDS, REACH, Confirmation, Winner
-from shoal.study.design import confirmations, draws
+from shoal.study.analysis.boundaries import find_void_goals
+from shoal.study.confirmation import (
+    DEFAULT_CONFIRM_SEEDS,
+    MAX_STEPS_FACTOR,
+    ConfirmationScheduler,
+    WinningTrial,
+)
+from shoal.study.design import draw_confirmations, draw_trials
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.claims import Claim, ClaimLost, Claims
-from shoal.study.execution.device import computing_on
-from shoal.study.execution.engine_factory import Workshop
-from shoal.study.execution.extension import Finished
+from shoal.study.execution.claims import ClaimLost, ClaimStore, SearchClaim
+from shoal.study.execution.device import exact_arithmetic
+from shoal.study.execution.engine_factory import EngineFactory
+from shoal.study.execution.extension import FinishedSearches
 from shoal.study.execution.runner_pool import FULL_DISK, STOPPED, StudyGrown, is_full_disk
-from shoal.study.execution.search import Search
-from shoal.study.execution.search_run import Making, SearchRun, Tools, Wanting
+from shoal.study.execution.search import SearchScheduler
+from shoal.study.execution.search_run import (
+    SearchBackend,
+    SearchComponents,
+    SearchRun,
+    TrialScheduler,
+)
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study, spec_from_canonical
 from shoal.trials.records import CONFIRM, SearchKey, Trial, easiest_first
 
-_LOOK_SECONDS = 0.5
+_POLL_SECONDS = 0.5
 
 
-class Runner:
+class StudyRunner:
     """Run the searches of an initialized study directory.
 
     Args:
@@ -57,18 +67,18 @@ class Runner:
         *,
         name: str,
         device: torch.device = torch.device("cpu"),  # noqa: B008  (a value)
-        workshop: Making | None = None,
+        factory: SearchBackend | None = None,
         stopped: Callable[[], bool] = lambda: False,
     ) -> None:
         self._directory = directory
         self._spec = spec
         self._name = name
-        self._workshop: Making = workshop or Workshop(directory, spec, device)
+        self._factory: SearchBackend = factory or EngineFactory(directory, spec, device)
         self._device = device
         self._stopped = stopped
-        self._claims = Claims(directory.claims, runner=name)
+        self._claims = ClaimStore(directory.claims, runner=name)
         self._seeds = confirm_seeds(directory)
-        self._finished = Finished(directory, spec)
+        self._finished = FinishedSearches(directory, spec)
 
     def work(self) -> bool:
         """Run searches. Return True when the study is finished, or False when stopped.
@@ -81,7 +91,7 @@ class Runner:
         with (
             StudyWriter(self._directory.rows(self._name)) as rows,
             flushed_denormals(),
-            computing_on(self._device, setup=lambda: self._spec.resolved),
+            exact_arithmetic(self._device, setup=lambda: self._spec.resolved),
         ):
             while not self._stopped():
                 open_keys = self._open()
@@ -90,13 +100,13 @@ class Runner:
                 claim, key = self._claim(open_keys)
                 if claim is None or key is None:
                     # Other runners hold the remaining searches. Wait in case one of them dies.
-                    time.sleep(_LOOK_SECONDS)
+                    time.sleep(_POLL_SECONDS)
                     continue
                 try:
                     self._check_spec()
-                    self._carry_out(key, claim, rows)
+                    self._run_search(key, claim, rows)
                 except ClaimLost as lost:
-                    _say(str(lost))
+                    _write_stderr(str(lost))
                 finally:
                     claim.release()
         return False
@@ -109,11 +119,11 @@ class Runner:
         points = dict.fromkeys((key.curve, key.global_batch) for key in searches)
         for curve, batch in points if self._seeds else ():
             key = SearchKey(curve=curve, global_batch=batch, repeat=CONFIRM)
-            if (curve, batch) not in unfinished and self._is_to_confirm(key):
+            if (curve, batch) not in unfinished and self._needs_confirmation(key):
                 left.append(key)
         return left
 
-    def _is_to_confirm(self, key: SearchKey) -> bool:
+    def _needs_confirmation(self, key: SearchKey) -> bool:
         """Return whether a winner lacks confirmation; extending a study can change the winners."""
         winners = self._winners(key)
         if not winners:
@@ -129,11 +139,11 @@ class Runner:
         missed = any(None in goal["steps_of_seeds"] for goal in end["goals"])
         return missed and end["end"] < self._seeds_grid(winners)[-1]
 
-    def _seeds_grid(self, winners: Sequence[Winner]) -> Sequence[int]:
-        most = round(REACH * max(winner.steps for winner in winners))
+    def _seeds_grid(self, winners: Sequence[WinningTrial]) -> Sequence[int]:
+        most = round(MAX_STEPS_FACTOR * max(winner.steps for winner in winners))
         return self._spec.grid.points(min(self._spec.steps, max(1, most)))
 
-    def _claim(self, keys: Sequence[SearchKey]) -> tuple[Claim | None, SearchKey | None]:
+    def _claim(self, keys: Sequence[SearchKey]) -> tuple[SearchClaim | None, SearchKey | None]:
         for key in keys:
             claim = self._claims.take(str(key))
             if claim is None:
@@ -155,35 +165,39 @@ class Runner:
                 "again with the current spec."
             )
 
-    def _carry_out(self, key: SearchKey, claim: Claim, rows: StudyWriter) -> None:
-        wanting, trials = self._task(key)
+    def _run_search(self, key: SearchKey, claim: SearchClaim, rows: StudyWriter) -> None:
+        scheduler, trials = self._task(key)
         grid = self._spec.grid.points(self._spec.steps)
-        tools = Tools(
+        tools = SearchComponents(
             trials=trials,
-            wanting=wanting,
-            engine=self._workshop.engine(key),
-            measuring=self._workshop.measuring(key),
+            scheduler=scheduler,
+            engine=self._factory.engine(key),
+            evaluator=self._factory.measuring(key),
             rows=rows,
             directory=self._directory,
-            stored=self._finished.left_by(key, trials, grid),
-            void=partial(void_goals, self._spec, key) if key.repeat != CONFIRM else lambda *_: (),
+            stored=self._finished.load_previous(key, trials, grid),
+            void=partial(find_void_goals, self._spec, key)
+            if key.repeat != CONFIRM
+            else lambda *_: (),
         )
-        SearchRun(key, tools, claim=claim, stopped=self._stopped).go()
+        SearchRun(key, tools, claim=claim, stopped=self._stopped).run()
 
-    def _task(self, key: SearchKey) -> tuple[Wanting, Callable[[int], Trial]]:
+    def _task(self, key: SearchKey) -> tuple[TrialScheduler, Callable[[int], Trial]]:
         spec = self._spec
         if key.repeat != CONFIRM:
             grid = spec.grid.points(spec.steps)
-            return Search(spec.goals, spec.budget, grid), self._drawn(key)
+            return SearchScheduler(spec.goals, spec.budget, grid), self._drawn(key)
         winners = self._winners(key)
         seeds = [
             trial
             for place, winner in enumerate(winners)
-            for trial in confirmations(
+            for trial in draw_confirmations(
                 spec, winner.trial, place * self._seeds, (place + 1) * self._seeds
             )
         ]
-        confirmation = Confirmation(winners, seeds=self._seeds, grid=self._seeds_grid(winners))
+        confirmation = ConfirmationScheduler(
+            winners, seeds=self._seeds, grid=self._seeds_grid(winners)
+        )
         return confirmation, seeds.__getitem__
 
     def _drawn(self, key: SearchKey) -> Callable[[int], Trial]:
@@ -191,18 +205,18 @@ class Runner:
 
         def trial(number: int) -> Trial:
             while len(known) <= number:
-                known.extend(draws(self._spec, key, len(known), max(2 * len(known), 16)))
+                known.extend(draw_trials(self._spec, key, len(known), max(2 * len(known), 16)))
             return known[number]
 
         return trial
 
-    def _winners(self, key: SearchKey) -> list[Winner]:
+    def _winners(self, key: SearchKey) -> list[WinningTrial]:
         """Return the best setting per goal over a point's repeats, hardest goal first."""
         point = (key.curve, key.global_batch)
         searches = [s for s in self._spec.searches() if (s.curve, s.global_batch) == point]
         ends: list[tuple[SearchKey, Any]] = [(s, self._finished.end_of(s)) for s in searches]
         # Key by setting: in a discrete space several trials can share one.
-        won: dict[tuple[tuple[str, float], ...], Winner] = {}
+        won: dict[tuple[tuple[str, float], ...], WinningTrial] = {}
         for place, goal in reversed(list(enumerate(easiest_first(self._spec.goals)))):
             reached: list[tuple[int, int, SearchKey, int]] = []
             for search, end in ends:
@@ -211,9 +225,9 @@ class Runner:
                     reached.append((found["steps"], search.repeat, search, found["winner"]))
             if reached:
                 steps, _, search, number = min(reached, key=lambda entry: entry[:2])
-                (trial,) = draws(self._spec, search, number, number + 1)
+                (trial,) = draw_trials(self._spec, search, number, number + 1)
                 setting = tuple(sorted(trial.parameters.items()))
-                winner = won.setdefault(setting, Winner(trial=trial, steps=steps, goals=()))
+                winner = won.setdefault(setting, WinningTrial(trial=trial, steps=steps, goals=()))
                 won[setting] = replace(winner, goals=(*winner.goals, goal))
         return list(won.values())
 
@@ -221,7 +235,7 @@ class Runner:
 def confirm_seeds(directory: StudyDirectory) -> int:
     """Return the study's number of confirmation seeds; 0 disables confirmation."""
     content: Any = directory.spec()
-    return int(content.get("confirm_seeds", FEWEST_SEEDS))
+    return int(content.get("confirm_seeds", DEFAULT_CONFIRM_SEEDS))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -245,15 +259,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     torch.set_num_threads(1)
     try:
         directory, spec = open_study(given.directory)
-        runner = Runner(
+        runner = StudyRunner(
             directory, spec, name=given.runner, device=given.device, stopped=stop.is_set
         )
         finished = runner.work()
     except ShoalError as error:
-        _say(str(error))
+        _write_stderr(str(error))
         return error.exit_code
     except OSError as error:
-        _say(
+        _write_stderr(
             f"{error}. Everything measured so far is kept. Free some disk space and run the same "
             "command again."
         )
@@ -261,7 +275,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0 if finished else STOPPED
 
 
-def _say(text: str) -> None:
+def _write_stderr(text: str) -> None:
     """Write to stderr, ignoring errors: the log is on the study's disk, which may be full."""
     # Buffered output would fail again at exit and change the exit code.
     with contextlib.suppress(OSError):

@@ -24,9 +24,9 @@ STOPPED = 75
 FULL_DISK = 74
 GROWN = 76
 _POLL_SECONDS = 0.2
-_MOST_FAILURES = 3
-_SOON_SECONDS = 10.0
-_PATIENCE_SECONDS = 60.0
+_MAX_FAILURES = 3
+_STARTUP_SECONDS = 10.0
+_STOP_TIMEOUT_SECONDS = 60.0
 
 
 class RunnersFailed(ShoalError):
@@ -50,7 +50,7 @@ class RunnersStopped(ShoalError):
 
 
 @dataclass(kw_only=True)
-class _Runner:
+class _RunnerProcess:
     name: str
     place: int
     process: subprocess.Popen[bytes]
@@ -58,7 +58,7 @@ class _Runner:
     began: float
 
 
-class Runners:
+class RunnerPool:
     """A context manager that owns runner processes. On CUDA each gets its own GPU."""
 
     def __init__(self, directory: Path, *, processes: int, device: str = "cpu") -> None:
@@ -66,11 +66,11 @@ class Runners:
             raise UsageError(f"A study needs at least 1 runner process, got {processes}.")
         self._directory = directory
         self._count, self._device = processes, device
-        self._runners: list[_Runner] = []
+        self._runners: list[_RunnerProcess] = []
         self._failures = 0
         self._signalled: int | None = None
 
-    def __enter__(self) -> Runners:
+    def __enter__(self) -> RunnerPool:
         for place in range(self._count):
             self._start(place)
         return self
@@ -106,7 +106,7 @@ class Runners:
         for runner in self._runners:
             with contextlib.suppress(ProcessLookupError):
                 runner.process.send_signal(signal.SIGTERM)
-        limit = time.monotonic() + _PATIENCE_SECONDS
+        limit = time.monotonic() + _STOP_TIMEOUT_SECONDS
         for runner in self._runners:
             try:
                 runner.process.wait(max(0.0, limit - time.monotonic()))
@@ -130,10 +130,10 @@ class Runners:
                 start_new_session=True,
             )  # fmt: skip
         self._runners.append(
-            _Runner(name=name, place=place, process=process, log=log, began=time.monotonic())
+            _RunnerProcess(name=name, place=place, process=process, log=log, began=time.monotonic())
         )
 
-    def _ended(self, runner: _Runner, status: int) -> None:
+    def _ended(self, runner: _RunnerProcess, status: int) -> None:
         if status == 0:
             return
         if status == GROWN:
@@ -153,12 +153,12 @@ class Runners:
                 "command again."
             )
         # Kills are normal on spot machines. Only errors and crashes at startup count as failures.
-        soon = time.monotonic() - runner.began < _SOON_SECONDS
+        soon = time.monotonic() - runner.began < _STARTUP_SECONDS
         self._failures += status > 0 or (soon and status != -signal.SIGKILL)
         if status < 0:
             name = signal.Signals(-status).name
             logger.warning("A study runner was ended by %s. Starting a replacement.", name)
-        if self._failures >= _MOST_FAILURES:
+        if self._failures >= _MAX_FAILURES:
             raise RunnersFailed(
                 f"{self._failures} runner processes failed. Measurements are kept. The last "
                 f"error, from {runner.log}, was: {last}"

@@ -29,20 +29,20 @@ from shoal.errors import UsageError
 from shoal.study.analysis.steps_to_result import (
     FEW_STEPS,
     NEVER,
-    Marks,
-    Prefix,
-    Reach,
+    FeasiblePrefix,
+    GoalStatus,
     StepsToResult,
-    after,
-    before,
+    TrialEvents,
     check_grid,
-    marks,
+    extract_events,
+    next_grid_point,
+    previous_grid_point,
     steps_to_result,
 )
 from shoal.trials.records import Budget, Curve, Evaluation, Goal, Outcome, easiest_first, hardest
 
 
-class State(StrEnum):
+class SearchState(StrEnum):
     """The state of a search."""
 
     RUNNING = "running"
@@ -73,7 +73,7 @@ class SearchResult:
         trial_steps: Total optimizer steps of the members up to ``end``.
     """
 
-    state: State
+    state: SearchState
     end: int
     members: int
     goals: tuple[StepsToResult, ...]
@@ -81,7 +81,7 @@ class SearchResult:
     trial_steps: int
 
 
-class Search:
+class SearchScheduler:
     """Decide which trials to train next from the evaluations so far.
 
     Trials may interleave freely, but each reports in grid order without gaps. ``curves`` supplies
@@ -105,7 +105,7 @@ class Search:
         self._hardest = hardest(self.goals)
         self._rungs = rung_ends(self.grid, budget.kappa)
         self._curves: dict[int, Curve] = {}
-        self._marks: list[Marks] = []
+        self._marks: list[TrialEvents] = []
         self._plan: _Plan | None = None
         for trial in sorted(curves or {}):
             for evaluation in (curves or {})[trial].evaluations:
@@ -141,7 +141,8 @@ class Search:
     def wanted(self) -> dict[int, int]:
         """Return the next grid point of each unfinished trial."""
         return {
-            trial: int(after(self.grid, self._last(trial))) for trial in self._current().targets
+            trial: int(next_grid_point(self.grid, self._last(trial)))
+            for trial in self._current().targets
         }
 
     def add(self, trial: int, evaluation: Evaluation) -> None:
@@ -157,7 +158,7 @@ class Search:
                 "trials."
             )
         curve = self._curves.setdefault(trial, Curve())
-        expected = after(self.grid, curve.step)
+        expected = next_grid_point(self.grid, curve.step)
         if curve.evaluations and curve.evaluations[-1].diverged:
             raise UsageError(
                 f"Cannot record step {evaluation.step} of trial {trial}, which diverged at step "
@@ -176,14 +177,14 @@ class Search:
         """Discard a trial's evaluations so that it restarts from step 0."""
         self._curves.pop(trial, None)
         if trial < len(self._marks):
-            self._marks[trial] = Marks(NEVER, NEVER, -1)
+            self._marks[trial] = TrialEvents(NEVER, NEVER, -1)
         self._plan = None
 
     def result(self) -> SearchResult:
         """Return the result, which is provisional while the search runs."""
         plan = self._current()
-        curves = [self._curves.get(place, Curve()) for place in range(self._born())]
-        if plan.state is State.RUNNING:
+        curves = [self._curves.get(place, Curve()) for place in range(self._count_started())]
+        if plan.state is SearchState.RUNNING:
             return self._result_of(curves, plan)
         return self._result_of(curves[: plan.members], plan)
 
@@ -198,7 +199,7 @@ class Search:
         return {
             "state": str(result.state),
             # The horizon is still unknown, so readers must not truncate the curves.
-            "end": None if result.state is State.RUNNING else result.end,
+            "end": None if result.state is SearchState.RUNNING else result.end,
             "draws": result.members,
             "trials_asked": self.budget.feasible,
             "goals": [_row(goal) for goal in result.goals],
@@ -206,7 +207,7 @@ class Search:
 
     def _result_of(self, curves: Sequence[Curve], plan: _Plan) -> SearchResult:
         goals = tuple(self._goal(curves, goal, plan) for goal in self.goals)
-        over = plan.state is not State.RUNNING
+        over = plan.state is not SearchState.RUNNING
         return SearchResult(
             state=plan.state,
             end=plan.end,
@@ -218,17 +219,17 @@ class Search:
 
     def _goal(self, curves: Sequence[Curve], goal: Goal, plan: _Plan) -> StepsToResult:
         feasible, draws = self.budget.feasible, self.budget.draws
-        if plan.state is State.RUNNING:
+        if plan.state is SearchState.RUNNING:
             return steps_to_result(curves, goal, feasible=feasible, grid=self.grid, draws=draws)
         grid = [point for point in self.grid if point <= plan.end]
         result = steps_to_result(curves, goal, feasible=feasible, grid=grid)
-        if plan.state is State.SHORT and result.reach is not Reach.REACHED:
+        if plan.state is SearchState.SHORT and result.reach is not GoalStatus.REACHED:
             # P may still exist for an easier goal, but training stopped.
-            return replace(result, reach=Reach.SHORT)
+            return replace(result, reach=GoalStatus.SHORT)
         return result
 
     def _outcome(self, curve: Curve, end: int) -> TrialOutcome:
-        crossing, diverged, last = marks(curve, self._hardest, end)
+        crossing, diverged, last = extract_events(curve, self._hardest, end)
         if crossing < diverged:
             return TrialOutcome(outcome=Outcome.REACHED, step=int(crossing))
         if diverged < NEVER:
@@ -238,16 +239,16 @@ class Search:
     def _last(self, trial: int) -> int:
         return self._marks[trial].last if trial < len(self._marks) else -1
 
-    def _born(self) -> int:
+    def _count_started(self) -> int:
         return max(self._curves, default=-1) + 1
 
     def _mark(self, trial: int, evaluation: Evaluation) -> None:
         while len(self._marks) <= trial:
-            self._marks.append(Marks(NEVER, NEVER, -1))
+            self._marks.append(TrialEvents(NEVER, NEVER, -1))
         old = self._marks[trial]
         measured = evaluation.metrics.get(self._hardest.metric)
         met = measured is not None and self._hardest.is_met_by(measured)
-        self._marks[trial] = Marks(
+        self._marks[trial] = TrialEvents(
             evaluation.step if met and old.crossing == NEVER else old.crossing,
             evaluation.step if evaluation.diverged else old.diverged,
             evaluation.step,
@@ -255,7 +256,7 @@ class Search:
 
     def _current(self) -> _Plan:
         if self._plan is None:
-            prefix = Prefix.of(self._marks, self.budget.feasible, self.budget.draws)
+            prefix = FeasiblePrefix.of(self._marks, self.budget.feasible, self.budget.draws)
             self._plan = _plan(prefix, self.budget, self.grid, self._rungs)
         return self._plan
 
@@ -277,7 +278,7 @@ def _row(result: StepsToResult) -> dict[str, Any]:
 
 @dataclass(frozen=True, kw_only=True)
 class _Plan:
-    state: State
+    state: SearchState
     end: int
     members: int
     targets: Mapping[int, int]
@@ -291,7 +292,7 @@ def rung_ends(grid: Sequence[int], kappa: float) -> list[int]:
     """
     ends = [_at_most(grid, max(FEW_STEPS, kappa))]
     while ends[-1] < grid[-1]:
-        ends.append(max(_at_most(grid, kappa * ends[-1]), int(after(grid, ends[-1]))))
+        ends.append(max(_at_most(grid, kappa * ends[-1]), int(next_grid_point(grid, ends[-1]))))
     return ends
 
 
@@ -299,7 +300,9 @@ def _at_most(grid: Sequence[int], step: float) -> int:
     return grid[bisect_right(grid, step) - 1]
 
 
-def _plan(prefix: Prefix, budget: Budget, grid: Sequence[int], rungs: Sequence[int]) -> _Plan:
+def _plan(
+    prefix: FeasiblePrefix, budget: Budget, grid: Sequence[int], rungs: Sequence[int]
+) -> _Plan:
     """Compute the state and training targets from the known trial events."""
     if budget.full:
         return _plan_full(prefix, grid, rungs)
@@ -308,28 +311,28 @@ def _plan(prefix: Prefix, budget: Budget, grid: Sequence[int], rungs: Sequence[i
     if unknown <= cap:
         rung = next(end for end in rungs if end >= unknown)
         goal = int(min(rung, cap))
-        return _running(prefix, grid, goal, known=before(grid, unknown))
+        return _running(prefix, grid, goal, known=previous_grid_point(grid, unknown))
     if prefix.result < prefix.short_from:
         steps = int(prefix.result)
         end = max(steps, _at_most(grid, budget.kappa * steps))
-        return _ending(prefix, State.DONE, end, prefix.members(steps))
+        return _ending(prefix, SearchState.DONE, end, prefix.members(steps))
     if prefix.short_from < NEVER:
-        return _ending(prefix, State.SHORT, int(prefix.short_from), budget.draws)
-    return _ending(prefix, State.DONE, grid[-1], prefix.members(grid[-1]))
+        return _ending(prefix, SearchState.SHORT, int(prefix.short_from), budget.draws)
+    return _ending(prefix, SearchState.DONE, grid[-1], prefix.members(grid[-1]))
 
 
-def _ending(prefix: Prefix, state: State, end: int, members: int) -> _Plan:
+def _ending(prefix: FeasiblePrefix, state: SearchState, end: int, members: int) -> _Plan:
     """Train every member that has not diverged to ``end``, including those that crossed."""
     targets = {
         trial: end
         for trial in range(members)
         if prefix.marks[trial].diverged == NEVER and prefix.marks[trial].last < end
     }
-    now = State.RUNNING if targets else state
+    now = SearchState.RUNNING if targets else state
     return _Plan(state=now, end=end, members=members, targets=targets)
 
 
-def _running(prefix: Prefix, grid: Sequence[int], goal: int, known: int) -> _Plan:
+def _running(prefix: FeasiblePrefix, grid: Sequence[int], goal: int, known: int) -> _Plan:
     targets = {
         trial: goal
         for trial in range(prefix.members(goal))
@@ -337,20 +340,20 @@ def _running(prefix: Prefix, grid: Sequence[int], goal: int, known: int) -> _Pla
     }
     assert targets, (goal, known)
     return _Plan(
-        state=State.RUNNING, end=known, members=prefix.members(max(known, 0)), targets=targets
+        state=SearchState.RUNNING, end=known, members=prefix.members(max(known, 0)), targets=targets
     )
 
 
-def _plan_full(prefix: Prefix, grid: Sequence[int], rungs: Sequence[int]) -> _Plan:
+def _plan_full(prefix: FeasiblePrefix, grid: Sequence[int], rungs: Sequence[int]) -> _Plan:
     """Train all of P to the full budget, rung by rung."""
     behind = {
-        trial: max(entry, after(grid, mark.last))
+        trial: max(entry, next_grid_point(grid, mark.last))
         for trial, (entry, mark) in enumerate(zip(prefix.entry, prefix.marks, strict=True))
         if entry < NEVER and mark.diverged == NEVER and mark.last < grid[-1]
     }
     if not behind:
         end, short = grid[-1], prefix.short_from <= prefix.result and prefix.short_from < NEVER
-        state = State.SHORT if short else State.DONE
+        state = SearchState.SHORT if short else SearchState.DONE
         return _Plan(state=state, end=end, members=prefix.members(end), targets={})
     unknown = min(behind.values())
     goal = next(end for end in rungs if end >= unknown)
@@ -359,7 +362,7 @@ def _plan_full(prefix: Prefix, grid: Sequence[int], rungs: Sequence[int]) -> _Pl
         for trial in behind
         if prefix.entry[trial] <= goal and prefix.marks[trial].last < goal
     }
-    known = before(grid, unknown)
+    known = previous_grid_point(grid, unknown)
     return _Plan(
-        state=State.RUNNING, end=known, members=prefix.members(max(known, 0)), targets=targets
+        state=SearchState.RUNNING, end=known, members=prefix.members(max(known, 0)), targets=targets
     )

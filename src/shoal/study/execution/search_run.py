@@ -19,14 +19,19 @@ from torch import Tensor
 from shoal.engines.contract import Engine, SavedTrial
 from shoal.storage.study_writer import StudyWriter
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.checkpoint import Paused, clear, put_aside, take_up
-from shoal.study.execution.claims import Claim
-from shoal.study.execution.evaluation import SampleOutcomes
-from shoal.study.execution.extension import Stored
+from shoal.study.execution.checkpoint import (
+    SearchCheckpoint,
+    delete_checkpoints,
+    load_checkpoint,
+    save_checkpoint,
+)
+from shoal.study.execution.claims import SearchClaim
+from shoal.study.execution.evaluation import PerSampleMetric
+from shoal.study.execution.extension import PreviousSearch
 from shoal.trials.records import CONFIRM, Curve, Evaluation, Measured, Outcome, SearchKey, Trial
 
 
-class Wanting(Protocol):
+class TrialScheduler(Protocol):
     """Decides how far each trial trains, for a search or a confirmation."""
 
     @property
@@ -55,7 +60,7 @@ class Wanting(Protocol):
         ...
 
 
-class Measuring(Protocol):
+class SearchEvaluator(Protocol):
     """Evaluates trials at grid points."""
 
     def evaluate_portion(
@@ -68,7 +73,7 @@ class Measuring(Protocol):
         """Measure every metric on a complete split."""
         ...
 
-    def outcomes(self, trial: int) -> Sequence[SampleOutcomes]:
+    def outcomes(self, trial: int) -> Sequence[PerSampleMetric]:
         """Return the per-sample outcomes of the last evaluation, if it was near a goal."""
         ...
 
@@ -85,20 +90,20 @@ class Measuring(Protocol):
         ...
 
 
-class Making(Protocol):
+class SearchBackend(Protocol):
     """Creates the engine and evaluator of each search."""
 
     def engine(self, key: SearchKey) -> Engine:
         """Build an engine for a search."""
         ...
 
-    def measuring(self, key: SearchKey) -> Measuring:
+    def measuring(self, key: SearchKey) -> SearchEvaluator:
         """Build an evaluator for a search."""
         ...
 
 
 @dataclass(frozen=True, kw_only=True)
-class Tools:
+class SearchComponents:
     """The objects that a search runs with.
 
     Attributes:
@@ -108,18 +113,18 @@ class Tools:
     """
 
     trials: Callable[[int], Trial]
-    wanting: Wanting
+    scheduler: TrialScheduler
     engine: Engine
-    measuring: Measuring
+    evaluator: SearchEvaluator
     rows: StudyWriter
     directory: StudyDirectory
-    stored: Stored | None = None
+    stored: PreviousSearch | None = None
     void: Callable[[Sequence[Trial], Sequence[Curve], int | None], Sequence[float]] = lambda *_: ()
 
 
-PAUSE_SECONDS = 2.0
+CHECKPOINT_SECONDS = 2.0
 """Minimum time between checkpoints."""
-PAUSE_SHARE = 0.05
+CHECKPOINT_TIME_FRACTION = 0.05
 """Maximum fraction of time spent on checkpoints."""
 
 
@@ -127,7 +132,12 @@ class SearchRun:
     """Run or resume a claimed search. ``stopped`` is polled between rounds."""
 
     def __init__(
-        self, key: SearchKey, tools: Tools, *, claim: Claim, stopped: Callable[[], bool]
+        self,
+        key: SearchKey,
+        tools: SearchComponents,
+        *,
+        claim: SearchClaim,
+        stopped: Callable[[], bool],
     ) -> None:
         self.key = key
         self._tools = tools
@@ -138,12 +148,12 @@ class SearchRun:
         self._curves: dict[int, list[Evaluation]] = {}
         self._running: set[int] = set()
         self._place = tools.directory.search(key)
-        self._began = self._put_aside_at = time.monotonic()
+        self._began = self._saved_at = time.monotonic()
         self._seconds_before = 0.0
-        self._pause_cost = 0.0
+        self._save_seconds = 0.0
         self._steps_trained = 0
 
-    def go(self) -> bool:
+    def run(self) -> bool:
         """Return True once the search is finished, or False after stopping with a checkpoint.
 
         Raises:
@@ -151,17 +161,17 @@ class SearchRun:
             OSError: The disk is full. Earlier rows are kept.
         """
         tools = self._tools
-        self._take_up()
-        while not tools.wanting.finished:
+        self._restore()
+        while not tools.scheduler.finished:
             for round_ in self._rounds(self._wanted()):
                 self._claim.check()
                 self._train(round_)
                 if self._stopped():
-                    self._put_aside()
-                    self._write_row(tools.wanting.summary(), str(Outcome.PREEMPTED))
+                    self._save_checkpoint()
+                    self._write_row(tools.scheduler.summary(), str(Outcome.PREEMPTED))
                     return False
-                if self._pause_is_due():
-                    self._put_aside()
+                if self._checkpoint_is_due():
+                    self._save_checkpoint()
         self._end()
         return True
 
@@ -171,12 +181,12 @@ class SearchRun:
 
     def _wanted(self) -> Mapping[int, int]:
         """Return the next targets, restarting any reused trial whose weights are gone."""
-        wanting = self._tools.wanting
-        while gone := self._curves.keys() & (wanting.wanted().keys() - self._running):
+        scheduler = self._tools.scheduler
+        while gone := self._curves.keys() & (scheduler.wanted().keys() - self._running):
             for number in gone:
-                wanting.forget(number)
+                scheduler.forget(number)
                 del self._trials[number], self._attempts[number], self._curves[number]
-        return wanting.wanted()
+        return scheduler.wanted()
 
     def _rounds(self, wanted: Mapping[int, int]) -> Iterator[dict[int, int]]:
         """Split the targets into groups that the engine trains together."""
@@ -209,7 +219,7 @@ class SearchRun:
         tools = self._tools
         before = {number: tools.engine.step(number) for number in targets}
         tools.engine.advance(targets)
-        evaluations = tools.measuring.evaluate_portion(tools.engine, targets)
+        evaluations = tools.evaluator.evaluate_portion(tools.engine, targets)
         for number, step in targets.items():
             self._steps_trained += step - before[number]
             evaluation = evaluations[number]
@@ -222,14 +232,14 @@ class SearchRun:
             )
             self._write_samples(number, step)
             self._curves[number].append(evaluation)
-            tools.wanting.add(number, evaluation)
+            tools.scheduler.add(number, evaluation)
             if evaluation.diverged:
-                self._leave_out(number)
+                self._release_trial(number)
 
     def _write_samples(self, number: int, step: int) -> None:
         if self.key.repeat == CONFIRM:
             return  # Validation noise is estimated for searches only.
-        for outcomes in self._tools.measuring.outcomes(number):
+        for outcomes in self._tools.evaluator.outcomes(number):
             self._tools.rows.samples(
                 self.key,
                 number,
@@ -240,17 +250,17 @@ class SearchRun:
                 segment=self._claim.number,
             )
 
-    def _leave_out(self, number: int) -> None:
+    def _release_trial(self, number: int) -> None:
         """Release a diverged trial."""
         self._tools.engine.release(number)
-        self._tools.measuring.forget(number)
+        self._tools.evaluator.forget(number)
         self._running.discard(number)
 
-    def _pause_is_due(self) -> bool:
-        since = time.monotonic() - self._put_aside_at
-        return since >= max(PAUSE_SECONDS, self._pause_cost / PAUSE_SHARE)
+    def _checkpoint_is_due(self) -> bool:
+        since = time.monotonic() - self._saved_at
+        return since >= max(CHECKPOINT_SECONDS, self._save_seconds / CHECKPOINT_TIME_FRACTION)
 
-    def _put_aside(self) -> None:
+    def _save_checkpoint(self) -> None:
         began = time.monotonic()
         tensors: dict[str, Tensor] = {}
         trials: dict[str, object] = {}
@@ -270,26 +280,28 @@ class SearchRun:
             "seconds": self._seconds,
             "trial_steps": self._steps_trained,
             "trials": trials,
-            "measuring": self._tools.measuring.state_dict(),
+            "measuring": self._tools.evaluator.state_dict(),
         }
-        put_aside(self._place, Paused(segment=self._claim.number, facts=facts, tensors=tensors))
-        self._put_aside_at = time.monotonic()
-        self._pause_cost = self._put_aside_at - began
-        self._tell(finished=False)
+        save_checkpoint(
+            self._place, SearchCheckpoint(segment=self._claim.number, facts=facts, tensors=tensors)
+        )
+        self._saved_at = time.monotonic()
+        self._save_seconds = self._saved_at - began
+        self._write_progress(finished=False)
 
-    def _take_up(self) -> None:
-        paused = take_up(self._place)
-        if paused is None or not self._is_ours(paused.facts):
-            self._begin_with_rows()
+    def _restore(self) -> None:
+        paused = load_checkpoint(self._place)
+        if paused is None or not self._is_compatible(paused.facts):
+            self._load_previous_search()
         else:
-            self._go_on_from(paused)
+            self._load_checkpoint(paused)
         for number, curve in self._curves.items():
             # Supersede any attempts that another owner began but never checkpointed.
             self._write_trial(number)
             for evaluation in curve:
-                self._tools.wanting.add(number, evaluation)
+                self._tools.scheduler.add(number, evaluation)
 
-    def _is_ours(self, facts: Any) -> bool:
+    def _is_compatible(self, facts: Any) -> bool:
         """Return whether a checkpoint has the same engine and trial addresses."""
         if facts["engine"] != self._tools.engine.name:
             return False
@@ -300,9 +312,9 @@ class SearchRun:
             )
         return False
 
-    def _go_on_from(self, paused: Paused) -> None:
+    def _load_checkpoint(self, paused: SearchCheckpoint) -> None:
         facts: Any = paused.facts
-        self._tools.measuring.load_state_dict(facts["measuring"])
+        self._tools.evaluator.load_state_dict(facts["measuring"])
         self._seconds_before, self._steps_trained = facts["seconds"], facts["trial_steps"]
         states: dict[int, dict[str, Tensor]] = {}
         for name, tensor in paused.tensors.items():
@@ -324,7 +336,7 @@ class SearchRun:
                 self._tools.engine.admit(self._trials[number], saved)
                 self._running.add(number)
 
-    def _begin_with_rows(self) -> None:
+    def _load_previous_search(self) -> None:
         """Reuse the measurements from before the study was extended."""
         stored = self._tools.stored
         if stored is None:
@@ -343,13 +355,13 @@ class SearchRun:
             tools.rows.outcome(
                 self.key,
                 number,
-                tools.wanting.outcome(number),
+                tools.scheduler.outcome(number),
                 max(self._last_step(number), 0),
                 attempt=self._attempts[number],
                 segment=self._claim.number,
             )
-        self._tell(finished=True)
-        summary = tools.wanting.summary()
+        self._write_progress(finished=True)
+        summary = tools.scheduler.summary()
         self._write_row(summary, str(summary["state"]))
         tools.directory.write_end(
             self.key,
@@ -365,7 +377,7 @@ class SearchRun:
                 **summary,
             },
         )
-        clear(self._place)
+        delete_checkpoints(self._place)
 
     def _void(self, summary: Mapping[str, Any]) -> list[float]:
         """Return the goal values whose winner should not be confirmed."""
@@ -381,7 +393,7 @@ class SearchRun:
         if not missed or self.key.repeat == CONFIRM:
             return None
         metric = missed[0]["metric"]
-        measure, weights = self._tools.measuring.measure, self._tools.engine.weights
+        measure, weights = self._tools.evaluator.measure, self._tools.engine.weights
         found: list[dict[str, Any]] = []
         before = self._tools.stored.end.get("closest") if self._tools.stored is not None else None
         if before and before["trial"] not in self._running:
@@ -407,9 +419,9 @@ class SearchRun:
         curve = self._curves[number]
         return curve[-1].step if curve else -1
 
-    def _tell(self, *, finished: bool) -> None:
+    def _write_progress(self, *, finished: bool) -> None:
         curves = [curve for curve in self._curves.values() if curve]
-        summary = self._tools.wanting.summary()
+        summary = self._tools.scheduler.summary()
         self._tools.directory.write_progress(
             self.key,
             self._claim.number,

@@ -28,7 +28,7 @@ _WINDOWS = (2, 3)
 """Pooling window sizes that are computed from slices."""
 
 
-class Forward:
+class EvaluationModel:
     """A workload's model in evaluation mode, bound to external weights.
 
     Tensors are shared, except convolution weights and buffers that the forward pass writes. On
@@ -150,10 +150,10 @@ Values = npt.NDArray[np.float64]
 Split = tuple[Tensor, Tensor]
 
 
-class Meter:
+class MetricComputer:
     """Compute metrics with the bound weights. ``metric`` is the goal's, without its split."""
 
-    def __init__(self, workload: Workload, metric: str, forward: Forward) -> None:
+    def __init__(self, workload: Workload, metric: str, forward: EvaluationModel) -> None:
         self.workload, self.metric, self.forward = workload, metric, forward
         self.val = forward.prepared("val")
         self.samples = len(self.val[0])
@@ -193,7 +193,7 @@ class Meter:
             )
         return array
 
-    def blocks(self, outputs: Tensor, target: Tensor) -> list[Block]:
+    def blocks(self, outputs: Tensor, target: Tensor) -> list[ValidationBlock]:
         """Summarize first-block outputs of shape (trials, samples, ...) for each trial."""
         with torch.inference_mode():
             losses = _stacked(self.workload.loss, outputs, target)
@@ -204,7 +204,9 @@ class Meter:
         values = self.checked(self.metric, goal)
         rows = zip(outputs.unbind(0), means, values, values.sum(1), values.max(1), strict=True)
         return [
-            Block(output=o, target=target, loss=m, values=v, total=float(t), largest=float(x))
+            ValidationBlock(
+                output=o, target=target, loss=m, values=v, total=float(t), largest=float(x)
+            )
             for o, m, v, t, x in rows
         ]
 
@@ -228,7 +230,7 @@ def _stacked(function: PerSample, outputs: Tensor, target: Tensor) -> Tensor:
 
 
 @dataclass(kw_only=True)
-class Memory:
+class TrialEvaluationState:
     """The evaluator's state for one trial.
 
     Attributes:
@@ -247,7 +249,7 @@ class Memory:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Block:
+class ValidationBlock:
     """A trial's results on the first block. ``values`` holds the goal's metric per sample."""
 
     output: Tensor
@@ -258,21 +260,21 @@ class Block:
     largest: float
 
 
-def needed(largest: float, threshold: float) -> float:
+def required_sum(largest: float, threshold: float) -> float:
     """Return the partial sum that proves the bound, allowing for rounding and one flipped sample."""
     return threshold * (1 + _MARGIN) + largest
 
 
-def decides(total: float, largest: float, threshold: float) -> bool:
+def proves_bound(total: float, largest: float, threshold: float) -> bool:
     """Return whether a partial sum proves that the full sum reaches the threshold."""
-    return math.isfinite(total) and total >= needed(largest, threshold)
+    return math.isfinite(total) and total >= required_sum(largest, threshold)
 
 
-class Pass:
+class ValidationPass:
     """The rest of a validation pass after the first block. The weights must be bound."""
 
-    def __init__(self, meter: Meter, block: Block) -> None:
-        self._of = meter
+    def __init__(self, meter: MetricComputer, block: ValidationBlock) -> None:
+        self._meter = meter
         self._block = block
         self.values: dict[str, Values] = {}
         count = meter.samples
@@ -280,17 +282,17 @@ class Pass:
         self._goal_values = np.zeros(count)
         self._see(np.arange(len(block.values)), block.values)
 
-    def screened(self, memory: Memory, threshold: float) -> float | None:
+    def try_early_exit(self, memory: TrialEvaluationState, threshold: float) -> float | None:
         """Return a partial sum that reaches ``threshold``, or None.
 
         The previously worst samples go first if enough are known. Otherwise dataset order is used.
         """
-        of = self._of
+        of = self._meter
         total, largest = self._block.total, self._block.largest
         if not math.isfinite(threshold) or not math.isfinite(total):
             return None
         known = np.flatnonzero(memory.heavy & ~self._seen)
-        missing = needed(largest, threshold) - total
+        missing = required_sum(largest, threshold) - total
         enough = len(known) * memory.heavy_mean >= 1.1 * missing
         rows = known if enough else np.flatnonzero(~self._seen)
         count = math.ceil(1.2 * missing / memory.heavy_mean) + 8 if enough else _CHUNK
@@ -301,21 +303,21 @@ class Pass:
             values = of.goal_values(part)
             self._see(part, values)
             total, largest = total + float(values.sum()), max(largest, float(values.max()))
-            if decides(total, largest, threshold):
+            if proves_bound(total, largest, threshold):
                 return total
             count = max(64, count // 4) if enough else count
         return None
 
-    def _is_near(self, memory: Memory, missing: float, known: int) -> bool:
+    def _is_near(self, memory: TrialEvaluationState, missing: float, known: int) -> bool:
         """Predict whether an early exit would fail, making a complete pass necessary anyway."""
-        of, block = self._of, self._block
+        of, block = self._meter, self._block
         rest = of.samples - len(block.values)
         expected = max(block.total / len(block.values) * rest, known * memory.heavy_mean)
         return expected < 1.5 * missing
 
     def whole(self) -> dict[str, Measured]:
         """Evaluate every metric on all samples in order, reusing the first block."""
-        of = self._of
+        of = self._meter
         with torch.inference_mode():
             block = of.per_sample(self._block.output, self._block.target)
         found = {name: [values] for name, values in block.items()}
@@ -331,7 +333,7 @@ class Pass:
         self._seen[rows] = True
         self._goal_values[rows] = values
 
-    def remember(self, memory: Memory, easiest: float) -> None:
+    def remember(self, memory: TrialEvaluationState, easiest: float) -> None:
         """Record which samples were above the easiest goal."""
         heavy = self._goal_values > easiest
         memory.heavy[self._seen] = heavy[self._seen]

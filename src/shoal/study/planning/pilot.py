@@ -12,12 +12,12 @@ from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import read_study
 from shoal.study.analysis.validation_noise import validation_noise
 from shoal.study.spec_file import open_study
-from shoal.study.status import status_of
+from shoal.study.status import read_status
 from shoal.trials.records import CONFIRM
 
 
 @dataclass(frozen=True, kw_only=True)
-class Pilot:
+class PilotMeasurements:
     """Measurements for the hardest goal so far.
 
     Attributes:
@@ -29,13 +29,13 @@ class Pilot:
     validation_noise: float | None = None
 
 
-def read_pilot(directory: Path) -> Pilot:
+def read_pilot(directory: Path) -> PilotMeasurements:
     """Read the measurements so far, or raise ``UsageError`` if there is no study."""
     there, spec = open_study(directory)
-    rows = status_of(there, spec.searches())
+    rows = read_status(there, spec.searches())
     steps = {(row.curve, row.global_batch): round(row.steps) for row in rows if row.steps}
     if not steps:
-        return Pilot()
+        return PilotMeasurements()
     tables = read_study(directory)
     settings = settings_of(spec, train_samples=None)
     searches = [data for data in tables if data.key.repeat != CONFIRM and data.trials]
@@ -46,4 +46,4 @@ def read_pilot(directory: Path) -> Pilot:
     )
     squares = [noise.sd**2 for noise in noises if math.isfinite(noise.sd)]
     noise = math.sqrt(math.fsum(squares) / len(squares)) if squares else None
-    return Pilot(steps=steps, validation_noise=noise)
+    return PilotMeasurements(steps=steps, validation_noise=noise)

@@ -14,7 +14,7 @@ from shoal.storage.study_writer import packed_bytes
 from shoal.study.design import ASSUMED_B_CRIT, assumed_end, assumed_steps
 from shoal.study.execution.evaluation import kept_points
 from shoal.study.planning.probe import InitialError, evaluation_seconds, initial_error, step_seconds
-from shoal.study.planning.warnings import unanswered, warnings
+from shoal.study.planning.warnings import check_design, list_limitations
 from shoal.study.spec import StudySpec
 from shoal.workloads.study_workload import Workload
 
@@ -54,7 +54,7 @@ class PlannedPoint:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class StudyPlan:
     """The estimated cost of a study.
 
     Attributes:
@@ -134,7 +134,7 @@ def plan(
     seconds_per_step: Callable[[StudySpec, str, int], float] = step_seconds,
     seconds_per_evaluation: Callable[[Workload], float] = evaluation_seconds,
     initial: Callable[[Workload, str], InitialError] = initial_error,
-) -> Plan:
+) -> StudyPlan:
     """Load and time the workload, then estimate the study's cost.
 
     A search trains N trials to h = kappa S, or to T with ``full``. That takes N (h s + P(h) e)
@@ -175,7 +175,7 @@ def plan(
                 outcome_bytes=outcomes,
             )
         )
-    return Plan(
+    return StudyPlan(
         name=spec.name,
         points=tuple(points),
         feasible=spec.budget.feasible,
@@ -183,12 +183,12 @@ def plan(
         runners=runners,
         evaluation_seconds=evaluation,
         how=_how(spec, all(point.steps_measured for point in points)),
-        unanswered=tuple(unanswered(spec)),
-        warnings=tuple(warnings(spec, workload, untrained, known, validation_noise)),
+        unanswered=tuple(list_limitations(spec)),
+        warnings=tuple(check_design(spec, workload, untrained, known, validation_noise)),
     )
 
 
-def render(plan: Plan) -> list[str]:
+def format_plan(plan: StudyPlan) -> list[str]:
     """Format a plan as lines of text."""
     lines = [
         f"study {plan.name}: {plan.searches} searches of {plan.feasible} feasible trials "

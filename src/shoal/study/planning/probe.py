@@ -15,7 +15,7 @@ import torch
 from shoal.engines.eager import EagerEngine
 from shoal.engines.task import Task
 from shoal.errors import UsageError
-from shoal.study.design import draws
+from shoal.study.design import draw_trials
 from shoal.study.spec import StudySpec
 from shoal.trials.records import SearchKey
 from shoal.workloads.study_workload import Workload
@@ -54,7 +54,7 @@ def step_seconds(
     # Use the smallest learning rate: a diverging trial would time denormals and NaNs.
     space = spec.curves[curve].space_at(global_batch)
     parameters = spec.curves[curve].parameters(global_batch, (0.0,) * len(space))
-    trial = replace(draws(spec, key, 0, 1)[0], parameters=parameters)
+    trial = replace(draw_trials(spec, key, 0, 1)[0], parameters=parameters)
     try:
         with _one_thread():
             engine.admit(trial)

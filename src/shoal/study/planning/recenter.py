@@ -10,16 +10,16 @@ from pathlib import Path
 from typing import Literal
 
 from shoal.errors import UsageError
-from shoal.study.analysis.boundaries import Proposal, recenter
+from shoal.study.analysis.boundaries import SpaceProposal, recenter
 from shoal.study.analysis.results import StudyAnalysis
 from shoal.study.spec import StudySpec
 
 
-def proposals(
+def propose_spaces(
     spec: StudySpec, analysis: StudyAnalysis, *, how: Literal["move", "widen"] = "move"
-) -> list[Proposal]:
+) -> list[SpaceProposal]:
     """Propose a space wherever the first goal's optimum is at a boundary or stability limit."""
-    found: list[Proposal] = []
+    found: list[SpaceProposal] = []
     for (curve, batch), edges in analysis.main.edges.items():
         proposal = recenter((curve, batch), spec.curves[curve].space_at(batch), edges, how=how)
         if proposal.changes or proposal.kept:
@@ -27,7 +27,7 @@ def proposals(
     return found
 
 
-def recentred(spec: StudySpec, found: list[Proposal], *, name: str) -> StudySpec:
+def apply_proposals(spec: StudySpec, found: list[SpaceProposal], *, name: str) -> StudySpec:
     """Return a renamed copy of the spec with the proposed spaces.
 
     Raises:

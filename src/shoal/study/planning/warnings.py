@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from shoal.study.analysis.steps_to_result import FEW_STEPS
 from shoal.study.planning.probe import InitialError
 from shoal.study.spec import StudySpec
-from shoal.trials.schedule import Decay
+from shoal.trials.schedule import DecayRange
 from shoal.trials.space import Discrete, Integer, Log, Scale
 from shoal.workloads.study_workload import Workload
 
@@ -47,7 +47,7 @@ def needed_for_loss(goal: float, untrained: InitialError) -> int:
     return math.ceil((_LOSS_RESPONSE / _NOISE) ** 2 * variance - 1e-9)
 
 
-def unanswered(spec: StudySpec) -> list[str]:
+def list_limitations(spec: StudySpec) -> list[str]:
     """List the questions that the study cannot answer, each with a remedy."""
     found: list[str] = []
     if not spec.budget.full:
@@ -70,7 +70,7 @@ def unanswered(spec: StudySpec) -> list[str]:
     return found
 
 
-def warnings(
+def check_design(
     spec: StudySpec,
     workload: Workload,
     initial: InitialError,
@@ -157,7 +157,7 @@ def _decays(spec: StudySpec) -> Iterator[str]:
             decay = (
                 _range(scale)
                 if scale is not None
-                else Decay(
+                else DecayRange(
                     low=curve.fixed["decay_steps"],
                     high=curve.fixed["decay_steps"],
                     is_log=False,
@@ -170,9 +170,9 @@ def _decays(spec: StudySpec) -> Iterator[str]:
                     yield f"curves.{name}: {line}"
 
 
-def _range(scale: Scale) -> Decay:
+def _range(scale: Scale) -> DecayRange:
     is_log = isinstance(scale, Log | Discrete) or (isinstance(scale, Integer) and scale.log)
-    return Decay(low=scale.min, high=scale.max, is_log=is_log)
+    return DecayRange(low=scale.min, high=scale.max, is_log=is_log)
 
 
 def _design(spec: StudySpec) -> Iterator[str]:
