@@ -279,7 +279,7 @@ def test_imported_archive_loads_as_a_study(archive, imported):
     complete = search.ids[search.status == "COMPLETE"]
     assert [trial.id for trial in first[key].trials] == complete[:5].tolist()
     assert first[key].outcomes == [None] * 5
-    with pytest.raises(UsageError, match="the archive has imagenet"):
+    with pytest.raises(UsageError, match="archive has the studies imagenet"):
         read_archive(imported[0])
 
 

@@ -32,7 +32,7 @@ def spec(**changes: object) -> StudySpec:
 
 @pytest.mark.parametrize("name", ["../elsewhere", "a/b", "..", "."])
 def test_study_name_cannot_be_a_path(name: str) -> None:
-    with pytest.raises(UsageError, match=r"name = .*--out"):
+    with pytest.raises(UsageError, match=r"study name .*--out"):
         spec(name=name)
 
 
@@ -68,7 +68,7 @@ def test_invalid_study_json(tmp_path: Path, content: str) -> None:
 
 def test_a_file_in_the_place_of_a_directory(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(UsageError, match=r"study = .*file; it holds no study\.json"):
+    with pytest.raises(UsageError, match=r"file has no study\.json"):
         open_study(tmp_path / "file")
 
 
@@ -115,4 +115,4 @@ def test_duplicate_study_names_get_their_paths(
     said = capsys.readouterr().out
     assert f"small in {one}: sgd against small in {two}: sgd" in said
     assert main([*compare, str(one), str(one / ".." / "one")]) == 2
-    assert "one is there twice" in capsys.readouterr().err
+    assert "twice" in capsys.readouterr().err

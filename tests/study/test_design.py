@@ -213,7 +213,7 @@ def test_confirmations_keep_the_setting_and_take_fresh_seeds() -> None:
 
 
 def test_invalid_draws_are_refused() -> None:
-    with pytest.raises(UsageError, match="curve = 'adam'"):
+    with pytest.raises(UsageError, match="Unknown curve 'adam'"):
         draw_trials(_spec(), dataclasses.replace(KEY, curve="adam"), 0, 1)
     with pytest.raises(ValueError, match="start"):
         draw_trials(_spec(), KEY, 3, 2)

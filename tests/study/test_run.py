@@ -90,7 +90,7 @@ def test_missing_or_invalid_study_directory(tmp_path: Path) -> None:
 
 def test_workload_object_runs_in_process(tmp_path: Path) -> None:
     mine = replace(spec(), workload=load_workload("digits_mlp"))
-    with pytest.raises(UsageError, match="processes = 2"):
+    with pytest.raises(UsageError, match="among 2 processes"):
         run_study(mine, tmp_path, processes=2)
 
 
@@ -148,7 +148,7 @@ def test_analysis_accepts_other_measured_goals(tmp_path: Path) -> None:
     steps = [goal.summaries[0].steps for goal in own.goals]
     found = between.main.summaries[0].steps
     assert found is not None and min(s or 0 for s in steps) <= found <= max(s or 0 for s in steps)
-    with pytest.raises(UsageError, match=r"answer goals from 1 to 1\.5"):
+    with pytest.raises(UsageError, match=r"cover goals from 1 to 1\.5"):
         load_analysis(tmp_path, goals=[Goal(metric=LOSS, value=0.5)])
     with pytest.raises(UsageError, match="was run for"):
         load_analysis(tmp_path, goals=[Goal(metric="val/classification_error", value=0.5)])
@@ -267,7 +267,7 @@ def test_killed_runners_are_replaced_and_failing_ones_are_not(
         if error is None:
             runners.wait(lambda: None)
         else:
-            with pytest.raises(error, match=r"boom at 7|stopped in order"):
+            with pytest.raises(error, match=r"boom at 7|was stopped"):
                 runners.wait(lambda: None)
     assert FakePopen.started == started
 
@@ -299,7 +299,7 @@ def test_ctrl_c_exits_with_75_and_is_resumable(
     process.send_signal(signal.SIGINT)
     _, said = process.communicate(timeout=120)
     assert process.returncode == 75, said
-    assert "the same command goes on" in said and "Traceback" not in said
+    assert "same command to resume" in said and "Traceback" not in said
     assert main(command) in (0, 3)
     document = json.loads(capsys.readouterr().out)
     assert document["done"] == document["searches"] == 2

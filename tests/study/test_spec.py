@@ -163,7 +163,7 @@ def test_canonical_spec_round_trip() -> None:
     assert read == spec and read.hash == spec.hash
     assert read.difference(spec) == [] and spec.grows_into(read)
     assert read.recorded_fingerprint == spec.resolved.fingerprint
-    with pytest.raises(UsageError, match="format = 99"):
+    with pytest.raises(UsageError, match="format 99"):
         spec_from_canonical(spec.canonical() | {"format": 99})
 
 
@@ -259,76 +259,76 @@ def test_valid_extensions() -> None:
 
 
 BAD = [
-    ('name = "small"', 'nmae = "small"', "nmae = unknown key; did you mean name?"),
-    ("repeats = 2", "repaets = 2", "repaets = unknown key; did you mean repeats?"),
-    ("seed = 7", "batch_size = 7", "batch_size = unknown key; did you mean global_batches?"),
-    ("trials = 5", "trails = 5", "budget.trails = unknown key; did you mean trials?"),
-    ("ratio = 1.1", "ration = 1.1", "grid.ration = unknown key; did you mean ratio?"),
-    ("value = 0.2", "valeu = 0.2", r"goals\[0\].valeu = unknown key; did you mean value?"),
-    ("[curves.sgd.space]", "[curves.sgd.spaec]", "curves.sgd.spaec = unknown key"),
-    ('{ scale = "log", min = 1e-3', '{ scale = "log", mim = 1e-3', "space.lr.mim = unknown key"),
-    ('{ scale = "log", min', '{ scale = "logg", min', "scale = 'logg'; did you mean log?"),
-    ('{ scale = "log", min', '{ scal = "log", min', r"lr = without `scale`"),
-    ('name = "small"', "", "the study = without `name`"),
-    ("trials = 5", "", "budget = without `trials`"),
-    ("max_steps = 300", "", "budget = without `max_steps`"),
-    ("trials = 5", "trials = 5.0", "trials = 5.0; it is a whole number"),
-    ("trials = 5", "trials = 0", "at least 1 feasible trial"),
-    ("draw_limit = 9", "draw_limit = 4", "draw_limit = 4"),
-    ("kappa = 1", "kappa = 0.5", "kappa = 0.5"),
-    ("kappa = 1", "kappa = true", "kappa = True; it is a number"),
-    ("max_steps = 300", "max_steps = 0", "max_steps = 0"),
-    ("full = true", 'full = "yes"', "full = 'yes'; it is true or false"),
-    ("repeats = 2", "repeats = 0", "repeats = 0"),
-    ("seed = 7", "seed = -1", "seed = -1"),
-    ('"sobol"', '"random"', "sampler = 'random'; known are halton and sobol"),
-    ("[4, 8, 16]", "[]", "global_batches = none"),
-    ("[4, 8, 16]", "[8, 4, 16]", r"each once and rising; use \[4, 8, 16\]"),
-    ("[4, 8, 16]", "[4, 4, 16]", "each once and rising"),
-    ("[4, 8, 16]", "[0, 8, 16]", "global_batches = 0"),
-    ("[4, 8, 16]", "[4.5, 16]", "list of whole numbers"),
-    ("[4, 8, 16]", "[4, 8]", "space_at = 16, which is none of global_batches"),
-    ("space_at.16", "space_at.large", "keys are batch sizes"),
-    ("value = 0.1", "value = 0.2", "one is there twice"),
-    ("value = 0.1", "value = 0.0", "nothing reaches it"),
+    ('name = "small"', 'nmae = "small"', Unknown key .*nmae.*Did you mean name"),
+    ("repeats = 2", "repaets = 2", Unknown key .*repaets.*Did you mean repeats"),
+    ("seed = 7", "batch_size = 7", Unknown key .*batch_size.*Did you mean global_batches"),
+    ("trials = 5", "trails = 5", Unknown key .*budget.trails.*Did you mean trials"),
+    ("ratio = 1.1", "ration = 1.1", Unknown key .*grid.ration.*Did you mean ratio"),
+    ("value = 0.2", "valeu = 0.2", rUnknown key .*goals\[0\].valeu.*Did you mean value"),
+    ("[curves.sgd.space]", "[curves.sgd.spaec]", Unknown key .*curves.sgd.spaec"),
+    ('{ scale = "log", min = 1e-3', '{ scale = "log", mim = 1e-3', Unknown key .*space.lr.mim"),
+    ('{ scale = "log", min', '{ scale = "logg", min', "scale 'logg'.*Did you mean log?"),
+    ('{ scale = "log", min', '{ scal = "log", min', r"Missing .*lr.scale"),
+    ('name = "small"', "", "Missing required key 'name'"),
+    ("trials = 5", "", "Missing .*budget.trials"),
+    ("max_steps = 300", "", "Missing .*budget.max_steps"),
+    ("trials = 5", "trials = 5.0", "trials must be an integer, got 5.0"),
+    ("trials = 5", "trials = 0", "trials must be at least 1"),
+    ("draw_limit = 9", "draw_limit = 4", "draw_limit must .*got 4"),
+    ("kappa = 1", "kappa = 0.5", "kappa must .*got 0.5"),
+    ("kappa = 1", "kappa = true", "kappa must be a number, got True"),
+    ("max_steps = 300", "max_steps = 0", "max_steps must .*got 0"),
+    ("full = true", 'full = "yes"', "full must be true or false, got 'yes'"),
+    ("repeats = 2", "repeats = 0", "repeats must .*got 0"),
+    ("seed = 7", "seed = -1", "seed must .*got -1"),
+    ('"sobol"', '"random"', "sampler 'random'.*halton or sobol"),
+    ("[4, 8, 16]", "[]", "global_batches is empty"),
+    ("[4, 8, 16]", "[8, 4, 16]", r"distinct and ascending.*Use \[4, 8, 16\]"),
+    ("[4, 8, 16]", "[4, 4, 16]", "distinct and ascending"),
+    ("[4, 8, 16]", "[0, 8, 16]", "global_batches must .*got 0"),
+    ("[4, 8, 16]", "[4.5, 16]", "global_batches.* must be an integer"),
+    ("[4, 8, 16]", "[4, 8]", "space_at has batch size 16, which is not in global_batches"),
+    ("space_at.16", "space_at.large", "must be batch sizes"),
+    ("value = 0.1", "value = 0.2", "twice"),
+    ("value = 0.1", "value = 0.0", "unreachable"),
     ("value = 0.1", "value = inf", "finite"),
     ("value = 0.1", "value = 0.1\nlarger_is_better = true", "several metrics|smaller is better"),
     ('metric = "val/classification_error"', 'metric = "test/e"', "several metrics|validation data"),
-    ("ratio = 1.1", "ratio = 1.0", "grid.ratio = 1.0"),
+    ("ratio = 1.1", "ratio = 1.0", "grid.ratio must .*got 1.0"),
     (
         "min = 1e-3, max = 1 }",
         "min = 1, max = 1 }",
-        "curves.sgd.space.lr: min = 1, max = 1; .*min < max",
+        "curves.sgd.space.lr: .*min < max, got 1 and 1",
     ),
-    ("min = 1e-3, max = 1 }", "min = 1e-3, max = nan }", "max = nan; a log range has finite ends"),
-    ("min = 1e-3, max = 1 }", "min = 1e-3 }", "lr = without `max`"),
-    ("min = 1e-3, max = 1 }", 'min = "a", max = 1 }', "lr.min = 'a'; it is a number"),
-    ("min = 0, max = 0.99", "min = 0, max = 1.0", "decayed.space.momentum: max = 1; .*below 1"),
+    ("min = 1e-3, max = 1 }", "min = 1e-3, max = nan }", "max of the log range must be finite"),
+    ("min = 1e-3, max = 1 }", "min = 1e-3 }", "Missing .*lr.max"),
+    ("min = 1e-3, max = 1 }", 'min = "a", max = 1 }', "lr.min must be a number, got 'a'"),
+    ("min = 0, max = 0.99", "min = 0, max = 1.0", "decayed.space.momentum: max .*below 1, got 1"),
     (
         '"reverse_log", min = 0, max = 0.99',
         '"linear", min = 0, max = 1',
         "momentum must stay below 1",
     ),
     ("values = [0.0, 0.1]", "values = []", "at least one"),
-    ("values = [0.0, 0.1]", 'values = ["a"]', "values = 'a'; it is a number"),
-    ("weight_decay = 1e-4", "weight_decay = -1", "weight_decay is at least 0"),
-    ("weight_decay = 1e-4", "weight_decay = nan", "weight_decay is a finite number"),
-    ("weight_decay = 1e-4", "momentum = 0.9", "searched too"),
-    ("weight_decay = 1e-4", "beta1 = 0.9", "'beta1'; nesterov with .* has lr, momentum"),
-    ('optimizer = "nesterov"', 'optimizer = "adam"', "optimizer = 'adam'; known are sgd"),
-    ('optimizer = "nesterov"', "optimizer = 3", "optimizer = 3; it is a text"),
-    ('optimizer = "nesterov"', "", "curves.decayed = without `optimizer`"),
-    ('schedule = "linear_decay"', 'schedule = "cosine"', "schedule = 'cosine'; known are constant"),
-    ('schedule = "linear_decay"', "", "'decay_steps'; nesterov with the schedule constant"),
-    ('optimizer = "nesterov"', 'optimizer = "sgd"', "'momentum'; sgd with the schedule"),
+    ("values = [0.0, 0.1]", 'values = ["a"]', "values.* must be a number, got 'a'"),
+    ("weight_decay = 1e-4", "weight_decay = -1", "weight_decay must be at least 0"),
+    ("weight_decay = 1e-4", "weight_decay = nan", "weight_decay must be finite"),
+    ("weight_decay = 1e-4", "momentum = 0.9", "both fixed and searched"),
+    ("weight_decay = 1e-4", "beta1 = 0.9", "'beta1'. nesterov with .* has lr, momentum"),
+    ('optimizer = "nesterov"', 'optimizer = "adam"', "optimizer 'adam'.*sgd"),
+    ('optimizer = "nesterov"', "optimizer = 3", "optimizer must be a string, got 3"),
+    ('optimizer = "nesterov"', "", "curves.decayed .*`optimizer`"),
+    ('schedule = "linear_decay"', 'schedule = "cosine"', "schedule 'cosine'.*constant"),
+    ('schedule = "linear_decay"', "", "'decay_steps'. nesterov with the schedule constant"),
+    ('optimizer = "nesterov"', 'optimizer = "sgd"', "'momentum'. sgd with the schedule"),
     (
         'end_factor = { scale = "discrete", values = [0.0] }',
         "",
-        r"spaces\[16\] = .*same parameters in the same order",
+        r"batch size 16 .*same parameters in the same order",
     ),
-    ("[curves.sgd.space]", '["curves"."s g d".space]', "without `optimizer`"),
-    ('workload = "digits_mlp"', "workload = 3", "workload = 3; it is a text"),
-    ("{ widths = [16] }", "3", "workload_parameters = 3; it is a table"),
+    ("[curves.sgd.space]", '["curves"."s g d".space]', "not named after an optimizer"),
+    ('workload = "digits_mlp"', "workload = 3", "workload must be a string, got 3"),
+    ("{ widths = [16] }", "3", "workload_parameters must be a table, got 3"),
     ("name = ", "name : ", "is not TOML"),
 ]
 
@@ -365,11 +365,11 @@ def test_a_file_saved_by_windows_is_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
-        ({"curves": {}}, "curves = none"),
-        ({"name": " "}, "a study has a name"),
-        ({"goals": ()}, "goals = none"),
+        ({"curves": {}}, "at least one curve"),
+        ({"name": " "}, "must not be empty"),
+        ({"goals": ()}, "at least one goal"),
         ({"curves": {"a b": _python().curves["sgd"]}}, "letters, digits"),
-        ({"global_batches": (True,)}, "global_batches = True"),
+        ({"global_batches": (True,)}, "global_batches must .*got True"),
     ],
 )
 def test_mistakes_in_python(changes: dict[str, object], text: str) -> None:
@@ -379,13 +379,13 @@ def test_mistakes_in_python(changes: dict[str, object], text: str) -> None:
 
 def test_errors_that_need_the_workload() -> None:
     spec = dataclasses.replace(_python(), global_batches=(8, 16, 2048))
-    with pytest.raises(UsageError, match=r"global_batches = 2048; .*1024 samples"):
+    with pytest.raises(UsageError, match=r"global batch 2048 .*1024 samples"):
         _ = spec.resolved
     goal = Goal(metric="val/perplexity", value=3.0)
     with pytest.raises(UsageError, match="measures classification_error, cross_entropy_error"):
         _ = dataclasses.replace(_python(), goals=(goal,)).resolved
     workload = _python().resolved
-    with pytest.raises(UsageError, match="beside a Workload"):
+    with pytest.raises(UsageError, match="to a Workload object"):
         dataclasses.replace(_python(), workload=workload)
     made = dataclasses.replace(_python(), workload=workload, workload_parameters={})
     assert made.fingerprint == _python().fingerprint

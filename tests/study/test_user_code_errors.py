@@ -82,7 +82,7 @@ def data_set():
         ("model", ["workload.model", "ZeroDivisionError at own.py, line 28"]),
         ("forward", ["workload.model", "2x3 and 4x2"]),
         ("loss", ["workload.loss", "nosuch", "own.py, line 37"]),
-        ("infinite", ["workload.loss = [", "inf", "before any training"]),
+        ("infinite", ["workload.loss returned [", "inf", "before any training"]),
         ("metric", ["workload.metrics['error']", "KeyError", "own.py, line 45"]),
         ("data_set", ["workload.train", "image 17 is truncated"]),
     ],

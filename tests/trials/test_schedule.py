@@ -34,7 +34,7 @@ def test_range_tied_to_the_budget_warns() -> None:
     uniform = DecayRange(low=500, high=1_000, is_log=False)
     lines = uniform.warnings(1_000)
     assert any("drawn uniformly" in line for line in lines)
-    assert any("below 1000 they are void" in line for line in lines)
+    assert any("below 1000 steps will be void" in line for line in lines)
     assert DecayRange(low=20, high=1_000, is_log=True).warnings(1_000) == []
     assert (
         "fixed at 700" in DecayRange(low=700, high=700, is_log=False, is_fixed=True).warnings(9)[0]

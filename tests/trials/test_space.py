@@ -94,7 +94,7 @@ def test_a_window_one_decade_beyond() -> None:
 @pytest.mark.parametrize(("low", "high"), [(0.5, 0.5), (0.9, 0.1)])
 def test_a_range_needs_min_below_max(scale: type[Linear], low: float, high: float) -> None:
     low, high = (10 * low, 10 * high) if scale is Integer else (low, high)  # pyright: ignore
-    with pytest.raises(UsageError, match=r"min = .*needs min < max"):
+    with pytest.raises(UsageError, match=r"needs min < max"):
         scale(min=low, max=high)
 
 
@@ -110,21 +110,21 @@ def test_ends_are_finite(scale: type[Linear], bad: float) -> None:
 @pytest.mark.parametrize(
     ("make", "text"),
     [
-        (lambda: Log(min=0.0, max=1.0), "a log range is positive"),
-        (lambda: ReverseLog(min=0.9, max=1.0), "ends below 1"),
-        (lambda: ReverseLog(min=0.9, max=1.5), "ends below 1"),
-        (lambda: Integer(min=1.5, max=3), "whole ends"),  # pyright: ignore
-        (lambda: Integer(min=0, max=3, log=True), "positive"),
+        (lambda: Log(min=0.0, max=1.0), "log range must be positive"),
+        (lambda: ReverseLog(min=0.9, max=1.0), "must be below 1"),
+        (lambda: ReverseLog(min=0.9, max=1.5), "must be below 1"),
+        (lambda: Integer(min=1.5, max=3), "must be an integer"),  # pyright: ignore
+        (lambda: Integer(min=0, max=3, log=True), "at least 1"),
         (lambda: Discrete(values=()), "at least one"),
         (lambda: Discrete(values=(0.1, 0.1)), "twice"),
         (lambda: Discrete(values=(0.1, math.nan)), "finite"),
-        (lambda: Space({}), "a search tunes something"),
+        (lambda: Space({}), "space is empty"),
         (lambda: Space({"momentum": Linear(min=0.5, max=1.0)}), "momentum must stay below 1"),
         (lambda: Space({"momentum": Discrete(values=(0.9, 1.0))}), "momentum must stay below 1"),
         (lambda: Space({"beta1": Linear(min=0.5, max=1.2)}), "beta1 must stay below 1"),
-        (lambda: Space({"momentum": Linear(min=-0.1, max=0.5)}), "momentum is at least 0"),
-        (lambda: Space({"lr": Linear(min=0.0, max=1.0)}), "lr is above 0"),
-        (lambda: Space({"decay_steps": Log(min=0.5, max=9.0)}), "decay_steps is at least 1"),
+        (lambda: Space({"momentum": Linear(min=-0.1, max=0.5)}), "momentum must be at least 0"),
+        (lambda: Space({"lr": Linear(min=0.0, max=1.0)}), "lr must be above 0"),
+        (lambda: Space({"decay_steps": Log(min=0.5, max=9.0)}), "decay_steps must be at least 1"),
     ],
 )
 def test_invalid_ranges_are_refused(make: object, text: str) -> None:

@@ -92,8 +92,8 @@ def test_fashion_subset() -> None:
 @pytest.mark.parametrize(
     ("parameters", "text"),
     [
-        ({"train_samples": 41}, "there are 40"),
-        ({"val_samples": 0}, "there are 20"),
+        ({"train_samples": 41}, "from 1 to 40"),
+        ({"val_samples": 0}, "from 1 to 20"),
         ({"channels": [8]}, "two convolutions"),
         ({"hidden": 0}, "widths"),
     ],

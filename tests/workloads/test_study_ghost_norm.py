@@ -56,7 +56,7 @@ def test_batch_norm_is_refused_with_the_reason_and_the_remedy() -> None:
     assert "\n" not in text
     for part in (
         "1: BatchNorm1d",
-        "another objective",
+        "objective depends on the batch size",
         "ghost_batch_norm",
         "allow_batch_norm = true",
     ):
@@ -70,7 +70,7 @@ def test_allow_batch_norm() -> None:
 
 def test_ghost_batch_must_divide_the_batch_sizes() -> None:
     assert _spec(_workload(ghost=8)).resolved.name == "w"
-    with pytest.raises(UsageError, match=r"global_batches = \[8\]; .*ghost_batch = 16"):
+    with pytest.raises(UsageError, match=r"global batches \[8\] .*ghost_batch = 16"):
         _ = _spec(_workload(ghost=16)).resolved
 
 
@@ -143,7 +143,7 @@ def test_every_layer_is_replaced_with_its_state() -> None:
     ("layer", "text"),
     [
         (nn.BatchNorm1d(3, track_running_stats=False), "track_running_stats=True"),
-        (nn.BatchNorm1d(3, momentum=None), "a fixed momentum"),
+        (nn.BatchNorm1d(3, momentum=None), "a numeric momentum"),
         (nn.LazyBatchNorm1d(), "not known yet"),
     ],
 )

@@ -53,21 +53,21 @@ def _accuracy_gain(output: Tensor, target: Tensor) -> Tensor:
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
-        ({"loss": _mean_loss}, r"loss = a result of shape \(\) .* reduction='none'"),
-        ({"loss": lambda o, t: 0.3}, "needed per sample"),
+        ({"loss": _mean_loss}, r"loss returned shape \(\) .* reduction='none'"),
+        ({"loss": lambda o, t: 0.3}, "one value per sample"),
         ({"loss": _elementwise}, r"shape \(2, 2\) for 2 samples.*mean\(1\)"),
         ({"metrics": {"error": _mean_loss}}, r"metrics\['error'\] .*reduction='none'"),
-        ({"metrics": {"gain": _accuracy_gain}}, "never negative"),
+        ({"metrics": {"gain": _accuracy_gain}}, "non-negative"),
         ({"metrics": {"val/error": classification_error}}, "without a slash"),
-        ({"val": (X[:4], Y[:3])}, "4 inputs, 3 targets"),
-        ({"val": (X[:0], Y[:0])}, "at least one"),
-        ({"test": (torch.zeros(4, 5), Y[:4])}, r"test = inputs of shape \(5,\)"),
-        ({"val": (X[:4].double(), Y[:4])}, "prepare all splits alike"),
-        ({"val": (X, Y, Y)}, r"\(Tensor, Tensor, Tensor\).*two tensors"),
-        ({"val": 3}, "val = int, which cannot be read"),
+        ({"val": (X[:4], Y[:3])}, "4 inputs and 3 targets"),
+        ({"val": (X[:0], Y[:0])}, "at least 1"),
+        ({"test": (torch.zeros(4, 5), Y[:4])}, r"test has inputs of shape \(5,\)"),
+        ({"val": (X[:4].double(), Y[:4])}, "Preprocess all splits"),
+        ({"val": (X, Y, Y)}, r"two tensors.*\(Tensor, Tensor, Tensor\)"),
+        ({"val": 3}, "val .int. cannot be read"),
         ({"val": [(X[0], 1), (X[0, :2], 1)]}, "tensors of one shape"),
         ({"model": nn.ReLU}, "without trainable parameters"),
-        ({"name": ""}, "give it a name"),
+        ({"name": ""}, "must not be empty"),
     ],
 )
 def test_invalid_workloads_are_refused(changes: dict[str, object], text: str) -> None:
@@ -86,8 +86,8 @@ REGRESSION = {"model": lambda: nn.Linear(3, 1), "train": (X, X.sum(1)), "val": (
 @pytest.mark.parametrize(
     ("loss", "text"),
     [
-        (_against_every_target, r"\(2, 1\) was held against every target \(2,\).*squeeze"),
-        (lambda o, t: _against_every_target(o, t).mean(1), "alone.*among 8.*another shape"),
+        (_against_every_target, r"\(2, 1\) was broadcast against the target \(2,\).*squeeze"),
+        (lambda o, t: _against_every_target(o, t).mean(1), "alone.*batch of 8.*broadcasting"),
         (lambda o, t: _against_every_target(o[:, 0], t).mean().expand(len(t)), "alone.*mean over"),
     ],
 )
@@ -111,7 +111,7 @@ class _Recurrent(nn.Module):
 
 
 def test_a_model_that_gives_more_than_one_tensor() -> None:
-    with pytest.raises(UsageError, match=r"gives tuple for 2 samples; .*one tensor"):
+    with pytest.raises(UsageError, match=r"returned tuple for 2 samples.*one tensor"):
         _workload(model=_Recurrent, loss=lambda o, t: cross_entropy(o[0][:, 0], t))
     with pytest.raises(UsageError, match=r"a tensor of shape \(1, 2, 2\) for 2"):
         _workload(model=lambda: nn.Sequential(nn.Linear(3, 2), nn.Unflatten(0, (1, -1))))
@@ -120,7 +120,7 @@ def test_a_model_that_gives_more_than_one_tensor() -> None:
 def test_integer_targets_become_int64() -> None:
     pairs = [(x.numpy(), np.int32(y)) for x, y in zip(X, Y, strict=True)]
     assert torch.equal(_workload(train=pairs, val=pairs).split("train")[1], Y)
-    with pytest.raises(UsageError, match=r"train = \(ndarray, ndarray\).*as_tensor"):
+    with pytest.raises(UsageError, match=r"train .*\(ndarray, ndarray\).*as_tensor"):
         _workload(train=(X.numpy(), Y.numpy()))
 
 
@@ -177,7 +177,7 @@ def test_weights_follow_the_seed_and_leave_torchs_generator_alone() -> None:
 
 def test_a_batch_larger_than_the_data() -> None:
     _workload().check_batches([1, 8])
-    with pytest.raises(UsageError, match=r"global_batches = 16; .*has 8 samples.*at most 8"):
+    with pytest.raises(UsageError, match=r"global batch 16 .*has 8 samples.*at most 8"):
         _workload().check_batches([8, 16])
 
 
@@ -451,16 +451,16 @@ def test_a_users_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 @pytest.mark.parametrize(
     ("reference", "parameters", "text"),
     [
-        ("digit_mlp", {}, "did you mean digits_mlp"),
-        ("cifar", {}, "known are digits_mlp, .*fashion_cnn"),
+        ("digit_mlp", {}, "Did you mean digits_mlp"),
+        ("cifar", {}, "one of: digits_mlp, .*fashion_cnn"),
         ("no_such_module:mine", {}, "cannot be imported"),
         ("missing.py:mine", {}, "no such file"),
-        ("task.py:mime", {}, "did you mean mine"),
-        ("task.py:nothing", {}, "which returned int"),
+        ("task.py:mime", {}, "Did you mean mine"),
+        ("task.py:nothing", {}, "returned int"),
         ("task.py:mine", {"widths": 3}, "takes width"),
-        ("digits_mlp", {"widths": [0]}, "widths = "),
+        ("digits_mlp", {"widths": [0]}, "widths must be"),
         ("digits_mlp", {"width": 3}, "takes widths"),
-        ("digits_mlp", {"widths": "32"}, "widths = '32'"),
+        ("digits_mlp", {"widths": "32"}, "widths .*got '32'"),
     ],
 )
 def test_refused_references(

@@ -103,14 +103,14 @@ def test_verdicts_have_nominal_error_rates():
 def test_unequal_budgets_are_refused():
     one, two = pair(1.0, 0.1)
     fewer = [replace(r, feasible=10) for r in two]
-    with pytest.raises(UsageError, match=r"trials = \[10, 20\]"):
+    with pytest.raises(UsageError, match=r"\[10, 20\] trials"):
         compare_steps(one, fewer)
     goal = (Goal(metric="val/error", value=0.1),)
     base = AnalysisSettings(
         goals=goal, budget=Budget(feasible=20, draws=40, steps=100), grid=(0, 1)
     )
     require_equal_budgets(base, base)
-    with pytest.raises(UsageError, match="trials = 20 and 40"):
+    with pytest.raises(UsageError, match="20 and 40 trials"):
         require_equal_budgets(base, replace(base, budget=Budget(feasible=40, draws=40, steps=100)))
     with pytest.raises(UsageError, match="max_steps"):
         require_equal_budgets(base, replace(base, budget=Budget(feasible=20, draws=40, steps=200)))

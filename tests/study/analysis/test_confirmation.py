@@ -125,7 +125,7 @@ def test_the_interval_of_a_median_covers():
 def test_ordinary_searches_are_ignored():
     tables = STUDY.tables()
     assert summarize_confirmations(list(tables), STUDY.goals[0], []) == []
-    with pytest.raises(ValueError, match="re-runs one setting"):
+    with pytest.raises(ValueError, match="is a confirmation"):
         key = SearchKey(curve="sgd", global_batch=8, repeat=CONFIRM)
         data = SearchData(key=key, trials=[], curves=[], outcomes=[])
         summarise(data, STUDY.goals[0], STUDY.settings)

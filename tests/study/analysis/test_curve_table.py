@@ -84,7 +84,7 @@ def test_flags_are_in_words(tables):
     few = replace(summary, result=replace(summary.result, steps=7, previous=6))
     assert any("too few to resolve" in flag for flag in curve_table([few])[0].flags)
     none = replace(summary, result=replace(summary.result, steps=0, previous=None))
-    assert "met at step 0: the goal asks for nothing" in curve_table([none])[0].flags
+    assert "met at step 0: the goal is too easy" in curve_table([none])[0].flags
 
 
 def key(batch: int = 8) -> SearchKey:
@@ -196,7 +196,7 @@ def test_the_whole_analysis(analysis, tables):
     assert analysis.exit_status in (0, 3)
     for lead, rest in analysis.main.findings.values():
         assert lead.endswith(".") and rest.endswith(".")
-    with pytest.raises(UsageError, match="run it first"):
+    with pytest.raises(UsageError, match="no measurements yet"):
         analyse(StudyTables.of([]), STUDY.settings)
 
 
@@ -230,5 +230,5 @@ def test_settings_come_from_the_spec():
     assert searched_parameters(spec) == {"sgd": ["lr"]}
     with pytest.raises(UsageError, match="at least one"):
         replace(settings, goals=())
-    with pytest.raises(UsageError, match="train_samples = 0"):
+    with pytest.raises(UsageError, match="train_samples must be at least 1"):
         replace(settings, train_samples=0)

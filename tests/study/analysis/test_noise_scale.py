@@ -89,7 +89,7 @@ def test_finite_populations_have_less_noise():
     wrong = noise_scale(rows, small_batch=SMALL, large_batch=LARGE, train_samples=None)
     assert right.value == pytest.approx(26.5, rel=0.05)
     assert wrong.value > 1.2 * right.value
-    with pytest.raises(UsageError, match="no more than the 60"):
+    with pytest.raises(UsageError, match="<= 60"):
         noise_scale(rows, small_batch=SMALL, large_batch=LARGE, train_samples=60)
 
 
@@ -137,7 +137,7 @@ def test_bad_input_is_one_line():
     rows = measured(10, 1.0, 26.5)
     with pytest.raises(UsageError, match="2 steps or more"):
         noise_scale(rows[:1], small_batch=SMALL, large_batch=LARGE, train_samples=None)
-    with pytest.raises(UsageError, match="small is less than large"):
+    with pytest.raises(UsageError, match="small_batch < large_batch"):
         noise_scale(rows, small_batch=64, large_batch=64, train_samples=None)
     with pytest.raises(UsageError, match="positive"):
         bad = [m._replace(loss=0.0) for m in rows]

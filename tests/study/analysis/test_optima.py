@@ -120,5 +120,5 @@ def test_effective_lr_of_each_optimizer():
     assert effective_lr({"learning_rate": 0.01249, "momentum": 0.97882}) == pytest.approx(
         0.590, abs=1e-3
     )  # the released example trial
-    with pytest.raises(UsageError, match="none is lr"):
+    with pytest.raises(UsageError, match="no lr"):
         effective_lr({"momentum": 0.5})

@@ -69,7 +69,8 @@ def test_finding_reports_the_regimes():
     assert borders.perfect_to is not None
     assert lead == (
         f"Perfect scaling to batch {format_batch_size(borders.perfect_to.value)}, diminishing returns to "
-        f"{format_batch_size(borders.worth_to.value)}, no gain beyond {format_batch_size(borders.nothing_beyond.value)}; "
+        f"{format_batch_size(borders.worth_to.value)}, "
+        f"no gain beyond {format_batch_size(borders.nothing_beyond.value)}; "
         "measured with 5 searches per point."
     )
     assert 28 <= borders.perfect_to.value <= 34
@@ -82,7 +83,7 @@ def test_finding_reports_unresolved_regimes():
     assert lead.startswith("Steps still fall at the largest measured batch, 16")
     assert "B_crit is not resolved: no measured batch lies above" in rest
     _, (lead, rest) = found(curve([64, 128, 256, 512], repeats=3, sd=0.05, b_crit=16))
-    assert "past its perfect part at the smallest measured batch, 64" in lead
+    assert "Perfect scaling ends below the smallest measured batch, 64" in lead
     assert "measure smaller batches" in rest
     _, (lead, rest) = found(curve([1, 1024], repeats=2, sd=0.05))
     assert "too few for a fit" in lead and "Three batches" in rest
@@ -98,10 +99,10 @@ def test_unresolved_finding_agrees_with_measurements():
     for seed in range(8):
         _, (lead, _) = found(curve([1, 2, 4, 8, 16], repeats=2, sd=0.2, seed=seed))
         if lead.startswith("Steps still fall"):
-            said += re.findall(r"more still helps to (\d+) at least", lead)
+            said += re.findall(r"help up to at least (\d+)", lead)
     assert said and all(int(batch) > 16 for batch in said)
     _, (lead, rest) = found(curve([16, 32, 64, 128], repeats=3, sd=0.02, b_crit=60))
-    assert "past its perfect part at the smallest measured batch, 16, already" in lead
+    assert "Perfect scaling ends below the smallest measured batch, 16" in lead
     assert "perfect scaling to" not in rest
 
 
@@ -113,7 +114,7 @@ def test_goal_met_at_step_0_gives_no_regimes():
 def test_finding_warns_of_single_searches_and_wide_intervals():
     _, (lead, rest) = found(curve(POWERS))
     assert "1 search per point" in lead
-    assert "a single search per point" in rest
+    assert "one search per point" in rest
     noisy = curve([1, 16, 256, 1024], repeats=1, sd=0.5, seed=3)
     borders, (_, rest) = found(noisy)
     if borders.perfect_to is not None:

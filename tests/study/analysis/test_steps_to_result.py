@@ -131,13 +131,13 @@ def test_larger_is_better() -> None:
 
 @pytest.mark.parametrize("grid", [(), (1, 2), (0, 2, 2), (0, 3, 1)])
 def test_a_grid_that_does_not_rise_from_0_is_refused(grid: tuple[int, ...]) -> None:
-    with pytest.raises(UsageError, match="starts at step 0 and rises"):
+    with pytest.raises(UsageError, match="starts at step 0 and increases"):
         steps_to_result([curve("..")], GOAL, feasible=1, grid=grid)
 
 
 @pytest.mark.parametrize("numbers", [(0, 3), (3, 2), (1, 1)])
 def test_numbers_that_contradict_each_other_are_refused(numbers: tuple[int, int]) -> None:
-    with pytest.raises(UsageError, match="raise draws"):
+    with pytest.raises(UsageError, match="draws >="):
         steps_to_result(
             [curve(".."), curve("..")], GOAL, feasible=numbers[0], draws=numbers[1], grid=GRID
         )

@@ -188,7 +188,7 @@ def test_damage_inside_a_journal_is_named(tmp_path, damage):
 def test_inconsistent_tables_are_refused():
     with pytest.raises(UsageError, match="one of each"):
         SearchData(key=KEY, trials=[trial(0)], curves=[], outcomes=[])
-    with pytest.raises(UsageError, match="rising"):
+    with pytest.raises(UsageError, match="sorted by id"):
         SearchData(
             key=KEY, trials=[trial(1), trial(0)], curves=[Curve(), Curve()], outcomes=[None, None]
         )

@@ -97,8 +97,8 @@ def test_studies_of_an_archive_are_compared(imported, tmp_path, capsys):
     assert found["B_crit"]["verdict"] == "different"
     assert found["B_crit"]["ratio"] == pytest.approx(8, rel=0.5)
     for wrong, said in (
-        ([], "study = not given; the archive has"),
-        ([*two, "--study", "mnist/mlp"], "study = mnist/mlp; no archive here has it"),
+        ([], "Select one with --study"),
+        ([*two, "--study", "mnist/mlp"], "No archive contains mnist/mlp"),
         ([*two, *["--train-samples", "9"] * 3], "3 numbers for 2 imported studies"),
     ):
         assert main([*command, *wrong]) == 2
@@ -118,7 +118,7 @@ def test_curve_takes_the_training_samples_of_an_import(imported, capsys):
     command = ["study", "curve", str(imported), "--study", "mnist/fc"]
     command += ["--goal", "val/classification_error<0.1", "--train-samples", "0"]
     assert main(command) == 2
-    assert "train_samples = 0; it counts training samples" in capsys.readouterr().err
+    assert "train_samples must be at least 1" in capsys.readouterr().err
 
 
 def test_larger_may_be_better(imported):
@@ -168,7 +168,7 @@ def test_slices_are_curves_of_their_own(imported):
                 == (f"nesterov_momentum_label_smoothing={value:g}", search.global_batch)
             )
             assert (row.steps, row.winner) == min(crossed, default=(None, None))
-    with pytest.raises(UsageError, match="split_by = 'dropout'"):
+    with pytest.raises(UsageError, match="split by 'dropout'"):
         analyse_archive(imported, "mnist/cnn", goals=[CNN], split_by="dropout")
 
 
@@ -181,7 +181,7 @@ def test_units_come_from_the_archived_space(cnn):
 def test_searches_use_equal_trial_counts(imported):
     with pytest.raises(UsageError, match="has 30 complete ones"):
         analyse_archive(imported, "mnist/cnn", goals=[CNN], trials=31)
-    with pytest.raises(UsageError, match="name one of them"):
+    with pytest.raises(UsageError, match="Select one"):
         analyse_archive(imported, goals=[CNN])
 
 
@@ -203,12 +203,12 @@ def test_a_search_without_enough_complete_trials_is_short_and_blocks_nothing(tmp
     } == expected
     assert [r.global_batch for r in found.rows if r.reach == "short"] == [64]
     assert concluded.warnings == (
-        "sgd-b64-r0: short: 0 complete trials, and 9 are compared; it is left out",
+        "sgd-b64-r0: short: 0 complete trials of the 9 required. The search is excluded.",
     )
     # A higher trial count is allowed if some searches have enough.
     more = analyse_archive(out, goals=[CNN], trials=12, resamples=0)
     assert [r.global_batch for r in more.main.rows if r.reach == "short"] == [64, 256]
-    with pytest.raises(UsageError, match=r"trials = 13; .* has 12 complete ones"):
+    with pytest.raises(UsageError, match=r"13 trials: .* has 12 complete ones"):
         analyse_archive(out, goals=[CNN], trials=13)
 
 

@@ -51,7 +51,8 @@ def test_released_claim_gets_the_next_number(tmp_path: Path) -> None:
 
 def test_work_of_a_killed_process_is_free_at_once(tmp_path: Path) -> None:
     code = (
-        "import os, signal, sys; from pathlib import Path; from shoal.study.execution.claims import ClaimStore\n"
+        "import os, signal, sys; from pathlib import Path; "
+        "from shoal.study.execution.claims import ClaimStore\n"
         "assert ClaimStore(Path(sys.argv[1]), runner='killed').take('a')\n"
         "os.kill(os.getpid(), signal.SIGKILL)"
     )
@@ -65,7 +66,8 @@ def test_work_of_a_killed_process_is_free_at_once(tmp_path: Path) -> None:
 
 def test_a_killed_owner_that_is_not_reaped_counts_as_dead(tmp_path: Path) -> None:
     code = (
-        "import sys; from pathlib import Path; from shoal.study.execution.claims import ClaimStore\n"
+        "import sys; from pathlib import Path; "
+        "from shoal.study.execution.claims import ClaimStore\n"
         "assert ClaimStore(Path(sys.argv[1]), runner='killed').take('a')\n"
         "print('taken', flush=True); sys.stdin.read()"
     )

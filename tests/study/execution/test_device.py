@@ -51,13 +51,13 @@ def test_without_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     directory = StudyDirectory(tmp_path / "study")
     assert resolve_device("auto", directory) == "cpu"
-    with pytest.raises(UsageError, match="finds no GPU here"):
+    with pytest.raises(UsageError, match="CUDA is not available"):
         run_study(spec(), directory.path, device="cuda")
     assert not directory.path.exists()
     begin(directory, spec(), confirm_seeds=0, device="cuda")
-    with pytest.raises(UsageError, match="finds no GPU here"):
+    with pytest.raises(UsageError, match="CUDA is not available"):
         resolve_device(None, directory)
-    with pytest.raises(UsageError, match="known are auto, cpu, cuda"):
+    with pytest.raises(UsageError, match="one of: auto, cpu, cuda"):
         resolve_device("gpu", directory)
 
 
@@ -90,7 +90,7 @@ def test_replacement_runner_inherits_the_gpu(
     with RunnerPool(tmp_path, processes=count_runner_slots("cuda"), device="cuda") as runners:
         runners.wait(lambda: None)
     assert started == ["cuda:0", "cuda:1", "cuda:1"]
-    with pytest.raises(UsageError, match="processes = 3 on 2 GPUs"):
+    with pytest.raises(UsageError, match="3 processes on 2 GPUs"):
         run_study(spec(), tmp_path / "out", processes=3, device="cuda")
     assert count_runner_slots("cpu") == available_cpus()
 
@@ -140,7 +140,7 @@ def test_unknown_device_is_a_one_line_error(
     toml = Path(__file__).parents[3] / "examples" / "study_quick.toml"
     assert main(["study", "run", str(toml), "--out", str(tmp_path / "o"), "--device", "tpu"]) == 2
     said = capsys.readouterr().err
-    assert said.count("\n") == 1 and "device = 'tpu'" in said
+    assert said.count("\n") == 1 and "device 'tpu'" in said
     assert not (tmp_path / "o").exists()
 
 

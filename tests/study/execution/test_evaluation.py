@@ -348,7 +348,7 @@ def test_a_negative_metric_is_refused_when_it_shows() -> None:
     workload = given(20)
     workload.metrics["classification_error"] = lambda o, t: o[:, 0]  # pyright: ignore
     evaluator = TrialEvaluator(workload, goals(0.1))
-    with pytest.raises(UsageError, match="never negative"):
+    with pytest.raises(UsageError, match="non-negative"):
         evaluator.evaluate(0, 0, outcomes(np.ones(20, dtype=bool)), NAN)
 
 

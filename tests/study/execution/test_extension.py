@@ -201,7 +201,7 @@ def test_outdated_runner_exits_after_an_extension(tmp_path: Path) -> None:
             begin(StudyDirectory(tmp_path / "grown"), spec, confirm_seeds=3)
         return False
 
-    with pytest.raises(StudyGrown, match="more to do since this run began"):
+    with pytest.raises(StudyGrown, match="extended after this run began"):
         work(tmp_path / "grown", small, grows, "one")
     done = [key for key in spec.searches() if _end(tmp_path / "grown", key)]
     assert len(done) == 1

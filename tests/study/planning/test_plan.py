@@ -178,7 +178,7 @@ def test_validation_samples_that_an_error_goal_needs(error: float, need: int) ->
 @pytest.mark.parametrize(("samples", "warned"), [(2_024, True), (2_025, False)])
 def test_validation_too_small_for_the_goal(samples: int, warned: bool) -> None:
     made = _plan(_spec(workload=_workload(val=samples)))
-    assert _says(made, "val/classification_error < 0.1 wants about 2025") == warned
+    assert _says(made, "val/classification_error < 0.1 needs about 2025") == warned
     assert _says(made, f"validation: {samples} samples") == warned
 
 
@@ -191,7 +191,7 @@ def test_validation_too_small_for_a_loss() -> None:
             _spec(workload=_workload(val=samples), goals=goals),
             initial=lambda workload, metric: untrained,
         )
-        assert _says(made, "wants about 1368 (a guess") == warned
+        assert _says(made, "needs about 1368 (a guess") == warned
 
 
 def test_samples_that_a_loss_needs_follow_its_spread_and_goal() -> None:
@@ -232,7 +232,7 @@ def test_started_study_supplies_validation_noise(tmp_path: Path) -> None:
     assert not _says(_plan(given, validation_noise=found.validation_noise, **known), "validation:")
     made = _plan(given, validation_noise=0.2, **known)
     assert _says(made, "386 samples") and _says(
-        made, "wants about 1544 (measured: the steps move by 20 %"
+        made, "needs about 1544 (measured: resampling moves the steps by 20 %"
     )
 
 
@@ -278,7 +278,7 @@ def _decaying(length: object, **fixed: float) -> StudySpec:
 def test_a_decay_tied_to_the_budget() -> None:
     tied = _plan(_decaying(Integer(min=500, max=1_000)))
     assert _says(tied, "curves.decay: decay_steps is drawn uniformly")
-    assert _says(tied, "below 1000 they are void")
+    assert _says(tied, "below 1000 steps will be void")
     assert sum("void" in line for line in tied.warnings) == 1
     assert _plan(_decaying(Log(min=20, max=1_000))).warnings == ()
     assert _plan(_decaying(Integer(min=20, max=1_000, log=True))).warnings == ()
@@ -301,9 +301,9 @@ def test_weak_designs_get_warnings(changes: dict[str, object], text: str) -> Non
     ("changes", "text"),
     [
         ({}, "best error under a step or sample budget"),
-        ({}, "ever have reached the goal"),
+        ({}, "would have reached the goal"),
         ({}, "goals harder than the hardest"),
-        ({}, "share of trials that diverge"),
+        ({}, "fraction of trials that diverge"),
         ({"budget": Budget(feasible=20, draws=80, steps=1_000, kappa=1)}, "kappa = 1"),
         ({"repeats": 1}, "intervals"),
         ({"workload": _workload(test=False)}, "no test data"),
@@ -348,15 +348,15 @@ def test_a_step_that_fails_is_one_line() -> None:
         return classification_error(output.detach(), target)
 
     spec = _spec(workload=_workload(loss=detached, metrics={"classification_error": detached}))
-    with pytest.raises(UsageError, match=r"a training step at global_batch = 4 failed") as refusal:
+    with pytest.raises(UsageError, match=r"a training step at global batch 4 failed") as refusal:
         step_seconds(spec, "sgd", 4)
     assert "\n" not in str(refusal.value)
 
 
 def test_mistakes_show_before_anything_runs() -> None:
-    with pytest.raises(UsageError, match="global_batches = 8192"):
+    with pytest.raises(UsageError, match="global batch 8192"):
         _plan(_spec(global_batches=(4_096, 8_192), workload=_workload(val=4_096)))
-    with pytest.raises(UsageError, match="runners = 0"):
+    with pytest.raises(UsageError, match="at least 1 runner"):
         _plan(_spec(), runners=0)
 
 

@@ -64,7 +64,7 @@ def test_only_the_flagged_batch_gets_another_space() -> None:
     assert fresh.name == "second"
     with pytest.raises(UsageError, match="nothing to change"):
         apply_proposals(spec(), [limit], name="second")
-    with pytest.raises(UsageError, match="another one"):
+    with pytest.raises(UsageError, match="another name"):
         apply_proposals(spec(), [moved], name="first")
 
 
