@@ -1,36 +1,31 @@
-"""The errors shoal raises beyond Python's own.
-
-A user's mistake is a ``ValueError`` or ``TypeError`` (or one of the children here that is both), and
-its text names the value, the rule and the fix. Whatever reaches the command line ends as one line
-and the exit status stored on the class.
-"""
+"""Exceptions raised by shoal. The command line prints them as one line and exits with their code."""
 
 from __future__ import annotations
 
 
 class ShoalError(Exception):
-    """Base of shoal's own errors; ``exit_code`` is what a command or worker exits with."""
+    """Base class of shoal's errors. ``exit_code`` is the process's exit code."""
 
     exit_code: int = 1
 
 
 class UsageError(ShoalError, ValueError):
-    """A setting, argument or directory that cannot be used as given; nothing was written."""
+    """A setting, argument or directory is invalid."""
 
     exit_code = 2
 
 
 class DivergedError(ShoalError):
-    """The loss or the gradient became non-finite; all workers stopped at the same step."""
+    """The loss or gradient became non-finite. All workers stopped at the same step."""
 
     exit_code = 1
 
 
 class ResumableStop(ShoalError):
-    """The run stopped in order and can be resumed with the same command and ``--resume``."""
+    """The run stopped gracefully. Rerun the same command with ``--resume`` to continue."""
 
     exit_code = 75
 
 
 class ExchangeFailed(ShoalError):
-    """A peer was lost during an exchange; the step is not committed and its samples are drawn again."""
+    """A peer failed during a collective. The step is discarded and its samples are drawn again."""

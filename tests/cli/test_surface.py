@@ -65,12 +65,12 @@ def test_importing_the_command_line_imports_nothing_heavy():
         (["run"], "Missing argument 'TRAIN.PY'"),
         (["run", "--bogus", "train.py"], "No such option: --bogus"),
         (["run", "none.py"], "none.py: no such file"),
-        (["run", "--workers", "4:1", "none.py"], "did you mean --workers 1:4?"),
+        (["run", "--workers", "4:1", "none.py"], "Did you mean --workers 1:4?"),
         (["run", "--workers", "0", "none.py"], "at least 1 worker"),
         (["run", "--port", "x", "none.py"], "Invalid value for '--port'"),
         (["run", "--resume", "none.py"], "no run of none.py"),
         (["run", "--script", "none.toml", "none.py"], "--script none.toml: cannot be read"),
-        (["resize", "none", "2"], "RUN = none; no such run directory"),
+        (["resize", "none", "2"], "none: no such run directory"),
         (["resize", "none", "two"], "Invalid value for 'N'"),
         (["swim"], "No such command 'swim'"),
     ],
@@ -92,13 +92,13 @@ def test_options_that_cannot_work_are_refused(tmp_path, capsys):
     (tmp_path / "train.py").write_text("")
     run_dir = tmp_path / "run"
     for option, value, message in (
-        ("--hang-seconds", "1", "--hang-seconds 1; workers are heard of"),
-        ("--drain-seconds", "0", "--drain-seconds 0; it is a time in seconds above 0"),
-        ("--patience", "nan", "--patience nan; it is a time"),
-        ("--port", "99999", "--port 99999; a port is 1 to 65535"),
+        ("--hang-seconds", "1", "--hang-seconds 1"),
+        ("--drain-seconds", "0", "--drain-seconds 0"),
+        ("--patience", "nan", "--patience nan"),
+        ("--port", "99999", "--port 99999"),
         ("--max-restarts", "-1", "--max-restarts -1"),
         ("--bind", "0.0.0.0", "--advertise ADDRESS"),
-        ("--bind", "192.0.2.1", "cannot listen there"),
+        ("--bind", "192.0.2.1", "Cannot listen"),
     ):
         given = ["run", "--run-dir", str(run_dir), option, value, str(tmp_path / "train.py")]
         assert main(given) == 2

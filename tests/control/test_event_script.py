@@ -57,27 +57,33 @@ def test_workers_follow_the_events():
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[[event]\nat_step = 1", r"S: not TOML: .*line 1"),
-        ("[[event]]\nat_step = 1\njoin = 1\n[[event]]\nat_step = x", r"S: not TOML: .*line 5"),
-        ("workers = 2", r"S: key 'workers'; a script consists of \[\[event\]\] tables only"),
-        ("event = 3", r"S: key 'event' is no array of tables"),
-        ("[[event]]\nat_step = 1\njoins = 1", r"S: event 1: field 'joins'; known are at_step"),
-        ("[[event]]\nat_step = 1", r"S: event 1: actions none; give exactly one of join, leave"),
+        ("[[event]\nat_step = 1", r"S: is not TOML .*line 1"),
+        ("[[event]]\nat_step = 1\njoin = 1\n[[event]]\nat_step = x", r"S: is not TOML .*line 5"),
+        ("workers = 2", r"S: Unknown key 'workers'"),
+        ("event = 3", r"S: event must be a list"),
+        (
+            "[[event]]\nat_step = 1\njoins = 1",
+            r"S: event 1: Unknown key 'joins'. Did you mean join",
+        ),
+        ("[[event]]\nat_step = 1", r"S: event 1: Expected exactly one of join, leave"),
         (
             "[[event]]\nat_step = 1\njoin = 1\nkill = 1",
-            r"S: event 1: actions \['join', 'kill'\]; give exactly one",
+            r"S: event 1: .* got \['join', 'kill'\]",
         ),
-        ("[[event]]\njoin = 1", r"S: event 1: exactly one of at_step and at_samples"),
-        ("[[event]]\nat_step = 1\nat_samples = 1\njoin = 1", r"S: event 1: exactly one of"),
-        ("[[event]]\nat_step = 1.5\njoin = 1", r"S: event 1: at_step = 1.5; it is a whole number"),
-        ("[[event]]\nat_step = -1\njoin = 1", r"S: event 1: mark = -1"),
-        ("[[event]]\nat_step = 1\njoin = 0", r"S: event 1: join = 0; it is a number of workers"),
-        ("[[event]]\nat_step = 1\njoin = true", r"S: event 1: join = True; it is a whole number"),
-        ("[[event]]\nat_step = 1\njoin = 1\nname = 'w0'", r"S: event 1: name = 'w0'; it goes with"),
-        ("[[event]]\nat_step = 1\nkill = 1\nname = 0", r"S: event 1: name = 0; it is a worker's"),
+        ("[[event]]\njoin = 1", r"S: event 1: Expected exactly one of at_step and at_samples"),
+        (
+            "[[event]]\nat_step = 1\nat_samples = 1\njoin = 1",
+            r"S: event 1: Expected exactly one of",
+        ),
+        ("[[event]]\nat_step = 1.5\njoin = 1", r"S: event 1: at_step must be an integer"),
+        ("[[event]]\nat_step = -1\njoin = 1", r"S: event 1: .* at least 0, got -1"),
+        ("[[event]]\nat_step = 1\njoin = 0", r"S: event 1: join must be at least 1"),
+        ("[[event]]\nat_step = 1\njoin = true", r"S: event 1: join must be an integer"),
+        ("[[event]]\nat_step = 1\njoin = 1\nname = 'w0'", r"S: event 1: name requires"),
+        ("[[event]]\nat_step = 1\nkill = 1\nname = 0", r"S: event 1: name must be a string"),
         (
             "[[event]]\nat_step = 1\nkill_coordinator = false",
-            r"S: event 1: kill_coordinator = False; it can only be true",
+            r"S: event 1: kill_coordinator must be true",
         ),
     ],
 )
@@ -93,9 +99,9 @@ def test_a_script_that_cannot_be_read_is_a_mistake_of_the_user(tmp_path):
 
 def test_a_script_may_not_leave_the_range_of_workers():
     check(parse("[[event]]\nat_step = 1\njoin = 2\n[[event]]\nat_step = 2\nkill = 2"), 1, 1, 3)
-    with pytest.raises(UsageError, match=r"event 2 \(kill = 3\) makes 0 workers; .* 1 to 3"):
+    with pytest.raises(UsageError, match=r"event 2 \(kill = 3\) results in 0 workers, .* 1 to 3"):
         check(parse("[[event]]\nat_step = 1\njoin = 2\n[[event]]\nat_step = 2\nkill = 3"), 1, 1, 3)
-    with pytest.raises(UsageError, match=r"event 1 \(join = 3\) makes 4 workers"):
+    with pytest.raises(UsageError, match=r"event 1 \(join = 3\) results in 4 workers"):
         check(parse("[[event]]\nat_step = 1\njoin = 3"), 1, 1, 3)
 
 

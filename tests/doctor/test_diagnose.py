@@ -122,7 +122,7 @@ TRAPS: list[tuple[str, dict[str, Any], dict[str, Any], str, str]] = [
     ("torch", {}, {"versions": {**MACHINE.versions, "torch": None}}, "not installed", "pip"),
     ("loopback port", {}, {"bind_error": "Permission denied"}, "Permission denied", "allow"),
     ("run directory", {}, {"writable": False}, "not writable", "permissions"),
-    ("disk", {}, {"free_bytes": 1_000_000}, "1 MB free", "free some space"),
+    ("disk", {}, {"free_bytes": 1_000_000}, "1 MB free", "Free some space"),
     (
         "control port",
         {},
@@ -299,16 +299,16 @@ def test_capped_batches_stop_growing() -> None:
 
 
 def test_each_worker_needs_a_gpu_of_its_own(run_dir: Path) -> None:
-    assert "finds none" in found(examined(run_dir, SOUND), "GPUs").value
+    assert "none found" in found(examined(run_dir, SOUND), "GPUs").value
     there = changed(device="cuda:0", workers=3)
     assert found(examined(run_dir, there, gpus=4), "GPUs").level == "ok"
     check = found(examined(run_dir, there, gpus=2), "GPUs")
-    assert check.level == "warn" and "start 2 at most" in str(check)
+    assert check.level == "warn" and "at most 2" in str(check)
     assert found(examined(run_dir, changed(workers=3), gpus=2), "GPUs").level == "ok"
 
 
 def test_a_directory_that_is_no_run_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"holds none of run\.json"):
+    with pytest.raises(UsageError, match=r"contains none of run\.json"):
         examine(tmp_path)
     with pytest.raises(UsageError, match="no such directory"):
         examine(tmp_path / "nowhere")
@@ -414,7 +414,7 @@ def test_the_verb_refuses_what_is_no_run_in_one_line(tmp_path: Path) -> None:
     result = verb(str(tmp_path))
     assert result.exit_code == 2
     assert result.stdout == ""
-    assert result.stderr.startswith("shoal doctor: RUN = ")
+    assert result.stderr.startswith("shoal doctor: ")
     assert result.stderr.count("\n") == 1
 
 

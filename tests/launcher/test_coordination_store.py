@@ -16,8 +16,7 @@ from shoal.launcher import server
 from shoal.launcher.coordination_store import CoordinationStore
 from shoal.launcher.registry import WorkerRegistry
 from shoal.launcher.server import ControlHandlers, ControlServer, CoordinationHandlers
-
-from tests.launcher.supervised import until  # isort: skip
+from tests.launcher.supervised import until
 
 TOKEN = "a token"
 MEMBERS = ["w0", "w1", "w2"]
@@ -54,7 +53,7 @@ def test_who_ends_leaves_its_steps_and_does_not_keep_the_others_waiting():
     board = CoordinationStore()
     post(board, "w0", 3)
     post(board, "w2", 1)
-    board.ended("w2")
+    board.record_exit("w2")
     answer = post(board, "w1", 3)
     assert (answer["total"], answer["ended"], answer["is_due"]) == (7, ["w2"], False)
     assert not post(board, "w1", 6)["is_due"]  # 10 of 12, and w0 has not made its share of 4
@@ -69,14 +68,14 @@ def test_a_round_nobody_is_in_is_forgotten():
     post(board, "w1", 3)
     post(board, "w0", 0, key="r2")
     assert post(board, "w1", 4)["total"] == 7  # w1 is in it
-    board.ended("w1")
+    board.record_exit("w1")
     assert post(board, "w2", 1)["total"] == 1  # a round of that name begins anew
     assert board.wait_round("w0", "r1", 0, 0.0) == {"known": False}
 
 
 @pytest.mark.parametrize(("steps", "target"), [(0, 0), (-1, 5)])
 def test_impossible_counts_are_refused(steps, target):
-    with pytest.raises(UsageError, match=f"steps, target = {steps}, {target}"):
+    with pytest.raises(UsageError, match=f"got {steps} and {target}"):
         post(CoordinationStore(), "w0", steps, target=target)
 
 
@@ -113,7 +112,7 @@ def test_a_waiting_worker_hears_when_an_end_makes_the_round_due():
     for name, steps in (("w0", 4), ("w1", 5), ("w2", 1)):
         post(board, name, steps)
     thread, answers = waiting(board, "w0", seen=10)
-    board.ended("w2")
+    board.record_exit("w2")
     thread.join(10)
     assert answers[0]["is_due"]
 
@@ -130,9 +129,9 @@ def test_the_newest_row_of_each_worker_that_lives_with_its_age():
     board.post("w1", {"score": float("nan"), "at": "10.0.0.1:80", "key": None})
     now[0] = 15.0
     assert board.rows()["w0"] == {"row": {"score": 0.5}, "age_seconds": 3.0}
-    board.ended("w0")
+    board.record_exit("w0")
     board.post("w0", {"score": 0.4})  # it came late
-    board.retire("w1")
+    board.record_disconnect("w1")
     assert board.rows() == {}
 
 
@@ -142,7 +141,7 @@ def test_what_a_worker_had_leased_goes_back_when_it_has_left_though_its_process_
         leases.lease("w0", epoch=0, samples=8, count=6, again=True)
         leases.settle("w0", 2)
         leases.drew("w0", 4)
-    board.retire("w0")
+    board.record_disconnect("w0")
     with board.leases_of("w1") as leases:
         lease = leases.lease("w1", epoch=0, samples=8, count=8)
     assert (lease.start, lease.stop) == (2, 6)
@@ -152,7 +151,7 @@ def test_what_a_worker_had_leased_goes_back_when_it_has_left_though_its_process_
     ("row", "message"),
     [
         ({"score": [1.0]}, r"row\['score'\] is of type list"),
-        ({"at": "x" * 4096}, "a row of 4106 bytes; it holds at most 4096"),
+        ({"at": "x" * 4096}, "4106 bytes.* 4096"),
     ],
 )
 def test_what_is_no_row(row, message):
@@ -195,12 +194,12 @@ def test_the_roster_is_asked_without_the_boards_lock(verb):
 def test_who_has_ended_leases_nothing_any_more():
     """Its end became known after the roster was asked: nobody would give that lease back."""
     board = CoordinationStore()
-    verbs = CoordinationHandlers(board, lambda _name: True).handlers()
-    board.ended("w0")
+    handlers = CoordinationHandlers(board, lambda _name: True).handlers()
+    board.record_exit("w0")
     for verb in ("lease", "drew", "settle"):
-        with pytest.raises(UsageError, match="worker = 'w0'; it has ended"):
-            verbs[verb]({"name": "w0", **ASKED[verb]})
-    assert verbs["lease"]({"name": "w1", **ASKED["lease"]})["outstanding"] == 1
+        with pytest.raises(UsageError, match="'w0' has exited"):
+            handlers[verb]({"name": "w0", **ASKED[verb]})
+    assert handlers["lease"]({"name": "w1", **ASKED["lease"]})["outstanding"] == 1
 
 
 # ---- real links ------------------------------------------------------------------------------------
@@ -211,20 +210,21 @@ class Place:
 
     def __init__(self, workers=3):
         self.links = []
-        self.roster, verbs = self.fresh(workers)
-        self.names = [member.name for member in self.roster.members()]
-        self.server = ControlServer("127.0.0.1", 0, TOKEN, verbs)
-        self.server.serve()
+        self.registry, handlers = self.fresh(workers)
+        self.names = [member.name for member in self.registry.members()]
+        self.server = ControlServer("127.0.0.1", 0, TOKEN, handlers)
+        self.server.start()
         self.address = f"127.0.0.1:{self.server.port}"
 
     def fresh(self, workers):
-        roster = WorkerRegistry(start=workers)
+        registry = WorkerRegistry(start=workers)
         for _ in range(workers):
-            roster.add()
-        return roster, ControlHandlers(roster, dict, dict)
+            registry.add()
+        return registry, ControlHandlers(registry, dict, dict)
 
     def lose(self):
-        self.roster, self.server._server.verbs = self.fresh(len(self.names))
+        self.registry, handlers = self.fresh(len(self.names))
+        self.server.routes = handlers.routes()
 
     def boards(self):
         self.links = [
@@ -302,7 +302,7 @@ def test_a_board_lost_in_mid_round_comes_to_the_right_total(place, monkeypatch):
         board.post({"score": steps})
     until(lambda: all(board.total == 6 for board in boards), "all counts")
     one.lose()
-    until(lambda: set(one.roster.board.rows()) == set(one.names), "all rows again")
+    until(lambda: set(one.registry.store.rows()) == set(one.names), "all rows again")
     boards[0].count(3)
     until(lambda: all(board.total == 8 for board in boards), "all counts again")
     assert not any(board.is_due for board in boards)
@@ -318,9 +318,9 @@ def test_an_ended_member_is_named_and_does_not_keep_a_round_open(place):
         board.count(10)
     until(lambda: first.total == 20, "both counts")
     assert not first.is_due
-    one.roster.ended("w2", -9)
+    one.registry.record_exit("w2", -9)
     until(lambda: first.is_due and second.is_due, "the end of the round")
-    assert first.ended == ("w2",)
+    assert first.exited_at == ("w2",)
 
 
 def test_rows_come_to_everybody_by_themselves_and_grow_old(place):
@@ -335,10 +335,10 @@ def test_rows_come_to_everybody_by_themselves_and_grow_old(place):
     until(lambda: third.rows()["w0"].age_seconds > posted.age_seconds + 0.3, "age")
     first.post({"score": 1.0})
     until(lambda: third.rows()["w0"].row == {"score": 1.0}, "the newest row")
-    one.roster.ended("w0", -9)
+    one.registry.record_exit("w0", -9)
     one.links[1].close()
     until(lambda: third.rows() == {}, "their ends")
-    with pytest.raises(UsageError, match="a row holds numbers and short texts"):
+    with pytest.raises(UsageError, match="Expected a number"):
         third.post({"score": {}})
 
 
@@ -356,7 +356,7 @@ def test_leases_are_answered_in_order_and_accounted_for(place):
     )
     second.drew(7)
     until(lambda: third.account().result(30).drawn == 19, "what w1 drew")
-    one.roster.ended("w1", -9)
+    one.registry.record_exit("w1", -9)
     assert third.account().result(30) == SampleCounts(
         drawn=19, used=10, discarded=7, pending=2, returned=33
     )
@@ -401,7 +401,7 @@ def test_an_answer_that_cannot_be_read_ends_no_thread(place, monkeypatch):
 
     monkeypatch.setattr(ControlClient, "call", spoil)
     monkeypatch.setattr(server, "WAIT_SECONDS", 0.3)
-    with pytest.raises(ShoalError, match="the supervisor's answer to 'lease' cannot be read"):
+    with pytest.raises(ShoalError, match="Malformed reply"):
         board.lease(0, 30, 10).result(30)
     board.begin_round("r1", 2, [])
     board.count(1)
@@ -423,15 +423,15 @@ def test_a_fleet_that_was_lost_leases_again_from_its_checkpoints_mark(place):
     boards[0].lease(0, 100, 20).result(30)
     assert boards[1].restore(mark).result(30) is False  # others train on
     for name in ("w0", "w1"):
-        one.roster.progress(name, {"commits": 3}, 0.0)
-        one.roster.ended(name, -9)
+        one.registry.record_progress(name, {"commits": 3}, 0.0)
+        one.registry.record_exit(name, -9)
     assert boards[2].restore(mark).result(30) is True
     assert boards[2].restore(mark).result(30) is False
     assert boards[2].lease(0, 100, 50).result(30) == LeaseGrant(
         epoch=0, start=20, stop=40, outstanding=20
     )
     assert boards[2].account().result(30).used == 20
-    with pytest.raises(RequestRejected, match="restore takes a mark"):
+    with pytest.raises(RequestRejected, match="'mark'"):
         one.call("restore", name="w2")
 
 
@@ -445,7 +445,7 @@ def test_closing_delivers_what_was_asked_and_ends_what_cannot_be(place):
     one.server.close()
     lost = second.lease(0, 10, 10)
     one.links[1].close()
-    with pytest.raises(ResumableStop, match="worker w1: the link to the supervisor was closed"):
+    with pytest.raises(ResumableStop, match="w1 closed its connection"):
         lost.result(0)
 
 
@@ -466,13 +466,17 @@ def test_nothing_waits_for_a_supervisor_that_is_gone():
 @pytest.mark.parametrize(
     ("verb", "body", "message"),
     [
-        ("count", {"round": "r", "steps": 1, "target": 1}, "members is missing"),
-        ("count", {"round": "r", "steps": 1, "target": 0, "members": []}, "a target is at least 1"),
-        ("count", {"round": "r", "steps": "1", "target": 1, "members": []}, "steps is missing"),
-        ("wait_round", {"round": "r"}, "seen is missing"),
-        ("post", {"row": 5}, "post takes a row"),
-        ("post", {"row": {"a": []}}, "a row holds numbers and short texts"),
-        ("lease", {"epoch": 0, "samples": 9, "count": 1, "drawn": 0}, "request is missing"),
+        ("count", {"round": "r", "steps": 1, "target": 1}, "'members'"),
+        ("count", {"round": "r", "steps": 1, "target": 0, "members": []}, "target >= 1"),
+        (
+            "count",
+            {"round": "r", "steps": "1", "target": 1, "members": []},
+            "steps must be an integer",
+        ),
+        ("wait_round", {"round": "r"}, "'seen'"),
+        ("post", {"row": 5}, "row must be"),
+        ("post", {"row": {"a": []}}, "Expected a number"),
+        ("lease", {"epoch": 0, "samples": 9, "count": 1, "drawn": 0}, "'request'"),
         ("settle", {"drawn": 3}, "w0 has leased 0 positions"),
         ("restore", {"mark": {}}, "lease checkpoint is damaged"),
     ],
@@ -482,5 +486,5 @@ def test_bad_posts_are_answered_in_one_line(place, verb, body, message):
     with pytest.raises(RequestRejected, match=message) as refused:
         one.call(verb, name="w0", **body)
     assert refused.value.status == 400
-    with pytest.raises(RequestRejected, match="worker = 'w9'; no such worker is alive"):
+    with pytest.raises(RequestRejected, match="No worker named 'w9'"):
         one.call("post", name="w9", row={})

@@ -9,29 +9,16 @@ import sys
 
 import pytest
 
+from shoal._support.console import LiveDisplay
+from shoal._support.fs import write_json
 from shoal._support.journal import read
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.launcher import rundir
-from shoal.launcher.config import LaunchConfig
-from shoal.launcher.display import PlainScreen
-from shoal.launcher.outputs import BufferedJournal, RunOutputs
+from shoal.launcher.outputs import BufferedJournal
 from shoal.launcher.rundir import find_control
-from shoal.launcher.summary import build_summary, write_json
-from tests.launcher.supervised import PRELUDE, TRAIN, WORKER, Run, stop, until
-
-
-@pytest.fixture
-def run(tmp_path):
-    runs = []
-
-    def start(script, *options, **more):
-        runs.append(Run(tmp_path, script, *options, **more))
-        return runs[-1]
-
-    yield start
-    for one in reversed(runs):
-        one.close()
+from shoal.launcher.summary import build_summary
+from tests.launcher.supervised import PRELUDE, TRAIN, WORKER, stop, until
 
 
 def fill_the_disk(pid, size=10):
@@ -49,7 +36,7 @@ def test_rows_wait_until_there_is_room(tmp_path):
     for number in range(3):
         journal.append({"number": number})
     assert len(lines) == 1
-    assert "events.jsonl" in lines[0] and "training goes on" in lines[0]
+    assert "events.jsonl" in lines[0] and "Training continues" in lines[0]
     assert [row["number"] for row in journal.unwritten] == [0, 1, 2]
     (tmp_path / "in-the-way").unlink()
     journal.append({"number": 3})
@@ -63,7 +50,7 @@ def test_rows_wait_until_there_is_room(tmp_path):
 def test_only_so_many_rows_wait(tmp_path):
     (tmp_path / "in-the-way").write_text("")
     lines = []
-    journal = BufferedJournal(tmp_path / "in-the-way" / "rows.jsonl", lines.append, most=2)
+    journal = BufferedJournal(tmp_path / "in-the-way" / "rows.jsonl", lines.append, max_rows=2)
     for number in range(5):
         journal.append({"number": number})
     journal.close()
@@ -84,13 +71,14 @@ def test_a_document_that_cannot_be_written_leaves_no_part_of_itself(tmp_path):
 
 
 def test_a_screen_that_is_gone_is_no_reason_to_end():
-    class Gone:
-        def write(self, _text):
+    class Gone(io.StringIO):
+        def write(self, text):
+            super().write(text)
             raise BrokenPipeError
 
-        flush = write
-
-    PlainScreen(Gone()).line("a line")
+    stream = Gone()
+    LiveDisplay(stream).print("a line")
+    assert stream.getvalue() == "a line"
 
 
 # ---- the run directory at the start --------------------------------------------------------------
@@ -136,7 +124,7 @@ def test_a_directory_is_tried_without_a_trace(tmp_path):
     assert list(tmp_path.iterdir()) == []
     (tmp_path / "file").write_text("")
     for place in ("file", "file/below"):
-        with pytest.raises(UsageError, match=r"--out .*: cannot be written: .* another --out"):
+        with pytest.raises(UsageError, match=r"--out .* cannot be written: .* another --out"):
             rundir.check_writable(tmp_path / place, "--out")
 
 
@@ -185,8 +173,8 @@ def test_a_disk_that_fills_up_does_not_stop_the_training(run, tmp_path):
     one.finish()
     assert one.wait() == 0, one.out + one.err
     assert one.events() == recorded
-    assert one.out.count("events.jsonl: not recorded any more") == 1
-    assert one.out.count("no summary.json: ") == 1
+    assert one.out.count("Cannot write events.jsonl") == 1
+    assert one.out.count("Could not write summary.json: ") == 1
     assert "could not be written" in one.out
     assert "summary: " not in one.out
     assert "Traceback" not in one.out + one.err
@@ -205,7 +193,7 @@ def test_a_worker_whose_log_cannot_be_opened_works_without(run, tmp_path):
     one.until_at_work("w3")
     one.finish()
     assert one.wait() == 0
-    assert one.out.count("w2.log: cannot be written") == 1
+    assert one.out.count("w2.log cannot be written") == 1
     assert one.err == ""
 
 
@@ -264,7 +252,10 @@ def test_another_machine_whose_directory_cannot_be_used_is_refused(run, tmp_path
     assert one.wait() == 75
 
 
-def test_an_interrupt_while_the_page_is_written_leaves_the_run_as_it_ended(tmp_path, monkeypatch):
+@pytest.mark.processes
+def test_an_interrupt_while_the_page_is_written_leaves_the_run_as_it_ended(
+    tmp_path, monkeypatch, capsys
+):
     """The run has stopped in order by then, and its page takes some seconds more."""
 
     def interrupted(_run_dir):
@@ -272,10 +263,6 @@ def test_an_interrupt_while_the_page_is_written_leaves_the_run_as_it_ended(tmp_p
 
     monkeypatch.setattr("shoal.report.write_run_report", interrupted)
     (tmp_path / "train.py").write_text("")
-    shown = io.StringIO()
-    settings = LaunchConfig(train_script=tmp_path / "train.py", run_dir=tmp_path / "run")
-    out = RunOutputs(settings, shown, made=())
-    out.record("start")
-    out.finish(75, None)
-    assert json.loads(out.summary_path.read_text())["resumable"]
-    assert "no report.html: interrupted; shoal report " in shown.getvalue()
+    assert main(["run", "--run-dir", str(tmp_path / "run"), str(tmp_path / "train.py")]) == 0
+    assert json.loads((tmp_path / "run/summary.json").read_text())["exit_code"] == 0
+    assert "report.html: interrupted" in capsys.readouterr().out

@@ -2,13 +2,11 @@
 
 import io
 
+from shoal._support.console import LiveDisplay
 from shoal.launcher.display import (
-    LiveScreen,
-    PlainScreen,
     RunStatusTracker,
-    duration,
     event_line,
-    open_screen,
+    live_table,
     progress_line,
 )
 from shoal.launcher.registry import WorkerRecord
@@ -20,7 +18,9 @@ class Terminal(io.StringIO):
 
 
 def member(name, **row):
-    return WorkerRecord(name=name, index=0, host="", started=0.0, hello=1.0, pid=42, row=row)
+    return WorkerRecord(
+        name=name, index=0, host="", started_at=0.0, connected_at=1.0, pid=42, row=row
+    )
 
 
 def a_view(progress=None, now=0.0, samples=500):
@@ -79,7 +79,7 @@ def test_progress_is_measured_over_the_last_seconds():
     assert view.eta_seconds == 10.0
     assert progress_line(view) == (
         "step 50 · samples 1,000 of 2,000 · epoch 1 · workers 2 · global batch 20 · lr 0.1 → 0.2 · "
-        "loss 1.25 · 100 samples/s · 10s left"
+        "loss 1.25 · 100 samples/s · 10 s left"
     )
     for second in range(6, 40):  # faster from now on: old seconds are forgotten
         view = a_view(progress, float(second), 1000 + 200 * second)
@@ -87,7 +87,9 @@ def test_progress_is_measured_over_the_last_seconds():
 
 
 def test_nothing_is_made_up_before_the_first_report():
-    view = RunStatusTracker().view([WorkerRecord(name="w0", index=0, host="", started=0.0)], 0.0)
+    view = RunStatusTracker().update(
+        [WorkerRecord(name="w0", index=0, host="", started_at=0.0)], 0.0
+    )
     assert progress_line(view) == "step 0 · samples 0 · workers 0 +1 starting"
 
 
@@ -98,59 +100,28 @@ def test_workers_are_the_members_of_the_last_committed_step():
         # Let in, its state on its way; at the door; still importing.
         member("w2", step=0, samples=0, commits=-1, workers=1, phase="quorum"),
         member("w3"),
-        WorkerRecord(name="w4", index=0, host="", started=0.0),
+        WorkerRecord(name="w4", index=0, host="", started_at=0.0),
         # Asked to leave before it began: nobody waits for it.
-        WorkerRecord(name="w5", index=0, host="", started=0.0, leave=1.0),
+        WorkerRecord(name="w5", index=0, host="", started_at=0.0, leave_requested_at=1.0),
     ]
     assert (
-        "· workers 2 +3 starting ·" in progress_line(RunStatusTracker().view(reports, 0.0)) + " ·"
+        "· workers 2 +3 starting ·" in progress_line(RunStatusTracker().update(reports, 0.0)) + " ·"
     )
     # w1 took part in that step too, and has not said so yet.
     early = [reports[0], member("w1", step=0, samples=0, commits=-1, workers=1, phase="quorum")]
-    assert "· workers 2 ·" in progress_line(RunStatusTracker().view(early, 0.0)) + " ·"
+    assert "· workers 2 ·" in progress_line(RunStatusTracker().update(early, 0.0)) + " ·"
     reports[0].row["workers"] = reports[1].row["workers"] = 3
     reports[2].row.update(samples=1000, commits=50, workers=3)
     del reports[1], reports[2:]  # one has just died: the next step has not been committed yet
-    assert progress_line(RunStatusTracker().view(reports, 0.0)).endswith("· workers 3")
-
-
-def test_durations_are_short():
-    assert [duration(s) for s in (0.4, 59.4, 60, 185, 7620)] == [
-        "0s",
-        "59s",
-        "1m00s",
-        "3m05s",
-        "2h07m",
-    ]
+    assert progress_line(RunStatusTracker().update(reports, 0.0)).endswith("· workers 3")
 
 
 def test_a_terminal_gets_a_live_table_with_lines_above():
     stream = Terminal()
-    screen = open_screen(stream, "shoal run train.py")
-    assert isinstance(screen, LiveScreen)
-    screen.line("[kill] a line [with brackets]")
-    screen.show(a_view())
-    screen.close()
+    with LiveDisplay(stream) as display:
+        display.update("", lambda: live_table(a_view(), "shoal run train.py"))
+        display.print("[kill] a line [with brackets]")
     shown = stream.getvalue()
     for text in ("[kill] a line [with brackets]", "shoal run train.py", "w0", "exchange", "42"):
         assert text in shown
     assert "loss 1.25" in " ".join(shown.split())
-
-
-def test_elsewhere_lines_are_plain(monkeypatch):
-    stream = io.StringIO()
-    screen = open_screen(stream, "title")
-    assert isinstance(screen, PlainScreen)
-    now = [1000.0]
-    monkeypatch.setattr("shoal.launcher.display.time.monotonic", lambda: now[0])
-    screen = PlainScreen(stream)
-    screen.line("a line")
-    for _ in range(3):
-        screen.show(a_view())
-    now[0] += 6.0
-    screen.show(a_view())
-    screen.show(a_view())
-    now[0] += 6.0
-    screen.show(a_view())  # nothing has moved
-    screen.close()
-    assert stream.getvalue().splitlines() == ["a line", progress_line(a_view())]

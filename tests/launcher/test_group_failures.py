@@ -38,27 +38,29 @@ class Scene:
         settings = LaunchConfig(
             train_script=train_script, run_dir=directory / "run", start=4, groups=groups, **more
         )
-        self.roster = WorkerRegistry(start=hosts.count(""), groups=groups, minimum=settings.minimum)
+        self.registry = WorkerRegistry(
+            start=hosts.count(""), groups=groups, minimum=settings.minimum
+        )
         for host in hosts:
-            self.train(self.roster.add(host).name)
+            self.train(self.registry.add(host).name)
         self.out, self.end = Rows(directory), RunShutdown()
-        self.aftermath = ExitHandler(settings, self.roster, self.out, self.end)
+        self.aftermath = ExitHandler(settings, self.registry, self.out, self.end)
 
     def train(self, name, commits=20):
-        self.roster.progress(name, {"commits": commits}, 0.0)
+        self.registry.record_progress(name, {"commits": commits}, 0.0)
 
     def diverge(self, *names, now=0.0):
         for name in names:
-            self.aftermath.ended(self.roster.ended(name, DIVERGED), DIVERGED, now)
+            self.aftermath.on_local_exit(self.registry.record_exit(name, DIVERGED), DIVERGED, now)
 
 
 def test_a_group_that_diverged_is_replaced_while_another_one_trains(tmp_path):
     scene = Scene(tmp_path)
     scene.diverge("w1", "w3")
     assert scene.end.exit_code is None
-    assert not scene.roster.stopping
+    assert not scene.registry.stopping
     assert [kind for kind, _ in scene.out.rows] == ["worker_exited", "respawn"] * 2
-    assert [scene.roster.add().group, scene.roster.add().group] == [1, 1]
+    assert [scene.registry.add().group, scene.registry.add().group] == [1, 1]
 
 
 def test_the_last_group_that_diverges_ends_the_run_and_so_does_one_without_others(tmp_path):
@@ -77,7 +79,7 @@ def test_a_run_that_fails_has_one_line_whatever_else_its_workers_end_with(tmp_pa
     """One that had still to join is asked to leave, and says so in its log alone."""
     scene = Scene(tmp_path, groups=None)
     for name, code in (("w1", USER_ERROR), ("w2", USER_ERROR), ("w0", RESUMABLE)):
-        scene.aftermath.ended(scene.roster.ended(name, code), code, 0.0)
+        scene.aftermath.on_local_exit(scene.registry.record_exit(name, code), code, 0.0)
     assert (scene.end.exit_code, scene.end.message) == (2, WORDS)
     assert scene.out.left_out == ["w1", "w2", "w0"]
 
@@ -94,13 +96,13 @@ def test_a_group_that_diverges_again_and_again_is_given_up(tmp_path):
     scene.diverge("w1", "w3")
     for commits in (30, 40):
         scene.train("w0", commits)
-        name = scene.roster.add().name
+        name = scene.registry.add().name
         scene.train(name)
         scene.diverge(name, now=float(commits))
     assert scene.end.exit_code is None
     assert scene.out.rows[-1] == (
         "note",
-        "w5 is not replaced: too many deaths (--max-restarts)",
+        "w5 is not replaced: too many failures (--max-restarts).",
     )
     few = Scene(tmp_path, minimum=4, max_restarts=0)
     few.diverge("w1")
@@ -110,9 +112,9 @@ def test_a_group_that_diverges_again_and_again_is_given_up(tmp_path):
 @pytest.mark.parametrize(("groups", "code"), [(2, None), (None, 1)])
 def test_workers_of_another_machine_diverge(tmp_path, groups, code):
     scene = Scene(tmp_path, groups=groups, hosts=("far",) * 4)
-    member = scene.roster.ended("x1", DIVERGED)
-    assert scene.roster.another_group_trains(member) is (groups is not None)
-    scene.aftermath.ended_elsewhere(member, alone=True)
+    member = scene.registry.record_exit("x1", DIVERGED)
+    assert scene.registry.another_group_trains(member) is (groups is not None)
+    scene.aftermath.on_remote_exit(member, alone=True)
     assert scene.end.exit_code == code
 
 
@@ -120,14 +122,14 @@ def test_workers_of_another_machine_diverge(tmp_path, groups, code):
 def test_the_last_checkpoint_and_the_model_are_not_lost_silently(tmp_path, how):
     """The fleet's first worker writes them when the others have ended; there memory may run out."""
     scene = Scene(tmp_path, groups=None)
-    scene.aftermath.finished("w0")
-    scene.roster.finishing = True
+    scene.aftermath.on_finish("w0")
+    scene.registry.finished = True
     for name, code in (("w1", 0), ("w2", -9), ("w3", 0)):
-        scene.aftermath.ended(scene.roster.ended(name, code), code, 0.0)
+        scene.aftermath.on_local_exit(scene.registry.record_exit(name, code), code, 0.0)
     assert scene.end.exit_code is None, "w2 had nothing left to do for the others"
     if how == "hung":
-        scene.aftermath.hung(scene.roster.get("w0"))
-    scene.aftermath.ended(scene.roster.ended("w0", -9), -9, 0.0)
+        scene.aftermath.on_hang(scene.registry.get("w0"))
+    scene.aftermath.on_local_exit(scene.registry.record_exit("w0", -9), -9, 0.0)
     assert scene.end.exit_code == 1
     assert scene.end.message.startswith(
         f"w0 {'was killed' if how == 'killed' else how} after the training"

@@ -9,108 +9,106 @@ from shoal._support.journal import Journal
 from shoal.cli import main
 from shoal.control.client import ControlClient, versions
 from shoal.control.supervisor_client import HttpSupervisorClient
-from shoal.launcher import grouping
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.display import RunStatusTracker, event_line, live_table, progress_line
-from shoal.launcher.registry import WorkerRecord, WorkerRegistry
+from shoal.launcher.registry import WorkerRecord, WorkerRegistry, group_sizes
 from shoal.launcher.server import ControlHandlers, ControlServer
 from shoal.launcher.summary import build_summary
 from shoal.launcher.worker_group import worker_environment
-
-from tests.launcher.supervised import until  # isort: skip
+from tests.launcher.supervised import until
 
 TOKEN = "a token"
 
 
 def fleet(start=4, groups=2, **more):
     """A roster with as many workers as it begins with, all of which have trained."""
-    roster = WorkerRegistry(start=start, groups=groups, **more)
+    registry = WorkerRegistry(start=start, groups=groups, **more)
     for _ in range(start):
-        train(roster, roster.add())
-    return roster
+        train(registry, registry.add())
+    return registry
 
 
-def train(roster, member):
-    roster.progress(member.name, {"commits": 3}, 0.0)
+def train(registry, member):
+    registry.record_progress(member.name, {"commits": 3}, 0.0)
     return member
 
 
-def groups_of(roster):
-    return {m.name: m.group for m in roster.alive()}
+def groups_of(registry):
+    return {m.name: m.group for m in registry.alive()}
 
 
 def test_workers_are_dealt_to_the_smallest_group_and_replacements_too():
-    roster = fleet()
-    assert groups_of(roster) == {"w0": 0, "w1": 1, "w2": 0, "w3": 1}
-    roster.ended("w1", -9)
-    assert roster.add().group == 1
-    roster.ask_to_leave("w0")
-    assert roster.add().group == 0
-    assert [m.group for m in roster.admit(3, "far")] == [0, 1, 0]
+    registry = fleet()
+    assert groups_of(registry) == {"w0": 0, "w1": 1, "w2": 0, "w3": 1}
+    registry.record_exit("w1", -9)
+    assert registry.add().group == 1
+    registry.request_leave("w0")
+    assert registry.add().group == 0
+    assert [m.group for m in registry.admit(3, "far")] == [0, 1, 0]
 
 
 def test_without_groups_nobody_has_one():
-    roster = WorkerRegistry(start=2, coordinator="http://c")
-    member = roster.add()
+    registry = WorkerRegistry(start=2, coordinator="http://c")
+    member = registry.add()
     assert member.group is None
     assert member.group_field == {}
-    assert roster.even_out() is None
-    news = roster.news("w0")
+    assert registry.rebalance() is None
+    news = registry.state_for("w0")
     assert (news["group"], news["group_sizes"]) == (0, [1])
     assert news["coordinator"] == news["fleet_coordinator"] == "http://c"
-    roster.ended("w0", -9)
-    assert roster.take_emptied() == []
+    registry.record_exit("w0", -9)
+    assert registry.pop_emptied_groups() == []
 
 
 def test_each_group_has_a_barrier_of_its_own():
-    roster = WorkerRegistry(start=4, groups=2)
+    registry = WorkerRegistry(start=4, groups=2)
     for _ in range(4):
-        roster.add()
-    assert not roster.wait_ready("w0", 0.0)
-    assert not roster.wait_ready("w1", 0.0)
-    assert roster.wait_ready("w2", 0.0)  # with w0
-    assert not roster.wait_ready("w1", 0.0)
-    roster.ask_to_leave("w3")
-    assert roster.wait_ready("w1", 0.0)  # nobody else is wanted there
+        registry.add()
+    assert not registry.wait_ready("w0", 0.0)
+    assert not registry.wait_ready("w1", 0.0)
+    assert registry.wait_ready("w2", 0.0)  # with w0
+    assert not registry.wait_ready("w1", 0.0)
+    registry.request_leave("w3")
+    assert registry.wait_ready("w1", 0.0)  # nobody else is wanted there
 
 
 def test_a_group_whose_state_is_lost_gathers_anew_and_the_others_go_on():
-    roster = fleet()
+    registry = fleet()
     for name in ("w0", "w1", "w2", "w3"):
-        roster.wait_ready(name, 0.0)
-    roster.ended("w1", -9)
-    assert roster.take_emptied() == []
-    roster.ended("w3", -9)
-    assert roster.take_emptied() == [1]
-    assert roster.take_emptied() == []  # told once
-    assert not roster.lost_everybody()
-    assert [roster.add().group, roster.add().group] == [1, 1]
-    assert not roster.wait_ready("w4", 0.0)
-    assert roster.wait_ready("w5", 0.0)
-    assert roster.wait_ready("w0", 0.0)  # never closed
-    roster.ended("w0", -9)
-    roster.ended("w2", -9)
-    assert roster.take_emptied() == [0]
-    assert roster.lost_everybody()  # w4 and w5 have nothing
+        registry.wait_ready(name, 0.0)
+    registry.record_exit("w1", -9)
+    assert registry.pop_emptied_groups() == []
+    registry.record_exit("w3", -9)
+    assert registry.pop_emptied_groups() == [1]
+    assert registry.pop_emptied_groups() == []  # told once
+    assert not registry.pop_fleet_lost()
+    assert [registry.add().group, registry.add().group] == [1, 1]
+    assert not registry.wait_ready("w4", 0.0)
+    assert registry.wait_ready("w5", 0.0)
+    assert registry.wait_ready("w0", 0.0)  # never closed
+    registry.record_exit("w0", -9)
+    registry.record_exit("w2", -9)
+    assert registry.pop_emptied_groups() == [0]
+    assert registry.pop_fleet_lost()  # w4 and w5 have nothing
 
 
 def test_leases_begin_anew_only_when_all_groups_are_lost():
-    roster = fleet(2)
-    roster.board.leases.lease("w0", epoch=0, samples=10, count=5)
-    roster.ended("w0", -9)
-    assert not roster.board.leases.is_fresh
-    roster.ended("w1", -9)
-    assert roster.board.leases.is_fresh
+    registry = fleet(2)
+    registry.store.leases.lease("w0", epoch=0, samples=10, count=5)
+    registry.record_exit("w0", -9)
+    assert not registry.store.leases.is_fresh
+    registry.record_exit("w1", -9)
+    assert registry.store.leases.is_fresh
 
 
 def test_knocks_and_training_are_heard_within_the_group():
-    roster = WorkerRegistry(start=4, groups=2)
+    registry = WorkerRegistry(start=4, groups=2)
     for _ in range(4):
-        roster.add()
-    roster.group_coordinators, roster.coordinator = ["http://g0", "http://g1"], "http://f"
-    roster.knock("w0", 2)
-    train(roster, roster.get("w1"))
-    heard = {name: roster.news(name) for name in ("w0", "w1", "w2", "w3")}
+        registry.add()
+    registry.group_coordinators, registry.coordinator = ["http://g0", "http://g1"], "http://f"
+    registry.record_join_requests("w0", 2)
+    train(registry, registry.get("w1"))
+    heard = {name: registry.state_for(name) for name in ("w0", "w1", "w2", "w3")}
     assert [heard[name]["joins"] for name in heard] == [0, 0, 2, 0]
     assert [heard[name]["trained"] for name in heard] == [False, False, False, True]
     assert [heard[name]["fleet_trained"] for name in heard] == [True, False, True, True]
@@ -121,73 +119,75 @@ def test_knocks_and_training_are_heard_within_the_group():
 
 
 def test_shrinking_keeps_the_groups_even():
-    roster = fleet(5)
-    assert roster.sizes() == [3, 2]
-    assert roster.resize(3) == (5, 3)
-    assert roster.sizes() == [2, 1]
-    assert [m.name for m in roster.members() if m.leave is not None] == ["w3", "w4"]
-    roster.admit(2, "far")
-    assert roster.sizes() == [3, 2]
-    roster.resize(4)  # of this machine, if the group has any
-    assert sorted(groups_of(roster)) == ["w0", "w1", "w2", "w3", "w4", "x5", "x6"]
-    assert [m.name for m in roster.staying()] == ["w0", "w1", "x5", "x6"]
+    registry = fleet(5)
+    assert registry.sizes() == [3, 2]
+    assert registry.resize(3) == (5, 3)
+    assert registry.sizes() == [2, 1]
+    assert [m.name for m in registry.members() if m.leave_requested_at is not None] == ["w3", "w4"]
+    registry.admit(2, "far")
+    assert registry.sizes() == [3, 2]
+    registry.resize(4)  # of this machine, if the group has any
+    assert sorted(groups_of(registry)) == ["w0", "w1", "w2", "w3", "w4", "x5", "x6"]
+    assert [m.name for m in registry.active()] == ["w0", "w1", "x5", "x6"]
 
 
 def test_a_much_larger_group_gives_one_up_and_only_when_nobody_is_on_the_way():
-    roster = fleet()
-    assert roster.even_out() is None
-    roster.ended("w1", -9)
-    assert roster.even_out() is None  # its replacement is still to come
-    roster.grow(-1)
-    assert roster.even_out() is None  # 2 and 1
-    roster.ended("w3", -9)
-    roster.grow(-1)
-    member, large, small = roster.even_out()
+    registry = fleet()
+    assert registry.rebalance() is None
+    registry.record_exit("w1", -9)
+    assert registry.rebalance() is None  # its replacement is still to come
+    registry.grow(-1)
+    assert registry.rebalance() is None  # 2 and 1
+    registry.record_exit("w3", -9)
+    registry.grow(-1)
+    member, large, small = registry.rebalance()
     assert (member.name, large, small) == ("w2", 0, 1)
-    assert roster.even_out() is None  # w2 is still there
-    assert roster.wanted_local == 2
-    assert roster.add().group == 1
-    roster.ended("w2", 0)
-    assert roster.even_out() is None
-    assert roster.sizes() == [1, 1]
+    assert registry.rebalance() is None  # w2 is still there
+    assert registry.target_local == 2
+    assert registry.add().group == 1
+    registry.record_exit("w2", 0)
+    assert registry.rebalance() is None
+    assert registry.sizes() == [1, 1]
 
 
 def test_a_worker_of_another_machine_moves_when_the_group_has_no_other():
-    roster = fleet(2)
-    roster.admit(2, "far")
-    assert groups_of(roster) == {"w0": 0, "w1": 1, "x2": 0, "x3": 1}
-    roster.ended("w1", -9)
-    roster.ended("x3", -9)
-    roster.grow(-1)
-    assert roster.even_out()[0].name == "w0"
+    registry = fleet(2)
+    registry.admit(2, "far")
+    assert groups_of(registry) == {"w0": 0, "w1": 1, "x2": 0, "x3": 1}
+    registry.record_exit("w1", -9)
+    registry.record_exit("x3", -9)
+    registry.grow(-1)
+    assert registry.rebalance()[0].name == "w0"
     far = WorkerRegistry(start=0, groups=2)
     far.admit(4, "far")
     for name in ("x0", "x2"):
-        far.ended(name, -9)
-    member, large, small = far.even_out()
+        far.record_exit(name, -9)
+    member, large, small = far.rebalance()
     assert (member.name, large, small) == ("x3", 1, 0)
-    far.finishing = True
-    assert far.even_out() is None
+    far.finished = True
+    assert far.rebalance() is None
 
 
 def test_sizes_count_who_stays():
     members = [
-        WorkerRecord(name=f"w{i}", index=i, host="", started=0.0, group=i % 3) for i in range(5)
+        WorkerRecord(name=f"w{i}", index=i, host="", started_at=0.0, group=i % 3) for i in range(5)
     ]
-    members[0].leave = members[4].killed = 1.0
-    assert grouping.sizes(members, 3) == [1, 1, 1]
+    members[0].leave_requested_at = members[4].killed = 1.0
+    assert group_sizes(members, 3) == [1, 1, 1]
 
 
 # ---- over the endpoint -----------------------------------------------------------------------------
 
 
 def test_links_know_their_group_and_its_coordinator():
-    roster = WorkerRegistry(start=2, groups=2, coordinator="http://f")
-    roster.group_coordinators = ["http://g0", "http://g1"]
-    server = ControlServer("127.0.0.1", 0, TOKEN, ControlHandlers(roster, dict, dict))
-    server.serve()
+    registry = WorkerRegistry(start=2, groups=2, coordinator="http://f")
+    registry.group_coordinators = ["http://g0", "http://g1"]
+    server = ControlServer("127.0.0.1", 0, TOKEN, ControlHandlers(registry, dict, dict))
+    server.start()
     address = f"127.0.0.1:{server.port}"
-    links = [HttpSupervisorClient(address, TOKEN, roster.add().name, "127.0.0.1") for _ in range(2)]
+    links = [
+        HttpSupervisorClient(address, TOKEN, registry.add().name, "127.0.0.1") for _ in range(2)
+    ]
     client = ControlClient(address, TOKEN)
     try:
         assert [link.group for link in links] == [0, 1]
@@ -207,7 +207,7 @@ def test_links_know_their_group_and_its_coordinator():
         reply = client.call("join", {"workers": 2, "host": "far", "versions": versions()})
         assert (reply["names"], reply["groups"]) == (["x2", "x3"], [0, 1])
         until(lambda: links[0].group_sizes == (2, 2), "the joiners")
-        roster.get("x2").moves = True
+        registry.get("x2").rebalancing = True
         assert client.call("exited", {"name": "x2", "code": 0}) == {"rejoin": True}
         assert client.call("exited", {"name": "x3", "code": 0}) == {"rejoin": False}
     finally:
@@ -223,15 +223,15 @@ def test_links_know_their_group_and_its_coordinator():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (["--groups", "0"], "--groups 0; it is at least 1"),
-        (["--groups", "-2"], "--groups -2; it is at least 1"),
-        (["--groups", "5"], "--groups 5 of --workers 4; each group has at least one worker"),
-        (["--groups", "3"], r"they divide the most workers \(4\); give 3 or 6 workers"),
-        (["--groups", "3", "--workers", "3:4"], "--groups 3 of --workers 3:4"),
-        (["--groups", "2", "--rebalance", "no"], "--rebalance no; it is never or leave"),
-        (["--rebalance", "leave"], "a run without groups has none; add --groups N"),
+        (["--groups", "0"], "--groups 0 is invalid"),
+        (["--groups", "-2"], "--groups -2 is invalid"),
+        (["--groups", "5"], "--groups 5 exceeds --workers 4"),
+        (["--groups", "3"], r"Use 3 or 6 workers"),
+        (["--groups", "3", "--workers", "3:4"], "--groups 3 does not divide --workers 3:4"),
+        (["--groups", "2", "--rebalance", "no"], "--rebalance no.* never or leave"),
+        (["--rebalance", "leave"], "requires --groups N"),
         (["--groups", "2", "--coordinator-port", "65534"], "the last one is 65535"),
-        (["--groups", "2", "--join", "127.0.0.1:1"], "leave --groups out"),
+        (["--groups", "2", "--join", "127.0.0.1:1"], "Omit --groups"),
     ],
 )
 def test_groups_that_cannot_be_are_refused_in_one_line(tmp_path, capsys, options, message):
@@ -262,14 +262,16 @@ def test_ports_and_the_environment_of_groups(tmp_path, monkeypatch):
 
 def test_groups_are_shown():
     members = [
-        WorkerRecord(name=f"w{i}", index=i, host="", started=0.0, group=i % 2, row={"commits": c})
+        WorkerRecord(
+            name=f"w{i}", index=i, host="", started_at=0.0, group=i % 2, row={"commits": c}
+        )
         for i, c in enumerate((3, 3, 3, 0))
     ]
-    view = RunStatusTracker(2).view(members, 0.0)
+    view = RunStatusTracker(2).update(members, 0.0)
     assert "workers 3 in groups of 2, 1 +1 starting" in progress_line(view)
     table = live_table(view, "run")
     assert [column.header for column in table.columns][:2] == ["worker", "group"]
-    assert "groups" not in progress_line(RunStatusTracker().view(members, 0.0))
+    assert "groups" not in progress_line(RunStatusTracker().update(members, 0.0))
     row = {"kind": "kill", "group": 1, "step": 7, "workers_before": 2, "workers_after": 1}
     assert event_line(row).startswith("[kill] group 1 · step 7 · ")
     del row["group"]

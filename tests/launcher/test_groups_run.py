@@ -5,22 +5,9 @@ import json
 import pytest
 
 from shoal.launcher.rundir import find_control
-from tests.launcher.supervised import TRAIN, WORKER, Run, stop, until
+from tests.launcher.supervised import TRAIN, WORKER, stop, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
-
-
-@pytest.fixture
-def run(tmp_path):
-    runs = []
-
-    def start(script, *options, **more):
-        runs.append(Run(tmp_path, script, *options, **more))
-        return runs[-1]
-
-    yield start
-    for one in reversed(runs):
-        one.close()
 
 
 def codes(one):

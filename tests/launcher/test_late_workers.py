@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from shoal.launcher.rundir import find_control
-from tests.launcher.supervised import WORKER, Run, until
+from tests.launcher.supervised import WORKER, until
 
 pytestmark = pytest.mark.processes
 
@@ -29,19 +29,6 @@ STEPWISE = WORKER.replace(
     "while not (here / f'{name}-hello').exists(): time.sleep(0.01)\n"
     "link = connect()",
 )
-
-
-@pytest.fixture
-def run(tmp_path):
-    runs = []
-
-    def start(script, *options, **more):
-        runs.append(Run(tmp_path, script, *options, **more))
-        return runs[-1]
-
-    yield start
-    for one in reversed(runs):
-        one.close()
 
 
 def ends(one):

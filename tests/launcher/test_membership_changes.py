@@ -12,22 +12,9 @@ from shoal.cli import main
 from shoal.launcher.registry import WorkerRegistry
 from shoal.launcher.rundir import find_control
 from shoal.launcher.server import ControlHandlers, ControlServer
-from tests.launcher.supervised import TRAIN, WORKER, Run, is_running, stop, until
+from tests.launcher.supervised import TRAIN, WORKER, is_running, stop, until
 
 pytestmark = pytest.mark.processes
-
-
-@pytest.fixture
-def run(tmp_path):
-    runs = []
-
-    def start(script, *options, **more):
-        runs.append(Run(tmp_path, script, *options, **more))
-        return runs[-1]
-
-    yield start
-    for one in reversed(runs):
-        one.close()
 
 
 def codes(one):
@@ -52,7 +39,7 @@ def test_resize_grows_and_shrinks_the_newest_first(run, capsys):
     for number in ("4", "0"):
         assert main(["resize", str(one.run_dir), number]) == 2
         error = capsys.readouterr().err
-        assert f"workers = {number}; this run takes 1 to 3" in error
+        assert f"{number} workers: this run allows 1 to 3" in error
         assert len(error.splitlines()) == 1
     one.finish()
     assert one.wait() == 0
@@ -97,7 +84,7 @@ def test_a_script_outside_the_range_of_workers_is_refused(tmp_path, capsys):
     events = script(tmp_path, "[[event]]\nat_step=5\njoin=2")
     given = ["--workers", "1:2", "--script", events, "--run-dir", str(tmp_path / "run")]
     assert main(["run", *given, str(tmp_path / "train.py")]) == 2
-    assert "event 1 (join = 2) makes 4 workers" in capsys.readouterr().err
+    assert "event 1 (join = 2) results in 4 workers" in capsys.readouterr().err
     assert not (tmp_path / "run").exists()
 
 
@@ -180,7 +167,7 @@ def test_a_second_interrupt_kills_at_once(run):
     one.process.send_signal(signal.SIGINT)
     assert one.wait(20.0) == 130
     assert codes(one) == {"w0": (-9, "drain")}
-    assert "killed before they had left in order; --resume goes on from" in one.err
+    assert "killed before they could leave gracefully" in one.err
     assert json.loads((one.run_dir / "summary.json").read_text())["resumable"] is False
 
 
@@ -240,7 +227,7 @@ def test_another_machine_adds_workers_and_replaces_its_own(run, tmp_path):
         TRAIN, "--join", address, run_dir=tmp_path / "far", environment={"SHOAL_TOKEN": token}
     )
     assert full.wait() == 2
-    assert "the fleet has 3 workers and takes at most 3" in full.err
+    assert "the fleet has 3 and allows at most 3" in full.err
     assert main(["resize", str(one.run_dir), "1"]) == 0
     until(lambda: len(codes(one)) == 2, "two leaves")
     token_file = str(one.run_dir / "control.json")
@@ -282,7 +269,7 @@ def test_a_script_that_changes_while_it_runs_is_warned_of(run, tmp_path):
     one.finish()
     assert (one.wait(), far.wait()) == (0, 0)
     assert len(one.events("script_changed")) == 1
-    shown = [line for line in one.out.splitlines() if "run other code" in line]
+    shown = [line for line in one.out.splitlines() if "run different code" in line]
     assert len(shown) == 1 and shown[0].startswith("[script_changed] train.py has changed since")
 
 
@@ -312,18 +299,18 @@ def test_workers_of_another_machine_diverge_too(run, tmp_path):
     (tmp_path / "nan").touch()
     assert one.wait() == 1
     assert far.wait() == 1
-    assert re.fullmatch(r"x[12] on .*: a non-finite loss; see its log there\n", one.err)
+    assert re.fullmatch(r"x[12] on .* hit a non-finite loss.*\n", one.err)
     assert codes(one) == {"w0": (0, "left"), "x1": (65, "diverged"), "x2": (65, "diverged")}
 
 
-def test_joining_fails_in_one_line(tmp_path, capsys, monkeypatch):
+def test_joining_fails_in_one_line(closed_address, tmp_path, capsys, monkeypatch):
     (tmp_path / "train.py").write_text("")
     monkeypatch.delenv("SHOAL_TOKEN", raising=False)
     base = ["run", "--gather-seconds", "0.1", "--run-dir", str(tmp_path / "far"), "--join"]
     train = str(tmp_path / "train.py")
     for more, message in (
-        (["127.0.0.1:1", train], "no token; set SHOAL_TOKEN"),
-        (["127.0.0.1:1", "--token-file", str(tmp_path / "none"), train], "cannot be read"),
+        ([closed_address, train], "Set SHOAL_TOKEN"),
+        ([closed_address, "--token-file", str(tmp_path / "none"), train], "cannot be read"),
         (["nowhere", "--token-file", train, train], "is empty"),
     ):
         assert main([*base, *more]) == 2
@@ -331,34 +318,34 @@ def test_joining_fails_in_one_line(tmp_path, capsys, monkeypatch):
         assert message in error
         assert len(error.splitlines()) == 1
     monkeypatch.setenv("SHOAL_TOKEN", "x")
-    assert main([*base, "127.0.0.1:1", train]) == 2
-    assert "no supervisor answers there" in capsys.readouterr().err
+    assert main([*base, closed_address, train]) == 2
+    assert "Cannot reach a supervisor" in capsys.readouterr().err
     assert main([*base, "10.0.0..1:29600", train]) == 2
-    assert "no supervisor answers there" in capsys.readouterr().err
+    assert "Cannot reach a supervisor" in capsys.readouterr().err
     for wrong in ("nowhere", "127.0.0.1:99999"):
         assert main([*base, wrong, train]) == 2
-        assert "it must be HOST:PORT" in capsys.readouterr().err
+        assert "must be HOST:PORT" in capsys.readouterr().err
     assert not (tmp_path / "far").exists()
     monkeypatch.setenv("SHOAL_TOKEN", "naïve")
-    assert main([*base, "127.0.0.1:1", train]) == 2
-    assert "letters beyond ASCII" in capsys.readouterr().err
+    assert main([*base, closed_address, train]) == 2
+    assert "non-ASCII" in capsys.readouterr().err
 
 
 def test_a_machine_that_joins_takes_no_checkpoints_of_another_run(tmp_path, capsys, monkeypatch):
     (tmp_path / "train.py").write_text("")
     (tmp_path / "far" / "checkpoints" / "step-000000000007").mkdir(parents=True)
     monkeypatch.setenv("SHOAL_TOKEN", "x")
-    roster = WorkerRegistry(start=1)
-    server = ControlServer("127.0.0.1", 0, "x", ControlHandlers(roster, dict, dict))
-    server.serve()
+    registry = WorkerRegistry(start=1)
+    server = ControlServer("127.0.0.1", 0, "x", ControlHandlers(registry, dict, dict))
+    server.start()
     try:
         address = f"127.0.0.1:{server.port}"
         options = ["--run-dir", str(tmp_path / "far"), "--join", address]
         assert main(["run", *options, str(tmp_path / "train.py")]) == 2
     finally:
         server.close()
-    assert "holds checkpoints of another run" in capsys.readouterr().err
-    assert not roster.members()
+    assert "contains checkpoints of another run" in capsys.readouterr().err
+    assert not registry.members()
 
 
 def test_machines_of_one_job_start_in_any_order_with_one_secret(run, tmp_path):
@@ -367,7 +354,7 @@ def test_machines_of_one_job_start_in_any_order_with_one_secret(run, tmp_path):
     secret = {"SHOAL_TOKEN": "0123456789abcdef"}
     there = {"run_dir": tmp_path / "far", "environment": secret}
     far = run(TRAIN, "--join", f"127.0.0.1:{port}", **there)
-    until(lambda: f"waiting for 127.0.0.1:{port}" in far.out, "its waiting")
+    until(lambda: f"for 127.0.0.1:{port}" in far.out, "its waiting")
     one = run(TRAIN, "--port", str(port), environment=secret)
     one.until_at_work("w0", "x1")
     assert json.loads((one.run_dir / "control.json").read_text())["token"] == secret["SHOAL_TOKEN"]
@@ -377,7 +364,7 @@ def test_machines_of_one_job_start_in_any_order_with_one_secret(run, tmp_path):
 
 @pytest.mark.parametrize(
     ("token", "message"),
-    [("short", "has 5 characters; whoever guesses it"), ("0123456789 abcdef", "holds spaces")],
+    [("short", "has 5 characters"), ("0123456789 abcdef", "whitespace")],
 )
 def test_a_secret_that_cannot_be_one_is_refused(tmp_path, capsys, monkeypatch, token, message):
     (tmp_path / "train.py").write_text("")

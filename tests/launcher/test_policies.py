@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from shoal._support.fs import last_line
 from shoal._support.journal import Journal
 from shoal.control.event_script import parse
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
@@ -13,7 +14,7 @@ from shoal.launcher.config import LaunchConfig, parse_workers
 from shoal.launcher.display import HELD_SECONDS, LogFollower
 from shoal.launcher.exit_handler import RunShutdown
 from shoal.launcher.file_watchers import PreemptionNoticeFile, ScriptChangeWatcher
-from shoal.launcher.processes import last_line, last_traceback
+from shoal.launcher.processes import last_traceback
 from shoal.launcher.registry import NO_LIMIT, WorkerRecord
 from shoal.launcher.restart_policy import (
     RepeatedErrorDetector,
@@ -36,7 +37,7 @@ from shoal.launcher.worker_main import DIVERGED
 
 
 def member(**fields):
-    return WorkerRecord(**{"name": "w0", "index": 0, "host": "", "started": 0.0, **fields})
+    return WorkerRecord(**{"name": "w0", "index": 0, "host": "", "started_at": 0.0, **fields})
 
 
 # ---- replacing -----------------------------------------------------------------------------------
@@ -44,46 +45,48 @@ def member(**fields):
 
 def test_deaths_without_progress_wait_longer_and_longer_and_end():
     policy = RestartPolicy(max_restarts=5, window_seconds=300.0)
-    due = [policy.died(0.0, took_part=False, fleet_commits=-1) for _ in range(6)]
+    due = [policy.schedule_restart(0.0, took_part=False, fleet_commits=-1) for _ in range(6)]
     assert due == [0.0, 0.5, 1.0, 2.0, 4.0, None]
 
 
 def test_the_wait_is_bounded_and_old_deaths_are_forgotten():
     policy = RestartPolicy(max_restarts=20, window_seconds=300.0)
-    waits = [policy.died(0.0, took_part=False, fleet_commits=-1) for _ in range(15)]
+    waits = [policy.schedule_restart(0.0, took_part=False, fleet_commits=-1) for _ in range(15)]
     assert max(waits) == 30.0
-    assert policy.died(301.0, took_part=False, fleet_commits=-1) == 301.0
+    assert policy.schedule_restart(301.0, took_part=False, fleet_commits=-1) == 301.0
 
 
 def test_a_fleet_that_goes_on_replaces_at_once_and_for_ever():
     policy = RestartPolicy(max_restarts=2, window_seconds=300.0)
     for step in range(50):
-        assert policy.died(float(step), took_part=True, fleet_commits=step) == float(step)
+        assert policy.schedule_restart(float(step), took_part=True, fleet_commits=step) == float(
+            step
+        )
     # The same step again and again is no progress: a sample that kills every worker.
-    due = [policy.died(60.0, took_part=True, fleet_commits=49) for _ in range(3)]
+    due = [policy.schedule_restart(60.0, took_part=True, fleet_commits=49) for _ in range(3)]
     assert due == [60.0, 60.5, None]
 
 
 def test_max_restarts_0_never_replaces():
     policy = RestartPolicy(max_restarts=0, window_seconds=300.0)
-    assert policy.died(0.0, took_part=True, fleet_commits=5) is None
+    assert policy.schedule_restart(0.0, took_part=True, fleet_commits=5) is None
 
 
 def test_exceptions_before_any_commit_are_the_scripts():
     policy = RestartPolicy(max_restarts=10, window_seconds=300.0)
-    tries = [policy.is_hopeless(by_exception=True, ever_committed=False) for _ in range(3)]
+    tries = [policy.is_script_broken(by_exception=True, ever_committed=False) for _ in range(3)]
     assert tries == [False, False, True]
-    assert not policy.is_hopeless(by_exception=True, ever_committed=True)
+    assert not policy.is_script_broken(by_exception=True, ever_committed=True)
 
 
 def test_a_mistake_of_the_script_is_known_the_second_time():
     mistakes = RepeatedErrorDetector()
-    assert not mistakes.is_again("KeyError: 'a'", samples=400, step=16)
-    assert not mistakes.is_again("KeyError: 'b'", samples=400, step=16)
-    assert mistakes.is_again("KeyError: 'a'", samples=416, step=16)
+    assert not mistakes.is_repeated("KeyError: 'a'", samples=400, step=16)
+    assert not mistakes.is_repeated("KeyError: 'b'", samples=400, step=16)
+    assert mistakes.is_repeated("KeyError: 'a'", samples=416, step=16)
     # The fleet has come further: a broken sample now and then ends nobody else.
-    assert not mistakes.is_again("KeyError: 'a'", samples=4000, step=16)
-    assert mistakes.is_again("KeyError: 'a'", samples=3900, step=16)
+    assert not mistakes.is_repeated("KeyError: 'a'", samples=4000, step=16)
+    assert mistakes.is_repeated("KeyError: 'a'", samples=3900, step=16)
 
 
 @pytest.mark.parametrize(
@@ -100,24 +103,24 @@ def test_a_mistake_of_the_script_is_known_the_second_time():
 )
 def test_what_a_machine_may_do_once_is_no_mistake_of_the_script(error):
     mistakes = RepeatedErrorDetector()
-    assert not any(mistakes.is_again(error, samples=0, step=16) for _ in range(3))
+    assert not any(mistakes.is_repeated(error, samples=0, step=16) for _ in range(3))
 
 
 # ---- hanging -------------------------------------------------------------------------------------
 
 
 def hears(worker, now, phase="compute", seconds=0.0, step=5):
-    worker.heard, worker.row = now, {"phase": phase, "step": step}
-    worker.progressed = now - seconds
+    worker.reported_at, worker.row = now, {"phase": phase, "step": step}
+    worker.phase_started_at = now - seconds
 
 
 def phases(watchdog, workers, now):
-    return [(hang.name, hang.phase) for hang in watchdog.look(workers, now)]
+    return [(hang.name, hang.phase) for hang in watchdog.find_hung(workers, now)]
 
 
 def test_the_culprit_is_found_and_its_victims_are_not():
     watchdog = HangWatchdog(10.0, 100.0)
-    culprit, victim = member(hello=0.0), member(name="w1", hello=0.0)
+    culprit, victim = member(connected_at=0.0), member(name="w1", connected_at=0.0)
     for now in range(0, 12):
         hears(culprit, float(now), seconds=float(now))
         hears(victim, float(now), phase="exchange", seconds=float(now))
@@ -128,7 +131,7 @@ def test_the_culprit_is_found_and_its_victims_are_not():
 
 def test_a_stopped_process_is_found_by_its_silence():
     watchdog = HangWatchdog(10.0, 100.0)
-    stopped, victim = member(hello=0.0), member(name="w1", hello=0.0)
+    stopped, victim = member(connected_at=0.0), member(name="w1", connected_at=0.0)
     hears(stopped, 0.0, phase="exchange")
     for now in range(0, 12):
         hears(victim, float(now), phase="exchange", seconds=float(now))
@@ -139,7 +142,7 @@ def test_a_stopped_process_is_found_by_its_silence():
 
 def test_a_worker_that_is_slow_by_nature_is_left_alone():
     watchdog = HangWatchdog(10.0, 100.0)
-    slow = member(hello=0.0)
+    slow = member(connected_at=0.0)
     now = 0.0
     for step in range(1, 4):  # steps of 9 seconds
         for age in range(9):
@@ -156,7 +159,7 @@ def test_a_worker_that_is_slow_by_nature_is_left_alone():
 
 def test_the_first_step_and_the_users_own_code_get_longer():
     watchdog = HangWatchdog(10.0, 1000.0)
-    first, own = member(hello=0.0), member(name="w1", hello=0.0)
+    first, own = member(connected_at=0.0), member(name="w1", connected_at=0.0)
     for now in range(0, 102):
         hears(first, float(now), seconds=float(now), step=0)
         hears(own, float(now), phase="user", seconds=float(now), step=5)
@@ -166,17 +169,17 @@ def test_the_first_step_and_the_users_own_code_get_longer():
 
 def test_after_the_training_a_script_may_take_as_long_as_it_likes():
     watchdog = HangWatchdog(10.0, 1000.0)
-    tests, stuck = member(hello=0.0), member(name="w1", hello=0.0)
+    tests, stuck = member(connected_at=0.0), member(name="w1", connected_at=0.0)
     hears(stuck, 0.0, phase="user")
     for now in range(0, 300):
         hears(tests, float(now), phase="user", seconds=float(now))
-        found = [hang.name for hang in watchdog.look([tests, stuck], float(now), is_over=True)]
+        found = [hang.name for hang in watchdog.find_hung([tests, stuck], float(now), is_over=True)]
         assert found == (["w1"] if now > 10 else []), "w1 says nothing at all any more"
 
 
 def test_waiting_below_the_minimum_is_no_hang():
     watchdog = HangWatchdog(2.0, 20.0)
-    waits = member(hello=0.0)
+    waits = member(connected_at=0.0)
     for now in range(0, 300):
         hears(waits, float(now), phase="quorum", seconds=float(now))
         assert phases(watchdog, [waits], float(now)) == []
@@ -184,7 +187,7 @@ def test_waiting_below_the_minimum_is_no_hang():
 
 def test_a_first_evaluation_gets_longer_and_a_later_one_goes_by_the_first():
     watchdog = HangWatchdog(10.0, 1000.0)
-    worker = member(hello=0.0)
+    worker = member(connected_at=0.0)
     now = 0.0
     for age in range(0, 99):  # one chunk takes ten times what a step may take
         hears(worker, now, phase="evaluate", seconds=float(age))
@@ -201,7 +204,7 @@ def test_a_first_evaluation_gets_longer_and_a_later_one_goes_by_the_first():
 
 def test_nobody_is_judged_for_the_supervisors_own_sleep():
     watchdog = HangWatchdog(10.0, 100.0)
-    worker = member(hello=0.0)
+    worker = member(connected_at=0.0)
     hears(worker, 0.0)
     assert phases(watchdog, [worker], 0.0) == []
     assert phases(watchdog, [worker], 500.0) == []  # the machine slept
@@ -214,9 +217,9 @@ def test_nobody_is_judged_for_the_supervisors_own_sleep():
 def test_silence_means_nothing_before_the_first_report_and_after_the_last():
     watchdog = HangWatchdog(10.0, 100.0)
     at_work, done, dead = (
-        member(hello=1.0),
-        member(closed=True, heard=0.0),
-        member(ended=1.0, heard=0.0),
+        member(connected_at=1.0),
+        member(closed=True, reported_at=0.0),
+        member(exited_at=1.0, reported_at=0.0),
     )
     stuck = member(name="w9")
     for now in range(0, 102, 3):
@@ -231,24 +234,24 @@ def test_silence_means_nothing_before_the_first_report_and_after_the_last():
     ("fields", "code", "stopping", "reason", "replace", "stop_code"),
     [
         ({}, 0, False, "finished", False, None),
-        ({"leave": 1.0}, 0, False, "left", False, None),
-        ({"leave": 1.0}, 75, False, "left", False, None),
+        ({"leave_requested_at": 1.0}, 0, False, "left", False, None),
+        ({"leave_requested_at": 1.0}, 75, False, "left", False, None),
         ({}, 1, False, "crash", True, None),
         ({}, DIVERGED, False, "diverged", False, 1),
         ({}, 2, False, "user-error", False, 2),
         ({}, 2, True, "user-error", False, 2),
         ({}, 75, False, "resumable", False, 75),
         ({}, -signal.SIGKILL, False, "killed", True, None),
-        ({"leave": 1.0}, -signal.SIGKILL, False, "killed", False, None),
+        ({"leave_requested_at": 1.0}, -signal.SIGKILL, False, "killed", False, None),
         ({}, -signal.SIGSEGV, False, "crash", True, None),
         ({"killed": "script"}, -signal.SIGKILL, False, "script", False, None),
         ({"killed": "hang"}, -signal.SIGKILL, False, "hang", True, None),
         ({"killed": "hang"}, -signal.SIGKILL, True, "hang", False, None),
         ({"killed": "drain"}, -signal.SIGKILL, True, "drain", False, None),
-        ({"leave": 1.0}, 75, True, "stopped", False, None),
-        ({"leave": 1.0}, 1, True, "crash", False, None),
+        ({"leave_requested_at": 1.0}, 75, True, "stopped", False, None),
+        ({"leave_requested_at": 1.0}, 1, True, "crash", False, None),
         # All end by the same agreed error; whose end is seen first stops the run.
-        ({"leave": 1.0}, DIVERGED, True, "diverged", False, 1),
+        ({"leave_requested_at": 1.0}, DIVERGED, True, "diverged", False, 1),
     ],
 )
 def test_what_an_end_means(fields, code, stopping, reason, replace, stop_code):
@@ -286,8 +289,8 @@ def test_a_newcomer_does_not_end_a_healthy_run(commits, code, replace, stop_code
         ({"code": -9, "killed": "hang", "is_victim": True}, "hang", True),
         ({"code": 2}, "user-error", False),
         ({"code": DIVERGED}, "diverged", False),
-        ({"code": 0, "leave": 1.0}, "left", False),
-        ({"code": 1, "leave": 1.0}, "crash", False),
+        ({"code": 0, "leave_requested_at": 1.0}, "left", False),
+        ({"code": 1, "leave_requested_at": 1.0}, "crash", False),
         ({"code": 1, "host": "far"}, "elsewhere", True),
         ({"code": 75, "host": "far"}, "elsewhere", True),
         ({"code": 0, "host": "far"}, "elsewhere", False),
@@ -308,12 +311,15 @@ def test_a_divergence_during_a_drain_is_no_orderly_stop():
     end.begin(75, 60.0)
     assert end.fail(1, "the loss is nan", already_stopping=True)
     assert not end.fail(1, "the same again", already_stopping=True)
-    assert (end.settle([member(leave=1.0, code=DIVERGED)]), end.message) == (1, "the loss is nan")
+    assert (end.final_exit_code([member(leave_requested_at=1.0, code=DIVERGED)]), end.message) == (
+        1,
+        "the loss is nan",
+    )
 
 
 def test_of_several_killed_in_one_stall_at_most_one_hung():
     survivors = SurvivorFailureTracker()
-    assert [survivors.hung(commits) for commits in (7, 7, 7, 9, 9)] == [
+    assert [survivors.record_hang(commits) for commits in (7, 7, 7, 9, 9)] == [
         *(False, True, True),
         *(False, True),
     ]
@@ -346,7 +352,7 @@ def test_workers_are_a_number_or_a_range():
     for text in ("0", "0:4", "-1", "", "a", "1:", ":4", "1:2:3", "1.5"):
         with pytest.raises(UsageError, match="--workers"):
             parse_workers(text)
-    with pytest.raises(UsageError, match="did you mean --workers 1:4"):
+    with pytest.raises(UsageError, match="Did you mean --workers 1:4"):
         parse_workers("4:1")
 
 
@@ -359,13 +365,13 @@ def settings(tmp_path, **fields):
 def test_settings_that_cannot_work_are_refused(tmp_path):
     for fields, message in (
         ({"train_script": tmp_path / "none.py"}, "no such file"),
-        ({"hang_seconds": 0.0}, "--hang-seconds 0; .* above 0; .* default of 60"),
-        ({"checkpoint_seconds": float("nan")}, "--checkpoint-every nan; .* default of 60"),
-        ({"patience_seconds": -1.0}, "--patience -1; .* default of 300"),
-        ({"port": 70000}, "--port 70000; .* 1 to 65535, or 0"),
+        ({"hang_seconds": 0.0}, "--hang-seconds 0.* default of 60"),
+        ({"checkpoint_seconds": float("nan")}, "--checkpoint-every nan .* default of 60"),
+        ({"patience_seconds": -1.0}, "--patience -1 .* default of 300"),
+        ({"port": 70000}, "--port 70000 .* 1 to 65535, or 0"),
         ({"coordinator_port": -1}, "--coordinator-port -1"),
-        ({"max_restarts": -1}, "--max-restarts -1; .* default of 10"),
-        ({"bind": "10.0.0..1"}, "--bind 10.0.0..1; .* address"),
+        ({"max_restarts": -1}, "--max-restarts -1 .* default of 10"),
+        ({"bind": "10.0.0..1"}, "--bind 10.0.0..1 .* address"),
     ):
         with pytest.raises(UsageError, match=message):
             settings(tmp_path, **fields)
@@ -408,7 +414,7 @@ def test_run_directories_are_numbered(tmp_path):
 
 def test_one_supervisor_holds_a_directory(tmp_path):
     lock = RunLock(tmp_path / "run")
-    with pytest.raises(UsageError, match="another supervisor runs in this directory"):
+    with pytest.raises(UsageError, match="in use by another supervisor"):
         RunLock(tmp_path / "run")
     lock.release()
     RunLock(tmp_path / "run").release()
@@ -416,13 +422,13 @@ def test_one_supervisor_holds_a_directory(tmp_path):
 
 def test_a_directory_is_started_once_and_resumed_after(tmp_path):
     assert check_fresh(tmp_path, resume=False) == 0
-    with pytest.raises(UsageError, match="holds no run to resume"):
+    with pytest.raises(UsageError, match="no run to resume"):
         check_fresh(tmp_path, resume=True)
     with Journal(tmp_path / "events.jsonl") as events:
         events.append({"kind": "worker_started", "worker": "w3"})
         events.append({"kind": "worker_started", "worker": "w9"})
         events.append({"kind": "worker_joined", "worker": "x12"})
-    with pytest.raises(UsageError, match="holds a run already"):
+    with pytest.raises(UsageError, match="already contains a run"):
         check_fresh(tmp_path, resume=False)
     assert check_fresh(tmp_path, resume=True) == 13
 
@@ -434,7 +440,7 @@ def test_a_joined_machine_keeps_out_of_other_runs_checkpoints(tmp_path):
     assert is_shared(tmp_path, "t")
     assert not is_shared(tmp_path, "another")
     (tmp_path / "checkpoints" / "step-000000000001").mkdir(parents=True)
-    with pytest.raises(UsageError, match="holds checkpoints of another run"):
+    with pytest.raises(UsageError, match="contains checkpoints of another run"):
         check_joined(tmp_path)
 
 
@@ -455,38 +461,35 @@ def test_a_script_that_changes_on_disk_is_noticed_once_each_time(tmp_path):
     script.write_text("one")
     watch = ScriptChangeWatcher(script)
     at_start = watch.sha256
-    assert watch.change(0.0) is None
+    assert watch.poll(0.0) is None
     script.write_text("one")  # saved again as it was
     os.utime(script, (1, 1))
-    assert watch.change(2.0) is None
+    assert watch.poll(2.0) is None
     script.write_text("another")
-    assert watch.change(2.5) is None  # looked at a moment ago
-    row = watch.change(2.5, at_once=True)
-    assert (
-        "train.py has changed since the start: workers that start from now on run other"
-        in row["text"]
-    )
+    assert watch.poll(2.5) is None  # looked at a moment ago
+    row = watch.poll(2.5, force=True)
+    assert "train.py has changed since the start" in row["text"]
     assert (row["sha256_at_start"], row["sha256"] == at_start[:16]) == (at_start[:16], False)
-    assert watch.change(4.0) is None
+    assert watch.poll(4.0) is None
     script.unlink()
-    assert "cannot be read any more" in watch.change(6.0)["text"]
+    assert "no longer readable" in watch.poll(6.0)["text"]
     script.write_text("one")
-    assert "is again what the run was started with" in watch.change(8.0)["text"]
-    assert watch.change(10.0) is None
+    assert "restored" in watch.poll(8.0)["text"]
+    assert watch.poll(10.0) is None
 
 
 def test_a_notice_is_taken_once_and_again_when_written_anew(tmp_path):
     path = tmp_path / "notice"
     notice = PreemptionNoticeFile(path)
-    assert notice.take() is None
+    assert notice.poll() is None
     path.write_text("w1 w2\n")
-    assert notice.take() == ["w1", "w2"]
-    assert notice.take() is None
+    assert notice.poll() == ["w1", "w2"]
+    assert notice.poll() is None
     path.unlink()
     (tmp_path / "next").write_text("")
     (tmp_path / "next").rename(path)
-    assert notice.take() == []
-    assert PreemptionNoticeFile(None).take() is None
+    assert notice.poll() == []
+    assert PreemptionNoticeFile(None).poll() is None
 
 
 def test_the_first_workers_lines_are_passed_on_without_its_traceback(tmp_path):

@@ -17,22 +17,9 @@ from shoal.doctor.machine import inspect_machine
 from shoal.errors import UsageError
 from shoal.launcher import guard_main, worker_main
 from shoal.launcher.config import LaunchConfig
-from tests.launcher.supervised import PRELUDE, TRAIN, WORKER, Run, is_running, stop, until
+from tests.launcher.supervised import PRELUDE, TRAIN, WORKER, is_running, stop, until
 
 pytestmark = pytest.mark.processes
-
-
-@pytest.fixture
-def run(tmp_path):
-    runs = []
-
-    def start(script, *options, **more):
-        runs.append(Run(tmp_path, script, *options, **more))
-        return runs[-1]
-
-    yield start
-    for one in runs:
-        one.close()
 
 
 def test_a_run_from_its_barrier_to_its_files(run, tmp_path):
@@ -403,7 +390,7 @@ def test_resuming_goes_on_under_new_names(run, tmp_path):
     assert one.wait() == 75
     refused = run(seen)
     assert refused.wait() == 2
-    assert "holds a run already" in refused.err
+    assert "already contains a run" in refused.err
     again = run(seen, "--workers", "1", "--resume")
     again.until_at_work("w2")
     again.finish()
@@ -432,7 +419,7 @@ def test_a_worker_with_another_token_is_refused(run):
     other = WORKER.replace("link = connect()", "os.environ['SHOAL_TOKEN'] = 'x'\nlink = connect()")
     one = run(other)
     assert one.wait() == 2
-    assert "the token is not this run's" in one.err
+    assert "token does not match" in one.err
 
 
 def test_what_is_in_use_is_refused_and_nothing_is_written(run, tmp_path):
@@ -441,14 +428,14 @@ def test_what_is_in_use_is_refused_and_nothing_is_written(run, tmp_path):
     one = run(TRAIN)
     one.until_at_work("w0")
     free = tmp_path / "other"
-    with pytest.raises(UsageError, match="another supervisor runs in this directory"):
+    with pytest.raises(UsageError, match="in use by another supervisor"):
         Supervisor(
             LaunchConfig(train_script=tmp_path / "train.py", run_dir=one.run_dir), io.StringIO()
         )
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         for option in ("port", "coordinator_port"):
-            with pytest.raises(UsageError, match=f"port {port}: cannot listen there"):
+            with pytest.raises(UsageError, match=f"port {port} "):
                 Supervisor(
                     LaunchConfig(
                         train_script=tmp_path / "train.py", run_dir=free, **{option: port}

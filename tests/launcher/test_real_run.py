@@ -14,7 +14,7 @@ from shoal._support.journal import read
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.launcher.rundir import find_control
-from tests.launcher.supervised import Run, until
+from tests.launcher.supervised import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
@@ -57,19 +57,6 @@ for epoch in fleet.epochs(epochs):
 fleet.save(here / "model.safetensors")
 (here / f"end-{{name}}").write_text(json.dumps(model.weight.tolist()))
 """
-
-
-@pytest.fixture
-def run(tmp_path):
-    runs = []
-
-    def start(script, *options, **more):
-        runs.append(Run(tmp_path, script, *options, **more))
-        return runs[-1]
-
-    yield start
-    for one in reversed(runs):
-        one.close()
 
 
 def script(epochs, more):

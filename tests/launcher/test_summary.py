@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal._support.journal import Journal
-from shoal.launcher.summary import build_summary, committed_rows, sample_coverage, write_json
+from shoal.launcher.summary import build_summary, committed_rows, sample_coverage, to_json
 
 
 def row(name, parent, commits, first, last, time=0.0):
@@ -107,7 +107,7 @@ def test_a_summary_is_made_of_the_files_alone(tmp_path):
             metrics.append({**row("a", None, 1, 0, 8, 101.0), "loss": 2.0})
             metrics.append({**row("b", "a", 2, 8, 16, 102.0), "loss": float("nan")})
     summary = build_summary(run, 75)
-    write_json(run / "summary.json", summary)
+    (run / "summary.json").write_text(to_json(summary))
     assert "NaN" not in (run / "summary.json").read_text()
     assert summary["seconds"] == 7.5
     assert (summary["steps"], summary["samples_expected"], summary["samples_used"]) == (2, 20, 16)

@@ -148,7 +148,7 @@ def error_context(location: object) -> Iterator[None]:
     try:
         yield
     except UsageError as error:
-        if str(error).startswith(str(location)):
+        if str(error).startswith(tuple(f"{location}{end}" for end in ":.[ ")):
             raise
         raise UsageError(f"{location}: {error}") from error
 

@@ -1,8 +1,7 @@
-"""An append-only file of JSON lines that a kill at any byte cannot damage.
+"""An append-only JSON Lines file that stays readable if its writer is killed.
 
-One process writes a journal, several may read it. Every row goes out as one ``write`` on a
-descriptor opened for appending, so a reader sees whole rows and at most one torn line, the last. A
-row counts once its line end is on the file.
+There is one writer and any number of readers. Each row is a single ``write``, so only the last line
+can be incomplete. A row exists once its newline is written.
 """
 
 from __future__ import annotations
@@ -24,14 +23,10 @@ _TAIL_BYTES = 1 << 16
 
 
 class Journal:
-    """The writing side of one journal; its only writer.
+    """The writer of a journal. Opening creates the file or truncates an incomplete last line.
 
-    Opening cuts off a torn last line, which a killed writer left. A non-finite number is stored as
-    ``null``, so that every column keeps one type for SQL, and its place and value under
-    ``"_nonfinite"``: ``{"loss": null, "_nonfinite": {"loss": "nan"}}``; :func:`read` puts it back.
-
-    Args:
-        path: the file; it and its directory are made when missing.
+    Non-finite numbers are stored as ``null``, so SQL columns keep one type. Their paths and values
+    go under ``"_nonfinite"``, from which :func:`read` restores them.
 
     Example:
         >>> import tempfile
@@ -50,25 +45,22 @@ class Journal:
         self._fd = _open_for_writing(self.path)
         self._owner = os.getpid()
         self._lock = threading.Lock()
-        self._end = _whole_lines_end(self._fd)
+        self._end = _complete_lines_end(self._fd)
         os.ftruncate(self._fd, self._end)
 
     def append(self, row: Mapping[str, object]) -> None:
-        """Add one row, whole or not at all. May be called from several threads.
-
-        Args:
-            row: JSON-able values; text keys. The key ``_nonfinite`` is reserved.
+        """Append a row completely or not at all. Thread-safe.
 
         Raises:
-            TypeError: a value is not JSON-able; nothing was written.
-            ValueError: the key ``_nonfinite`` is used, or the journal is closed.
-            RuntimeError: called in a forked child: a journal has one writer.
-            OSError: the disk is full or fails; what was written of the row is taken back.
+            TypeError: A value is not JSON-serializable.
+            ValueError: The row uses the key ``_nonfinite``, or the journal is closed.
+            RuntimeError: Called in a forked child.
+            OSError: The write failed and was rolled back.
         """
         line = (encode(row) + "\n").encode()
         if os.getpid() != self._owner:
             raise RuntimeError(
-                f"{self.path}: a journal has one writer; open another file in a child"
+                f"{self.path}: a journal has one writer. Open a separate file in the child process."
             )
         with self._lock:
             if self._fd < 0:
@@ -76,17 +68,17 @@ class Journal:
             try:
                 written = os.write(self._fd, line)
             except OSError:
-                self._take_back()
+                self._roll_back()
                 raise
             if written != len(line):
-                self._take_back()
+                self._roll_back()
                 raise OSError(
-                    f"{self.path}: {written} of {len(line)} bytes written; is the disk full?"
+                    f"{self.path}: only {written} of {len(line)} bytes were written. Is the disk full?"
                 )
             self._end += written
 
     def close(self) -> None:
-        """Close the file. Harmless when called twice."""
+        """Close the file. Idempotent."""
         with self._lock:
             if self._fd >= 0:
                 os.close(self._fd)
@@ -98,98 +90,78 @@ class Journal:
     def __exit__(self, *_exc: object) -> None:
         self.close()
 
-    def _take_back(self) -> None:
-        # If even this fails, the torn line is the last one: readers drop it, opening repairs it.
+    def _roll_back(self) -> None:
+        # If this fails too, readers skip the incomplete last line and reopening removes it.
         with contextlib.suppress(OSError):
             os.ftruncate(self._fd, self._end)
 
 
 class JournalTail:
-    """The reading side of a journal that is being written: each call gives the rows added since.
-
-    Args:
-        path: the file; it need not exist yet.
-        start: bytes to skip, the end of some line.
-    """
+    """Reads a journal incrementally from byte ``start``. The file need not exist yet."""
 
     def __init__(self, path: str | os.PathLike[str], start: int = 0) -> None:
         self.path = Path(path)
         self.end = start
 
     def rows(self) -> list[dict[str, object]]:
-        """What was added since the last call, oldest first, without a torn last line.
-
-        Raises:
-            UsageError: a whole line is no row.
-        """
+        """Return the complete rows added since the last call. A corrupt line raises ``UsageError``."""
         try:
             with self.path.open("rb") as file:
                 file.seek(self.end)
                 added = file.read()
         except FileNotFoundError:
             return []
-        whole = added[: added.rfind(b"\n") + 1]
-        rows = _rows(whole, f"{self.path}, after byte {self.end}")
-        self.end += len(whole)
+        complete = added[: added.rfind(b"\n") + 1]
+        rows = _parse_rows(complete, f"{self.path}, after byte {self.end}")
+        self.end += len(complete)
         return rows
 
 
 def read(path: str | os.PathLike[str]) -> list[dict[str, object]]:
-    """All rows of a journal, oldest first; a torn last line is left out.
-
-    May be called while the journal is being written.
+    """Return all complete rows of a journal. Safe while it is being written.
 
     Raises:
-        FileNotFoundError: there is no such file.
-        UsageError: a line other than a torn last one is no row; nothing is skipped silently.
+        FileNotFoundError: The file does not exist.
+        UsageError: A complete line is corrupt.
     """
-    return _rows(Path(path).read_bytes(), str(path))
+    return _parse_rows(Path(path).read_bytes(), str(path))
 
 
-def _rows(content: bytes, source: str) -> list[dict[str, object]]:
+def _parse_rows(content: bytes, source: str) -> list[dict[str, object]]:
     rows: list[dict[str, object]] = []
     for number, line in enumerate(content.split(b"\n")[:-1], start=1):
         try:
             rows.append(decode(line.decode()))
         except ValueError as error:
             raise UsageError(
-                f"{source}, line {number}: not a JSON object ({error}); the file was damaged by "
-                "something else than shoal; restore it, or remove that line to read the rest"
+                f"{source}, line {number}: not a JSON object ({error}). The file is damaged. "
+                "Restore it, or remove that line to read the rest."
             ) from None
     return rows
 
 
 def encode(row: Mapping[str, object]) -> str:
-    """One row as compact JSON without a line end; see :class:`Journal` for non-finite numbers.
-
-    Raises:
-        TypeError: a value is not JSON-able.
-        ValueError: the key ``_nonfinite`` is used.
-    """
+    """Encode a row as compact JSON without a newline. See :class:`Journal` for non-finite numbers."""
     if NON_FINITE_KEY in row:
         raise ValueError(
-            f"row key {NON_FINITE_KEY!r}; it is reserved for non-finite numbers; rename it"
+            f"The key {NON_FINITE_KEY!r} is reserved for non-finite numbers. Rename it."
         )
     with contextlib.suppress(ValueError):
         return _ENCODER.encode(row)
-    places: dict[str, str] = {}
-    finite = _split(row, (), places)
+    locations: dict[str, str] = {}
+    finite = _extract_nonfinite(row, (), locations)
     assert isinstance(finite, dict)
-    finite[NON_FINITE_KEY] = places
+    finite[NON_FINITE_KEY] = locations
     return _ENCODER.encode(finite)
 
 
 def decode(line: str) -> dict[str, object]:
-    """The inverse of :func:`encode`.
-
-    Raises:
-        ValueError: the line is not a JSON object.
-    """
+    """Invert :func:`encode`. Raises ``ValueError`` if the line is not a JSON object."""
     row = json.loads(line)
     if not isinstance(row, dict):
         raise ValueError(f"found a {type(row).__name__}")
-    for place, value in row.pop(NON_FINITE_KEY, {}).items():
-        *parents, last = place.split("/")
+    for location, value in row.pop(NON_FINITE_KEY, {}).items():
+        *parents, last = location.split("/")
         node = row
         for key in parents:
             node = node[int(key) if isinstance(node, list) else _unescape(key)]
@@ -197,15 +169,20 @@ def decode(line: str) -> dict[str, object]:
     return row
 
 
-def _split(value: object, place: tuple[str, ...], places: dict[str, str]) -> object:
-    """``value`` with None for non-finite numbers; ``places`` gets where ("a/0/b") and what."""
+def _extract_nonfinite(
+    value: object, location: tuple[str, ...], locations: dict[str, str]
+) -> object:
+    """Replace non-finite numbers with None and record them in ``locations`` by path ("a/0/b")."""
     if isinstance(value, float) and not math.isfinite(value):
-        places["/".join(place)] = str(float(value))
+        locations["/".join(location)] = str(float(value))
         return None
     if isinstance(value, Mapping):
-        return {k: _split(v, (*place, _escape(str(k))), places) for k, v in value.items()}
+        return {
+            k: _extract_nonfinite(v, (*location, _escape(str(k))), locations)
+            for k, v in value.items()
+        }
     if isinstance(value, list | tuple):
-        return [_split(v, (*place, str(i)), places) for i, v in enumerate(value)]
+        return [_extract_nonfinite(v, (*location, str(i)), locations) for i, v in enumerate(value)]
     return value
 
 
@@ -218,13 +195,13 @@ def _unescape(key: str) -> str:
 
 
 def _open_for_writing(path: Path) -> int:
-    """A descriptor of the file that is at ``path`` now, with the mark that it has a writer."""
+    """Open the file with a shared lock, which marks it as having a writer."""
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | getattr(os, "O_CLOEXEC", 0)
     while True:
         fd = os.open(path, flags, 0o644)
         with contextlib.suppress(OSError):
             _lock(fd, exclusive=False)
-        # Who puts a journal away does so under an exclusive lock; it may have been this one just now.
+        # Compaction may have removed the file while this call waited for the lock.
         with contextlib.suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(fd), os.stat(path)):
                 return fd
@@ -233,12 +210,9 @@ def _open_for_writing(path: Path) -> int:
 
 @contextlib.contextmanager
 def without_writer(path: Path) -> Iterator[bool]:
-    """Hold off writers of a journal meanwhile; False, and nothing is held, if it has one.
+    """Block writers of an existing journal and yield True.
 
-    False too where the file system cannot tell.
-
-    Raises:
-        FileNotFoundError: there is no such file.
+    Yields False if the journal has a writer or the file system does not support locks.
     """
     fd = os.open(path, os.O_RDONLY | getattr(os, "O_CLOEXEC", 0))
     try:
@@ -255,15 +229,15 @@ def without_writer(path: Path) -> Iterator[bool]:
 def _lock(fd: int, *, exclusive: bool) -> None:
     try:
         import fcntl
-    except ImportError:  # Windows: nobody can tell whether a journal has a writer
+    except ImportError:  # Windows
         if exclusive:
-            raise OSError("no file locks here") from None
+            raise OSError("File locks are not supported on this platform.") from None
         return
     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB if exclusive else fcntl.LOCK_SH)
 
 
-def _whole_lines_end(fd: int) -> int:
-    """Offset just after the last line end."""
+def _complete_lines_end(fd: int) -> int:
+    """Return the offset just after the last newline."""
     end = os.fstat(fd).st_size
     while end > 0:
         start = max(0, end - _TAIL_BYTES)

@@ -1,8 +1,4 @@
-"""What a child process does first: die with its parent, and let go of what it inherited.
-
-On the standard library alone. (The processes that ``shoal run`` starts by path, without importing this
-package, have their own few lines in :mod:`shoal.launcher.worker_main`.)
-"""
+"""Set up a child process: tie it to its parent and release inherited descriptors."""
 
 from __future__ import annotations
 
@@ -20,11 +16,9 @@ INTERNET = (socket.AF_INET, socket.AF_INET6)
 
 
 def die_with_parent(parent: int | None = None) -> None:
-    """Have the kernel kill this process when the thread that started it ends (Linux; else nothing).
+    """On Linux, have the kernel kill this process when the thread that started it exits.
 
-    Args:
-        parent: the parent's process id, known from before the start; this process ends at once if that
-            parent is gone already. None leaves this moment uncovered.
+    Pass the ``parent`` pid to also exit if the parent died before this call.
     """
     if sys.platform != "linux":
         return
@@ -35,21 +29,21 @@ def die_with_parent(parent: int | None = None) -> None:
 
 
 def release_descriptors(descriptors: Iterable[int]) -> None:
-    """Put the null device in the place of inherited descriptors.
+    """Redirect descriptors to the null device.
 
-    A connection ends for its peer only when the last copy is closed. The numbers stay taken, so whatever
-    object still owns one closes a harmless file.
+    A peer sees a connection close only when its last copy is closed. Redirecting keeps the numbers
+    in use, so objects that still own them cannot close an unrelated file later.
     """
-    doomed = list(descriptors)
-    if doomed:
-        nowhere = os.open(os.devnull, os.O_RDWR)
-        for descriptor in doomed:
-            os.dup2(nowhere, descriptor, inheritable=False)
-        os.close(nowhere)
+    targets = list(descriptors)
+    if targets:
+        null = os.open(os.devnull, os.O_RDWR)
+        for descriptor in targets:
+            os.dup2(null, descriptor, inheritable=False)
+        os.close(null)
 
 
 def internet_sockets() -> list[int]:
-    """All descriptors of this process, above standard error, that are internet sockets."""
+    """Return this process's IPv4 and IPv6 socket descriptors, excluding the standard streams."""
     folder = "/proc/self/fd" if os.path.isdir("/proc/self/fd") else "/dev/fd"
     numbers = [int(name) for name in os.listdir(folder)]
     return [number for number in numbers if number > 2 and _is_internet_socket(number)]
@@ -59,7 +53,7 @@ def _is_internet_socket(descriptor: int) -> bool:
     try:
         if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
             return False
-    except OSError:  # the listing's own descriptor, closed by now
+    except OSError:  # the descriptor that listdir used is already closed
         return False
     with socket.socket(fileno=os.dup(descriptor)) as view:
         return view.family in INTERNET

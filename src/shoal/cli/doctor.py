@@ -1,4 +1,4 @@
-"""``shoal doctor [RUN]``: what would go wrong here, and the way out."""
+"""``shoal doctor [RUN]``: diagnose this machine and a run."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ def doctor(
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
-    """Look for traps on this machine and in a run; exits 2 on one.
+    """Check this machine and a run for problems. Exits with 2 if a check fails (TRAP).
 
-    Prints versions, threads, ports, batches, BatchNorm's risk, and the learning rate now and with
-    one worker more and fewer.
+    Covers versions, threads, ports, batch sizes and BatchNorm, and shows the learning rate with one
+    worker more or fewer.
     """
     from shoal.doctor.diagnose import examine, outlook, read_run, worst
     from shoal.errors import UsageError
@@ -43,7 +43,7 @@ def doctor(
         typer.echo(f"shoal doctor: {error}", err=True)
         raise typer.Exit(error.exit_code) from None
     if config:
-        with contextlib.suppress(UsageError):  # the checks name what is missing in it
+        with contextlib.suppress(UsageError):  # already reported as a failed check
             rates = outlook(config)
     level = worst(checks)
     if as_json:
@@ -82,5 +82,4 @@ def _print_rates(rates: Sequence[Outlook], now: object) -> None:
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line's application."""
     app.command("doctor")(doctor)

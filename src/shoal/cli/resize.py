@@ -12,10 +12,10 @@ def resize(
     run: Annotated[
         str, typer.Argument(metavar="RUN", help="A run directory, or its name in runs/.")
     ],
-    workers: Annotated[int, typer.Argument(metavar="N", help="How many workers it shall have.")],
+    workers: Annotated[int, typer.Argument(metavar="N", help="The new number of workers.")],
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
-    """Change the number of workers of a running fleet: joins, or orderly leaves of the newest."""
+    """Resize a running fleet. When it shrinks, the newest workers leave gracefully."""
     from shoal.control.client import ControlClient, RequestRejected
     from shoal.errors import UsageError
     from shoal.launcher.rundir import find_control
@@ -27,7 +27,9 @@ def resize(
     except RequestRejected as error:
         raise UsageError(f"{run}: {error}") from None
     except OSError as error:
-        raise UsageError(f"{run}: not running any more ({error}); see its summary.json") from None
+        raise UsageError(
+            f"{run} is not running any more ({error}). See its summary.json."
+        ) from None
     finally:
         client.close()
     if as_json:
@@ -37,5 +39,5 @@ def resize(
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line's application."""
+    """Add the subcommand."""
     app.command("resize")(resize)

@@ -1,13 +1,17 @@
-"""``shoal run``: start a fleet on this machine, or add workers to one elsewhere."""
+"""``shoal run``: start a fleet on this machine, or add workers to one on another machine."""
 
 from __future__ import annotations
 
 import contextlib
 import sys
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, TextIO
 
 import typer
+
+from shoal._support.console import LiveDisplay
+from shoal.errors import UsageError
 
 if TYPE_CHECKING:
     from shoal.launcher.config import LaunchConfig
@@ -19,62 +23,69 @@ def _option(text: str, metavar: str | None = None, **more: Any) -> Any:
 
 TrainScript = Annotated[Path, typer.Argument(metavar="TRAIN.PY", help="The training script.")]
 Arguments = Annotated[
-    list[str] | None, typer.Argument(metavar="[ARGS]...", help="Passed on to the script.")
+    list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")
 ]
-Workers = Annotated[str, _option("Workers: N of them; or MAX, going on with MIN.", "N|MIN:MAX")]
+Workers = Annotated[
+    str, _option("Start N workers, or start MAX and continue with at least MIN.", "N|MIN:MAX")
+]
 Groups = Annotated[
-    int | None, _option("Deal the workers to so many groups, each with a coordinator of its own.")
+    int | None, _option("Split the workers into this many groups, each with its own coordinator.")
 ]
 GroupBy = Annotated[
     str,
-    _option("Keep groups even, or have each machine's workers in one group.", "size|machine"),
+    _option("Balance groups by size, or keep each machine's workers in one group.", "size|machine"),
 ]
 Rebalance = Annotated[
     str,
     _option(
-        "When groups differ by 2 workers or more: never move one, or let one leave and start anew.",
+        "If group sizes differ by 2 or more, `leave` restarts a worker in the smallest group.",
         "never|leave",
     ),
 ]
-RunDir = Annotated[Path | None, _option("Run directory; default runs/TRAIN-1, -2, ...", "DIR")]
+RunDir = Annotated[Path | None, _option("Run directory. Defaults to runs/TRAIN-N.", "DIR")]
 Resume = Annotated[
-    bool, typer.Option("--resume", help="Go on from the run directory's checkpoints.")
+    bool, typer.Option("--resume", help="Resume from the run directory's latest checkpoint.")
 ]
 Script = Annotated[Path | None, _option("TOML script of joins, leaves and kills.", "FILE")]
-CheckpointEvery = Annotated[float, _option("How often a checkpoint is written.", "SECONDS")]
+CheckpointEvery = Annotated[float, _option("Time between checkpoints.", "SECONDS")]
 Join = Annotated[
-    str | None, _option("Add workers to the fleet whose endpoint this is.", "HOST:PORT")
+    str | None, _option("Add workers to the fleet at this control endpoint.", "HOST:PORT")
 ]
 TokenFile = Annotated[
-    Path | None, _option("With --join: the token, or the run's control.json.", "FILE")
+    Path | None,
+    _option("With --join: a file containing the token, or the run's control.json.", "FILE"),
 ]
 Bind = Annotated[str, _option("Address to listen on.", "ADDRESS")]
-Advertise = Annotated[str, _option("Address under which others reach this machine.", "ADDRESS")]
-Port = Annotated[int, _option("Port of the control endpoint; 0: any free one.")]
+Advertise = Annotated[str, _option("Address that other machines use to reach this one.", "ADDRESS")]
+Port = Annotated[int, _option("Port of the control endpoint. 0 picks a free port.")]
 CoordinatorPort = Annotated[
-    int, _option("Port of the coordinator, those after it for groups' own; 0: any free ones.")
+    int, _option("Port of the coordinator. Groups use the following ports. 0 picks free ports.")
 ]
-MaxRestarts = Annotated[int, _option("Deaths without progress that are replaced, in 5 minutes.")]
-HangSeconds = Annotated[
-    float, _option("A worker without progress of its own for so long is killed.")
-]
+MaxRestarts = Annotated[int, _option("Maximum restarts without training progress in 5 minutes.")]
+HangSeconds = Annotated[float, _option("Kill a worker that makes no progress for this long.")]
 GatherSeconds = Annotated[
-    float, _option("How long the start waits for all workers; with --join, for the fleet.")
+    float, _option("Time to wait for all workers at startup or, with --join, for the supervisor.")
 ]
-DrainSeconds = Annotated[float, _option("How long workers have to leave in order.")]
-Patience = Annotated[float, _option("Seconds below MIN workers before the run stops, resumable.")]
-JoinTimeout = Annotated[float, _option("Seconds the coordinator waits for workers alive but busy.")]
+DrainSeconds = Annotated[
+    float, _option("Time that workers get to leave gracefully before they are killed.")
+]
+Patience = Annotated[
+    float, _option("Seconds to wait with fewer than MIN workers before a resumable stop.")
+]
+JoinTimeout = Annotated[
+    float, _option("Seconds the coordinator waits for busy workers to join a quorum.")
+]
 NoticeFile = Annotated[
     Path | None,
     _option(
-        "A file whose appearance announces the end of this machine.",
+        "Preemption notice: stop this machine's workers gracefully when this file appears.",
         "FILE",
         envvar="SHOAL_NOTICE_FILE",
     ),
 ]
 Report = Annotated[bool, typer.Option("--report/--no-report", help="Write report.html at the end.")]
 AsJson = Annotated[
-    bool, typer.Option("--json", help="Print the summary as JSON; lines go to stderr.")
+    bool, typer.Option("--json", help="Print the summary as JSON and send logs to stderr.")
 ]
 
 
@@ -105,11 +116,11 @@ def run(
     report: Report = True,
     as_json: AsJson = False,
 ) -> None:
-    """Start a coordinator and workers on this machine, and keep them: train.py on a fleet.
+    """Run a training script on a fleet of workers and replace those that fail.
 
-    Ctrl-C or SIGTERM lets the workers leave in order, and exits 75. A second Ctrl-C kills them: 130.
+    Ctrl-C or SIGTERM stops the workers gracefully (exit code 75). A second Ctrl-C kills them (130).
     """
-    settings = _settings(
+    config = _build_config(
         workers,
         script,
         train_script=train_script,
@@ -131,26 +142,17 @@ def run(
         max_restarts=max_restarts,
         checkpoint_seconds=checkpoint_every,
         notice_file=notice_file,
-        report=report,
     )
-    raise typer.Exit(_start(settings, as_json, join, token_file))
-
-
-def _start(settings: LaunchConfig, as_json: bool, join: str | None, token_file: Path | None) -> int:
     if join is None:
-        return _supervise(settings, as_json)
-    if settings.groups is not None:
-        from shoal.errors import UsageError
-
+        raise typer.Exit(_supervise(config, as_json, report))
+    if groups is not None:
         raise UsageError(
-            f"--groups {settings.groups} with --join; the run that is joined has its groups, and deals "
-            "these workers to them; leave --groups out"
+            "The running fleet assigns groups to workers added with --join. Omit --groups."
         )
-    return _join(settings, join, token_file, as_json)
+    raise typer.Exit(_join(config, join, token_file, as_json))
 
 
-def _settings(workers: str, script: Path | None, **fields: Any) -> LaunchConfig:
-    """The settings of a run; what the command line writes otherwise is read here."""
+def _build_config(workers: str, script: Path | None, **fields: Any) -> LaunchConfig:
     from shoal.control import event_script as scripts
     from shoal.launcher import rundir
     from shoal.launcher.config import LaunchConfig, parse_workers
@@ -163,14 +165,15 @@ def _settings(workers: str, script: Path | None, **fields: Any) -> LaunchConfig:
     return LaunchConfig(start=start, minimum=minimum, maximum=maximum, **fields)
 
 
-def _supervise(settings: LaunchConfig, as_json: bool) -> int:
+def _supervise(config: LaunchConfig, as_json: bool, report: bool) -> int:
     from shoal.launcher.summary import to_json
     from shoal.launcher.supervisor import Supervisor
 
-    supervisor = Supervisor(settings, sys.stderr if as_json else sys.stdout)
+    stream = sys.stderr if as_json else sys.stdout
+    supervisor = Supervisor(config, stream, partial(_write_report, stream) if report else None)
     code = supervisor.run()
     path, document = supervisor.summary
-    # Whether or not anybody reads it, the run ended as it did.
+    # A closed pipe must not change the exit code.
     with contextlib.suppress(OSError):
         if as_json and document is not None:
             typer.echo(to_json(document))
@@ -179,13 +182,29 @@ def _supervise(settings: LaunchConfig, as_json: bool) -> int:
     return code
 
 
-def _join(settings: LaunchConfig, address: str, token_file: Path | None, as_json: bool) -> int:
+def _write_report(stream: TextIO, run_dir: Path) -> None:
+    """Write report.html. A failure here must not change the run's exit code."""
+    try:
+        from shoal.report import write_run_report
+
+        write_run_report(run_dir)
+        return
+    except ImportError as error:
+        reason = f"{error}. Run `pip install 'shoal[report]'`, then `shoal report {run_dir}`."
+    except KeyboardInterrupt:
+        reason = f"interrupted. Run `shoal report {run_dir}` to write it."
+    except Exception as error:
+        reason = f"{type(error).__name__}: {error}"
+    LiveDisplay(stream).print(f"Could not write report.html: {reason}")
+
+
+def _join(config: LaunchConfig, address: str, token_file: Path | None, as_json: bool) -> int:
     from shoal.launcher.agent import NodeAgent
     from shoal.launcher.rundir import read_token
     from shoal.launcher.summary import to_json
 
     lines = sys.stderr if as_json else sys.stdout
-    joiner = NodeAgent(settings, address, read_token(token_file), lines)
+    joiner = NodeAgent(config, address, read_token(token_file), lines)
     code = joiner.run()
     if as_json:
         with contextlib.suppress(OSError):
@@ -194,6 +213,5 @@ def _join(settings: LaunchConfig, address: str, token_file: Path | None, as_json
 
 
 def register(app: typer.Typer) -> None:
-    """Add the verb to the command line's application."""
-    # What follows the script's name belongs to the script.
+    # Options after the script's name belong to the script.
     app.command("run", context_settings={"allow_interspersed_args": False})(run)

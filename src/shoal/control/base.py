@@ -1,8 +1,4 @@
-"""What an elastic worker needs from whoever started it: the supervisor, or a test.
-
-The world talks to the coordinator (the lighthouse) and to its peers by itself. Everything else it
-learns through a link. A link answers from memory: of its calls only ``ready`` may block.
-"""
+"""The interface between an elastic worker and the supervisor (or test) that started it."""
 
 from __future__ import annotations
 
@@ -11,72 +7,66 @@ from typing import Protocol
 
 
 class SupervisorClient(Protocol):
-    """This worker's side of the supervisor's control endpoint."""
+    """A worker's view of the supervisor. Only ``ready`` and ``close`` may block."""
 
     @property
     def coordinator(self) -> str:
-        """Address of the lighthouse, ``http://HOST:PORT``; read again after it was lost."""
+        """The lighthouse's ``http://HOST:PORT``. Read it again after a connection failure."""
         ...
 
     @property
     def name(self) -> str:
-        """This worker's name: unique in the run, not even used again by its replacement."""
+        """This worker's name. It is never reused in the run, even by a replacement."""
         ...
 
     @property
     def token(self) -> str:
-        """The run's secret. Peers show it when they fetch state; it never enters a quorum."""
+        """The run's secret. It authenticates state transfers and is never sent to the lighthouse."""
         ...
 
     @property
     def advertise(self) -> str:
-        """Host name or address under which other workers reach this one; also what is bound."""
+        """The host that this worker binds and other workers connect to."""
         ...
 
     def ready(self) -> None:
-        """Block until this worker may enter its first quorum: the start barrier.
-
-        Raises:
-            ResumableStop: the supervisor, which bounds the wait, gave the start up.
-        """
+        """Wait at the start barrier. Raises ``ResumableStop`` if the start is cancelled."""
         ...
 
     def announce(self) -> None:
-        """Knock: ``joins()`` grows by one on all other workers.
+        """Send a join request, which makes the other workers ask for a new quorum.
 
-        Called, when this worker's heartbeats run, just before the first quorum request of a blank
-        worker, and again about once a second by any worker whose request stays unanswered. The
-        workers of the fleet ask for a quorum when they see the number change.
+        A new worker calls this once its heartbeat is running, just before its first quorum request.
+        Any worker repeats it about once a second while its request is unanswered.
         """
         ...
 
     def joins(self) -> int:
-        """How often workers knocked so far, this worker's own knocks left out; never decreases.
+        """Return the number of join requests from other workers.
 
-        After the supervisor itself was lost and rebuilt it may restart: any *change* is a knock.
+        The count may reset if the supervisor is replaced, so treat any change as a request.
         """
         ...
 
     def trained(self) -> bool:
-        """Whether another worker that has committed something is believed alive.
+        """Return whether another worker holds trained state, or training has finished.
 
-        Known from the workers' reports (``commits`` > 0) and from their processes. While there is
-        one, blank workers do not start a run among themselves.
+        While this is true, uninitialized workers must not start training among themselves.
         """
         ...
 
     def leave_requested(self) -> bool:
-        """Whether the supervisor asked this worker to leave in order (resize, drain, spot)."""
+        """Return whether this worker should leave gracefully (resize, drain or preemption)."""
         ...
 
     def report(self, progress: Mapping[str, float | int | str]) -> None:
-        """Say where this worker is. Never blocks; the latest wins."""
+        """Publish this worker's progress. Only the latest report is guaranteed to arrive."""
         ...
 
     def event(self, row: Mapping[str, object]) -> None:
-        """Hand over a JSON-able event, kept in order. Never blocks."""
+        """Queue a JSON-serializable event. Events arrive once each and in order."""
         ...
 
     def close(self) -> None:
-        """Deliver what is queued (bounded), free sockets and threads. Harmless if repeated."""
+        """Deliver queued messages, within a time limit, and release resources. Idempotent."""
         ...

@@ -1,7 +1,4 @@
-"""How to speak to a control endpoint: one kept-alive HTTP connection, JSON both ways, a token.
-
-On the standard library alone; importing this module imports neither torch nor torchft.
-"""
+"""A JSON-over-HTTP client for the control endpoint, and the version handshake."""
 
 from __future__ import annotations
 
@@ -15,19 +12,18 @@ from collections.abc import Mapping
 from importlib import metadata
 from pathlib import Path
 
+from shoal.control.http import TOKEN_HEADER
 from shoal.errors import ShoalError, UsageError
 
-TOKEN_HEADER = "X-Shoal-Token"
 BYTE_ORDER = "byte order"
 SOURCE = "shoal source"
-# Where the code is that decides what workers exchange, and in which order.
-_EXCHANGING = ("control", "data", "distributed", "fleet", "scaling", "sync", "transfer")
+_PROTOCOL_PACKAGES = ("control", "data", "distributed", "fleet", "scaling", "sync", "transfer")
 MAX_PORT = 65535
-PATIENCE_SECONDS = 10.0  # a reply later than this: the connection is given up and opened again
+TIMEOUT_SECONDS = 10.0
 
 
 class RequestRejected(ShoalError):
-    """The control endpoint answered, and said no; ``status`` is the HTTP status."""
+    """The control endpoint replied with the HTTP error ``status``."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -35,12 +31,11 @@ class RequestRejected(ShoalError):
 
 
 def versions() -> dict[str, str | None]:
-    """What must be equal on the supervisor and all workers; None for what is missing.
+    """Return what must match between the supervisor and all workers. Missing packages are None.
 
-    A build's local part (``+cpu``) is left out: builds of one version talk to each other. The order of
-    bytes counts too, because a state travels as the machine has it; and so does the source itself: with
-    an editable install it changes under a run, and a newcomer that exchanges one number more than the
-    others ends them (Gloo aborts the process that receives more than it expects).
+    Local version parts (``+cpu``) are dropped because such builds interoperate. Byte order matters
+    because tensors travel as raw bytes. The source hash matters because an editable install can
+    change during a run, and Gloo aborts a process that receives more data than it expects.
     """
     found: dict[str, str | None] = {}
     for package in ("shoal", "torch", "torchft"):
@@ -49,93 +44,88 @@ def versions() -> dict[str, str | None]:
         except metadata.PackageNotFoundError:
             found[package] = None
     found[BYTE_ORDER] = sys.byteorder
-    found[SOURCE] = _LOADED
+    found[SOURCE] = _LOADED_DIGEST
     return found
 
 
 def source_digest() -> str:
-    """A short hash of the files, as they are now, whose code decides what workers exchange."""
+    """Hash the current source of the packages that define the protocol between workers."""
     package = Path(__file__).parents[1]
-    word = hashlib.blake2b(digest_size=4)
-    for room in _EXCHANGING:
-        for path in sorted((package / room).rglob("*.py")):
-            word.update(path.relative_to(package).as_posix().encode() + path.read_bytes())
-    return word.hexdigest()
+    digest = hashlib.blake2b(digest_size=4)
+    for name in _PROTOCOL_PACKAGES:
+        for path in sorted((package / name).rglob("*.py")):
+            digest.update(path.relative_to(package).as_posix().encode() + path.read_bytes())
+    return digest.hexdigest()
 
 
-# Taken when this is imported, with the code itself: what a process runs does not change with its files.
-_LOADED = source_digest()
+# Computed at import, because later edits do not change the code that this process runs.
+_LOADED_DIGEST = source_digest()
 
 
 def version_conflict(ours: Mapping[str, object], theirs: Mapping[str, object]) -> str | None:
-    """One line that names the first difference between two :func:`versions`, or None."""
+    """Describe the first difference between two :func:`versions`, or return None."""
     for package, wanted in ours.items():
         if theirs.get(package) == wanted:
             continue
         if package == BYTE_ORDER:
             return (
-                f"byte order {theirs.get(package)} on the worker, {wanted} on the supervisor; states "
-                "travel as raw bytes; use machines of one byte order"
+                f"Found byte order {theirs.get(package)} on the worker, {wanted} on the "
+                "supervisor. Use machines with the same byte order."
             )
         if package == SOURCE:
             return (
-                f"{SOURCE} {theirs.get(package) or '(none)'} on the worker, {wanted} on the "
-                "supervisor; workers of different code exchange different things; install one version "
-                "on both, or, if its files were edited meanwhile, start the run again with --resume"
+                f"Found {SOURCE} {theirs.get(package) or '(none)'} on the worker, {wanted} on the "
+                "supervisor. Install the same version on both. If shoal's files were edited "
+                "during the run, restart it with --resume."
             )
         return (
-            f"{package} {theirs.get(package) or '(none)'} on the worker, "
-            f"{wanted or '(none)'} on the supervisor; one fleet runs one version of {package}, "
-            f"because mixed ones fail without an error; install {package}=={wanted} there too"
+            f"Found {package} {theirs.get(package) or '(none)'} on the worker, "
+            f"{wanted or '(none)'} on the supervisor. Mixed versions can fail silently. "
+            f"Install {package}=={wanted} on the worker's machine."
         )
     return None
 
 
 class ControlClient:
-    """One kept-alive connection to a control endpoint. Not shared between threads.
-
-    Args:
-        address: ``HOST:PORT`` of the control endpoint.
-        token: the run's secret.
-        timeout_seconds: the longest wait for a connection or a reply; a long poll adds its own.
+    """One keep-alive connection to the control endpoint at ``HOST:PORT``. Not thread-safe.
 
     Attributes:
-        own_address: this machine's, on the way to the endpoint; "" before the first connection.
+        own_address: The local address of the connection. Empty before the first call.
     """
 
-    def __init__(self, address: str, token: str, timeout_seconds: float = PATIENCE_SECONDS) -> None:
+    def __init__(self, address: str, token: str, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
         host, _, port = address.rpartition(":")
         if not host or not port.isdecimal() or int(port) > MAX_PORT:
             raise UsageError(
-                f"control address = {address!r}; it must be HOST:PORT, e.g. 10.0.0.1:29600"
+                f"The control address must be HOST:PORT, such as 10.0.0.1:29600, got {address!r}."
             )
         self._host, self._port = host.strip("[]"), int(port)
         self._token = token
         self._timeout_seconds = timeout_seconds
         self._connection: http.client.HTTPConnection | None = None
-        self._busy: http.client.HTTPConnection | None = None
+        self._in_flight: http.client.HTTPConnection | None = None
         self._interrupted = False
         self.own_address = ""
 
     def call(
-        self, verb: str, body: Mapping[str, object] | None = None, *, wait_seconds: float = 0.0
+        self, route: str, body: Mapping[str, object] | None = None, *, wait_seconds: float = 0.0
     ) -> dict[str, object]:
-        """Post ``body`` to ``verb`` and return the reply.
+        """POST ``body`` and return the reply. ``wait_seconds`` extends the timeout for long polls.
 
         Raises:
-            Refused: the endpoint answered with an error.
-            OSError: it could not be reached, or broke off.
+            RequestRejected: The endpoint replied with an error.
+            OSError: The connection failed.
         """
         payload = json.dumps(body or {}).encode()
         headers = {TOKEN_HEADER: self._token, "Content-Type": "application/json"}
         kept_alive = self._connection is not None
         try:
-            status, raw = self._exchange(verb, payload, headers, wait_seconds)
+            status, raw = self._request(route, payload, headers, wait_seconds)
         except ConnectionError:
-            # The endpoint closes idle connections; that says nothing about whether it is there.
+            # The server closes idle connections, so retry once on a new one.
             if not kept_alive or self._interrupted:
                 raise
-            status, raw = self._exchange(verb, payload, headers, wait_seconds)
+            status, raw = self._request(route, payload, headers, wait_seconds)
         try:
             reply = json.loads(raw)
         except ValueError as error:
@@ -146,8 +136,8 @@ class ControlClient:
             raise RequestRejected(status, str(reply.get("error", f"HTTP status {status}")))
         return reply
 
-    def _exchange(
-        self, verb: str, payload: bytes, headers: dict[str, str], wait_seconds: float
+    def _request(
+        self, route: str, payload: bytes, headers: dict[str, str], wait_seconds: float
     ) -> tuple[int, bytes]:
         timeout = self._timeout_seconds + wait_seconds
         connection = self._connection
@@ -161,36 +151,38 @@ class ControlClient:
                 connection.connect()
                 sock: socket.socket = connection.sock  # pyright: ignore - connect() has set it
                 self.own_address = str(sock.getsockname()[0])
-            self._busy = connection
+            self._in_flight = connection
             if self._interrupted:
                 raise ConnectionAbortedError("interrupted")
-            connection.request("POST", f"/{verb}", payload, headers)
+            connection.request("POST", f"/{route}", payload, headers)
             response = connection.getresponse()
             status, raw = response.status, response.read()
         except (
             http.client.HTTPException,
             UnicodeError,
-        ) as error:  # or no name that a host can have
+        ) as error:  # UnicodeError: invalid host name
             connection.close()
-            raise ConnectionError(f"{self._host}:{self._port} broke off: {error!r}") from error
+            raise ConnectionError(
+                f"Connection to {self._host}:{self._port} failed: {error!r}"
+            ) from error
         except OSError:
             connection.close()
             raise
         finally:
-            self._busy = None
+            self._in_flight = None
         self._connection = connection
         return status, raw
 
     def interrupt(self) -> None:
-        """Make a call that waits for its reply fail at once, for good; from any thread."""
+        """Make the current call and all later ones fail. Safe from any thread."""
         self._interrupted = True
-        busy = self._busy
+        busy = self._in_flight
         if busy is not None and busy.sock is not None:
             with contextlib.suppress(OSError):
                 busy.sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Close the connection; the next call opens it again."""
+        """Close the connection. The next call reopens it."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None

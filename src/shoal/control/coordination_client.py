@@ -1,8 +1,7 @@
-"""A worker's side of the supervisor's board: what workers that do not meet tell each other.
+"""A worker's client for the supervisor's coordination store.
 
-Two background threads with connections of their own do all the talking. What the training thread calls
-writes to memory and at most wakes one of them; what it asks is answered from memory, or as a future. Importing
-this module imports neither torch nor torchft.
+Two background threads do all network I/O. Calls from the training thread never block: they use
+cached values or return a future.
 """
 
 from __future__ import annotations
@@ -21,13 +20,15 @@ from shoal.control.client import ControlClient, RequestRejected
 from shoal.data.leases import LeaseGrant, SampleCounts
 from shoal.errors import ResumableStop, ShoalError, UsageError
 
-WAIT_SECONDS = 10.0  # how long one wait for a round may take
-DREW_SECONDS = 0.05  # the number of drawn samples is posted at most this often
-ROWS_SECONDS = 0.2  # how often the others' rows are fetched, once anybody wants them
-CLOSE_SECONDS = 5.0  # how long close() tries to deliver what is queued
-FIRST_PAUSE_SECONDS = 0.05  # between tries, doubled up to
-LONGEST_PAUSE_SECONDS = 1.0
-LARGEST_ROW_BYTES = 4096
+WAIT_SECONDS = 10.0  # duration of a long poll
+DRAWN_SECONDS = 0.05  # minimum interval between reports of drawn samples
+ROWS_SECONDS = 0.2  # refresh interval of status rows
+CLOSE_SECONDS = 5.0  # time limit for delivering queued requests on close
+MIN_BACKOFF_SECONDS = 0.05
+MAX_BACKOFF_SECONDS = 1.0
+MAX_ROW_BYTES = 4096
+POST_SECONDS = 0.002  # minimum interval between step reports
+REPEAT_SECONDS = 0.5  # unchanged counts are resent in case the store was reset
 
 Row = Mapping[str, object]
 T = TypeVar("T")
@@ -35,28 +36,22 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, kw_only=True)
 class PostedRow:
-    """A worker's newest row, and how long ago the supervisor received it."""
+    """A worker's latest status row and the time since the supervisor received it."""
 
     row: Row
     age_seconds: float
 
 
 @dataclass(frozen=True)
-class _Asked:
-    verb: str
+class _PendingRequest:
+    route: str
     body: dict[str, object]
     finish: Callable[[Row], None]
     fail: Callable[[ShoalError], None]
 
 
 class CoordinationClient:
-    """This worker's view of the board. Its methods are for one thread, the training thread.
-
-    Args:
-        address: ``HOST:PORT`` of the control endpoint.
-        token: the run's secret.
-        name: this worker's name in the run.
-    """
+    """Step counts, status rows and sample leases for worker ``name``. Call it from one thread."""
 
     def __init__(self, address: str, token: str, name: str) -> None:
         self._address, self._token, self._name = address, token, name
@@ -65,81 +60,70 @@ class CoordinationClient:
         self._rows: tuple[float, dict[str, PostedRow]] = (-math.inf, {})
         self._wants_rows = False
         self._drawn = self._requests = 0
-        self._asked: deque[_Asked] = deque()
+        self._pending: deque[_PendingRequest] = deque()
         self._closed_at = math.inf
-        # What the board has; the talking thread's own.
+        # Only the sending thread uses these.
         self._posted_row = self._posted_drawn = 0
-        self._drew_at = -math.inf
+        self._drawn_posted_at = -math.inf
         self._wake = threading.Event()
-        self._began = threading.Condition()
-        self._waiter = ControlClient(address, token)
+        self._changed = threading.Condition()
+        self._poll_client = ControlClient(address, token)
         self._threads = [
-            threading.Thread(target=self._talk, name="shoal-board", daemon=True),
-            threading.Thread(target=self._wait, name="shoal-board-wait", daemon=True),
+            threading.Thread(target=self._send_loop, name="shoal-coordination", daemon=True),
+            threading.Thread(target=self._poll_loop, name="shoal-coordination-poll", daemon=True),
         ]
         for thread in self._threads:
             thread.start()
 
-    # ---- a round that is due at a number of steps of all workers ------------------------------
-
     def begin_round(self, key: str, target: int, members: Sequence[str] = ()) -> None:
-        """A round begins; the one before is over for this worker.
+        """Leave the previous round and enter a new one.
 
         Args:
-            key: of the round, the same text on all workers and no earlier round's.
-            target: steps of all workers at which it is due, >= 1.
-            members: who is there as it begins. When one of them ends, the round is due as well once each
-                of the others has made ``target / len(members)`` steps.
+            key: Identifies the round. It must be new and equal on all workers.
+            target: Total steps of all workers at which the round is due.
+            members: The workers at the start of the round. If one exits, the round is also due once
+                each of the others has done ``target / len(members)`` steps.
         """
         self._round = RoundProgress(key, target, members)
         self._wake.set()
 
     def count(self, steps: int) -> None:
-        """This worker has made so many steps since the round began. Returns at once."""
-        own = self._round
-        assert own is not None, "begin_round() comes before count()"
-        own.steps = steps
-        if steps - own.posted >= own.due_unposted and not own.was_told:
+        """Report this worker's cumulative steps in the round."""
+        progress = self._round
+        assert progress is not None, "call begin_round() first"
+        progress.steps = steps
+        if steps - progress.posted >= progress.report_threshold and not progress.confirmed_due:
             self._wake.set()
 
     @property
     def is_due(self) -> bool:
-        """Whether the round is due, as far as this worker knows. From memory.
-
-        Without a board it is due when this worker alone has made all the steps.
-        """
-        own = self._round
-        return own is not None and own.is_due
+        """Whether the round is known to be due. Without the store, only local steps count."""
+        progress = self._round
+        return progress is not None and progress.is_due
 
     @property
     def total(self) -> int:
-        """Steps of all workers in this round, as far as this worker knows."""
-        own = self._round
-        return 0 if own is None else own.steps + own.others
+        """The known steps of all workers in this round."""
+        progress = self._round
+        return 0 if progress is None else progress.steps + progress.others
 
     @property
     def ended(self) -> tuple[str, ...]:
-        """Members of this round that have ended, as far as this worker knows."""
-        own = self._round
-        return () if own is None else own.ended
-
-    # ---- rows ---------------------------------------------------------------------------------
+        """The members of this round that are known to have exited."""
+        progress = self._round
+        return () if progress is None else progress.ended
 
     def post(self, row: Row) -> None:
-        """Replace this worker's row on the board. Returns at once.
-
-        Raises:
-            UsageError: as :func:`check_row`.
-        """
+        """Replace this worker's status row. See :func:`check_row` for the limits."""
         check_row(row)
         self._row = (self._row[0] + 1, dict(row))
         self._wants_rows = True
         self._wake.set()
 
     def rows(self) -> dict[str, PostedRow]:
-        """The newest rows of all workers that are alive, this one's too, by name. From memory.
+        """Return the cached status rows of all live workers, including this one.
 
-        They are fetched after each post and every 0.2 s, from the first call of this or :meth:`post` on.
+        After first use, they are refreshed on each post and every ``ROWS_SECONDS``.
         """
         if not self._wants_rows:
             self._wants_rows = True
@@ -151,22 +135,14 @@ class CoordinationClient:
             for name, posted in rows.items()
         }
 
-    # ---- leases -------------------------------------------------------------------------------
-
     def lease(
         self, epoch: int, samples: int, count: int, *, again: bool = False
     ) -> Future[LeaseGrant]:
-        """Ask for the next free positions of an epoch; returns at once.
+        """Request up to ``count`` free positions of an epoch with ``samples`` positions.
 
-        Args:
-            epoch: of which epoch.
-            samples: positions of every epoch.
-            count: how many at most.
-            again: what this worker loses with its end is to be leased again.
-
-        Returns:
-            The answer to come. Its ``result()`` raises UsageError if the request is wrong, and
-            ResumableStop if it was not answered before :meth:`close`.
+        With ``again``, uncommitted positions are leased again if this worker fails. The future
+        raises ``UsageError`` for an invalid request, and ``ResumableStop`` if the client is closed
+        first.
         """
         self._requests += 1
         body: dict[str, object] = {
@@ -176,50 +152,49 @@ class CoordinationClient:
             "request": self._requests,
             "again": again,
         }
-        return self._ask("lease", body, _lease)
+        return self._submit("lease", body, _parse_lease)
 
     def drew(self, drawn: int) -> None:
-        """This worker has drawn so many positions since its first lease. Returns at once."""
+        """Report the total number of leased positions that this worker has drawn."""
         self._drawn = drawn
         if drawn != self._posted_drawn:
             self._wake.set()
 
     def settle(self, drawn: int) -> Future[None]:
-        """A round of this worker: its first ``drawn`` positions, since its first lease, are used."""
+        """Commit the first ``drawn`` positions that this worker has leased."""
         self._drawn = max(self._drawn, drawn)
-        return self._ask("settle", {"drawn": drawn}, lambda _reply: None)
+        return self._submit("settle", {"drawn": drawn}, lambda _reply: None)
 
     def account(self) -> Future[SampleCounts]:
-        """What became of all that any worker drew; in the order of this worker's other requests."""
-        return self._ask("account", {}, _account)
+        """Request the fleet's sample totals, after this worker's earlier requests."""
+        return self._submit("account", {}, _parse_account)
 
     def mark(self) -> Future[dict[str, object]]:
-        """What a checkpoint keeps of the leases, for :meth:`restore`: a JSON-able document."""
-        return self._ask("mark", {}, dict)
+        """Request the JSON-serializable lease state for a checkpoint."""
+        return self._submit("mark", {}, dict)
 
     def restore(self, mark: Row) -> Future[bool]:
-        """Let the leases begin where a checkpoint's :meth:`mark` was taken; whether that was done.
+        """Restore the lease state from a checkpoint. The future tells whether it took effect.
 
-        All workers that start from the checkpoint may ask: only the first is heard, and nobody once
-        anything was leased.
+        Every resuming worker may call this. Only a call that finds the store unused has an effect.
         """
-        return self._ask("restore", {"mark": dict(mark)}, lambda reply: reply["restored"] is True)
+        return self._submit(
+            "restore", {"mark": dict(mark)}, lambda reply: reply["restored"] is True
+        )
 
     def close(self) -> None:
-        """Deliver what is queued (bounded) and stop the threads. Harmless when called twice."""
-        with self._began:
+        """Deliver queued requests, within a time limit, and stop the threads. Idempotent."""
+        with self._changed:
             if self._closed_at < math.inf:
                 return
             self._closed_at = time.monotonic()
-            self._began.notify_all()
+            self._changed.notify_all()
         self._wake.set()
         for thread in self._threads:
-            self._waiter.interrupt()
+            self._poll_client.interrupt()
             thread.join(CLOSE_SECONDS)
 
-    # ---- the thread that talks ----------------------------------------------------------------
-
-    def _ask(self, verb: str, body: dict[str, object], read: Callable[[Row], T]) -> Future[T]:
+    def _submit(self, route: str, body: dict[str, object], read: Callable[[Row], T]) -> Future[T]:
         future: Future[T] = Future()
 
         def finish(reply: Row) -> None:
@@ -230,7 +205,7 @@ class CoordinationClient:
             except Exception as error:
                 future.set_exception(
                     ShoalError(
-                        f"the supervisor's answer to {verb!r} cannot be read: {reply} ({error!r})"
+                        f"Malformed reply from the supervisor to {route!r}: {reply} ({error!r})"
                     )
                 )
 
@@ -238,78 +213,82 @@ class CoordinationClient:
             if future.set_running_or_notify_cancel():
                 future.set_exception(error)
 
-        self._asked.append(_Asked(verb, body, finish, fail))
+        self._pending.append(_PendingRequest(route, body, finish, fail))
         self._wake.set()
         return future
 
-    def _talk(self) -> None:
+    def _send_loop(self) -> None:
         client = ControlClient(self._address, self._token)
-        pause = FIRST_PAUSE_SECONDS
+        backoff = MIN_BACKOFF_SECONDS
         while True:
             closing = self._closed_at < math.inf
             if not closing:
                 self._wake.wait(self._idle_seconds(time.monotonic()))
             self._wake.clear()
             try:
-                self._answer_asked(client)
+                self._send_pending(client)
                 if closing:
                     break
                 self._post_count(client)
                 self._exchange_rows(client)
                 self._post_drawn(client)
-                pause = FIRST_PAUSE_SECONDS
-            except Exception as error:  # also what an answer held: others wait for this thread
+                backoff = MIN_BACKOFF_SECONDS
+            except Exception as error:  # includes malformed replies: futures depend on this thread
                 late = time.monotonic() - self._closed_at > CLOSE_SECONDS
                 if closing and (late or isinstance(error, ConnectionRefusedError)):
                     break
-                with self._began:
-                    self._began.wait(pause)
-                pause = min(2 * pause, FIRST_PAUSE_SECONDS if closing else LONGEST_PAUSE_SECONDS)
+                with self._changed:
+                    self._changed.wait(backoff)
+                backoff = min(2 * backoff, MIN_BACKOFF_SECONDS if closing else MAX_BACKOFF_SECONDS)
         client.close()
-        while self._asked:
-            self._asked.popleft().fail(
-                ResumableStop(f"worker {self._name}: the link to the supervisor was closed")
+        while self._pending:
+            self._pending.popleft().fail(
+                ResumableStop(f"Worker {self._name} closed its connection to the supervisor.")
             )
 
     def _idle_seconds(self, now: float) -> float | None:
-        """How long there is nothing to do, if nobody wakes the thread; None for ever."""
+        """Return the time until the next scheduled request, or None if there is none."""
         due: list[float] = []
-        own = self._round
-        if own is not None and not own.was_told:
-            due.append(own.next_post_at())
+        progress = self._round
+        if progress is not None and not progress.confirmed_due:
+            due.append(progress.next_post_at())
         if self._wants_rows:
             fetched = self._rows[0]
             due.append(now if self._posted_row != self._row[0] else fetched + ROWS_SECONDS)
         if self._drawn != self._posted_drawn:
-            due.append(self._drew_at + DREW_SECONDS)
-        if self._asked:
+            due.append(self._drawn_posted_at + DRAWN_SECONDS)
+        if self._pending:
             due.append(now)
         return max(0.0, min(due) - now) if due else None
 
-    def _answer_asked(self, client: ControlClient) -> None:
-        """Send what was asked, in order; what was not answered is sent again later."""
-        while self._asked:
-            asked = self._asked[0]
+    def _send_pending(self, client: ControlClient) -> None:
+        """Send queued requests in order. An unanswered request stays queued."""
+        while self._pending:
+            request = self._pending[0]
             try:
                 reply = client.call(
-                    asked.verb, {"name": self._name, "drawn": self._drawn, **asked.body}
+                    request.route, {"name": self._name, "drawn": self._drawn, **request.body}
                 )
             except RequestRejected as error:
-                self._asked.popleft().fail(UsageError(str(error)) if error.status == 400 else error)
+                self._pending.popleft().fail(
+                    UsageError(str(error)) if error.status == 400 else error
+                )
             else:
-                self._asked.popleft().finish(reply)
+                self._pending.popleft().finish(reply)
 
     def _post_count(self, client: ControlClient) -> None:
-        own = self._round
-        if own is None or own.was_told or time.monotonic() < own.next_post_at():
+        progress = self._round
+        if progress is None or progress.confirmed_due or time.monotonic() < progress.next_post_at():
             return
-        steps = own.steps
-        body: dict[str, object] = {"name": self._name, "round": own.key, "steps": steps}
-        reply = client.call("count", {**body, "target": own.target, "members": list(own.members)})
-        own.posted, own.posted_at = steps, time.monotonic()
-        own.hear(reply)
-        with self._began:
-            self._began.notify_all()
+        steps = progress.steps
+        body: dict[str, object] = {"name": self._name, "round": progress.key, "steps": steps}
+        reply = client.call(
+            "count", {**body, "target": progress.target, "members": list(progress.members)}
+        )
+        progress.posted, progress.posted_at = steps, time.monotonic()
+        progress.apply_reply(reply)
+        with self._changed:
+            self._changed.notify_all()
 
     def _exchange_rows(self, client: ControlClient) -> None:
         number, row = self._row
@@ -321,67 +300,64 @@ class CoordinationClient:
             reply = client.call("rows", {"name": self._name})
         else:
             return
-        rows = _posted_rows(reply)
+        rows = _parse_rows(reply)
         if number and self._name not in rows:
-            self._posted_row = -1  # the board was lost
+            self._posted_row = -1  # the store was reset
         self._rows = (time.monotonic(), rows)
 
     def _post_drawn(self, client: ControlClient) -> None:
         now, drawn = time.monotonic(), self._drawn
-        if drawn != self._posted_drawn and now - self._drew_at >= DREW_SECONDS:
+        if drawn != self._posted_drawn and now - self._drawn_posted_at >= DRAWN_SECONDS:
             client.call("drew", {"name": self._name, "drawn": drawn})
-            self._posted_drawn, self._drew_at = drawn, now
+            self._posted_drawn, self._drawn_posted_at = drawn, now
 
-    # ---- the thread that waits ----------------------------------------------------------------
-
-    def _wait(self) -> None:
-        """Hear at once when a round is due, and now and then how far it has come."""
-        client = self._waiter
-        pause = FIRST_PAUSE_SECONDS
+    def _poll_loop(self) -> None:
+        """Long-poll the current round until the client is closed."""
+        client = self._poll_client
+        backoff = MIN_BACKOFF_SECONDS
         while True:
-            with self._began:
-                self._began.wait_for(lambda: self._closed_at < math.inf or self._can_wait())
+            with self._changed:
+                self._changed.wait_for(lambda: self._closed_at < math.inf or self._can_poll())
                 if self._closed_at < math.inf:
                     break
-            own = self._round
-            assert own is not None
-            body = {"name": self._name, "round": own.key, "seen": own.others + max(0, own.posted)}
+            progress = self._round
+            assert progress is not None
+            body = {
+                "name": self._name,
+                "round": progress.key,
+                "seen": progress.others + max(0, progress.posted),
+            }
             try:
-                own.hear(client.call("wait_round", body, wait_seconds=WAIT_SECONDS))
-                pause = FIRST_PAUSE_SECONDS
+                progress.apply_reply(client.call("wait_round", body, wait_seconds=WAIT_SECONDS))
+                backoff = MIN_BACKOFF_SECONDS
             except Exception:
-                with self._began:
-                    self._began.wait(pause)
-                pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+                with self._changed:
+                    self._changed.wait(backoff)
+                backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
                 continue
-            if own.steps - own.posted >= own.due_unposted:
+            if progress.steps - progress.posted >= progress.report_threshold:
                 self._wake.set()
         client.close()
 
-    def _can_wait(self) -> bool:
-        """Whether there is a round that the board knows and that is not due yet."""
-        own = self._round
-        return own is not None and own.posted >= 0 and not own.was_told
+    def _can_poll(self) -> bool:
+        progress = self._round
+        return progress is not None and progress.posted >= 0 and not progress.confirmed_due
 
 
 def check_row(row: Row) -> None:
-    """Refuse what is no row for the board.
-
-    Raises:
-        UsageError: a value that is neither a number, a truth value, a text nor None; or more than 4 KiB
-            as JSON.
-    """
+    """Raise ``UsageError`` unless the row holds only scalars and fits in 4 KiB of JSON."""
     for key, value in row.items():
         if value is not None and not isinstance(value, int | float | str):
             raise UsageError(
-                f"row[{key!r}] is of type {type(value).__name__}; a row holds numbers and short texts"
+                f"row[{key!r}] is of type {type(value).__name__}. Expected a number, string or "
+                "None."
             )
     size = len(json.dumps(dict(row)))
-    if size > LARGEST_ROW_BYTES:
-        raise UsageError(f"a row of {size} bytes; it holds at most {LARGEST_ROW_BYTES}; shorten it")
+    if size > MAX_ROW_BYTES:
+        raise UsageError(f"The row has {size} bytes, but the limit is {MAX_ROW_BYTES}.")
 
 
-def _posted_rows(reply: Row) -> dict[str, PostedRow]:
+def _parse_rows(reply: Row) -> dict[str, PostedRow]:
     rows = reply.get("rows")
     found: dict[str, PostedRow] = {}
     for name, posted in rows.items() if isinstance(rows, dict) else ():
@@ -389,83 +365,58 @@ def _posted_rows(reply: Row) -> dict[str, PostedRow]:
     return found
 
 
-def _lease(reply: Row) -> LeaseGrant:
+def _parse_lease(reply: Row) -> LeaseGrant:
     epoch, start, stop, outstanding = (
         _integer(reply, key) for key in ("epoch", "start", "stop", "outstanding")
     )
     return LeaseGrant(epoch=epoch, start=start, stop=stop, outstanding=outstanding)
 
 
-def _account(reply: Row) -> SampleCounts:
+def _parse_account(reply: Row) -> SampleCounts:
     keys = ("drawn", "used", "discarded", "pending", "returned")
     return SampleCounts(**{key: _integer(reply, key) for key in keys})
 
 
-"""How far a round that is due at a number of steps has come, as one worker knows it. No torch, no torchft."""
-
-
-POST_SECONDS = 0.002  # step counts are posted at most this often
-REPEAT_SECONDS = 0.5  # and repeated this often, for a board that was lost
-
-
 class RoundProgress:
-    """Steps of one round: this worker's own, and of all others what the board said last.
-
-    ``steps`` is the training thread's, the rest the two threads' of
-    :class:`~shoal.control.coordination_client.CoordinationClient`.
-
-    Args:
-        key: of the round.
-        target: steps of all workers at which it is due.
-        members: who is there as it begins.
-    """
+    """One worker's view of a round. The training thread writes only ``steps``."""
 
     def __init__(self, key: str, target: int, members: Sequence[str]) -> None:
         self.key, self.target, self.members = key, target, tuple(members)
         self.steps = 0
-        self.posted = -1  # steps the board has, -1 before it knows of this worker
+        self.posted = -1  # steps known to the store, or -1 before the first report
         self.posted_at = -math.inf
-        self.others = 0  # steps of all others, as far as known
+        self.others = 0  # known steps of the other workers
         self.ended: tuple[str, ...] = ()
-        self.was_told = False  # by the board, that it is due
-        self.due_unposted = 1  # so many steps are worth a post
+        self.confirmed_due = False
+        self.report_threshold = 1  # unreported steps that trigger a report
         self._lock = threading.Lock()
 
     @property
     def is_due(self) -> bool:
-        """Whether the target is reached, by what is known here."""
-        return self.was_told or self.steps + self.others >= self.target
+        return self.confirmed_due or self.steps + self.others >= self.target
 
     def next_post_at(self) -> float:
-        """When the number of steps is to be posted, unless it grows."""
         if self.posted < 0:
             return -math.inf
-        worth_it = self.steps - self.posted >= self.due_unposted
-        return self.posted_at + (POST_SECONDS if worth_it else REPEAT_SECONDS)
+        urgent = self.steps - self.posted >= self.report_threshold
+        return self.posted_at + (POST_SECONDS if urgent else REPEAT_SECONDS)
 
-    def hear(self, reply: Mapping[str, object]) -> None:
-        """Take the board's answer."""
+    def apply_reply(self, reply: Mapping[str, object]) -> None:
         if reply.get("known") is not True:
-            self.posted = -1  # the board was lost, or this worker has gone on
+            self.posted = -1  # the store was reset, or this worker is in a later round
             return
         ended = reply.get("ended")
         with self._lock:
             self.others = max(self.others, _integer(reply, "total") - _integer(reply, "mine"))
             self.ended = tuple(map(str, ended)) if isinstance(ended, list) else ()
-            # What all workers together have not posted yet stays below what is missing, so that
-            # nobody makes steps that are not wanted any more.
+            # Keep the fleet's unreported steps below the remainder, so workers do not overshoot.
             missing = self.target - self.others - self.steps
-            self.due_unposted = max(1, missing // (4 * _integer(reply, "workers")))
-            self.was_told = self.was_told or reply.get("is_due") is True
+            self.report_threshold = max(1, missing // (4 * _integer(reply, "workers")))
+            self.confirmed_due = self.confirmed_due or reply.get("is_due") is True
 
 
 def _integer(reply: Mapping[str, object], key: str) -> int:
-    """A whole number of an answer.
-
-    Raises:
-        ShoalError: there is none.
-    """
     value = reply.get(key)
     if not isinstance(value, int):
-        raise ShoalError(f"the supervisor's answer holds no {key}: {dict(reply)}")
+        raise ShoalError(f"The supervisor's reply has no integer {key}: {dict(reply)}")
     return value

@@ -1,7 +1,7 @@
-"""Scripts of joins, leaves and failures, for demonstrations and tests: pure data, no processes.
+"""Scripted joins, leaves and failures for demonstrations and tests.
 
-A script is a TOML file of ``[[event]]`` tables. Each has one mark, ``at_step`` or ``at_samples``
-(committed by the fleet), and one action:
+A script is a TOML file of ``[[event]]`` tables. Each has one action and one trigger, ``at_step`` or
+``at_samples``, which counts committed work:
 
     [[event]]
     at_samples = 55000
@@ -9,40 +9,33 @@ A script is a TOML file of ``[[event]]`` tables. Each has one mark, ``at_step`` 
 
     [[event]]
     at_step = 40
-    kill = 1                  # SIGKILL for the newest worker; with name = "w0" for that one
+    kill = 1                  # SIGKILL the newest worker, or pick one with name = "w0"
 
-``leave`` asks for an orderly leave, ``hang`` stops a process with SIGSTOP, and
+``leave`` requests a graceful leave, ``hang`` stops a process with SIGSTOP, and
 ``kill_coordinator = true`` kills the lighthouse.
 """
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from pathlib import Path
 
-from shoal._support.config import read_utf8
+from shoal._support.config import ConfigTable, error_context, parse_toml, read_utf8
 from shoal.errors import UsageError
 
 ACTIONS = ("join", "leave", "kill", "hang", "kill_coordinator")
-_MARKS = ("at_step", "at_samples")
 
 
 @dataclass(frozen=True, kw_only=True)
 class ScriptedEvent:
-    """One scripted event.
+    """One scripted event. Exactly one of ``at_step`` and ``at_samples`` must be set.
 
-    Args:
-        action: one of ``join leave kill hang kill_coordinator``.
-        count: how many workers it concerns, >= 1.
-        at_step: it fires once the fleet has committed so many steps, >= 0; or None.
-        at_samples: it fires once the fleet has committed so many samples, >= 0.
-        name: the worker concerned; None for the newest.
-
-    Raises:
-        ValueError: not exactly one mark, an unknown action, or a name where it means nothing.
+    Attributes:
+        action: One of ``ACTIONS``.
+        count: Number of workers affected.
+        name: The worker affected. By default, the newest.
     """
 
     action: str
@@ -53,23 +46,23 @@ class ScriptedEvent:
 
     def __post_init__(self) -> None:
         if self.action not in ACTIONS:
-            raise ValueError(f"action = {self.action!r}; it is one of {', '.join(ACTIONS)}")
+            raise UsageError(
+                f"Unknown action {self.action!r}. Expected one of: {', '.join(ACTIONS)}."
+            )
         if (self.at_step is None) == (self.at_samples is None):
-            raise ValueError("exactly one of at_step and at_samples says when; give one")
-        mark = self.at_step if self.at_samples is None else self.at_samples
-        if mark is not None and mark < 0:
-            raise ValueError(f"mark = {mark}; a step or a number of samples is at least 0")
+            raise UsageError("Expected exactly one of at_step and at_samples.")
+        trigger = self.at_step if self.at_samples is None else self.at_samples
+        if trigger is not None and trigger < 0:
+            raise UsageError(f"at_step and at_samples must be at least 0, got {trigger}.")
         if self.count < 1:
-            raise ValueError(f"{self.action} = {self.count}; it is a number of workers, at least 1")
+            raise UsageError(f"{self.action} must be at least 1, got {self.count}.")
         if self.name is not None and (
             self.action not in ("leave", "kill", "hang") or self.count != 1
         ):
-            raise ValueError(
-                f"name = {self.name!r}; it goes with leave, kill or hang of 1 worker only"
-            )
+            raise UsageError("name requires leave = 1, kill = 1 or hang = 1.")
 
     def is_due(self, step: float, samples: float) -> bool:
-        """Whether the fleet has reached the mark."""
+        """Return whether the fleet has reached the trigger."""
         if self.at_step is not None:
             return step >= self.at_step
         assert self.at_samples is not None
@@ -77,38 +70,25 @@ class ScriptedEvent:
 
     @property
     def workers_change(self) -> int:
-        """By how much the number of workers changes for good; a hang changes nothing."""
+        """The permanent change in fleet size. Hung workers are replaced, so they count as 0."""
         return {"join": self.count, "leave": -self.count, "kill": -self.count}.get(self.action, 0)
 
 
 def parse(text: str, source: str = "script") -> tuple[ScriptedEvent, ...]:
-    """The events of a script, in the order of the file.
-
-    Args:
-        text: TOML as described above.
-        source: what errors call it, e.g. the file's name.
-
-    Raises:
-        UsageError: not TOML (with the line), or an event that is wrong (with its number and field).
-    """
-    try:
-        document = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise UsageError(f"{source}: not TOML: {error}") from None
-    extra = sorted(set(document) - {"event"})
-    tables = document.get("event", [])
-    if extra or not isinstance(tables, list) or not all(isinstance(t, dict) for t in tables):
-        found = f"key {extra[0]!r}" if extra else "key 'event' is no array of tables"
-        raise UsageError(f"{source}: {found}; a script consists of [[event]] tables only")
-    return tuple(_event(table, f"{source}: event {i}") for i, table in enumerate(tables, start=1))
+    """Parse a script, or raise a ``UsageError`` naming ``source`` and the line or event."""
+    document = ConfigTable(parse_toml(text, source))
+    with error_context(source):
+        document.check_keys(["event"])
+        tables = document.tables("event")
+    events: list[ScriptedEvent] = []
+    for number, table in enumerate(tables, start=1):
+        with error_context(f"{source}: event {number}"):
+            events.append(_parse_event(ConfigTable(table.values)))
+    return tuple(events)
 
 
 def load(path: str | Path) -> tuple[ScriptedEvent, ...]:
-    """:func:`parse` of a file.
-
-    Raises:
-        UsageError: it cannot be read, or is wrong.
-    """
+    """Read and parse a script file."""
     try:
         text = read_utf8(Path(path), "the script's TOML file")
     except UsageError as error:
@@ -117,9 +97,7 @@ def load(path: str | Path) -> tuple[ScriptedEvent, ...]:
 
 
 def worker_counts(events: Iterable[ScriptedEvent], start: int) -> list[int]:
-    """Numbers of workers, ``start`` and that after each event.
-
-    Events are taken in the order of the file, which is the order of their marks in any sane script.
+    """Return the fleet size at the start and after each event, in file order.
 
     Example:
         >>> join = "[[event]]\\nat_step = 40\\njoin = 2"
@@ -132,50 +110,26 @@ def worker_counts(events: Iterable[ScriptedEvent], start: int) -> list[int]:
 def check(
     events: Sequence[ScriptedEvent], start: int, minimum: int, maximum: int, source: str = "script"
 ) -> None:
-    """Refuse a script that would leave the range of workers.
-
-    Raises:
-        UsageError: after some event there would be too few or too many workers.
-    """
+    """Raise ``UsageError`` if an event would take the fleet size out of range."""
     for number, workers in enumerate(worker_counts(events, start)[1:], start=1):
         event = events[number - 1]
         if not minimum <= workers <= maximum:
             raise UsageError(
-                f"{source}: event {number} ({event.action} = {event.count}) makes {workers} "
-                f"workers; --workers allows {minimum} to {maximum}; change the event or --workers"
+                f"{source}: event {number} ({event.action} = {event.count}) results in {workers} "
+                f"workers, but --workers allows {minimum} to {maximum}. Change the event or "
+                "--workers."
             )
 
 
-def _event(table: dict[str, object], where: str) -> ScriptedEvent:
-    unknown = sorted(set(table) - {*ACTIONS, *_MARKS, "name"})
-    if unknown:
-        raise UsageError(
-            f"{where}: field {unknown[0]!r}; known are {', '.join((*_MARKS, *ACTIONS, 'name'))}"
-        )
+def _parse_event(table: ConfigTable) -> ScriptedEvent:
+    table.check_keys(("at_step", "at_samples", *ACTIONS, "name"))
     actions = [key for key in ACTIONS if key in table]
     if len(actions) != 1:
-        raise UsageError(
-            f"{where}: actions {actions or 'none'}; give exactly one of {', '.join(ACTIONS)}"
-        )
-    action = actions[0]
-    if action == "kill_coordinator":
-        if table[action] is not True:
-            raise UsageError(f"{where}: kill_coordinator = {table[action]!r}; it can only be true")
-        count = 1
-    else:
-        count = _whole(table, action, where)
-    name = table.get("name")
-    if name is not None and not isinstance(name, str):
-        raise UsageError(f'{where}: name = {name!r}; it is a worker\'s name in quotes, e.g. "w0"')
-    marks = {key: _whole(table, key, where) for key in _MARKS if key in table}
-    try:
-        return ScriptedEvent(action=action, count=count, name=name, **marks)
-    except ValueError as error:
-        raise UsageError(f"{where}: {error}") from None
-
-
-def _whole(table: dict[str, object], key: str, where: str) -> int:
-    value = table[key]
-    if not isinstance(value, int) or isinstance(value, bool):
-        raise UsageError(f"{where}: {key} = {value!r}; it is a whole number")
-    return value
+        raise UsageError(f"Expected exactly one of {', '.join(ACTIONS)}, got {actions or 'none'}.")
+    (action,) = actions
+    if not table.get("kill_coordinator", bool, True):
+        raise UsageError("kill_coordinator must be true. Remove the event to disable it.")
+    count = 1 if action == "kill_coordinator" else table.require(action, int)
+    return ScriptedEvent(
+        action=action, count=count, **table.pick(at_step=int, at_samples=int, name=str)
+    )

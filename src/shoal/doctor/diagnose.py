@@ -1,4 +1,4 @@
-"""Checks of a machine and of a run for the traps that cost people days, each with its way out."""
+"""Diagnose common problems with a machine and a run."""
 
 from __future__ import annotations
 
@@ -17,17 +17,13 @@ __all__ = ["Check", "Machine", "Outlook", "examine", "outlook", "read_run", "wor
 
 
 def examine(run: Path | None = None, *, machine: Machine | None = None) -> list[Check]:
-    """Check this machine and, if given, a run.
+    """Check this machine and, optionally, a run directory. Return all checks, passed or not.
 
     Args:
-        run: a run directory; without it only the machine is checked.
-        machine: facts to judge instead of looking at this machine.
-
-    Returns:
-        All findings, the good ones too, grouped by what they are about.
+        machine: Facts to check instead of inspecting this machine.
 
     Raises:
-        UsageError: ``run`` is not a run directory, or its files cannot be read.
+        UsageError: ``run`` is not a readable run directory.
     """
     if run is None:
         return machine_checks(machine or inspect_machine())
@@ -44,16 +40,16 @@ def examine(run: Path | None = None, *, machine: Machine | None = None) -> list[
 
 
 def read_run(run: Path) -> tuple[Config, Config]:
-    """Configuration and control endpoint of a run directory; empty where one is not there.
+    """Return a run's configuration and its ``control.json``. Either is empty if missing.
 
     Raises:
-        UsageError: not a run directory, or a file that is no JSON object.
+        UsageError: ``run`` is not a run directory, or a file is not a JSON object.
     """
     names = ("run.json", "control.json", "events.jsonl", "metrics")
     if not any((run / name).exists() for name in names):
-        what = f"holds none of {', '.join(names)}" if run.is_dir() else "no such directory"
+        what = f"it contains none of {', '.join(names)}" if run.is_dir() else "no such directory"
         raise UsageError(
-            f"RUN = {str(run)!r}: {what}; a run directory is what `shoal run` writes; give its path"
+            f"{run} is not a run directory: {what}. Pass a directory written by `shoal run`."
         )
     events = run / "events.jsonl"
     rows = journal.read(events) if events.exists() else []
@@ -67,7 +63,7 @@ def _read_object(path: Path) -> Config:
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
-        raise UsageError(f"{path}: cannot be read ({error}); it is a JSON object") from None
+        raise UsageError(f"{path} cannot be read as JSON ({error}).") from None
     if not isinstance(value, Mapping):
-        raise UsageError(f"{path}: holds a {type(value).__name__}; it is a JSON object")
+        raise UsageError(f"{path} must contain a JSON object, got a {type(value).__name__}.")
     return value

@@ -1,4 +1,4 @@
-"""A finding of the doctor: what was looked at, how bad it is, and the way out."""
+"""The result of a diagnostic check."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ LEVELS: tuple[Level, ...] = ("ok", "warn", "trap")
 
 @dataclass(frozen=True, kw_only=True)
 class Check:
-    """One finding.
+    """The result of one check.
 
-    Args:
-        name: what was looked at.
-        level: ``ok``, ``warn`` (works, but know it) or ``trap`` (will fail or mislead).
-        value: what was found.
-        rule: what has to hold; empty for ``ok``.
-        fix: what to do about it; empty for ``ok``.
+    Attributes:
+        name: What was checked.
+        level: ``ok``, ``warn`` (works, with a caveat) or ``trap`` (will fail or mislead).
+        value: What was found.
+        rule: Why it matters. Empty for ``ok``.
+        fix: What to do. Empty for ``ok``.
     """
 
     name: str
@@ -29,25 +29,23 @@ class Check:
     fix: str = ""
 
     def line(self) -> str:
-        """The finding in one line: value; rule; fix."""
-        return "; ".join(text for text in (self.value, self.rule, self.fix) if text)
+        """Format the value, rule and fix as one line."""
+        advice = [text for text in (self.rule, self.fix) if text]
+        return ". ".join([self.value, *advice]) + ("." if advice else "")
 
 
 def ok(name: str, value: str) -> Check:
-    """A finding with nothing against it."""
     return Check(name=name, level="ok", value=value)
 
 
 def warn(name: str, value: str, rule: str, fix: str) -> Check:
-    """A finding that works but has to be known."""
     return Check(name=name, level="warn", value=value, rule=rule, fix=fix)
 
 
 def trap(name: str, value: str, rule: str, fix: str) -> Check:
-    """A finding that will fail or mislead."""
     return Check(name=name, level="trap", value=value, rule=rule, fix=fix)
 
 
 def worst(checks: Iterable[Check]) -> Level:
-    """The gravest level among checks; ``ok`` for none."""
+    """Return the most severe level, or ``ok`` if there are no checks."""
     return LEVELS[max((LEVELS.index(check.level) for check in checks), default=0)]

@@ -1,4 +1,4 @@
-"""Reading ``run.json``: the configuration that the workers described, and what was asked of the run."""
+"""Read the training configuration from ``run.json``."""
 
 from __future__ import annotations
 
@@ -10,14 +10,13 @@ Config = Mapping[str, object]
 
 
 def configuration(document: Config, events: Iterable[Config] = ()) -> Config:
-    """The described configuration as one flat object.
+    """Flatten the workers' configuration and the launcher's options into one mapping.
 
     Args:
-        document: ``run.json``: the description itself, or ``{"config": description}`` beside what
-            the supervisor was asked for (whose ``workers``, a range, is kept as
-            ``workers_asked``).
-        events: rows of ``events.jsonl``; the last ``describe`` among them stands in where
-            ``document`` holds no description (a run without a supervisor).
+        document: ``run.json``, either the configuration itself or ``{"config": ...}`` plus launcher
+            options. Conflicting options get the suffix ``_asked``.
+        events: The last ``describe`` event is used if ``document`` has no configuration, as in runs
+            without a supervisor.
 
     Example:
         >>> configuration({"config": {"workers": 3}, "workers": "1:4", "command": ["x"]})
@@ -38,21 +37,17 @@ def configuration(document: Config, events: Iterable[Config] = ()) -> Config:
 
 
 def get_section(config: Config, key: str) -> Config:
-    """An object inside the configuration; empty where it is missing."""
+    """Return a nested object, or an empty one if it is missing."""
     value = config.get(key)
     return value if isinstance(value, Mapping) else {}
 
 
-def get_integer(config: Config, key: str, *, least: int = 1) -> int:
-    """A whole number of the configuration.
-
-    Raises:
-        UsageError: it is missing, no whole number, or below ``least``.
-    """
+def get_integer(config: Config, key: str, *, minimum: int = 1) -> int:
+    """Return an integer of at least ``minimum``, or raise ``UsageError``."""
     value = config.get(key)
-    if isinstance(value, bool) or not isinstance(value, int) or value < least:
+    if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
         raise UsageError(
-            f"run.json, {key} = {value!r}; it is a whole number of at least {least}; was this run "
-            "made by another version of shoal?"
+            f"run.json has {key} = {value!r}. Expected an integer of at least {minimum}. Check "
+            "whether another version of shoal wrote this run."
         )
     return value

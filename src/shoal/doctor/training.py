@@ -1,13 +1,15 @@
-"""The learning rate a run has now, and what it would become with one worker more or fewer."""
+"""Check a run's batch sizes, BatchNorm, scaling rule and versions, and forecast its learning rate."""
 
 from __future__ import annotations
 
 import dataclasses
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
+from shoal.data.shares import shares
 from shoal.doctor.findings import Check, ok, trap, warn
 from shoal.doctor.machine import Machine
 from shoal.doctor.run_config import Config, get_integer, get_section
@@ -20,19 +22,17 @@ from shoal.fleet.batch_policy import (
     idle_remedy,
     idle_workers,
 )
-from shoal.scaling import RULES, At, by_name
+from shoal.scaling import RULES, At, by_name, check_range
 
 
 @dataclass(frozen=True, kw_only=True)
 class Outlook:
-    """One possible membership.
+    """The learning rate at one fleet size.
 
-    Args:
-        workers: number of workers.
-        global_batch: samples per step with them.
-        lr: learning rate of the first step with them.
-        lr_target: learning rate once the rule's ramp has ended.
-        ramp_end_step: first step at the target; None without a ramp.
+    Attributes:
+        lr: Learning rate of the first step at this size.
+        lr_target: Learning rate after the scaling rule's ramp.
+        ramp_end_step: First step at the target, or None without a ramp.
     """
 
     workers: int
@@ -43,30 +43,26 @@ class Outlook:
 
 
 def outlook(config: Config) -> list[Outlook]:
-    """The present membership between those with one worker fewer and one more.
+    """Forecast the learning rate with one worker fewer, the current number and one more.
 
-    The run's own rule is asked, from its recorded state; the schedule's factor is taken as it is
-    now.
-
-    Args:
-        config: ``run.json``.
+    Uses the scaling rule's recorded state and holds the schedule's factor constant.
 
     Raises:
-        UsageError: the configuration lacks what the rule needs, or names no rule of this version.
+        UsageError: The configuration is incomplete or names an unknown rule.
     """
-    rule, policy = rule_of(config), policy_of(config)
+    rule, policy = _load_rule(config), _load_policy(config)
     workers, local_batch = get_integer(config, "workers"), get_integer(config, "local_batch")
     optimizer = get_section(config, "optimizer")
     rates = optimizer.get("lr")
     base = rates[0] if isinstance(rates, list) and rates else None
     if not isinstance(base, (int, float)):
-        raise UsageError("run.json, optimizer.lr: a list of base learning rates is missing there")
+        raise UsageError("run.json is missing optimizer.lr, the list of base learning rates.")
     momentum = optimizer.get("momentum")
 
     def at(global_batch: int) -> At:
         return At(
-            step=get_integer(config, "step", least=0),
-            samples=get_integer(config, "samples_seen", least=0),
+            step=get_integer(config, "step", minimum=0),
+            samples=get_integer(config, "samples_seen", minimum=0),
             global_batch=global_batch,
             momentum=float(momentum) if isinstance(momentum, (int, float)) else 0.0,
             epoch_samples=get_integer(config, "samples"),
@@ -76,13 +72,13 @@ def outlook(config: Config) -> list[Outlook]:
     recorded = get_section(config, "scaling").get("state")
     state = rule.from_dict(recorded) if isinstance(recorded, Mapping) else rule.init(now)
     factor = _schedule_factor(config, float(base), rule.multiplier(rule.advance(state, now), now))
-    found: list[Outlook] = []
+    results: list[Outlook] = []
     for count in (workers - 1, workers, workers + 1):
         if count < 1:
             continue
         moment = at(policy.global_batch(local_batch, count))
         changed = rule.advance(state, moment)
-        found.append(
+        results.append(
             Outlook(
                 workers=count,
                 global_batch=moment.global_batch,
@@ -91,11 +87,11 @@ def outlook(config: Config) -> list[Outlook]:
                 ramp_end_step=rule.ramp_end(changed, moment),
             )
         )
-    return found
+    return results
 
 
 def _schedule_factor(config: Config, base: float, multiplier: float) -> float:
-    """The schedule's factor at the recorded step: what remains of the learning rate recorded."""
+    """Recover the schedule's factor from the recorded learning rate."""
     lr, recorded = config.get("lr"), config.get("multiplier")
     if not isinstance(lr, (int, float)) or not base:
         return 1.0
@@ -105,12 +101,7 @@ def _schedule_factor(config: Config, base: float, multiplier: float) -> float:
 
 
 # The type of a rule's state depends on its name.
-def rule_of(config: Config) -> Any:
-    """The run's scaling rule.
-
-    Raises:
-        UsageError: no such rule in this version, or a setting it refuses.
-    """
+def _load_rule(config: Config) -> Any:
     scaling = get_section(config, "scaling")
     name = str(scaling.get("name"))
     known = {field.name for field in dataclasses.fields(RULES[name])} if name in RULES else set()
@@ -118,12 +109,7 @@ def rule_of(config: Config) -> Any:
     return by_name(name, **cast(dict[str, Any], settings))
 
 
-def policy_of(config: Config) -> BatchPolicy:
-    """The run's batch policy.
-
-    Raises:
-        UsageError: no such policy in this version, or its number of samples is missing.
-    """
+def _load_policy(config: Config) -> BatchPolicy:
     policy = get_section(config, "batch_policy")
     name = policy.get("name")
     if name == "proportional":
@@ -132,92 +118,87 @@ def policy_of(config: Config) -> BatchPolicy:
     if name in ("constant", "capped") and isinstance(samples, int):
         return Constant(samples) if name == "constant" else Capped(samples)
     raise UsageError(
-        f"run.json, batch_policy = {dict(policy)}; known are proportional, constant and capped, the "
-        "latter two with samples; was this run made by another version of shoal?"
+        f"run.json has batch_policy = {dict(policy)}. Expected proportional, or constant "
+        "or capped with samples. Check whether another version of shoal wrote this run."
     )
 
 
-"""Judgements on a run's configuration: batches, BatchNorm, scaling, versions. Pure functions."""
-
-
-LEAST_NORM_SAMPLES = 8
+MIN_NORM_SAMPLES = 8
 
 
 def config_checks(config: Config, machine: Machine) -> list[Check]:
-    """All judgements on ``run.json``; what cannot be read in it is a trap of its own."""
-    found = version_checks(config, machine)
+    """Run all configuration checks. An unreadable setting is reported as a trap."""
+    results = version_checks(config, machine)
     for checks in (batch_checks, norm_checks, scaling_checks):
         try:
-            found += checks(config)
+            results += checks(config)
         except UsageError as error:
-            value, _, rest = str(error).partition("; ")
-            rule, _, fix = rest.rpartition("; ")
-            known = trap("configuration", value, rule, fix)
-            found += [known] if known not in found else []
-    return found
+            known = trap("configuration", *_split_message(str(error)))
+            results += [known] if known not in results else []
+    return results
 
 
 def version_checks(config: Config, machine: Machine) -> list[Check]:
-    """Versions the run was made with against those installed here."""
+    """Compare the run's versions with the installed ones."""
     recorded = get_section(config, "versions")
-    found: list[Check] = []
+    results: list[Check] = []
     for package in ("shoal", "torch", "torchft"):
         theirs, ours = recorded.get(package), machine.versions.get(package)
         if not isinstance(theirs, str) or ours is None:
             continue
         if theirs.partition("+")[0] != ours.partition("+")[0]:
             value = f"{theirs} in the run, {ours} here"
-            rule = "one fleet runs one version, mixed ones fail without an error"
+            rule = "Mixed versions in a fleet can fail silently"
             fix = f"pip install {package}=={theirs.partition('+')[0]}"
-            found.append(trap(f"{package} of the run", value, rule, fix))
+            results.append(trap(f"{package} of the run", value, rule, fix))
     theirs = recorded.get("python")
     if isinstance(theirs, str) and theirs.split(".")[:2] != machine.python.split(".")[:2]:
         value = f"{theirs} in the run, {machine.python} here"
-        rule = "workers of one fleet should run one Python"
-        fix = f"use Python {'.'.join(theirs.split('.')[:2])}"
-        found.append(warn("python of the run", value, rule, fix))
-    return found
+        rule = "All workers should use the same Python version"
+        fix = f"Use Python {'.'.join(theirs.split('.')[:2])}"
+        results.append(warn("python of the run", value, rule, fix))
+    return results
 
 
 def batch_checks(config: Config) -> list[Check]:
-    """Local, micro and global batch, accumulation and who has samples at all."""
-    from shoal.data.shares import shares
+    """Check batch sizes, gradient accumulation and idle workers."""
 
     local_batch, workers = get_integer(config, "local_batch"), get_integer(config, "workers")
     micro_batch, samples = get_integer(config, "micro_batch"), get_integer(config, "samples")
-    policy = policy_of(config)
+    policy = _load_policy(config)
     global_batch = policy.global_batch(local_batch, workers)
-    found = [
+    results = [
         ok("batch policy", policy.name),
         ok("local batch", str(local_batch)),
         ok("global batch", f"{global_batch} with {workers} workers"),
     ]
     if micro_batch > local_batch:
         value = f"{micro_batch}, local batch = {local_batch}"
-        rule = "a micro-batch is a part of a worker's local share"
-        found.append(trap("micro batch", value, rule, f"micro_batch={local_batch} or smaller"))
+        rule = "A micro-batch cannot exceed the local batch"
+        results.append(
+            trap("micro batch", value, rule, f"Use micro_batch={local_batch} or smaller")
+        )
     else:
-        found.append(ok("micro batch", str(micro_batch)))
-    dealt = shares(global_batch, micro_batch, workers)
+        results.append(ok("micro batch", str(micro_batch)))
+    assigned = shares(global_batch, micro_batch, workers)
     idle = idle_workers(global_batch, micro_batch, workers)
     if idle:
         value = f"{idle} of {workers} workers have none"
         rule = f"{global_batch} samples are {math.ceil(global_batch / micro_batch)} micro-batches"
-        found.append(warn("samples per worker", value, rule, idle_remedy(global_batch, workers)))
-    passes = max(len(pieces) for pieces in dealt)
+        results.append(warn("samples per worker", value, rule, idle_remedy(global_batch, workers)))
+    passes = max(len(pieces) for pieces in assigned)
     text = f"{passes} micro-batches a step" if passes > 1 else "none, one micro-batch a step"
-    found.append(ok("accumulation", text))
+    results.append(ok("accumulation", text))
     if global_batch > samples:
         value = f"{global_batch}, the training set has {samples}"
-        rule = "a step never reaches over the end of an epoch"
-        fix = "a smaller local_batch or fewer workers"
-        found.append(warn("steps per epoch", value, rule, fix))
-    return found
+        rule = "A step cannot span two epochs"
+        fix = "Use a smaller local_batch or fewer workers"
+        results.append(warn("steps per epoch", value, rule, fix))
+    return results
 
 
 def norm_checks(config: Config) -> list[Check]:
-    """Over how few samples BatchNorm normalises, and whether workers' statistics differ in weight."""
-    from shoal.data.shares import shares
+    """Check that BatchNorm sees enough samples, and equally many on each worker."""
 
     layers = get_section(config, "model").get("batch_norm_layers")
     if not isinstance(layers, int) or layers == 0:
@@ -228,87 +209,93 @@ def norm_checks(config: Config) -> list[Check]:
     ghost = int(digits) if kind == "ghost" and digits.isdigit() else 0
     size = micro_batch * workers if kind == "sync" else min(micro_batch, ghost or micro_batch)
     value = f"{mode}, {layers} layers, {size} samples at a time"
-    fix = 'a larger micro_batch, batch_norm="sync", or GroupNorm'
-    found: list[Check] = []
+    fix = 'Use a larger micro_batch, batch_norm="sync", or GroupNorm'
+    results: list[Check] = []
     if size == 1:
-        rule = "one sample has no variance: it is normalised by running statistics that never move"
-        found.append(trap("batch norm", value, rule, fix))
-    elif size < LEAST_NORM_SAMPLES:
-        rule = f"below {LEAST_NORM_SAMPLES} samples the statistics are mostly noise"
-        found.append(warn("batch norm", value, rule, fix))
+        rule = "A single sample is normalized with running statistics that are never updated"
+        results.append(trap("batch norm", value, rule, fix))
+    elif size < MIN_NORM_SAMPLES:
+        rule = f"Statistics of fewer than {MIN_NORM_SAMPLES} samples are mostly noise"
+        results.append(warn("batch norm", value, rule, fix))
     else:
-        found.append(ok("batch norm", value))
+        results.append(ok("batch norm", value))
     if ghost and (ghost > micro_batch or micro_batch % ghost):
         value = f"{ghost} in a micro-batch of {micro_batch}"
-        rule = "where it does not divide, the last ghost batch is smaller and noisier"
+        rule = "The last ghost batch is smaller and noisier than the others"
         divisor = max(d for d in range(1, micro_batch + 1) if micro_batch % d == 0 and d <= ghost)
-        better = f'batch_norm="ghost:{divisor}"' if divisor > 1 else "an even micro_batch"
-        found.append(warn("ghost size", value, rule, better))
-    global_batch = policy_of(config).global_batch(get_integer(config, "local_batch"), workers)
-    dealt = [sum(map(len, own)) for own in shares(global_batch, micro_batch, workers)]
-    if kind == "worker" and len(set(dealt)) > 1:
-        value = f"{min(dealt)} to {max(dealt)} samples per worker"
-        rule = (
-            "each worker normalises by its own statistics, so its share decides how noisy they are"
-        )
-        fix = 'batch_norm="ghost:N" with N dividing the micro-batch, or "sync"'
-        found.append(warn("unequal shares", value, rule, fix))
-    return found
+        better = f'Use batch_norm="ghost:{divisor}"' if divisor > 1 else "Use an even micro_batch"
+        results.append(warn("ghost size", value, rule, better))
+    global_batch = _load_policy(config).global_batch(get_integer(config, "local_batch"), workers)
+    assigned = [sum(map(len, own)) for own in shares(global_batch, micro_batch, workers)]
+    if kind == "worker" and len(set(assigned)) > 1:
+        value = f"{min(assigned)} to {max(assigned)} samples per worker"
+        rule = "Workers with fewer samples have noisier BatchNorm statistics"
+        fix = 'Use batch_norm="ghost:N" with N dividing the micro-batch, or "sync"'
+        results.append(warn("unequal shares", value, rule, fix))
+    return results
 
 
 def scaling_checks(config: Config) -> list[Check]:
-    """Whether the rule fits the optimizer and its tested range, now and with one worker +-1."""
-    from shoal.scaling import RULES, check_range
+    """Check that the rule suits the optimizer and stays in its tested range with one worker ± 1."""
 
-    rule, policy = rule_of(config), policy_of(config)
+    rule, policy = _load_rule(config), _load_policy(config)
     optimizer = get_section(config, "optimizer")
     kind = str(optimizer.get("kind"))
-    found: list[Check] = []
+    results: list[Check] = []
     if kind in rule.optimizers or "any" in rule.optimizers:
-        found.append(ok("scaling rule", f"{rule.name} for {kind}"))
+        results.append(ok("scaling rule", f"{rule.name} for {kind}"))
     else:
         fitting = [r.__name__ for r in RULES.values() if {kind, "any"} & r.optimizers]
-        found.append(
+        results.append(
             trap(
                 "scaling rule",
                 f"{rule.name} for {kind}",
-                f"it is meant for {', '.join(sorted(rule.optimizers))}",
-                f"scaling={' or '.join(fitting)}, or another optimizer",
+                f"The rule is designed for {', '.join(sorted(rule.optimizers))}",
+                f"Use scaling={' or '.join(fitting)}, or another optimizer",
             )
         )
-    found += _reference(config, rule.name, policy.name)
+    results += _check_reference_batch(config, rule.name, policy.name)
     if policy.name != "constant":
         seen = [(entry.workers, entry.global_batch) for entry in outlook(config)]
         for workers, global_batch in seen:
             text = check_range(rule, global_batch)
             if text:
-                value, _, rest = text.partition("; ")
-                rule_text, _, fix = rest.rpartition("; ")
-                found.append(warn(f"range, {workers} workers", value, rule_text, fix))
-    return found + _rates(config)
+                results.append(warn(f"range, {workers} workers", *_split_message(text)))
+    return results + _check_rates(config)
 
 
-def _reference(config: Config, rule: str, policy: str) -> list[Check]:
+def _check_reference_batch(config: Config, rule: str, policy: str) -> list[Check]:
     reference = get_section(config, "scaling").get("reference_batch")
     if rule == "unscaled":
         if policy == "constant":
             return []
         value = f"unscaled under batch policy {policy}"
-        text = "the global batch follows the workers and the learning rate does not"
-        fix = "scaling=shoal.scaling.Dynamic(reference_batch=...), or a constant batch"
+        text = "The global batch changes with the fleet size, but the learning rate does not"
+        fix = "Use scaling=shoal.scaling.Dynamic(reference_batch=...), or a constant batch"
         return [warn("reference batch", value, text, fix)]
     if not isinstance(reference, int):
-        text = "the learning rate was tuned at some global batch, which the rule starts from"
-        return [warn("reference batch", "missing", text, "pass reference_batch= to the rule")]
+        text = "The rule needs the global batch at which the learning rate was tuned"
+        return [warn("reference batch", "missing", text, "Pass reference_batch= to the rule")]
     return [ok("reference batch", str(reference))]
 
 
-def _rates(config: Config) -> list[Check]:
+def _check_rates(config: Config) -> list[Check]:
     rates: Mapping[str, object] = {key: config.get(key) for key in ("lr", "lr_target")}
     for key, value in rates.items():
         if isinstance(value, (int, float)) and not (math.isfinite(value) and value >= 0):
-            text = "a learning rate is a finite number of at least 0"
+            text = "The learning rate must be finite and non-negative"
             return [
-                trap(key.replace("_", " "), str(value), text, "look at the schedule and base lr")
+                trap(
+                    key.replace("_", " "),
+                    str(value),
+                    text,
+                    "Check the schedule and the base learning rate",
+                )
             ]
     return []
+
+
+def _split_message(message: str) -> tuple[str, str, str]:
+    """Split a message into a check's value (first sentence), rule and fix (last sentence)."""
+    value, *rest = re.split(r"[.;] ", message.removesuffix("."))
+    return value, ". ".join(rest[:-1]), "".join(rest[-1:])

@@ -1,4 +1,4 @@
-"""The supervisor behind ``shoal run``: starts the coordinator and the workers, and keeps them.
+"""Process management for ``shoal run``. Imports neither torch nor typer.
 
-Importing this package imports neither torch nor typer.
+The first machine runs a ``Supervisor``, and each machine that joins runs a ``NodeAgent``.
 """

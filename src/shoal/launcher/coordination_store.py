@@ -1,8 +1,7 @@
-"""Where workers that do not meet read of each other: step counts of a round, newest rows, leases.
+"""Shared state for workers between sync points: step counts, status rows and sample leases.
 
-Nothing here decides anything about processes. A worker's word replaces its earlier word, so what is lost with
-this process comes back with each worker's next one; what has to survive more than that, the account of the
-samples, is restored from a checkpoint's mark.
+Each update replaces the worker's previous one, so an empty store rebuilds itself from the next
+updates. Leases are the exception and are restored from a checkpoint.
 """
 
 from __future__ import annotations
@@ -20,20 +19,17 @@ from shoal.errors import UsageError
 
 @dataclass(kw_only=True)
 class _RoundCounter:
-    """The steps of one round: each worker's own number of them."""
-
     target: int
     members: tuple[str, ...] = ()
     steps: dict[str, int] = field(default_factory=dict)
-    told: float = float("inf")  # what was missing when waiting workers were last woken
+    notified_at_remaining: float = float("inf")  # remaining steps when waiters were last notified
 
     @property
     def total(self) -> int:
-        """Steps of all workers."""
         return sum(self.steps.values())
 
     def is_due(self, ended: set[str]) -> bool:
-        """The total has been reached, or every member that lives has made an even share of it."""
+        """Return whether the target is reached or every live member has done its even share."""
         if self.total >= self.target:
             return True
         living = [name for name in self.members if name not in ended]
@@ -42,56 +38,36 @@ class _RoundCounter:
 
 
 class CoordinationStore:
-    """What workers post and read. Every method may be called from any thread, and none calls back.
-
-    Args:
-        clock: monotonic seconds.
-
-    Attributes:
-        lock: to be held while ``leases`` is used.
-        leases: who trains which positions.
-    """
+    """The thread-safe store. It never calls other objects back. Hold ``lock`` to use ``leases``."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.lock = threading.Condition()
         self.leases = LeaseTable()
         self._clock = clock
         self._rounds: dict[str, _RoundCounter] = {}
-        self._in_round: dict[str, str] = {}  # worker -> the round it posted last
+        self._in_round: dict[str, str] = {}  # worker name -> key of its current round
         self._rows: dict[str, tuple[dict[str, object], float]] = {}
-        self._ended: set[str] = set()
-
-    # ---- rounds that are due at a number of steps of all workers -------------------------------
+        self._exited: set[str] = set()
 
     def count(
         self, name: str, key: str, steps: int, *, target: int, members: Sequence[str] = ()
     ) -> dict[str, object]:
-        """A worker has made so many steps in a round.
+        """Record a worker's steps in a round and return the status, as :meth:`wait_round` does.
 
         Args:
-            name: the worker.
-            key: of the round; the same text on all workers. A worker is in one round at a time: its
-                first word on the next one takes it out of the one before, and a round that no living
-                worker is in is forgotten.
-            steps: of this worker since the round began, cumulative: an older number changes nothing.
-            target: steps of all workers at which the round is due.
-            members: who was there when it began. When one of them ends, the round is also due once each
-                of the others has made its even share, ``target / len(members)``.
-
-        Returns:
-            As :meth:`wait_round`.
-
-        Raises:
-            UsageError: the target is below 1, or the number of steps below 0.
+            key: Identifies the round. Reporting a new key moves the worker out of its previous
+                round, and rounds without live workers are dropped.
+            steps: Cumulative within the round, so stale updates have no effect.
+            target: Total steps of all workers at which the round is due.
+            members: The workers at the start of the round. If one exits, the round is also due once
+                each of the others has done ``target / len(members)`` steps.
         """
         if target < 1 or steps < 0:
-            raise UsageError(
-                f"steps, target = {steps}, {target}; a target is at least 1 step, a count at least 0"
-            )
+            raise UsageError(f"Expected steps >= 0 and target >= 1, got {steps} and {target}.")
         with self.lock:
             round_ = self._rounds.get(key)
-            if name in self._ended:
-                return self._told(name, key)
+            if name in self._exited:
+                return self._round_status(name, key)
             if round_ is None:
                 round_ = self._rounds[key] = _RoundCounter(target=target)
             round_.target = target
@@ -99,53 +75,40 @@ class CoordinationStore:
             round_.steps[name] = max(round_.steps.get(name, 0), steps)
             if self._in_round.get(name) != key:
                 self._in_round[name] = key
-                self._forget_rounds()
-                self.lock.notify_all()  # its own wait for the earlier one ends
-            self._wake(round_)
-            return self._told(name, key)
+                self._drop_unused_rounds()
+                self.lock.notify_all()  # end its wait for the previous round
+            self._notify_waiters(round_)
+            return self._round_status(name, key)
 
     def wait_round(self, name: str, key: str, seen: int, seconds: float) -> dict[str, object]:
-        """How a round stands, once it is due or half of what was missing at ``seen`` is there.
+        """Wait until a round is due or half of the steps remaining at total ``seen`` are done.
 
-        So a worker hears of a round some ten times, and at once when it is due.
-
-        Args:
-            name: the worker that asks; a round it is not in is answered at once.
-            key: of the round.
-            seen: total number of steps the worker knows of.
-            seconds: the longest wait.
+        Halving keeps the number of replies per round logarithmic.
 
         Returns:
-            ``known``: whether the worker has posted to this round; if so ``total``, ``mine`` (this
-            worker's part of it), ``target``, ``is_due``, ``workers`` (how many it is made of) and
-            ``ended`` (members that have ended).
+            ``known`` (whether the worker is in the round) and, if true, ``total``, ``mine``,
+                ``target``, ``is_due``, ``workers`` and ``ended`` (members that exited).
         """
 
-        def is_news() -> bool:
+        def has_update() -> bool:
             round_ = self._rounds.get(key)
-            if round_ is None or self._in_round.get(name) != key or round_.is_due(self._ended):
+            if round_ is None or self._in_round.get(name) != key or round_.is_due(self._exited):
                 return True
             return 2 * (round_.target - round_.total) <= round_.target - seen
 
         with self.lock:
-            self.lock.wait_for(is_news, seconds)
-            return self._told(name, key)
-
-    # ---- rows -----------------------------------------------------------------------------------
+            self.lock.wait_for(has_update, seconds)
+            return self._round_status(name, key)
 
     def post(self, name: str, row: Mapping[str, object]) -> None:
-        """A worker's newest row; the one before is forgotten.
-
-        Raises:
-            UsageError: it is larger than 4 KiB, or holds anything but numbers and texts.
-        """
+        """Replace a worker's status row."""
         check_row(row)
         with self.lock:
-            if name not in self._ended:
+            if name not in self._exited:
                 self._rows[name] = (dict(row), self._clock())
 
     def rows(self) -> dict[str, dict[str, object]]:
-        """The newest row of each worker that is alive: ``row`` and ``age_seconds``."""
+        """Return ``row`` and ``age_seconds`` for each live worker."""
         with self.lock:
             now = self._clock()
             return {
@@ -153,58 +116,47 @@ class CoordinationStore:
                 for name, (row, posted) in self._rows.items()
             }
 
-    # ---- leases ---------------------------------------------------------------------------------
-
     @contextmanager
     def leases_of(self, name: str) -> Iterator[LeaseTable]:
-        """The leases, locked, for a worker's own.
-
-        Raises:
-            UsageError: it has ended; what it asked for late would be given back by nobody.
-        """
+        """Lock the leases for a worker. Exited workers are rejected, as their leases would leak."""
         with self.lock:
-            if name in self._ended:
-                raise UsageError(f"worker = {name!r}; it has ended, and leases nothing any more")
+            if name in self._exited:
+                raise UsageError(f"Worker {name!r} has exited and cannot lease samples.")
             yield self.leases
 
-    # ---- ends -----------------------------------------------------------------------------------
-
-    def retire(self, name: str) -> None:
-        """A worker has closed its link: its row says nothing any more, and others train what it had leased."""
+    def record_disconnect(self, name: str) -> None:
+        """Drop a worker's row and release its leases."""
         with self.lock:
             self._rows.pop(name, None)
             self.leases.end(name)
 
-    def ended(self, name: str) -> None:
-        """A worker's process has ended; its steps stay in the round they were made in."""
+    def record_exit(self, name: str) -> None:
+        """Drop a worker's row and release its leases. Its steps still count toward the round."""
         with self.lock:
-            self._ended.add(name)
+            self._exited.add(name)
             self._rows.pop(name, None)
             self._in_round.pop(name, None)
             self.leases.end(name)
-            self._forget_rounds()
+            self._drop_unused_rounds()
             self.lock.notify_all()
 
-    def begin_anew(self) -> None:
-        """The fleet was lost: who comes next brings a checkpoint's mark of the leases."""
+    def reset_leases(self) -> None:
+        """Clear the leases after the fleet was lost, so they can be restored from a checkpoint."""
         with self.lock:
             self.leases.clear()
 
-    # ---- inside ---------------------------------------------------------------------------------
-
-    def _forget_rounds(self) -> None:
+    def _drop_unused_rounds(self) -> None:
         current = set(self._in_round.values())
         for key in [key for key in self._rounds if key not in current]:
             del self._rounds[key]
 
-    def _wake(self, round_: _RoundCounter) -> None:
-        """Wake who waits, when a good part of what was missing is there."""
+    def _notify_waiters(self, round_: _RoundCounter) -> None:
         missing = round_.target - round_.total
-        if 2 * missing <= round_.told or round_.is_due(self._ended):
-            round_.told = missing
+        if 2 * missing <= round_.notified_at_remaining or round_.is_due(self._exited):
+            round_.notified_at_remaining = missing
             self.lock.notify_all()
 
-    def _told(self, name: str, key: str) -> dict[str, object]:
+    def _round_status(self, name: str, key: str) -> dict[str, object]:
         round_ = self._rounds.get(key)
         if round_ is None or self._in_round.get(name) != key:
             return {"known": False}
@@ -213,7 +165,7 @@ class CoordinationStore:
             "total": round_.total,
             "mine": round_.steps.get(name, 0),
             "target": round_.target,
-            "is_due": round_.is_due(self._ended),
+            "is_due": round_.is_due(self._exited),
             "workers": len({*round_.members, *round_.steps}),
-            "ended": [member for member in round_.members if member in self._ended],
+            "ended": [member for member in round_.members if member in self._exited],
         }

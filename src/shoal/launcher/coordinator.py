@@ -1,4 +1,4 @@
-"""Coordinators (torchft's lighthouses) as the supervisor's children: started and restarted."""
+"""Run torchft's lighthouses (the quorum coordinators) as child processes."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from shoal._support.fs import last_line
+from shoal.control.http import join_address, listen
 from shoal.errors import ShoalError, UsageError
-from shoal.launcher.config import LaunchConfig, bracketed
-from shoal.launcher.processes import ChildProcess, ProcessManager, last_line
+from shoal.launcher.config import LaunchConfig
+from shoal.launcher.processes import ChildProcess, ProcessManager
 
 QUORUM_TICK_MS = 20
 START_SECONDS = 20.0
@@ -19,149 +21,119 @@ RETRY_SECONDS = 0.2
 
 
 def check_port(bind: str, port: int) -> None:
-    """Refuse a port in use before anything is written or started.
-
-    Raises:
-        UsageError: it is in use, or the address is not this machine's.
-    """
-    with socket.socket(_family(bind), socket.SOCK_STREAM) as probe:
+    """Raise ``UsageError`` if a coordinator could not listen on ``bind:port``."""
+    with socket.socket(
+        socket.AF_INET6 if ":" in bind else socket.AF_INET, socket.SOCK_STREAM
+    ) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((bind, port))
         except OSError as error:
-            what = f"--bind {bind} --coordinator-port {port}: cannot listen there "
-            cure = "choose another port, or leave it out for any free one"
+            what = f"Cannot listen on --bind {bind} --coordinator-port {port}"
+            advice = "Choose another port, or omit the option to use any free one."
             if error.errno == errno.EADDRNOTAVAIL:
-                cure = "give an address of this machine"
-            raise UsageError(f"{what}({error.strerror or error}); {cure}") from None
+                advice = "Use an address of this machine."
+            raise UsageError(f"{what} ({error.strerror or error}). {advice}") from None
 
 
 class LighthouseProcess:
-    """One lighthouse on one port for the whole run.
-
-    Args:
-        settings: address, port and timeouts.
-        nursery: starts the process.
-        log: where its output goes.
-        port: to listen on, 0 for any free one.
+    """One lighthouse that keeps its port across restarts. Port 0 picks a free one.
 
     Raises:
-        UsageError: the port is in use, or torchft is not installed.
+        UsageError: The port is in use or torchft is not installed.
     """
 
     def __init__(
-        self, settings: LaunchConfig, nursery: ProcessManager, log: Path, port: int
+        self, config: LaunchConfig, process_manager: ProcessManager, log: Path, port: int
     ) -> None:
-        self._settings, self._nursery, self._log = settings, nursery, log
-        self._port = port or _free_port(settings.bind)
+        self._config, self._process_manager, self._log = config, process_manager, log
+        self._port = port or _free_port(config.bind)
         self._retry_at = 0.0
         self._process = self._start()
         self._wait_until_up()
 
     @property
     def address(self) -> str:
-        """What workers connect to."""
-        return f"http://{bracketed(self._settings.reachable)}:{self._port}"
+        return f"http://{join_address(self._config.reachable, self._port)}"
 
     def kill(self) -> None:
-        """SIGKILL, as a script asks; :meth:`restart_if_dead` starts it again."""
         self._process.kill()
 
     def restart_if_dead(self) -> bool:
-        """Start it again on the same port when it has ended; whether that was needed.
-
-        Raises:
-            OSError: it cannot be started now; the next call tries again.
-        """
+        """Restart the process if it exited, and return whether it had. May raise ``OSError``."""
         if time.monotonic() < self._retry_at or self._process.poll() is None:
             return False
-        self._nursery.forget(self._process)
+        self._process_manager.forget(self._process)
         self._retry_at = time.monotonic() + RETRY_SECONDS
         self._process = self._start()
         return True
 
     def _start(self) -> ChildProcess:
-        settings = self._settings
+        config = self._config
         arguments = [
-            f"--bind={bracketed(settings.bind)}:{self._port}",
+            f"--bind={join_address(config.bind, self._port)}",
             "--min_replicas=1",
-            f"--join_timeout_ms={round(1000 * settings.join_timeout_seconds)}",
+            f"--join_timeout_ms={round(1000 * config.join_timeout_seconds)}",
             f"--quorum_tick_ms={QUORUM_TICK_MS}",
-            f"--heartbeat_timeout_ms={round(1000 * settings.heartbeat_seconds)}",
+            f"--heartbeat_timeout_ms={round(1000 * config.heartbeat_seconds)}",
         ]
         environment = {"RUST_LOG": "warn", **os.environ}
-        return self._nursery.start("coordinator_main.py", arguments, environment, self._log)
+        return self._process_manager.start("coordinator_main.py", arguments, environment, self._log)
 
     def _wait_until_up(self) -> None:
-        host = self._settings.bind
+        host = self._config.bind
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-        end = time.monotonic() + START_SECONDS
-        while time.monotonic() < end:
-            ended = self._process.poll()
-            if ended is not None:
+        deadline = time.monotonic() + START_SECONDS
+        while time.monotonic() < deadline:
+            code = self._process.poll()
+            if code is not None:
                 line = last_line(self._log)
                 if "in use" in line or "os error 98" in line:
                     raise UsageError(
-                        f"--coordinator-port {self._port}: in use on {self._settings.bind}; choose "
-                        "another port, or leave the option out to take any free one"
+                        f"--coordinator-port {self._port} is in use on {self._config.bind}. Choose "
+                        "another port, or omit the option to use any free one."
                     )
                 if "No module named 'torchft" in line:
                     raise UsageError(
-                        "torchft is not installed, and `shoal run` needs it (Linux, Python 3.11 to "
-                        "3.13); start a fixed number of workers with torchrun instead"
+                        "torchft is not installed. `shoal run` needs it (Linux, Python 3.11 to 3.13). "
+                        "Without it, start a fixed number of workers with torchrun."
                     )
-                raise ShoalError(f"the coordinator did not start (status {ended}): {line}")
+                raise ShoalError(f"The coordinator failed to start (exit code {code}): {line}")
             try:
                 socket.create_connection((host, self._port), 1.0).close()
                 return
             except OSError:
                 time.sleep(0.01)
-        raise ShoalError(f"the coordinator did not answer on port {self._port}; see {self._log}")
+        raise ShoalError(f"The coordinator did not respond on port {self._port}. See {self._log}.")
 
 
 class LighthouseSet:
-    """The fleet's lighthouse, and in a run with groups one more for each group.
-
-    Args:
-        settings: of the run.
-        nursery: starts the processes.
-        log: where the output of one of that name goes.
-
-    Raises:
-        UsageError: as :class:`LighthouseProcess`.
-    """
+    """The fleet-wide lighthouse plus one per group. ``log`` maps a name to its log file."""
 
     def __init__(
-        self, settings: LaunchConfig, nursery: ProcessManager, log: Callable[[str], Path]
+        self, config: LaunchConfig, process_manager: ProcessManager, log: Callable[[str], Path]
     ) -> None:
-        ports = iter(settings.coordinator_ports)
-        self._fleet = LighthouseProcess(settings, nursery, log("coordinator"), next(ports))
+        ports = iter(config.coordinator_ports)
+        self._fleet = LighthouseProcess(config, process_manager, log("coordinator"), next(ports))
         self._groups = [
-            LighthouseProcess(settings, nursery, log(f"coordinator-{group}"), port)
+            LighthouseProcess(config, process_manager, log(f"coordinator-{group}"), port)
             for group, port in enumerate(ports)
         ]
 
     @property
     def address(self) -> str:
-        """The fleet's; in a run without groups the only one."""
         return self._fleet.address
 
     @property
     def group_addresses(self) -> list[str]:
-        """One per group; empty in a run without groups."""
         return [coordinator.address for coordinator in self._groups]
 
     def kill(self) -> None:
-        """SIGKILL for all, as a script asks."""
         for coordinator in (self._fleet, *self._groups):
             coordinator.kill()
 
     def restart_dead(self) -> list[str]:
-        """Start again whichever have ended; their addresses.
-
-        Raises:
-            OSError: one cannot be started now; the next call tries again.
-        """
+        """Restart exited lighthouses and return their addresses. Call again after an ``OSError``."""
         restarted: list[str] = []
         failure: OSError | None = None
         for coordinator in (self._fleet, *self._groups):
@@ -176,10 +148,5 @@ class LighthouseSet:
 
 
 def _free_port(bind: str) -> int:
-    with socket.socket(_family(bind), socket.SOCK_STREAM) as probe:
-        probe.bind((bind, 0))
+    with listen(bind) as probe:
         return probe.getsockname()[1]
-
-
-def _family(host: str) -> socket.AddressFamily:
-    return socket.AF_INET6 if ":" in host else socket.AF_INET

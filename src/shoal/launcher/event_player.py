@@ -1,4 +1,4 @@
-"""Plays a script of events on a running fleet; each event once, when its mark is reached."""
+"""Apply an event script to a running fleet."""
 
 from __future__ import annotations
 
@@ -11,41 +11,32 @@ from shoal.launcher.registry import WorkerRecord, WorkerRegistry, get_number
 
 
 class EventScriptPlayer:
-    """Fires a script's events.
-
-    Args:
-        events: the script.
-        roster: who is there.
-        processes: the workers' processes on this machine, by name.
-        kill_coordinator: kills the lighthouse.
-        record: writes an event row.
-    """
+    """Fires each scripted event once, when the fleet reaches its step or sample count."""
 
     def __init__(
         self,
         events: Sequence[ScriptedEvent],
-        roster: WorkerRegistry,
+        registry: WorkerRegistry,
         processes: Mapping[str, ChildProcess],
         kill_coordinator: Callable[[], None],
         record: Callable[..., None],
     ) -> None:
         self._pending = list(events)
-        self._roster, self._processes = roster, processes
+        self._registry, self._processes = registry, processes
         self._kill_coordinator, self._record = kill_coordinator, record
-        self._set_marks()
+        self._set_triggers()
 
     def play(self) -> None:
-        """Fire what is due now."""
         if not self._pending:
             return
-        rows = [m.row for m in self._roster.alive()]
+        rows = [m.row for m in self._registry.alive()]
         step = max((get_number(row, "step", -1) for row in rows), default=-1)
         samples = max((get_number(row, "samples", -1) for row in rows), default=-1)
         due = [event for event in self._pending if event.is_due(step, samples)]
         if not due:
             return
         self._pending = [event for event in self._pending if event not in due]
-        self._set_marks()
+        self._set_triggers()
         for event in due:
             names = self._fire(event)
             self._record(
@@ -62,29 +53,29 @@ class EventScriptPlayer:
             self._kill_coordinator()
             return []
         if event.action == "join":
-            self._roster.grow(event.count)
+            self._registry.grow(event.count)
             return []
         targets = self._targets(event)
         for member in targets:
             if event.action == "leave":
-                self._roster.ask_to_leave(member.name)
+                self._registry.request_leave(member.name)
             elif event.action == "kill":
                 member.killed = "script"
-                self._roster.grow(-1)
+                self._registry.grow(-1)
                 self._processes[member.name].kill()
             else:
                 self._processes[member.name].send(signal.SIGSTOP)
         return [member.name for member in targets]
 
     def _targets(self, event: ScriptedEvent) -> list[WorkerRecord]:
-        """The named worker, or the newest on this machine; those that take part come first."""
-        local = [m for m in self._roster.staying() if m.name in self._processes]
+        """Pick the named worker or the newest local ones, preferring those that have trained."""
+        local = [m for m in self._registry.active() if m.name in self._processes]
         if event.name is not None:
             return [m for m in local if m.name == event.name]
         newest = sorted(local, key=lambda m: (m.commits > 0, m.index), reverse=True)
         return newest[: event.count]
 
-    def _set_marks(self) -> None:
+    def _set_triggers(self) -> None:
         steps = [event.at_step for event in self._pending if event.at_step is not None]
         samples = [event.at_samples for event in self._pending if event.at_samples is not None]
-        self._roster.set_marks(min(steps, default=None), min(samples, default=None))
+        self._registry.set_report_triggers(min(steps, default=None), min(samples, default=None))

@@ -1,4 +1,4 @@
-"""A notice that this machine goes away: a file that a cloud's agent, or a person, puts there."""
+"""Poll for preemption notices and for edits to the training script."""
 
 from __future__ import annotations
 
@@ -7,21 +7,17 @@ from pathlib import Path
 
 
 class PreemptionNoticeFile:
-    """Watches for one file.
+    """A file whose creation or modification asks workers to leave.
 
-    An empty file concerns all workers of this machine; one that holds names (``w1 w2``) those alone. A
-    file is read once; written anew, it is a new notice.
-
-    Args:
-        path: the file; None watches nothing.
+    It lists worker names (``w1 w2``), or is empty to address all workers on this machine.
     """
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._seen: tuple[int, int] | None = None
 
-    def take(self) -> list[str] | None:
-        """The names in a new notice (an empty list: all workers here), or None."""
+    def poll(self) -> list[str] | None:
+        """Return the names in a new notice, or None if there is no new notice."""
         if self._path is None:
             return None
         try:
@@ -36,63 +32,52 @@ class PreemptionNoticeFile:
         return names
 
 
-"""Notices that the training script changes on disk while workers that run its old text go on."""
-
-
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 _Stamp = tuple[int, int, int]
 
 
 class ScriptChangeWatcher:
-    """Remembers the script at the start of the run; a worker started later reads it from disk anew.
-
-    Args:
-        path: the training script.
+    """Detects edits to the training script, which workers started later would pick up.
 
     Attributes:
-        sha256: of the script at the start; None if it could not be read.
+        sha256: Hash of the script at the start of the run, or None if it was unreadable.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._stamp = self._look()
+        self._stamp = self._stat()
         self.sha256 = self._hash()
         self._known = self.sha256
-        self._due = 0.0
+        self._next_poll = 0.0
 
-    def change(self, now: float, *, at_once: bool = False) -> dict[str, object] | None:
-        """A row that says what has changed since the last call, None if nothing has.
-
-        Args:
-            now: monotonic seconds; the file is looked at once a second.
-            at_once: look now, for a worker is about to start.
-        """
-        if now < self._due and not at_once:
+    def poll(self, now: float, *, force: bool = False) -> dict[str, object] | None:
+        """Return event fields if the script changed. Checks once a second unless forced."""
+        if now < self._next_poll and not force:
             return None
-        self._due = now + LOOK_SECONDS
-        stamp = self._look()
+        self._next_poll = now + POLL_SECONDS
+        stamp = self._stat()
         if stamp == self._stamp:
             return None
-        self._stamp, found = stamp, self._hash()
-        if found == self._known:
+        self._stamp, digest = stamp, self._hash()
+        if digest == self._known:
             return None
-        self._known = found
-        if found == self.sha256:
-            text = "is again what the run was started with"
-        elif found is None:
-            text = "cannot be read any more: workers that start from now on will fail; put it back"
+        self._known = digest
+        if digest == self.sha256:
+            text = "has been restored to its original content."
+        elif digest is None:
+            text = "is no longer readable, so new workers will fail. Restore it."
         else:
             text = (
-                "has changed since the start: workers that start from now on run other code than the "
-                "others; put it back, or stop the run and resume it"
+                "has changed since the start, so new workers will run different code. Restore "
+                "it, or stop and resume the run."
             )
         return {
             "text": f"{self._path.name} {text}",
             "sha256_at_start": _short(self.sha256),
-            "sha256": _short(found),
+            "sha256": _short(digest),
         }
 
-    def _look(self) -> _Stamp | None:
+    def _stat(self) -> _Stamp | None:
         try:
             status = self._path.stat()
         except OSError:

@@ -1,4 +1,4 @@
-"""How workers are dealt to groups. Pure functions of the groups' sizes."""
+"""Assign workers to groups by size."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ GROUP_BY = (SIZE, MACHINE)
 
 
 def smallest(sizes: Sequence[int]) -> int:
-    """The group that the next worker goes to: of several the one with the lowest number.
+    """Return the smallest group. Ties go to the lowest index.
 
     Example:
         >>> smallest([2, 1, 1])
@@ -21,7 +21,7 @@ def smallest(sizes: Sequence[int]) -> int:
 
 
 def largest(sizes: Sequence[int]) -> int:
-    """The group that gives a worker up: of several the one with the highest number.
+    """Return the largest group. Ties go to the highest index.
 
     Example:
         >>> largest([2, 1, 2])
@@ -31,13 +31,13 @@ def largest(sizes: Sequence[int]) -> int:
 
 
 def spread(sizes: Sequence[int], more: int) -> list[int]:
-    """The sizes once so many more workers have come, one after the other.
+    """Return the sizes after adding ``more`` workers, each to the smallest group.
 
     Example:
         >>> spread([2, 0, 1], 3)
         [2, 2, 2]
     """
-    found = list(sizes)
+    result = list(sizes)
     for _ in range(more):
-        found[smallest(found)] += 1
-    return found
+        result[smallest(result)] += 1
+    return result

@@ -1,8 +1,7 @@
-"""Ends what a dead supervisor left: process groups, and so the workers' own children too, and their weights in
-shared memory.
+"""Kill the process groups of a dead launcher and free their shared memory.
 
-Run by path with a pipe as standard input. The supervisor writes ``+PGID`` and ``-PGID`` lines; the
-end of the pipe means that it is gone, in whatever way.
+Run by path. The launcher writes ``+PGID`` and ``-PGID`` lines to standard input, and end of file
+means that it has exited.
 """
 
 from __future__ import annotations
@@ -16,11 +15,10 @@ import time
 from pathlib import Path
 
 _LEFTOVERS = Path(__file__).parents[1] / "transfer" / "leftovers.py"
-_DYING_SECONDS = 30.0
+_EXIT_TIMEOUT_SECONDS = 30.0
 
 
 def main() -> None:
-    """Follow the pipe to its end, then kill the groups that are left."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     groups: set[int] = set()
@@ -31,15 +29,14 @@ def main() -> None:
         with contextlib.suppress(OSError):
             os.killpg(group, signal.SIGKILL)
     if groups:
-        _remove_weights(groups)
+        _free_shared_memory(groups)
 
 
-def _remove_weights(groups: set[int]) -> None:
-    """Free the shared memory of the groups' first processes, once they have ended."""
-    # Loaded by path, and only now: the package is not known here.
+def _free_shared_memory(groups: set[int]) -> None:
+    # This interpreter runs without site-packages and cannot import shoal.
     leftovers = runpy.run_path(str(_LEFTOVERS))
-    given_up = time.monotonic() + _DYING_SECONDS
-    while any(map(leftovers["born"], groups)) and time.monotonic() < given_up:
+    deadline = time.monotonic() + _EXIT_TIMEOUT_SECONDS
+    while any(map(leftovers["born"], groups)) and time.monotonic() < deadline:
         time.sleep(0.05)
     leftovers["sweep"]()
 

@@ -1,8 +1,7 @@
-"""Starting processes so that none outlives the supervisor, and learning of their ends.
+"""Child processes that cannot outlive the launcher, and signal handling for its main loop.
 
-Every process gets a session of its own. Two things end it with its supervisor: the kernel's
-parent-death signal, which reaches the process itself at once, and a guard process, which kills
-whole groups and so the children that a worker had. Both work for a supervisor killed by SIGKILL.
+Each child gets its own session. If the launcher dies, even by SIGKILL, the kernel's parent-death
+signal kills the child and a guard process kills the rest of its process group.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from pathlib import Path
 from types import FrameType
 from typing import IO
 
+from shoal._support.fs import read_tail
 from shoal.launcher.worker_main import PARENT_VARIABLE
 from shoal.transfer.leftovers import sweep
 
@@ -26,17 +26,16 @@ HERE = Path(__file__).parent
 
 
 class ChildProcess:
-    """One child in a process group of its own."""
+    """A child that leads its own process group."""
 
     def __init__(self, popen: subprocess.Popen[bytes]) -> None:
         self._popen = popen
         self.pid = popen.pid
 
     def poll(self) -> int | None:
-        """Its exit status (negative: the signal that ended it), None while it runs.
+        """Return the exit code (negative for a signal), or None while the process runs.
 
-        What is left of its group is killed before the status is taken: until then the number of the
-        group belongs to nobody else.
+        The rest of its group is killed before it is reaped, while the group id cannot be reused.
         """
         if self._popen.returncode is None:
             flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
@@ -46,39 +45,31 @@ class ChildProcess:
         return self._popen.poll()
 
     def wait(self) -> None:
-        """Block until it has ended."""
         self._popen.wait()
 
-    def send(self, number: int) -> None:
-        """Send a signal to the process alone, if it is still there."""
+    def send(self, signum: int) -> None:
+        """Send a signal to the process only."""
         if self._popen.returncode is None:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, number)
+                os.kill(self.pid, signum)
 
     def kill(self) -> None:
-        """SIGKILL for the whole group."""
+        """Send SIGKILL to the whole process group."""
         if self._popen.returncode is None:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
 
 
 class ProcessManager:
-    """Starts children and keeps the guard informed. To be used from the main thread alone.
+    """Starts children and registers them with the guard process.
 
-    The parent-death signal fires when the *thread* that started the child ends, so the starting
-    thread must be one that lives as long as the process.
-
-    Args:
-        python: the interpreter for the children.
-
-    Attributes:
-        say: shows a line.
+    Use it only from the main thread: the parent-death signal fires when the starting thread exits.
     """
 
     def __init__(self, python: str = sys.executable) -> None:
         assert threading.current_thread() is threading.main_thread()
         self._python = python
-        self.say: Callable[[str], None] = lambda _text: None
+        self.print_line: Callable[[str], None] = lambda _text: None
         self._children: list[ChildProcess] = []
         self._guard = subprocess.Popen(
             [sys.executable, "-I", "-S", str(HERE / "guard_main.py")],
@@ -90,10 +81,9 @@ class ProcessManager:
     def start(
         self, program: str, arguments: Sequence[str], environment: Mapping[str, str], log: Path
     ) -> ChildProcess:
-        """Start ``program`` (a file beside this one) with both outputs appended to ``log``.
+        """Start ``program``, a file in this package, and append its output to ``log``.
 
-        Raises:
-            OSError: no process can be started. A log that cannot be opened is said, and done without.
+        If the log cannot be opened, the output is discarded. A failed spawn raises ``OSError``.
         """
         with self._open(log) as output:
             popen = subprocess.Popen(
@@ -106,18 +96,18 @@ class ProcessManager:
             )
         process = ChildProcess(popen)
         self._children.append(process)
-        self._tell("+", process.pid)
+        self._notify_guard("+", process.pid)
         return process
 
     def forget(self, process: ChildProcess) -> None:
-        """The process has ended and its status was taken; what it left in shared memory is removed."""
+        """Unregister a reaped child and free the shared memory it left."""
         if process in self._children:
             self._children.remove(process)
-            self._tell("-", process.pid)
+            self._notify_guard("-", process.pid)
             sweep()
 
     def close(self) -> None:
-        """Kill every child that is left, and end the guard."""
+        """Kill the remaining children and stop the guard."""
         for process in list(self._children):
             process.kill()
             process.wait()
@@ -132,25 +122,19 @@ class ProcessManager:
             log.parent.mkdir(parents=True, exist_ok=True)
             return log.open("ab")
         except OSError as error:
-            self.say(f"{log.name}: cannot be written ({error.strerror or error})")
+            self.print_line(f"{log.name} cannot be written ({error.strerror or error}).")
             return open(os.devnull, "ab")
 
-    def _tell(self, sign: str, group: int) -> None:
+    def _notify_guard(self, sign: str, group: int) -> None:
         assert self._guard.stdin is not None
         with contextlib.suppress(OSError):
             self._guard.stdin.write(f"{sign}{group}\n".encode())
             self._guard.stdin.flush()
 
 
-def last_line(log: Path) -> str:
-    """The last line with something on it, or an empty text."""
-    lines = [line for line in _tail(log).splitlines() if line.strip()]
-    return lines[-1].strip() if lines else ""
-
-
 def last_traceback(log: Path) -> str:
-    """The last traceback in a log, to the end of the log; its last lines where there is none."""
-    text = _tail(log)
+    """Return a log from its last traceback onward, or its last lines if it has none."""
+    text = read_tail(log)
     start = text.rfind("Traceback (most recent call last):")
     # A chained exception has several headers: go back to the first of the chain.
     chain = ("another exception occurred:\n\n", "direct cause of the following exception:\n\n")
@@ -161,65 +145,52 @@ def last_traceback(log: Path) -> str:
     return "\n".join(text.rstrip().splitlines()[-10:])
 
 
-def _tail(log: Path, size: int = 1 << 16) -> str:
-    try:
-        with log.open("rb") as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - size))
-            return file.read().decode(errors="replace")
-    except OSError:
-        return ""
-
-
-"""Signals as a queue that a loop reads, and a way for other threads to wake that loop."""
-
-
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class SignalQueue:
-    """Installs handlers for the stop signals and the end of children. Main thread only.
+    """Queues stop signals and wakes the main loop through a pipe. Main thread only.
 
-    Handlers only note the signal's number; a byte in a pipe ends the loop's wait. No lock is taken,
-    so a signal may come at any moment.
+    The handlers take no locks, so a signal is safe at any point.
     """
 
     def __init__(self) -> None:
         self._read, self._write = os.pipe()
         os.set_blocking(self._read, False)
         os.set_blocking(self._write, False)
-        self._taken: list[int] = []
+        self._received: list[int] = []
         self._old_wakeup = signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
-        self._old = {number: signal.signal(number, self._note) for number in STOP_SIGNALS}
+        self._old = {signum: signal.signal(signum, self._enqueue) for signum in STOP_SIGNALS}
         self._old[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
 
     def wake(self) -> None:
-        """End the loop's wait; from any thread."""
-        # A full pipe wakes as well; a closed one has nobody to wake.
+        """Interrupt :meth:`wait`. Safe from any thread."""
+        # A full pipe already wakes the loop, and a closed one has no reader.
         with contextlib.suppress(OSError):
             os.write(self._write, b"\0")
 
     def wait(self, seconds: float) -> None:
-        """Wait for a signal, an ended child or a :meth:`wake`, at most ``seconds``."""
+        """Wait up to ``seconds`` for a signal, a child's exit or :meth:`wake`."""
         select.select([self._read], [], [], seconds)
         with contextlib.suppress(BlockingIOError):
             while os.read(self._read, 4096):
                 pass
 
-    def take(self) -> list[int]:
-        """Stop signals since the last call, oldest first."""
-        taken: list[int] = []
-        while self._taken:
-            taken.append(self._taken.pop(0))
-        return taken
+    def drain(self) -> list[int]:
+        """Return the stop signals received since the last call, oldest first."""
+        received: list[int] = []
+        while self._received:
+            received.append(self._received.pop(0))
+        return received
 
     def close(self) -> None:
-        """Restore what was there before."""
-        for number, handler in self._old.items():
-            signal.signal(number, handler)
+        """Restore the previous handlers."""
+        for signum, handler in self._old.items():
+            signal.signal(signum, handler)
         signal.set_wakeup_fd(self._old_wakeup)
         read, write, self._write = self._read, self._write, -1
         os.close(read)
         os.close(write)
 
-    def _note(self, number: int, _frame: FrameType | None) -> None:
-        self._taken.append(number)
+    def _enqueue(self, signum: int, _frame: FrameType | None) -> None:
+        self._received.append(signum)

@@ -1,4 +1,8 @@
-"""One worker as the supervisor knows it."""
+"""The supervisor's table of workers, shared by its main loop and the control server.
+
+The registry is thread-safe and never starts or kills a process. The supervisor and the node agents
+act on the target size and the leave and kill requests that it records.
+"""
 
 from __future__ import annotations
 
@@ -14,107 +18,85 @@ from shoal.launcher.coordination_store import CoordinationStore
 
 @dataclass(kw_only=True)
 class WorkerRecord:
-    """One worker, from its start to its end. Times are monotonic seconds of the supervisor."""
+    """What the supervisor knows about one worker. Times are on its monotonic clock."""
 
     name: str
     index: int
-    host: str  # "" for the supervisor's own machine, else the joining machine's name
-    started: float
+    host: str  # empty on the supervisor's own machine
+    started_at: float
     group: int | None = None  # None in a run without groups
     pid: int | None = None
-    hello: float | None = None
+    connected_at: float | None = None
     at_barrier: bool = False
-    heard: float | None = None  # last report
+    reported_at: float | None = None
     row: dict[str, object] = field(default_factory=dict)
-    progressed: float = 0.0  # when its phase last began or its report last changed
-    leave: float | None = None  # when it was asked to leave
-    moves: bool = False  # it leaves so that another one can start in a smaller group
-    closed: bool = False  # its link was closed in order; it says nothing any more
+    phase_started_at: float = 0.0
+    leave_requested_at: float | None = None
+    rebalancing: bool = False  # leaving so that a replacement can start in a smaller group
+    closed: bool = False  # it disconnected cleanly
     killed: str | None = None  # why the supervisor killed it: "script", "hang", "drain"
-    is_victim: bool = False  # killed for hanging, but another one did
-    ended: float | None = None
+    is_victim: bool = False  # killed as hung while another worker caused the stall
+    exited_at: float | None = None
     code: int | None = None
-    knocks: int = 0
+    join_requests: int = 0
 
     @property
     def alive(self) -> bool:
-        """Whether its process is not known to have ended."""
-        return self.ended is None
+        return self.exited_at is None
 
     @property
-    def staying(self) -> bool:
-        """Alive, and neither asked to leave nor killed."""
-        return self.alive and self.leave is None and self.killed is None
+    def active(self) -> bool:
+        """Whether the worker is alive and has been neither asked to leave nor killed."""
+        return self.alive and self.leave_requested_at is None and self.killed is None
 
     @property
-    def is_unneeded(self) -> bool:
-        """Asked to leave before it has said hello: it has no state to save, and cannot hear of it."""
-        return self.alive and self.leave is not None and self.hello is None
+    def cancelled_before_connect(self) -> bool:
+        """Whether the worker was asked to leave before it connected."""
+        return self.alive and self.leave_requested_at is not None and self.connected_at is None
 
     @property
     def group_field(self) -> dict[str, object]:
-        """Its group as a field of an event row; nothing in a run without groups."""
+        """The ``group`` field for event rows. Empty in a run without groups."""
         return {} if self.group is None else {"group": self.group}
 
     @property
     def commits(self) -> float:
-        """Exchanges its state went through, as reported; -1 before the first report."""
+        """The reported number of committed collectives, or -1 before the first report."""
         return get_number(self.row, "commits", -1)
 
 
 def get_number(row: Mapping[str, object], key: str, default: float) -> float:
-    """The number at ``key`` of a worker's report, or ``default`` where it holds none."""
+    """Return ``row[key]`` if it is a number, else ``default``."""
     value = row.get(key)
     return value if isinstance(value, int | float) and not isinstance(value, bool) else default
 
 
-"""The start barrier: who begins together. Pure, without a clock."""
-
-
 class StartBarrier:
-    """Closed until enough workers stand at it, or the patience with the last of them is over.
-
-    Once open it stays open, for whoever comes later joins those that train, until it gathers anew.
-
-    Args:
-        workers: how many it gathers.
-        patience_seconds: how long it waits for the last of them.
-        now: monotonic seconds.
-    """
+    """Holds workers until enough have arrived or a timeout expires, then stays open."""
 
     def __init__(self, workers: int, patience_seconds: float, now: float) -> None:
-        self._patience_seconds = patience_seconds
+        self._timeout_seconds = patience_seconds
         self._workers = workers
-        self._since: float | None = now
+        self._closed_at: float | None = now
 
-    def gather(self, workers: int, now: float) -> None:
-        """Close, and gather so many."""
-        self._workers, self._since = max(1, workers), now
+    def reset(self, workers: int, now: float) -> None:
+        """Close the barrier until ``workers`` have arrived."""
+        self._workers, self._closed_at = max(1, workers), now
 
-    def lets_pass(self, waiting: int, wanted: int, now: float) -> bool:
-        """Whether it is open.
-
-        Args:
-            waiting: workers that stand at it.
-            wanted: how many there are to be by now: fewer than at first when some were asked to leave,
-                or given up.
-            now: monotonic seconds.
-        """
-        if self._since is not None:
-            late = now - self._since > self._patience_seconds
+    def try_open(self, waiting: int, wanted: int, now: float) -> bool:
+        """Return whether the barrier is open. ``wanted`` lowers the count if the fleet has shrunk."""
+        if self._closed_at is not None:
+            late = now - self._closed_at > self._timeout_seconds
             if waiting >= max(1, min(self._workers, wanted)) or (late and waiting):
-                self._since = None
-        return self._since is None
-
-
-"""What workers sent and nobody has taken yet: events, and metrics of other machines."""
+                self._closed_at = None
+        return self._closed_at is None
 
 
 Rows = list[tuple[str, dict[str, object]]]
 
 
 class RowInbox:
-    """Rows with their workers' names, in order, each once. Every method may be called from any thread."""
+    """A thread-safe queue of ``(worker name, row)`` that ignores retransmitted rows."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -122,203 +104,42 @@ class RowInbox:
         self._seen: dict[str, int] = {}
 
     def put(self, name: str, row: dict[str, object]) -> None:
-        """A row of the supervisor's own about a worker."""
+        """Queue a row that the supervisor itself wrote about a worker."""
         with self._lock:
             self._rows.append((name, row))
 
-    def take_in(self, name: str, first: int, rows: Iterable[dict[str, object]]) -> None:
-        """A worker's rows from its ``first``-th on; those that came before are dropped."""
+    def receive(self, name: str, first: int, rows: Iterable[dict[str, object]]) -> None:
+        """Queue a worker's rows. ``first`` is the sequence number of the first one."""
         with self._lock:
             for index, row in enumerate(rows, start=first):
                 if index == self._seen.get(name, 0):
                     self._rows.append((name, row))
                     self._seen[name] = index + 1
 
-    def empty(self) -> Rows:
-        """The rows that came since the last call."""
+    def drain(self) -> Rows:
         with self._lock:
             rows, self._rows = self._rows, []
             return rows
 
 
-"""The table of a run's workers, and how many there are to be, in all and by group."""
-
-
-class Crowd:
-    """All workers ever. Every method may be called from any thread.
-
-    Args:
-        start: number of workers wanted on this machine at first.
-        groups: how many groups they are dealt to; None for a run without.
-        by_machine: whether all workers of a machine are of one group, instead of groups being even.
-        wake: called whenever something has changed.
-        clock: monotonic seconds.
-
-    Attributes:
-        groups: as given.
-        by_machine: as given.
-        wanted_local: number of workers wanted on this machine.
-    """
-
-    def __init__(
-        self,
-        *,
-        start: int,
-        groups: int | None,
-        by_machine: bool = False,
-        wake: Callable[[], None],
-        clock: Callable[[], float],
-    ) -> None:
-        self.groups = groups
-        self.by_machine = by_machine
-        self.wanted_local = start
-        self._wake = wake
-        self._clock = clock
-        self._changed = threading.Condition(threading.RLock())
-        self._members: dict[str, WorkerRecord] = {}
-        self._next_index = 0
-        self._version = 0
-
-    def reserve_names(self, taken: int) -> None:
-        """Number the coming workers from ``taken`` on, so that a resumed run uses no name again."""
-        with self._changed:
-            self._next_index = max(self._next_index, taken)
-
-    def add(self, host: str = "") -> WorkerRecord:
-        """A new worker under a name that was never used in this run.
-
-        Workers here are called ``w0``, ``w1``, ..., those on other machines ``x2``, ``x3``, ...: ranks
-        follow the names (:mod:`shoal.distributed.election`), so one of ours speaks for the fleet, and
-        writes its checkpoints here, as long as there is one.
-        """
-        with self._changed:
-            member = WorkerRecord(
-                name=f"{'x' if host else 'w'}{self._next_index}",
-                index=self._next_index,
-                host=host,
-                started=self._clock(),
-                group=self._next_group(host),
-            )
-            self._next_index += 1
-            self._members[member.name] = member
-            self._touch()
-            return member
-
-    def members(self) -> list[WorkerRecord]:
-        """All workers ever, oldest first."""
-        with self._changed:
-            return list(self._members.values())
-
-    def alive(self) -> list[WorkerRecord]:
-        """Workers whose process is not known to have ended, oldest first."""
-        return [m for m in self.members() if m.alive]
-
-    def staying(self) -> list[WorkerRecord]:
-        """Workers that are alive and not on their way out, oldest first."""
-        return [m for m in self.members() if m.staying]
-
-    def get(self, name: str) -> WorkerRecord | None:
-        """The worker of that name."""
-        with self._changed:
-            return self._members.get(name)
-
-    def lives(self, name: str) -> bool:
-        """Whether a worker of that name was started in this run and has not ended."""
-        member = self.get(name)
-        return member is not None and member.alive
-
-    def sizes(self) -> list[int]:
-        """How many workers stay, by group; one number in a run without groups."""
-        with self._changed:
-            return group_sizes(self._members.values(), self.groups or 1)
-
-    def another_group_trains(self, member: WorkerRecord) -> bool:
-        """Whether a worker of another group than this one's is alive and has trained."""
-        others = (m for m in self.alive() if m.group != member.group)
-        return any(m.commits > 0 and m.killed is None for m in others)
-
-    def touch(self) -> None:
-        """Let everybody look again."""
-        with self._changed:
-            self._touch()
-
-    # ---- inside --------------------------------------------------------------------------------
-
-    def _touch(self) -> None:
-        self._version += 1
-        self._changed.notify_all()
-        self._wake()
-
-    def _next_group(self, host: str) -> int | None:
-        if self.groups is None:
-            return None
-        sizes = self.sizes()
-        if self.by_machine:
-            # A machine is never in two groups. It returns to its last group if that is still empty.
-            same_host = [m for m in self._members.values() if m.host == host]
-            if active := [m for m in same_host if m.staying]:
-                return active[-1].group
-            if same_host and sizes[same_host[-1].group or 0] == 0:
-                return same_host[-1].group
-        return grouping.smallest(sizes)
-
-    def _newest_of_largest(self) -> WorkerRecord:
-        """Who leaves when one is to: of the largest group, before others those of this machine if any."""
-        large = grouping.largest(self.sizes())
-        there = [m for m in self.staying() if (m.group or 0) == large]
-        if self.groups is not None:
-            there = [m for m in there if not m.host] or there
-        return there[-1]
-
-    def _wanted(self, group: int) -> int:
-        """How many workers a group is to have by now."""
-        staying = [m for m in self._members.values() if m.staying]
-        remote = sum(m.host != "" for m in staying)
-        if self.groups is None:
-            return self.wanted_local + remote
-        missing = max(0, self.wanted_local + remote - len(staying))
-        if self.by_machine:
-            return self.sizes()[group] + (missing if self._next_group("") == group else 0)
-        return grouping.spread(self.sizes(), missing)[group]
-
-
-"""Who is in the fleet and what they said last: what the control endpoint and the loop share.
-
-Every method may be called from any thread. Decisions that start or end processes are left to the
-supervisor's loop, which reads :attr:`WorkerRegistry.wanted_local` and the members' marks.
-"""
-
-
-# A worker on another machine whose reports stop this long is believed dead; a local one is
-# watched as a process.
+# A remote worker that is silent for this long is presumed dead.
 REMOTE_SILENCE_SECONDS = 5.0
 NO_LIMIT = 1_000_000
 
 
-class WorkerRegistry(Crowd):
-    """The members, the wanted number of workers, the start barriers, and what workers sent.
+class WorkerRegistry:
+    """Tracks every worker of a run, the target fleet size and the start barriers.
 
-    In a run with groups each has a start barrier of its own, and what a worker hears of others (knocks,
-    whether one has trained) is of its group. A new worker goes to the smallest group, or with ``by_machine``
-    to its machine's; the start then waits for as many machines as there are groups.
+    Each group has its own barrier and sees only its own join requests. A new worker goes to the
+    smallest group, or to its machine's group with ``by_machine``.
 
     Args:
-        start: number of workers the run begins with; the barriers gather so many.
-        groups: how many groups the workers are dealt to; None for a run without.
-        by_machine: whether all workers of a machine are of one group, instead of groups being even.
-        minimum: fewest workers, >= 1.
-        maximum: most workers.
-        gather_seconds: how long the barrier waits for the last of them, and for machines.
-        patience_seconds: how long workers wait below ``minimum``; passed on to them.
-        coordinator: address of the lighthouse; with groups, the fleet's.
-        wake: called whenever the supervisor's loop has something to look at.
-        clock: monotonic seconds.
-
-    Attributes:
-        board: what workers post for each other; it hears of ends here.
-        mail: workers' events that wait to be taken.
-        metrics: rows of metrics of other machines' workers that wait to be taken.
-        group_coordinators: addresses of the groups' lighthouses; empty without groups.
+        start: Initial number of local workers.
+        by_machine: Also makes the start wait until every group has a machine.
+        gather_seconds: Timeout of the start barriers.
+        patience_seconds: How long workers wait while there are fewer than ``minimum``.
+        coordinator: Address of the fleet-wide lighthouse.
+        wake: Called when the supervisor's loop has work to do.
     """
 
     def __init__(
@@ -338,334 +159,416 @@ class WorkerRegistry(Crowd):
         self.minimum, self.maximum = minimum, maximum
         self.patience_seconds = patience_seconds
         self.coordinator = coordinator
-        super().__init__(start=start, groups=groups, by_machine=by_machine, wake=wake, clock=clock)
+        self.groups = groups
+        self.by_machine = by_machine
+        self.target_local = start
+        self._wake = wake
+        self._clock = clock
+        self._changed = threading.Condition(threading.RLock())
+        self._members: dict[str, WorkerRecord] = {}
+        self._next_index = 0
+        self._version = 0
         self.group_coordinators: list[str] = []
-        self.board = CoordinationStore(clock)
-        self.mail, self.metrics = RowInbox(), RowInbox()
+        self.store = CoordinationStore(clock)
+        self.events, self.metrics = RowInbox(), RowInbox()
         self.stopping = False
-        self.finishing = False
+        self.finished = False
         self.ever_committed = False
-        self._marks: tuple[float | None, float | None] = (None, None)
+        self._report_triggers: tuple[float | None, float | None] = (None, None)
         self._lost = False
-        self._ended_elsewhere: list[WorkerRecord] = []
+        self._remote_exits: list[WorkerRecord] = []
         self._emptied: list[int] = []
-        # Which machine comes first is not known, so that any group may be the one of this.
-        gathered = [start] * (groups or 1) if by_machine else None
+        # Machines arrive in any order, so the local one may end up in any group.
+        barrier_sizes = [start] * (groups or 1) if by_machine else None
         self._barriers = [
             StartBarrier(workers, gather_seconds, clock())
-            for workers in gathered or grouping.spread([0] * (groups or 1), start)
+            for workers in barrier_sizes or grouping.spread([0] * (groups or 1), start)
         ]
-        self._machines_until = clock() + gather_seconds if by_machine else 0.0
+        self._machines_deadline = clock() + gather_seconds if by_machine else 0.0
 
-    # ---- members -------------------------------------------------------------------------------
+    def reserve_names(self, taken: int) -> None:
+        """Number new workers from ``taken``, so a resumed run does not reuse names."""
+        with self._changed:
+            self._next_index = max(self._next_index, taken)
 
-    def admit(self, count: int, host: str) -> list[WorkerRecord]:
-        """New workers on another machine.
+    def add(self, host: str = "") -> WorkerRecord:
+        """Register a worker under a new name.
 
-        Raises:
-            UsageError: they would be more than the maximum, or the run is ending.
+        Local workers are named ``wN`` and remote ones ``xN``. Ranks follow names, so the primary is
+        local, and writes checkpoints locally, whenever a local worker exists.
         """
         with self._changed:
+            member = WorkerRecord(
+                name=f"{'x' if host else 'w'}{self._next_index}",
+                index=self._next_index,
+                host=host,
+                started_at=self._clock(),
+                group=self._next_group(host),
+            )
+            self._next_index += 1
+            self._members[member.name] = member
+            self._notify()
+            return member
+
+    def members(self) -> list[WorkerRecord]:
+        """Return all workers, including those that have exited, oldest first."""
+        with self._changed:
+            return list(self._members.values())
+
+    def alive(self) -> list[WorkerRecord]:
+        return [m for m in self.members() if m.alive]
+
+    def active(self) -> list[WorkerRecord]:
+        return [m for m in self.members() if m.active]
+
+    def get(self, name: str) -> WorkerRecord | None:
+        with self._changed:
+            return self._members.get(name)
+
+    def is_alive(self, name: str) -> bool:
+        member = self.get(name)
+        return member is not None and member.alive
+
+    def sizes(self) -> list[int]:
+        """Return the number of active workers per group. A run without groups counts as one group."""
+        with self._changed:
+            return group_sizes(self._members.values(), self.groups or 1)
+
+    def another_group_trains(self, member: WorkerRecord) -> bool:
+        others = (m for m in self.alive() if m.group != member.group)
+        return any(m.commits > 0 and m.killed is None for m in others)
+
+    def notify(self) -> None:
+        """Wake the supervisor and all long polls."""
+        with self._changed:
+            self._notify()
+
+    def admit(self, count: int, host: str) -> list[WorkerRecord]:
+        """Register remote workers, or raise ``UsageError`` if the run is full or ending."""
+        with self._changed:
             self._refuse_if_ending()
-            before = len(self.staying())
+            before = len(self.active())
             if before + count > self.maximum:
                 raise UsageError(
-                    f"--workers {count}; the fleet has {before} workers and takes at most "
-                    f"{self.maximum}; join with fewer or start the fleet with a larger --workers"
+                    f"Cannot add {count} workers: the fleet has {before} and allows at most "
+                    f"{self.maximum}. Join with fewer, or restart the fleet with a larger --workers."
                 )
             sizes = self.sizes()
             members = [self.add(host) for _ in range(count)]
             group = members[0].group or 0
             if self.by_machine and not sizes[group]:
-                self._barriers[group].gather(count, self._clock())
+                self._barriers[group].reset(count, self._clock())
             for member in members:
-                self.mail.put(member.name, {"kind": "worker_joined", "host": host})
+                self.events.put(member.name, {"kind": "worker_joined", "host": host})
             return members
 
-    def ended(self, name: str, code: int) -> WorkerRecord | None:
-        """Record a worker's end; None if it is unknown or was recorded before."""
+    def record_exit(self, name: str, code: int) -> WorkerRecord | None:
+        """Record an exit. Return None if the worker is unknown or its exit was already recorded."""
         with self._changed:
             member = self._members.get(name)
             if member is None or not member.alive:
                 return None
-            member.ended, member.code = self._clock(), code
+            member.exited_at, member.code = self._clock(), code
             if member.host:
-                self._ended_elsewhere.append(member)
-            self.board.ended(name)
+                self._remote_exits.append(member)
+            self.store.record_exit(name)
             alive = [m for m in self._members.values() if m.alive]
-            mates = [m for m in alive if m.group == member.group]
-            if self.groups is not None and not mates:
+            peers = [m for m in alive if m.group == member.group]
+            if self.groups is not None and not peers:
                 self._emptied.append(member.group or 0)
-            if code != 0 and not _have_trained(mates) and (member.commits > 0 or not mates):
-                # The state is gone: the blank workers begin together, from a checkpoint.
+            if code != 0 and not _have_trained(peers) and (member.commits > 0 or not peers):
+                # The group lost its state, so its new workers must start together.
                 group = member.group or 0
-                wanted = self.wanted_local if self.groups is None else self._wanted(group)
-                self._barriers[group].gather(wanted, self._clock())
+                wanted = self.target_local if self.groups is None else self._target_size(group)
+                self._barriers[group].reset(wanted, self._clock())
                 if not _have_trained(alive):
                     self._lost = member.commits > 0
                     if self._lost:
-                        self.board.begin_anew()
-            self._touch()
+                        self.store.reset_leases()
+            self._notify()
             return member
 
-    def take_ended_elsewhere(self) -> list[WorkerRecord]:
-        """Workers on other machines whose end became known since the last call."""
+    def pop_remote_exits(self) -> list[WorkerRecord]:
         with self._changed:
-            ended, self._ended_elsewhere = self._ended_elsewhere, []
+            ended, self._remote_exits = self._remote_exits, []
             return ended
 
-    def lost_everybody(self) -> bool:
-        """Whether the last worker that had trained ended, other than well, since the last call."""
+    def pop_fleet_lost(self) -> bool:
+        """Return whether all trained state was lost since the last call."""
         with self._changed:
             lost, self._lost = self._lost, False
             return lost
 
-    def take_emptied(self) -> list[int]:
-        """Groups whose last worker has ended since the last call."""
+    def pop_emptied_groups(self) -> list[int]:
         with self._changed:
             emptied, self._emptied = self._emptied, []
             return emptied
 
-    # ---- what workers say ----------------------------------------------------------------------
-
-    def hello(self, name: str, pid: int, host: str) -> bool:
-        """A worker's process introduces itself; False if the supervisor started no such worker."""
+    def record_connect(self, name: str, pid: int, host: str) -> bool:
+        """Record a worker's first request. Return False if the worker is unknown."""
         with self._changed:
             member = self._members.get(name)
             if member is None or not member.alive:
                 return False
-            member.hello = self._clock()
+            member.connected_at = self._clock()
             member.pid = pid if member.pid is None else member.pid
             member.host = member.host and (host or member.host)
-            self._touch()
+            self._notify()
             return True
 
     def wait_ready(self, name: str, seconds: float) -> bool:
-        """Stand at the start barrier for at most ``seconds``; whether this worker may pass it."""
+        """Wait up to ``seconds`` at the start barrier and return whether the worker may pass."""
         with self._changed:
             member = self._members.get(name)
             if member is not None and not member.at_barrier:
                 member.at_barrier = True
-                self._touch()
+                self._notify()
             end = self._clock() + seconds
             group = 0 if member is None else member.group or 0
-            while not (self._is_open(group) or self.stopping or self._is_turned_back(member)):
+            while not (self._is_open(group) or self.stopping or self._is_dismissed(member)):
                 left = end - self._clock()
                 if left <= 0:
                     break
                 self._changed.wait(min(0.5, left))
-            return self._is_open(group) and not self._is_turned_back(member)
+            return self._is_open(group) and not self._is_dismissed(member)
 
-    def turned_back(self, name: str) -> bool:
-        """Whether a worker was asked to leave before it took part in a run that goes on."""
+    def is_dismissed(self, name: str) -> bool:
+        """Return whether a worker became unnecessary before it trained."""
         with self._changed:
-            return self._is_turned_back(self._members.get(name))
+            return self._is_dismissed(self._members.get(name))
 
-    def knock(self, name: str, knocks: int) -> None:
-        """A worker knocked; ``knocks`` is how often by now."""
+    def record_join_requests(self, name: str, join_requests: int) -> None:
+        """Record a worker's cumulative number of join requests."""
         with self._changed:
             member = self._members.get(name)
-            if member is not None and knocks > member.knocks:
-                member.knocks = knocks
-                self._touch()
+            if member is not None and join_requests > member.join_requests:
+                member.join_requests = join_requests
+                self._notify()
 
-    def progress(self, name: str, row: dict[str, object], age_seconds: float) -> None:
-        """A worker's newest report, ``age_seconds`` old."""
+    def record_progress(self, name: str, row: dict[str, object], age_seconds: float) -> None:
         with self._changed:
             member = self._members.get(name)
             if member is None:
                 return
             now = self._clock()
             committed_before = member.commits > 0
-            member.heard, member.row = now, row
-            member.progressed = now - age_seconds - get_number(row, "phase_seconds", 0.0)
+            member.reported_at, member.row = now, row
+            member.phase_started_at = now - age_seconds - get_number(row, "phase_seconds", 0.0)
             if member.commits > 0:
                 self.ever_committed = True
                 if not committed_before:
-                    self._touch()
+                    self._notify()
             self._wake()
 
-    def bye(self, name: str) -> None:
-        """A worker closed its link: its silence means nothing from now on."""
+    def record_disconnect(self, name: str) -> None:
+        """Record that a worker closed its client and will send no more heartbeats."""
         with self._changed:
             member = self._members.get(name)
             if member is not None:
                 member.closed = True
-                self.board.retire(name)
+                self.store.record_disconnect(name)
 
-    def take(self, name: str, first: int, rows: list[dict[str, object]]) -> None:
-        """A worker's events from its ``first``-th on; those that came before are dropped."""
+    def add_events(self, name: str, first: int, rows: list[dict[str, object]]) -> None:
         if self.get(name) is not None:
-            self.mail.take_in(name, first, rows)
+            self.events.receive(name, first, rows)
             self._wake()
 
-    def take_metrics(self, name: str, first: int, rows: list[dict[str, object]]) -> None:
-        """Metrics of a worker on another machine from its ``first``-th row on.
-
-        Raises:
-            UsageError: it is a worker of this machine, which writes its metrics itself.
-        """
+    def add_metrics(self, name: str, first: int, rows: list[dict[str, object]]) -> None:
+        """Queue a remote worker's metrics. Local workers write their own."""
         member = self.get(name)
         if member is None or not member.host:
-            raise UsageError("only metrics of another machine's workers are taken")
-        self.metrics.take_in(name, first, rows)
+            raise UsageError("Only remote workers can forward metrics.")
+        self.metrics.receive(name, first, rows)
         self._wake()
 
-    # ---- what the supervisor and the command line ask ------------------------------------------
-
-    def ask_to_leave(self, name: str) -> bool:
-        """Ask one worker to leave in order; the fleet is then one smaller."""
+    def request_leave(self, name: str) -> bool:
+        """Ask a worker to leave gracefully, without a replacement."""
         with self._changed:
             member = self._members.get(name)
-            if member is None or not member.staying:
+            if member is None or not member.active:
                 return False
-            member.leave = self._clock()
+            member.leave_requested_at = self._clock()
             if not member.host:
-                self.wanted_local = max(0, self.wanted_local - 1)
-            self._touch()
+                self.target_local = max(0, self.target_local - 1)
+            self._notify()
             return True
 
     def stop(self) -> None:
-        """Ask everybody to leave, for the run is to stop; nobody is let in any more."""
+        """Ask all workers to leave and admit no more."""
         with self._changed:
             self.stopping = True
             for member in self._members.values():
-                if member.alive and member.leave is None:
-                    member.leave = self._clock()
-            self._touch()
+                if member.alive and member.leave_requested_at is None:
+                    member.leave_requested_at = self._clock()
+            self._notify()
 
     def resize(self, workers: int) -> tuple[int, int]:
-        """Make the fleet ``workers`` large; returns the numbers before and after.
+        """Set the fleet size and return the old and new sizes.
 
         Raises:
-            UsageError: outside what ``--workers`` allows, or the run is ending.
+            UsageError: The size is out of range or the run is ending.
         """
         with self._changed:
             self._refuse_if_ending()
             if not self.minimum <= workers <= self.maximum:
                 most = "any number" if self.maximum == NO_LIMIT else str(self.maximum)
                 raise UsageError(
-                    f"workers = {workers}; this run takes {self.minimum} to {most}; ask for a "
-                    "number in that range or start the run with another --workers MIN:MAX"
+                    f"Cannot resize to {workers} workers: this run allows {self.minimum} to {most}. "
+                    "Choose a size in that range, or restart with another --workers MIN:MAX."
                 )
-            staying = self.staying()
-            remote = [m for m in staying if m.host]
-            before = self.wanted_local + len(remote)
+            active = self.active()
+            remote = [m for m in active if m.host]
+            before = self.target_local + len(remote)
             if workers >= before:
-                self.wanted_local += workers - before
+                self.target_local += workers - before
             else:
-                local = [m for m in staying if not m.host]
-                # Workers still to be started count towards the wanted number: give those up first.
+                local = [m for m in active if not m.host]
+                # Cancel pending starts before asking running workers to leave.
                 surplus = before - workers
-                self.wanted_local -= min(surplus, max(0, self.wanted_local - len(local)))
-                surplus = len(remote) + self.wanted_local - workers
+                self.target_local -= min(surplus, max(0, self.target_local - len(local)))
+                surplus = len(remote) + self.target_local - workers
                 for _ in range(surplus):
-                    self.ask_to_leave(self._newest_of_largest().name)
-            self._touch()
+                    self.request_leave(self._pick_leaver().name)
+            self._notify()
             return before, workers
 
-    def even_out(self) -> tuple[WorkerRecord, int, int] | None:
-        """Let a worker of a group that is larger by 2 or more leave, for a new one in the smallest.
+    def rebalance(self) -> tuple[WorkerRecord, int, int] | None:
+        """Ask a worker to leave if its group exceeds the smallest by two or more.
 
-        One at a time, and only while nobody is on the way: who comes anyhow goes to the smallest group.
+        Does nothing while workers are starting or leaving, since new ones fill the smallest group.
 
         Returns:
-            the worker, its group, and the group that grows; None if there is nothing to do.
+            The worker, its group and the group of its replacement, or None.
         """
         with self._changed:
             alive = [m for m in self._members.values() if m.alive]
             local = sum(not m.host for m in alive)
-            is_calm = all(m.staying for m in alive) and local >= self.wanted_local
-            if self.groups is None or self.stopping or self.finishing or not is_calm:
+            is_stable = all(m.active for m in alive) and local >= self.target_local
+            if self.groups is None or self.stopping or self.finished or not is_stable:
                 return None
             sizes = self.sizes()
             large, small = grouping.largest(sizes), grouping.smallest(sizes)
             if sizes[large] - sizes[small] < 2:
                 return None
-            member = self._newest_of_largest()
-            # The wanted number stays, so that another one is started for it.
-            member.leave, member.moves = self._clock(), True
-            self._touch()
+            member = self._pick_leaver()
+            # The target is unchanged, so a replacement will start.
+            member.leave_requested_at, member.rebalancing = self._clock(), True
+            self._notify()
             return member, large, small
 
     def grow(self, workers: int) -> None:
-        """Want so many more (or, negative, fewer) workers on this machine."""
+        """Add ``workers``, which may be negative, to the local target."""
         with self._changed:
-            self.wanted_local = max(0, self.wanted_local + workers)
-            self._touch()
+            self.target_local = max(0, self.target_local + workers)
+            self._notify()
 
-    def orders(self, names: list[str]) -> tuple[list[str], list[str]]:
-        """Which of these workers on another machine are to be killed there, and which to be ended."""
+    def remote_orders(self, names: list[str]) -> tuple[list[str], list[str]]:
+        """Return which of these remote workers their agent must kill, and which terminate."""
         with self._changed:
             known = [self._members.get(name) for name in names]
             members = [m for m in known if m is not None and m.alive]
             kill = [m.name for m in members if m.killed is not None]
-            return kill, [m.name for m in members if m.is_unneeded and m.killed is None]
+            return kill, [
+                m.name for m in members if m.cancelled_before_connect and m.killed is None
+            ]
 
-    def set_marks(self, step: float | None, samples: float | None) -> None:
-        """The step and the number of samples at which workers should report without delay."""
+    def set_report_triggers(self, step: float | None, samples: float | None) -> None:
+        """Set the step and sample count at which workers must report immediately."""
         with self._changed:
-            if (step, samples) != self._marks:
-                self._marks = (step, samples)
-                self._touch()
+            if (step, samples) != self._report_triggers:
+                self._report_triggers = (step, samples)
+                self._notify()
 
-    def news(self, name: str) -> dict[str, object]:
-        """What a worker's link wants to know."""
+    def state_for(self, name: str) -> dict[str, object]:
+        """Return the state that a worker's ``SupervisorClient`` caches."""
         with self._changed:
             member = self._members.get(name)
             all_others = [m for m in self._members.values() if m.name != name]
             group = None if member is None else member.group
             others = [m for m in all_others if m.group == group]
-            at = self.group_coordinators[group or 0] if self.group_coordinators else None
+            lighthouse = self.group_coordinators[group or 0] if self.group_coordinators else None
             return {
                 "version": self._version,
-                "joins": sum(m.knocks for m in others),
+                "joins": sum(m.join_requests for m in others),
                 "trained": any(self._is_trained(m) for m in others),
-                "leave": member is None or member.leave is not None,
-                "turned_back": self._is_turned_back(member),
-                "mark_step": self._marks[0],
-                "mark_samples": self._marks[1],
-                "coordinator": at or self.coordinator,
+                "leave": member is None or member.leave_requested_at is not None,
+                "turned_back": self._is_dismissed(member),
+                "mark_step": self._report_triggers[0],
+                "mark_samples": self._report_triggers[1],
+                "coordinator": lighthouse or self.coordinator,
                 "fleet_coordinator": self.coordinator,
                 "group": group or 0,
                 "group_sizes": self.sizes(),
                 "fleet_trained": any(self._is_trained(m) for m in all_others),
-                # A group may be of any size; for the fleet's the supervisor sees to the minimum.
+                # Groups have no minimum. The supervisor enforces the fleet's.
                 "min_workers": self.minimum if self.groups is None else 1,
                 "patience_seconds": self.patience_seconds,
             }
 
-    def wait_news(self, name: str, seen: int, seconds: float) -> dict[str, object]:
-        """The same, once it may differ from version ``seen``, at the latest after ``seconds``."""
+    def wait_state(self, name: str, seen: int, seconds: float) -> dict[str, object]:
+        """Wait up to ``seconds`` for a version other than ``seen``, then return the state."""
         with self._changed:
             self._changed.wait_for(lambda: self._version != seen, seconds)
-            return self.news(name)
+            return self.state_for(name)
 
-    # ---- inside --------------------------------------------------------------------------------
+    def _notify(self) -> None:
+        self._version += 1
+        self._changed.notify_all()
+        self._wake()
+
+    def _next_group(self, host: str) -> int | None:
+        if self.groups is None:
+            return None
+        sizes = self.sizes()
+        if self.by_machine:
+            # A machine is never in two groups. It returns to its last group if that is still empty.
+            same_host = [m for m in self._members.values() if m.host == host]
+            if active := [m for m in same_host if m.active]:
+                return active[-1].group
+            if same_host and sizes[same_host[-1].group or 0] == 0:
+                return same_host[-1].group
+        return grouping.smallest(sizes)
+
+    def _pick_leaver(self) -> WorkerRecord:
+        """Pick the newest worker of the largest group. With groups, prefer a local one."""
+        large = grouping.largest(self.sizes())
+        candidates = [m for m in self.active() if (m.group or 0) == large]
+        if self.groups is not None:
+            candidates = [m for m in candidates if not m.host] or candidates
+        return candidates[-1]
+
+    def _target_size(self, group: int) -> int:
+        active = [m for m in self._members.values() if m.active]
+        remote = sum(m.host != "" for m in active)
+        if self.groups is None:
+            return self.target_local + remote
+        missing = max(0, self.target_local + remote - len(active))
+        if self.by_machine:
+            return self.sizes()[group] + (missing if self._next_group("") == group else 0)
+        return grouping.spread(self.sizes(), missing)[group]
 
     def _refuse_if_ending(self) -> None:
-        if self.stopping or self.finishing:
-            raise UsageError("the run is ending; its number of workers cannot be changed any more")
+        if self.stopping or self.finished:
+            raise UsageError("Cannot change the number of workers because the run is ending.")
 
     def _is_trained(self, member: WorkerRecord) -> bool:
         if not member.alive or member.commits <= 0 or member.killed is not None:
             return False
-        silent = self._clock() - (member.heard or 0.0)
+        silent = self._clock() - (member.reported_at or 0.0)
         return not member.host or silent < REMOTE_SILENCE_SECONDS
 
-    def _is_turned_back(self, member: WorkerRecord | None) -> bool:
-        if member is None or member.leave is None or self.stopping:
+    def _is_dismissed(self, member: WorkerRecord | None) -> bool:
+        if member is None or member.leave_requested_at is None or self.stopping:
             return False
         return member.commits <= 0
 
     def _is_open(self, group: int) -> bool:
-        """Once open, a group's barrier stays open until all its state is lost."""
-        is_start = not self.ever_committed and self._clock() < self._machines_until
+        is_start = not self.ever_committed and self._clock() < self._machines_deadline
         if is_start and 0 in self.sizes():
             return False
-        staying = [m for m in self._members.values() if m.staying and (m.group or 0) == group]
-        waiting = sum(m.at_barrier for m in staying)
-        return self._barriers[group].lets_pass(waiting, self._wanted(group), self._clock())
+        active = [m for m in self._members.values() if m.active and (m.group or 0) == group]
+        waiting = sum(m.at_barrier for m in active)
+        return self._barriers[group].try_open(waiting, self._target_size(group), self._clock())
 
 
 def _have_trained(members: Iterable[WorkerRecord]) -> bool:
@@ -676,5 +579,5 @@ def group_sizes(members: Iterable[WorkerRecord], groups: int) -> list[int]:
     """Count the active workers in each group."""
     sizes = [0] * groups
     for member in members:
-        sizes[member.group or 0] += member.staying
+        sizes[member.group or 0] += member.active
     return sizes

@@ -1,13 +1,13 @@
-"""What a run holds while it lasts: its directory, its endpoint, its coordinators and its children."""
+"""Acquire and release what a supervisor holds for the duration of a run."""
 
 from __future__ import annotations
 
 import contextlib
 from functools import partial
 
-from shoal.control.http import listen
+from shoal.control.http import join_address, listen
 from shoal.launcher import rundir
-from shoal.launcher.config import LaunchConfig, bracketed
+from shoal.launcher.config import LaunchConfig
 from shoal.launcher.coordinator import LighthouseSet, check_port
 from shoal.launcher.processes import ProcessManager
 from shoal.launcher.rundir import new_token
@@ -15,74 +15,63 @@ from shoal.launcher.server import ControlHandlers, ControlServer
 
 
 class RunResources:
-    """Taken as a whole or not at all: when one thing cannot be had, the rest is given back.
-
-    Args:
-        settings: of the run.
-        verbs: what the control endpoint answers with.
+    """The directory lock, control server, lighthouses and child processes, acquired all or none.
 
     Raises:
-        UsageError: a port in use, another supervisor in the directory, a directory that does not
-            fit, a token that cannot be used; nothing was written then.
+        UsageError: A port, the directory or the token is unusable. Nothing was written.
     """
 
-    def __init__(self, settings: LaunchConfig, verbs: ControlHandlers) -> None:
-        run_dir = settings.run_dir
+    def __init__(self, config: LaunchConfig, handlers: ControlHandlers) -> None:
+        run_dir = config.run_dir
         with contextlib.ExitStack() as undo:
-            # Whatever can be refused comes before the directory is made.
+            # Validate everything before creating the directory.
             rundir.check_writable(run_dir)
             lock = rundir.RunLock(run_dir) if run_dir.exists() else None
             if lock is not None:
                 undo.callback(lock.release)
-            self.names_used = rundir.check_fresh(run_dir, settings.resume)
-            for port in settings.coordinator_ports:
-                check_port(settings.bind, port)
-            listen(settings.reachable).close()
-            self._token = new_token()
-            self._control = ControlServer(settings.bind, settings.port, self._token, verbs)
+            self.names_used = rundir.check_fresh(run_dir, config.resume)
+            for port in config.coordinator_ports:
+                check_port(config.bind, port)
+            listen(config.reachable).close()
+            self.token = new_token()
+            self._control = ControlServer(config.bind, config.port, self.token, handlers)
             undo.callback(self._control.close)
-            self.made = rundir.missing_directories(run_dir)
+            self.created = rundir.missing_directories(run_dir)
             if lock is None:
                 lock = rundir.RunLock(run_dir)
-                undo.callback(rundir.remove_created, self.made)
+                undo.callback(rundir.remove_created, self.created)
                 undo.callback(lock.release)
             self._lock = lock
-            self.nursery = ProcessManager(settings.python)
-            undo.callback(self.nursery.close)
+            self.process_manager = ProcessManager(config.python)
+            undo.callback(self.process_manager.close)
             log = partial(rundir.log_file, run_dir)
-            self.coordinators = LighthouseSet(settings, self.nursery, log)
+            self.coordinators = LighthouseSet(config, self.process_manager, log)
             rundir.write_control(
                 run_dir,
-                settings.reachable,
+                config.reachable,
                 self._control.port,
-                self._token,
+                self.token,
                 [self.coordinators.address, *self.coordinators.group_addresses],
             )
             undo.pop_all()
         self._run_dir = run_dir
-        self.address = f"{bracketed(settings.reachable)}:{self._control.port}"
-
-    @property
-    def token(self) -> str:
-        """The run's secret."""
-        return self._token
+        self.address = join_address(config.reachable, self._control.port)
 
     def serve(self) -> None:
-        """Let the endpoint answer."""
-        self._control.serve()
+        self._control.start()
 
     def abandon(self) -> None:
-        """Give everything back, and the directory as it was, for the run does not begin."""
-        self.end_processes()
+        """Release everything and remove the directories created for a run that failed to start."""
+        self.stop_processes()
         self.release()
-        rundir.remove_created(self.made)
+        rundir.remove_created(self.created)
 
-    def end_processes(self) -> None:
-        """End every process and the endpoint; the directory is still held."""
+    def stop_processes(self) -> None:
+        """Stop the children and the control server, but keep the directory locked."""
         rundir.remove_control(self._run_dir)
-        self.nursery.close()
+        self.process_manager.close()
         self._control.close()
 
     def release(self) -> None:
-        """Let the directory go, last of all."""
+        """Unlock the run directory."""
         self._lock.release()

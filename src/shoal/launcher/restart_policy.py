@@ -1,4 +1,4 @@
-"""Whether and when a dead worker is replaced: bounded, with back-off. Pure, without a clock."""
+"""Classify worker exits and decide whether and when to restart. No clocks or processes."""
 
 from __future__ import annotations
 
@@ -10,107 +10,100 @@ from shoal.launcher.registry import WorkerRecord
 from shoal.launcher.worker_main import DIVERGED, RESUMABLE
 
 FIRST_DELAY_SECONDS = 0.5
-LONGEST_DELAY_SECONDS = 30.0
-# Exceptions before anything was ever committed are the script's: so many and no more are tried.
-EARLY_EXCEPTIONS = 3
-FEW_STEPS = 10
-# What a machine, a disk or a network may do once, and not again.
-_PASSING = (OSError, MemoryError)
+MAX_DELAY_SECONDS = 30.0
+# This many exceptions before the first commit stop the run.
+MAX_STARTUP_EXCEPTIONS = 3
+MIN_PROGRESS_STEPS = 10
+_TRANSIENT_ERRORS = (OSError, MemoryError)
 
 
 class RestartPolicy:
-    """Counts deaths that nothing excuses and says when the next worker may start.
+    """Limits restarts within a sliding window, with exponential backoff.
 
-    A death is excused, and the worker replaced at once, when the worker had taken part and the fleet
-    has come further since the death before: a machine that loses workers now and then may go on for
-    ever. All others count: the n-th within the window waits 0.5 s x 2^(n-2), at most 30 s.
-
-    Args:
-        max_restarts: deaths within the window that are still replaced.
-        window_seconds: length of the window.
+    A failure is not counted if the worker had trained and the fleet has advanced since the previous
+    failure, so a run survives occasional failures indefinitely. The first counted failure in the
+    window restarts immediately, and the n-th waits ``0.5 * 2**(n - 2)`` seconds, at most 30.
     """
 
     def __init__(self, max_restarts: int, window_seconds: float) -> None:
         self._max_restarts, self._window_seconds = max_restarts, window_seconds
-        self._counted: list[float] = []
-        self._best_at_death = -1.0
+        self._failure_times: list[float] = []
+        self._commits_at_last_failure = -1.0
         self._exceptions = 0
 
-    def died(self, now: float, *, took_part: bool, fleet_commits: float) -> float | None:
-        """Record a death; the time from which on its replacement may start, None for never.
+    def schedule_restart(
+        self, now: float, *, took_part: bool, fleet_commits: float
+    ) -> float | None:
+        """Record a failure and return when its replacement may start, or None for never.
 
         Args:
-            now: monotonic seconds.
-            took_part: whether the worker had committed anything.
-            fleet_commits: the most commits any worker has reported so far.
+            took_part: Whether the worker had committed anything.
+            fleet_commits: The highest commit count that any worker has reported.
         """
-        advanced = fleet_commits > self._best_at_death
-        self._best_at_death = max(self._best_at_death, fleet_commits)
+        advanced = fleet_commits > self._commits_at_last_failure
+        self._commits_at_last_failure = max(self._commits_at_last_failure, fleet_commits)
         if took_part and advanced:
             return now if self._max_restarts > 0 else None
-        self._counted = [t for t in self._counted if now - t < self._window_seconds] + [now]
-        count = len(self._counted)
+        self._failure_times = [t for t in self._failure_times if now - t < self._window_seconds] + [
+            now
+        ]
+        count = len(self._failure_times)
         if count > self._max_restarts:
             return None
         if count == 1:
             return now
-        return now + min(LONGEST_DELAY_SECONDS, FIRST_DELAY_SECONDS * 2.0 ** (count - 2))
+        return now + min(MAX_DELAY_SECONDS, FIRST_DELAY_SECONDS * 2.0 ** (count - 2))
 
-    def is_hopeless(self, *, by_exception: bool, ever_committed: bool) -> bool:
-        """Record how a worker died; whether the script itself must be broken."""
+    def is_script_broken(self, *, by_exception: bool, ever_committed: bool) -> bool:
+        """Record a failure and return whether the script keeps raising before its first step."""
         if ever_committed:
             return False
         self._exceptions += by_exception
-        return self._exceptions >= EARLY_EXCEPTIONS
+        return self._exceptions >= MAX_STARTUP_EXCEPTIONS
 
 
 class RepeatedErrorDetector:
-    """Finds the script's own mistakes: an exception that came before, and nothing was gained in between.
-
-    Only Python's own exceptions count, less those that a machine, a disk or a network may cause.
-    """
+    """Detects script bugs: the same built-in exception twice with no progress in between."""
 
     def __init__(self) -> None:
         self._seen: dict[str, float] = {}
 
-    def is_again(self, error: str, *, samples: float, step: float) -> bool:
-        """Record an exception that ended a worker; whether another worker had ended by it.
+    def is_repeated(self, error: str, *, samples: float, step: float) -> bool:
+        """Record an exception and return whether it repeats an earlier one.
 
         Args:
-            error: the last line of its traceback.
-            samples: how far the fleet has come.
-            step: samples of a step; a few more of them are no progress, for workers begin at other moments.
+            error: The last line of the traceback.
+            samples: The fleet's sample count.
+            step: Samples per step. A few steps are not progress, because workers start at different
+                times.
         """
         kind = getattr(builtins, error.partition(":")[0], None)
         if not (isinstance(kind, type) and issubclass(kind, Exception)) or issubclass(
-            kind, _PASSING
+            kind, _TRANSIENT_ERRORS
         ):
             return False
         before = self._seen.get(error)
         self._seen[error] = samples
-        return before is not None and samples <= before + FEW_STEPS * step
-
-
-"""What a worker's end means for the run. Pure: a status, and what was known of the worker."""
+        return before is not None and samples <= before + MIN_PROGRESS_STEPS * step
 
 
 SUCCESS, FAILURE, USER_ERROR = 0, 1, 2
-# A second interrupt ends a run at once, as it ends any other command.
+# The shell's convention for a command ended by Ctrl-C.
 INTERRUPTED = 128 + signal.SIGINT
-# Signals a process raises by failing itself; any other came from outside.
-_OWN_SIGNALS = frozenset(
+# Any other signal was sent from outside the process.
+_CRASH_SIGNALS = frozenset(
     {signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP}
 )
 
 
 @dataclass(frozen=True, kw_only=True)
 class ExitDecision:
-    """How a worker ended and what follows.
+    """Why a worker exited and what to do about it.
 
-    Args:
-        reason: one of ``finished left script hang stopped user-error diverged resumable killed crash``.
-        replace: whether a new worker should take its place.
-        stop_code: the run stops with this exit status; None when it goes on.
+    Attributes:
+        reason: Stored in the ``worker_exited`` event.
+        replace: Whether to start a replacement.
+        stop_code: Exit code with which to stop the run, or None to continue.
     """
 
     reason: str
@@ -119,7 +112,6 @@ class ExitDecision:
 
     @property
     def is_crash(self) -> bool:
-        """It failed by itself: nobody killed it and nobody asked it to leave."""
         return self.reason == "crash"
 
 
@@ -131,17 +123,15 @@ def classify_exit(
     others_train: bool,
     group_trains: bool = False,
 ) -> ExitDecision:
-    """What the end of a worker means.
+    """Decide what a worker's exit means for the run.
 
     Args:
-        member: what was known of it.
-        code: exit status, negative for the signal that ended it.
-        stopping: whether the whole run is being stopped.
-        others_train: whether another worker that has trained is alive. Then a worker that never took
-            part cannot end the run: neither by its mistake (other versions, another model) nor by
-            having waited too long.
-        group_trains: whether a worker of another group that has trained is alive. A loss that is not
-            finite is then this group's alone, which begins again with the others' weights.
+        code: Exit code, or the negated signal number.
+        stopping: Whether the whole run is stopping.
+        others_train: Whether another trained worker is alive. If so, a worker that never trained
+            cannot stop the run with a usage error or a timeout.
+        group_trains: Whether another group is training. If so, a diverged group restarts from that
+            group's weights.
     """
     if member.killed == "hang":
         return ExitDecision(reason="hang", replace=not stopping)
@@ -159,51 +149,42 @@ def classify_exit(
     if code == USER_ERROR:
         return ExitDecision(reason="user-error", stop_code=None if newcomer else USER_ERROR)
     if code == SUCCESS:
-        return ExitDecision(reason="finished" if member.leave is None else "left")
-    if member.leave is not None and code in (RESUMABLE, -signal.SIGTERM):
+        return ExitDecision(reason="finished" if member.leave_requested_at is None else "left")
+    if member.leave_requested_at is not None and code in (RESUMABLE, -signal.SIGTERM):
         return ExitDecision(reason="left")
     if code == RESUMABLE:
         return ExitDecision(
             reason="resumable", replace=newcomer, stop_code=None if newcomer else RESUMABLE
         )
-    if code < 0 and -code not in _OWN_SIGNALS:
-        # Killed from outside. One that was leaving anyway is not missed.
-        return ExitDecision(reason="killed", replace=member.leave is None)
-    return ExitDecision(reason="crash", replace=member.leave is None)
+    if code < 0 and -code not in _CRASH_SIGNALS:
+        return ExitDecision(reason="killed", replace=member.leave_requested_at is None)
+    return ExitDecision(reason="crash", replace=member.leave_requested_at is None)
 
 
 class SurvivorFailureTracker:
-    """Finds the ends that an elastic run must not have: of workers that nobody meant to end.
+    """Identifies the exits that the summary counts as ``restarts_of_survivors``.
 
-    Counted is every worker that had trained and then failed, or gave up, by itself. Not counted are
-    those that a script, a resize or a stop meant, those killed from outside, those that hung (but
-    their victims, should the watchdog take one for hung), and those that ended by agreement with all
-    others: a non-finite loss, a user's mistake.
+    These are trained workers that crashed, timed out, or were killed as hung while waiting for
+    another worker. Requested exits, external kills, real hangs, divergence and usage errors do not
+    count.
     """
 
     def __init__(self) -> None:
         self._stalled_at: float | None = None
 
-    def hung(self, fleet_commits: float) -> bool:
-        """A worker is killed for hanging; whether it is a victim rather than the one that hangs.
-
-        Of several that are killed without a commit of the fleet in between at most one hung.
-
-        Args:
-            fleet_commits: the most commits that any worker has reported.
-        """
+    def record_hang(self, fleet_commits: float) -> bool:
+        """Record a hang and return whether another worker was already killed in the same stall."""
         again = self._stalled_at == fleet_commits
         self._stalled_at = fleet_commits
         return again
 
     def counts(self, member: WorkerRecord, reason: str) -> bool:
-        """Whether the end of ``member`` counts; ``member.code`` is its exit status."""
-        if member.commits <= 0 or member.leave is not None:
+        if member.commits <= 0 or member.leave_requested_at is not None:
             return False
         if reason == "elsewhere":
             code = member.code or SUCCESS
-            by_itself = code not in (SUCCESS, USER_ERROR, DIVERGED) and (
-                code > 0 or -code in _OWN_SIGNALS
+            crashed = code not in (SUCCESS, USER_ERROR, DIVERGED) and (
+                code > 0 or -code in _CRASH_SIGNALS
             )
-            return by_itself and member.killed is None
+            return crashed and member.killed is None
         return reason in ("crash", "resumable") or (reason == "hang" and member.is_victim)

@@ -1,4 +1,4 @@
-"""The run directory: its default name, its lock, and how a running fleet is found by it."""
+"""Name, validate and lock a run directory, and manage the run's address file and token."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
+from shoal._support.fs import write_json
 from shoal._support.journal import read
 from shoal.errors import UsageError
-from shoal.launcher.summary import write_json
 
 RUNS = Path("runs")
 CONTROL_FILE = "control.json"
@@ -21,19 +21,17 @@ LOCK_FILE = ".supervisor.lock"
 
 
 def default_dir(train_script: Path, runs: Path = RUNS) -> Path:
-    """``runs/NAME-N`` for the first N that is free."""
+    """Return ``runs/NAME-N`` with the first unused N."""
     number = 1
-    while os.path.exists(runs / f"{train_script.stem}-{number}"):  # False for an impossible name
+    while os.path.exists(
+        runs / f"{train_script.stem}-{number}"
+    ):  # unlike Path.exists, never raises
         number += 1
     return runs / f"{train_script.stem}-{number}"
 
 
 def latest_dir(train_script: Path, runs: Path = RUNS) -> Path:
-    """``runs/NAME-N`` with the largest N: what ``--resume`` without ``--run-dir`` goes on with.
-
-    Raises:
-        UsageError: there is none.
-    """
+    """Return ``runs/NAME-N`` with the largest N, or raise ``UsageError`` if there is none."""
     prefix = f"{train_script.stem}-"
     found = [
         (int(path.name[len(prefix) :]), path)
@@ -41,72 +39,56 @@ def latest_dir(train_script: Path, runs: Path = RUNS) -> Path:
         if path.name[len(prefix) :].isdigit()
     ]
     if not found:
-        raise UsageError(f"--resume: no run of {train_script.name} in {runs}/; give its --run-dir")
+        raise UsageError(
+            f"Cannot resume: found no run of {train_script.name} in {runs}/. Pass its --run-dir."
+        )
     return max(found)[1]
 
 
 def check_writable(directory: Path, option: str = "--run-dir") -> None:
-    """Try whether files can be made and written in ``directory``, which need not exist yet.
+    """Raise a ``UsageError`` naming ``option`` unless ``directory`` can be created and written.
 
-    Nothing is left of the attempt.
-
-    Args:
-        directory: where something is to be written.
-        option: how the user names it.
-
-    Raises:
-        UsageError: that is not so.
+    The check leaves nothing behind.
     """
-    made: list[Path] = []
+    created: list[Path] = []
     probe = directory / f".probe.{os.getpid()}"
     try:
         try:
-            for place in reversed((directory, *directory.parents)):
+            for path in reversed((directory, *directory.parents)):
                 with contextlib.suppress(FileExistsError):
-                    place.mkdir()
-                    made.append(place)
+                    path.mkdir()
+                    created.append(path)
             with probe.open("wb") as file:
                 file.write(bytes(4096))
                 file.flush()
                 os.fsync(file.fileno())
         finally:
-            for place in (probe, *reversed(made)):
+            for path in (probe, *reversed(created)):
                 with contextlib.suppress(OSError):
-                    place.unlink() if place is probe else place.rmdir()
+                    path.unlink() if path is probe else path.rmdir()
     except OSError as error:
         raise UsageError(
-            f"{option} {directory}: cannot be written: {error.strerror or error}; make room or give "
-            f"another {option}"
+            f"{option} {directory} cannot be written: {error.strerror or error}. Free some "
+            f"space or choose another {option}."
         ) from None
 
 
 def missing_directories(directory: Path) -> list[Path]:
-    """What has to be made for ``directory`` to be there: itself and parents, innermost first."""
-    return [place for place in (directory, *directory.parents) if not place.exists()]
+    """Return the directory and those of its parents that do not exist, innermost first."""
+    return [path for path in (directory, *directory.parents) if not path.exists()]
 
 
-def remove_created(made: Sequence[Path]) -> None:
-    """Remove a directory with all that is in it, and its parents unless others use them by now.
-
-    Args:
-        made: as :func:`missing_directories` found it; empty to remove nothing.
-    """
-    for place in made[:1]:
-        shutil.rmtree(place, ignore_errors=True)
-    for parent in made[1:]:
+def remove_created(created: Sequence[Path]) -> None:
+    """Remove the first of :func:`missing_directories` recursively, and the others if empty."""
+    for path in created[:1]:
+        shutil.rmtree(path, ignore_errors=True)
+    for parent in created[1:]:
         with contextlib.suppress(OSError):
             parent.rmdir()
 
 
 class RunLock:
-    """Held by the one supervisor of a run directory, until its process ends.
-
-    Args:
-        run_dir: made when missing.
-
-    Raises:
-        UsageError: another supervisor holds it.
-    """
+    """An exclusive lock on a run directory. Raises ``UsageError`` if another supervisor holds it."""
 
     def __init__(self, run_dir: Path) -> None:
         run_dir.mkdir(parents=True, exist_ok=True)
@@ -116,48 +98,41 @@ class RunLock:
         except BlockingIOError:
             os.close(self._fd)
             raise UsageError(
-                f"{run_dir}: another supervisor runs in this directory; wait for it, change its "
-                f"workers with `shoal resize {run_dir} N`, or give another --run-dir"
+                f"{run_dir} is in use by another supervisor. Wait for it, resize its fleet with "
+                f"`shoal resize {run_dir} N`, or choose another --run-dir."
             ) from None
 
     def release(self) -> None:
-        """Let go."""
         os.close(self._fd)
 
 
 def check_fresh(run_dir: Path, resume: bool) -> int:
-    """Whether the directory fits the wish to start or to resume; how many names were used in it.
-
-    Raises:
-        UsageError: it holds a run and ``resume`` was not asked, or it holds none and was.
-    """
+    """Check that the directory holds a run exactly if resuming. Return the next worker index."""
     events = run_dir / "events.jsonl"
     try:
         rows = read(events) if events.exists() else []
     except OSError as error:
         raise UsageError(
-            f"{events}: cannot be read: {error.strerror or error}; give another --run-dir"
+            f"{events} cannot be read: {error.strerror or error}. Choose another --run-dir."
         ) from None
     if rows and not resume:
         raise UsageError(
-            f"{run_dir}: holds a run already; go on with it by --resume, or give another --run-dir"
+            f"{run_dir} already contains a run. Pass --resume to continue it, or choose "
+            "another --run-dir."
         )
     if resume and not rows:
-        raise UsageError(
-            f"{run_dir}: holds no run to resume; leave --resume out to start one there"
-        )
+        raise UsageError(f"{run_dir} contains no run to resume. Omit --resume to start one.")
     kinds = ("worker_started", "worker_joined")
     names = [str(row["worker"]) for row in rows if row.get("kind") in kinds]
     return 1 + max((int(n[1:]) for n in names if n[1:].isdigit()), default=-1)
 
 
 def log_file(run_dir: Path, name: str) -> Path:
-    """Where what a worker, or the coordinator, prints is kept."""
     return run_dir / "logs" / f"{name}.log"
 
 
 def is_shared(run_dir: Path, token: str) -> bool:
-    """Whether this is the directory of the run with that token, seen from a machine that joined it."""
+    """Return whether ``run_dir`` is the supervisor's own directory for the run with this token."""
     try:
         return json.loads((run_dir / CONTROL_FILE).read_text())["token"] == token
     except (OSError, ValueError, KeyError, TypeError):
@@ -165,25 +140,18 @@ def is_shared(run_dir: Path, token: str) -> bool:
 
 
 def check_joined(run_dir: Path) -> None:
-    """Whether a machine that joins a run may keep its workers' files in ``run_dir``.
-
-    Raises:
-        UsageError: it holds checkpoints, which workers would take for the run's own.
-    """
+    """Reject a joining machine's directory if its workers could load unrelated checkpoints."""
     if any((run_dir / "checkpoints").glob("**/step-*")):
         raise UsageError(
-            f"--run-dir {run_dir}: holds checkpoints of another run or another start; give --join a "
-            "fresh directory, or leave the option out"
+            f"--run-dir {run_dir} contains checkpoints of another run or launch. With --join, "
+            "use an empty directory or omit --run-dir."
         )
 
 
 def write_control(
     run_dir: Path, host: str, port: int, token: str, coordinators: Sequence[str]
 ) -> None:
-    """Leave the control endpoint's address and token, readable by the owner alone.
-
-    Beside them are the addresses of the coordinators, that of the whole fleet first.
-    """
+    """Write ``control.json``, readable only by its owner. The fleet-wide coordinator comes first."""
     document = {
         "host": host,
         "port": port,
@@ -195,71 +163,57 @@ def write_control(
 
 
 def remove_control(run_dir: Path) -> None:
-    """The run is over: its endpoint cannot be found any more."""
-    with contextlib.suppress(OSError):  # who finds it all the same finds nobody there
+    with contextlib.suppress(OSError):  # a stale file is harmless
         (run_dir / CONTROL_FILE).unlink()
 
 
 def find_control(run: str) -> tuple[str, str]:
-    """Address and token of a running fleet, by its directory or its name under ``runs/``.
-
-    Raises:
-        UsageError: no such run, or it is not running.
-    """
+    """Return the address and token of a running fleet, given its directory or name in ``runs/``."""
     candidates = [Path(run), RUNS / run]
     run_dir = next((path for path in candidates if os.path.isdir(path)), None)
     if run_dir is None:
-        raise UsageError(f"RUN = {run}; no such run directory; give its path, e.g. runs/train-1")
+        raise UsageError(f"{run}: no such run directory. Pass a path such as runs/train-1.")
     try:
         control = json.loads((run_dir / CONTROL_FILE).read_text())
         return f"{control['host']}:{control['port']}", str(control["token"])
     except FileNotFoundError:
         raise UsageError(
-            f"{run_dir}: not running; start it with `shoal run --run-dir {run_dir}`"
+            f"{run_dir} is not running. Continue it with `shoal run --resume --run-dir "
+            f"{run_dir} TRAIN.PY`."
         ) from None
     except (OSError, ValueError, KeyError) as error:
         raise UsageError(f"{run_dir / CONTROL_FILE}: cannot be read: {error}") from None
 
 
-"""The run's secret: where it comes from on the machine that starts a run, and on those that join it."""
-
-
-VARIABLE = "SHOAL_TOKEN"
-LEAST_LENGTH = 16
+TOKEN_VARIABLE = "SHOAL_TOKEN"
+MIN_TOKEN_LENGTH = 16
 
 
 def new_token() -> str:
-    """The token of a run that begins: SHOAL_TOKEN, which all machines can be given beforehand, or a new one.
-
-    Raises:
-        UsageError: SHOAL_TOKEN is short enough to be guessed, or cannot be sent.
-    """
-    token = os.environ.get(VARIABLE, "")
-    # A worker's own SHOAL_TOKEN is that of the run it belongs to.
+    """Return ``SHOAL_TOKEN``, which can be distributed in advance, or a random token."""
+    token = os.environ.get(TOKEN_VARIABLE, "")
+    # Inside a worker, SHOAL_TOKEN belongs to the enclosing run.
     if not token or "SHOAL_CONTROL" in os.environ:
         return secrets.token_urlsafe(24)
-    if len(token) < LEAST_LENGTH:
+    if len(token) < MIN_TOKEN_LENGTH:
         raise UsageError(
-            f"{VARIABLE} has {len(token)} characters; whoever guesses it can join the run, so it has at least "
-            f"{LEAST_LENGTH}; take the output of `openssl rand -hex 16`, or unset it for a random one"
+            f"{TOKEN_VARIABLE} has {len(token)} characters but needs at least {MIN_TOKEN_LENGTH}, "
+            "because it grants access to the run. Use the output of `openssl rand -hex 16`, "
+            "or unset it to get a random token."
         )
-    return _sendable(token, VARIABLE)
+    return _check_header_safe(token, TOKEN_VARIABLE)
 
 
 def read_token(path: Path | None) -> str:
-    """The token of the run to join: from a file (bare, or the run's ``control.json``), else from SHOAL_TOKEN.
-
-    Raises:
-        UsageError: neither is there, or the file cannot be used.
-    """
+    """Read the token from a file (bare or ``control.json``), or else from ``SHOAL_TOKEN``."""
     if path is None:
-        token = os.environ.get(VARIABLE, "")
+        token = os.environ.get(TOKEN_VARIABLE, "")
         if not token:
             raise UsageError(
-                "--join: no token; set SHOAL_TOKEN, or copy the run's control.json here and give it "
-                "as --token-file"
+                "--join needs the run's token. Set SHOAL_TOKEN, or copy the run's control.json "
+                "and pass it as --token-file."
             )
-        return _sendable(token, VARIABLE)
+        return _check_header_safe(token, TOKEN_VARIABLE)
     try:
         text = path.read_text(errors="replace").strip()
     except OSError as error:
@@ -268,17 +222,18 @@ def read_token(path: Path | None) -> str:
         try:
             text = str(json.loads(text)["token"])
         except (ValueError, KeyError):
-            raise UsageError(f"--token-file {path}: holds no token; give the run's") from None
+            raise UsageError(
+                f"--token-file {path} contains no token. Pass the run's control.json."
+            ) from None
     if not text:
-        raise UsageError(f"--token-file {path}: is empty; give the run's token")
-    return _sendable(text, f"--token-file {path}")
+        raise UsageError(f"--token-file {path} is empty. Pass the run's control.json.")
+    return _check_header_safe(text, f"--token-file {path}")
 
 
-def _sendable(token: str, source: str) -> str:
-    """``token``, which travels in a line of HTTP."""
+def _check_header_safe(token: str, source: str) -> str:
     if not (token.isascii() and token.isprintable()) or " " in token:
         raise UsageError(
-            f"{source}: holds spaces, line breaks or letters beyond ASCII; a token is letters, digits and "
-            "signs; was the right thing copied?"
+            f"{source} contains whitespace or non-ASCII characters. Check that the token was "
+            "copied correctly."
         )
     return token

@@ -1,49 +1,52 @@
-"""``summary.json``: what a run did, from its own files alone; the newest state decides."""
+"""Build ``summary.json`` from a run's events and metrics."""
 
 from __future__ import annotations
 
-import contextlib
 import json
 import math
-import os
 from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 
 from shoal._support.journal import read
+from shoal.launcher.registry import get_number
 from shoal.launcher.restart_policy import RESUMABLE
 
 Row = Mapping[str, object]
 MEMBERSHIP_KINDS = ("join", "leave", "kill")
-NEW_STARTS = ("start", "fleet_lost")  # all workers after it go on from a checkpoint
+NEW_STARTS = ("start", "fleet_lost")  # after these, all workers load a checkpoint
 
 
-def build_summary(run_dir: Path, exit_code: int, more: Iterable[Row] = ()) -> dict[str, object]:
-    """The summary of the run in ``run_dir``, over all its starts and resumptions.
+def build_summary(
+    run_dir: Path, exit_code: int, unwritten: Iterable[Row] = ()
+) -> dict[str, object]:
+    """Summarize a run across all its launches.
+
+    With groups, the top-level counts describe the most advanced state and ``groups`` has the rest.
 
     Args:
-        run_dir: holds ``events.jsonl`` and ``metrics/*.jsonl``; either may be missing.
-        exit_code: what ``shoal run`` exits with.
-            In a run with groups ``steps`` and the samples are those behind the state that has come
-            furthest, and ``groups`` holds those of each group.
-        more: events that could not be written.
+        unwritten: Events that could not be written to ``events.jsonl``.
 
     Raises:
-        OSError: a file cannot be read.
-        UsageError: a file is damaged.
+        OSError: A file cannot be read.
+        UsageError: A file is corrupt.
     """
-    events = [*_rows([run_dir / "events.jsonl"]), *map(dict, more)]
-    begun = [_number(event, "time") for event in events if event.get("kind") in NEW_STARTS]
-    by_worker = {path.stem: _rows([path]) for path in sorted((run_dir / "metrics").glob("*.jsonl"))}
+    events = [*_read_rows([run_dir / "events.jsonl"]), *map(dict, unwritten)]
+    start_times = [
+        get_number(event, "time", 0) for event in events if event.get("kind") in NEW_STARTS
+    ]
+    by_worker = {
+        path.stem: _read_rows([path]) for path in sorted((run_dir / "metrics").glob("*.jsonl"))
+    }
     metrics = [row for rows in by_worker.values() for row in rows]
-    since = max(begun, default=0.0)
+    since = max(start_times, default=0.0)
     chain = committed_rows(metrics, since=since)
-    expected = _expected(events)
+    expected = _expected_samples(events)
     used, repeated, missed = sample_coverage(chain, expected)
-    account = _account(events, since)
+    account = _sample_totals(events, since)
     if account and expected is not None:
         used, repeated, missed = account["used"], 0, max(0, expected - account["used"])
     last = chain[-1] if chain else {}
-    groups = by_group(events, by_worker, since, expected)
+    groups = _summarize_groups(events, by_worker, since, expected)
     return {
         "run": run_dir.name,
         "seconds": round(_running_seconds(events), 3),
@@ -69,23 +72,16 @@ def build_summary(run_dir: Path, exit_code: int, more: Iterable[Row] = ()) -> di
     }
 
 
-def by_group(
+def _summarize_groups(
     events: Iterable[Row],
     metrics: Mapping[str, list[dict[str, object]]],
     since: float,
     expected: int | None,
 ) -> list[dict[str, object]]:
-    """What each group did; empty for a run without groups.
+    """Summarize each group that ever had a worker.
 
-    Args:
-        events: of the run, in the order of their writing.
-        metrics: rows of each worker.
-        since: when the fleet was last started.
-        expected: samples the run was to train.
-
-    Returns:
-        One object per group that ever had a worker. Steps and samples are those behind the group's newest
-        state since it was last without workers; groups that exchange states share a history up to there.
+    Counts follow the group's newest state since it was last empty. They include the history of any
+    state that it took from another group.
     """
     workers: dict[int, list[str]] = {}
     lost: dict[int, list[float]] = {}
@@ -96,14 +92,14 @@ def by_group(
         if event.get("kind") in ("worker_started", "worker_joined"):
             workers.setdefault(group, []).append(str(event["worker"]))
         elif event.get("kind") == "group_empty":
-            lost.setdefault(group, []).append(_number(event, "time"))
+            lost.setdefault(group, []).append(get_number(event, "time", 0))
     rows = [row for own in metrics.values() for row in own]
-    found: list[dict[str, object]] = []
+    summaries: list[dict[str, object]] = []
     for group, names in sorted(workers.items()):
         ends = {row["row"] for name in names for row in metrics.get(name, [])}
         chain = committed_rows(rows, since=max([since, *lost.get(group, [])]), ends=ends)
         used, repeated, missed = sample_coverage(chain, expected)
-        found.append(
+        summaries.append(
             {
                 "group": group,
                 "workers": names,
@@ -115,39 +111,19 @@ def by_group(
                 "times_empty": len(lost.get(group, [])),
             }
         )
-    return found
-
-
-def write_json(path: Path, document: Mapping[str, object], mode: int = 0o644) -> None:
-    """Write a JSON document so that readers see the old one or the new one, never a part.
-
-    Raises:
-        OSError: it could not be written; the old one is there.
-    """
-    partial = path.with_name(f".{path.name}.{os.getpid()}")
-    fd = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
-    try:
-        with os.fdopen(fd, "w", encoding="utf-8") as file:
-            file.write(to_json(document) + "\n")
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(partial, path)
-    except OSError:
-        with contextlib.suppress(OSError):
-            partial.unlink()
-        raise
+    return summaries
 
 
 def to_json(document: Mapping[str, object]) -> str:
-    """The document as :func:`write_json` writes it."""
-    return json.dumps(_finite(document), indent=2, allow_nan=False)
+    """Serialize a document as standard JSON, with non-finite numbers as strings."""
+    return json.dumps(_stringify_nonfinite(document), indent=2, allow_nan=False)
 
 
 def _running_seconds(events: list[dict[str, object]]) -> float:
-    """Seconds between each start and the last event after it; not those in between."""
+    """Sum the durations of all launches, excluding the gaps between them."""
     total, started, latest = 0.0, None, 0.0
     for event in events:
-        now = _number(event, "time")
+        now = get_number(event, "time", 0)
         if event.get("kind") == "start":
             total += latest - started if started is not None else 0.0
             started = now
@@ -155,12 +131,11 @@ def _running_seconds(events: list[dict[str, object]]) -> float:
     return total + (latest - started if started is not None else 0.0)
 
 
-def _rows(paths: Iterable[Path]) -> list[dict[str, object]]:
+def _read_rows(paths: Iterable[Path]) -> list[dict[str, object]]:
     return [row for path in paths if path.exists() for row in read(path)]
 
 
-def _expected(events: list[dict[str, object]]) -> int | None:
-    """Samples the run was to train, as the workers last said."""
+def _expected_samples(events: list[dict[str, object]]) -> int | None:
     for event in reversed(events):
         for key in ("samples_expected", "total_samples"):
             value = event.get(key)
@@ -172,14 +147,11 @@ def _expected(events: list[dict[str, object]]) -> int | None:
     return None
 
 
-def _account(events: list[dict[str, object]], since: float) -> dict[str, int]:
-    """Where replicas differ: what became of all samples, as the fleet said last; empty for others.
-
-    A row of metrics then covers one worker's samples, and none of them covers all.
-    """
+def _sample_totals(events: list[dict[str, object]], since: float) -> dict[str, int]:
+    """Return the last reported sample totals. Under sync rules no metrics row covers all samples."""
     for event in reversed(events):
-        if event.get("kind") == "account" and _number(event, "time") >= since:
-            return {key: int(_number(event, key)) for key in ("used", "discarded")}
+        if event.get("kind") == "account" and get_number(event, "time", 0) >= since:
+            return {key: int(get_number(event, key, 0)) for key in ("used", "discarded")}
     return {}
 
 
@@ -187,47 +159,29 @@ def _membership(event: Row) -> dict[str, object]:
     return {key: value for key, value in event.items() if key != "worker"}
 
 
-def _number(event: Row, key: str) -> float:
-    value = event.get(key)
-    return float(value) if isinstance(value, int | float) else 0.0
-
-
-def _finite(value: object) -> object:
-    """The same with non-finite numbers as text: strict JSON has none."""
+def _stringify_nonfinite(value: object) -> object:
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
     if isinstance(value, Mapping):
-        return {str(key): _finite(inner) for key, inner in value.items()}
+        return {str(key): _stringify_nonfinite(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [_finite(inner) for inner in value]
+        return [_stringify_nonfinite(inner) for inner in value]
     return value
-
-
-"""Which steps count: the chain of committed steps behind the newest state. Pure functions on rows.
-
-Every worker writes one row per step that it committed, so a step of four workers has four rows
-with one id. A worker that was lost, or overwritten by a peer's state, leaves rows that are no part
-of the history of the final state. They are told apart by walking back from the newest row.
-"""
-
-
-Row = Mapping[str, object]
 
 
 def committed_rows(
     rows: Iterable[Row], since: float = 0.0, ends: Container[object] | None = None
 ) -> list[Row]:
-    """The rows of the steps behind the newest state, oldest first, one per step.
+    """Return the lineage of the newest state: one metrics row per step, oldest first.
 
-    Starts at the row with the most ``commits`` (of several, the latest ``time``) and follows
-    ``parent_row`` to the rows whose ``row`` it names, until a row has no parent or it is not there.
+    Every participant writes a row for a step, with the same id. Workers that were lost or healed
+    also leave rows that did not lead to the final state. Following ``parent_row`` back from the row
+    with the most commits (then the latest time) excludes those.
 
     Args:
-        rows: the rows of all workers, in any order.
-        since: when the fleet was last started, in unix seconds: steps of an earlier start that the
-            checkpoint did not hold are no part of the history, however many they were. The newest
-            row is looked for from then on; where there is none, among all rows.
-        ends: ids of rows among which the newest is looked for; None for all.
+        since: Unix time of the last restart. Later rows take precedence as the starting point,
+            because a restart discards steps after the checkpoint.
+        ends: If given, only rows with these ids can be the starting point.
     """
     by_id: dict[object, Row] = {}
     newest: Row | None = None
@@ -248,19 +202,10 @@ def committed_rows(
 
 
 def sample_coverage(chain: Iterable[Row], n_total: int | None) -> tuple[int, int, int]:
-    """How the samples of a run were used: (used, repeated, missed).
+    """Count the sample positions that a lineage used, repeated and missed.
 
-    A row covers the positions ``from`` (included) to ``to`` (excluded), counted from the start of the
-    run on through all epochs.
-
-    Args:
-        chain: rows of :func:`committed_rows`.
-        n_total: samples the run was to train, over all epochs; None where it is not known: then
-            only gaps before the last position count as missed.
-
-    Returns:
-        positions trained at least once; how often positions were trained again; positions never
-        trained.
+    A row covers positions ``[from, to)``, counted across epochs. If the planned total ``n_total``
+    is None, only gaps before the last position count as missed.
     """
     used = trained = end = 0
     for first, last in sorted((_position(row, "from"), _position(row, "to")) for row in chain):

@@ -1,4 +1,4 @@
-"""The supervisor's loop: one thread that starts, watches, replaces and ends a run's processes."""
+"""The main loop of ``shoal run``: start, watch, restart and stop a run's processes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import TextIO
 
@@ -23,323 +24,319 @@ from shoal.launcher.registry import WorkerRegistry, get_number
 from shoal.launcher.resources import RunResources
 from shoal.launcher.restart_policy import FAILURE, RESUMABLE, USER_ERROR
 from shoal.launcher.server import ControlHandlers
-from shoal.launcher.watchdog import LENIENCY, HangWatchdog
+from shoal.launcher.watchdog import GRACE_FACTOR, HangWatchdog
 from shoal.launcher.worker_group import LocalWorkerGroup
 
 TICK_SECONDS = 0.1
-# When the training is over, a silent machine is waited for no longer than this.
-FAREWELL_SECONDS = 10.0
+# How long a silent remote worker is awaited after training has finished.
+FINISHED_SILENCE_SECONDS = 10.0
 
 
 class Supervisor:
-    """One run of a fleet. Used once, from the main thread.
+    """Supervises one run. Use it once, from the main thread.
 
     Args:
-        settings: what to run.
-        stream: where lines or the live table go.
+        stream: Receives log lines and the progress display.
+        on_finish: Called with the run directory after the summary is written, while the directory
+            is still locked.
 
     Raises:
-        UsageError: a port in use, another supervisor in the directory, a directory that does not
-            fit; nothing was written then.
+        UsageError: A port or the run directory is unavailable. Nothing was written.
     """
 
-    def __init__(self, settings: LaunchConfig, stream: TextIO) -> None:
-        self.settings = settings
-        event_script.check(settings.events, settings.start, settings.minimum, settings.maximum)
+    def __init__(
+        self, config: LaunchConfig, stream: TextIO, on_finish: Callable[[Path], None] | None = None
+    ) -> None:
+        self._on_finish = on_finish
+        self.config = config
+        event_script.check(config.events, config.start, config.minimum, config.maximum)
         self._signals = SignalQueue()
-        self.roster = WorkerRegistry(
-            start=settings.start,
-            groups=settings.groups,
-            by_machine=settings.group_by == grouping.MACHINE,
-            minimum=settings.minimum,
-            maximum=settings.maximum,
-            gather_seconds=settings.gather_seconds,
-            patience_seconds=settings.patience_seconds,
+        self.registry = WorkerRegistry(
+            start=config.start,
+            groups=config.groups,
+            by_machine=config.group_by == grouping.MACHINE,
+            minimum=config.minimum,
+            maximum=config.maximum,
+            gather_seconds=config.gather_seconds,
+            patience_seconds=config.patience_seconds,
             wake=self._signals.wake,
         )
         with contextlib.ExitStack() as undo:
             undo.callback(self._signals.close)
-            verbs = ControlHandlers(self.roster, self._status, self._joined)
-            self._premises = RunResources(settings, verbs)
-            undo.callback(self._premises.abandon)
-            self._out = RunOutputs(settings, stream, made=self._premises.made)
+            handlers = ControlHandlers(self.registry, self._status, self._join_config)
+            self._resources = RunResources(config, handlers)
+            undo.callback(self._resources.abandon)
+            self._outputs = RunOutputs(config, stream, created=self._resources.created)
             undo.pop_all()
-        self._premises.nursery.say = self._out.line
-        self._coordinators = self._premises.coordinators
-        self.roster.reserve_names(self._premises.names_used)
-        self.roster.coordinator = self._coordinators.address
-        self.roster.group_coordinators = self._coordinators.group_addresses
-        self._crew = LocalWorkerGroup(
-            settings, self._premises.nursery, self._premises.address, self._premises.token
+        self._resources.process_manager.print_line = self._outputs.print
+        self._coordinators = self._resources.coordinators
+        self.registry.reserve_names(self._resources.names_used)
+        self.registry.coordinator = self._coordinators.address
+        self.registry.group_coordinators = self._coordinators.group_addresses
+        self._workers = LocalWorkerGroup(
+            config, self._resources.process_manager, self._resources.address, self._resources.token
         )
-        self._end = RunShutdown()
-        self._aftermath = ExitHandler(settings, self.roster, self._out, self._end)
-        self._watchdog = HangWatchdog(settings.hang_seconds, LENIENCY * settings.hang_seconds)
+        self._shutdown = RunShutdown()
+        self._exits = ExitHandler(config, self.registry, self._outputs, self._shutdown)
+        self._watchdog = HangWatchdog(config.hang_seconds, GRACE_FACTOR * config.hang_seconds)
         self._player = EventScriptPlayer(
-            settings.events,
-            self.roster,
-            self._crew.processes,
+            config.events,
+            self.registry,
+            self._workers.processes,
             self._coordinators.kill,
-            self._out.record,
+            self._outputs.record,
         )
-        self._notice = PreemptionNoticeFile(settings.notice_file)
-        self._script = ScriptChangeWatcher(settings.train_script)
-        self._progress = RunStatusTracker(settings.groups)
-        self._thin_since: float | None = None
+        self._notice = PreemptionNoticeFile(config.notice_file)
+        self._script = ScriptChangeWatcher(config.train_script)
+        self._progress = RunStatusTracker(config.groups)
+        self._below_minimum_since: float | None = None
 
     @property
     def summary(self) -> tuple[Path | None, dict[str, object] | None]:
-        """Where the summary of the ended run lies, and the document; None for what there is not."""
-        return self._out.summary_path, self._out.summary
-
-    # ---- the run -------------------------------------------------------------------------------
+        """The path and content of the summary after :meth:`run`. Either is None if unavailable."""
+        return self._outputs.summary_path, self._outputs.summary
 
     def run(self) -> int:
-        """Run to the end and return the exit status; files are complete then."""
-        settings = self.settings
+        """Run until all workers have exited, write the outputs and return the exit code."""
+        config = self.config
         try:
-            self._out.record(
+            self._outputs.record(
                 "start",
-                train_script=str(settings.train_script),
-                arguments=list(settings.arguments),
-                workers=settings.workers_text,
-                **({} if settings.groups is None else {"groups": settings.groups}),
-                resume=settings.resume,
+                train_script=str(config.train_script),
+                arguments=list(config.arguments),
+                workers=config.workers_text,
+                **({} if config.groups is None else {"groups": config.groups}),
+                resume=config.resume,
                 script_sha256=self._script.sha256,
             )
-            if self.roster.by_machine:
-                self._out.record(
+            if self.registry.by_machine:
+                self._outputs.record(
                     "note",
-                    text=f"each machine is in one of {settings.groups} groups; the start waits at most "
-                    f"{settings.gather_seconds:g} s for others (shoal run --join)",
+                    text=f"Each machine belongs to one of {config.groups} groups. Waiting up to "
+                    f"{config.gather_seconds:g} s for other machines (shoal run --join).",
                 )
             is_over = self._tick()
-            # Machines that were waiting for this endpoint come after the workers of this one.
-            self._premises.serve()
+            # Serve only now, so local workers are registered before those of waiting machines.
+            self._resources.serve()
             while not is_over:
                 self._signals.wait(TICK_SECONDS)
                 is_over = self._tick()
-            self._take_events()
+            self._handle_events()
         finally:
             self._tear_down()
         return self._finish()
 
     def _tick(self) -> bool:
-        """One round of everything there is to look after; whether the run is over."""
+        """Run one supervision pass and return whether the run is over."""
         now = time.monotonic()
-        self._obey_signals()
-        self._take_events()
+        self._handle_signals()
+        self._handle_events()
         self._reap(now)
-        self._note_emptied_groups()
+        self._log_emptied_groups()
         self._restart_coordinators()
-        self._obey_notice()
+        self._handle_notice()
         self._watch_script(now)
         self._player.play()
-        self._dismiss_unstarted()
+        self._terminate_cancelled()
         self._kill_hung(now)
         self._kill_overdue(now)
-        self._even_out()
+        self._rebalance()
         self._start_missing(now)
         self._check_minimum(now)
-        alive = self.roster.alive()
-        leading = next((m.name for m in alive if m.name in self._crew), None)
-        self._out.show(self._progress.view(alive, now), leading)
-        ending = self.roster.stopping or self.roster.finishing or self._missing() <= 0
-        return not alive and not self._aftermath.owed(now) and ending
+        alive = self.registry.alive()
+        leading = next((m.name for m in alive if m.name in self._workers), None)
+        self._outputs.show(self._progress.update(alive, now), leading)
+        ending = self.registry.stopping or self.registry.finished or self._count_missing() <= 0
+        return not alive and not self._exits.pending_restarts(now) and ending
 
     def _tear_down(self) -> None:
-        self._out.close_screen()
-        self._premises.end_processes()
+        self._outputs.close_display()
+        self._resources.stop_processes()
         self._signals.close()
 
     def _finish(self) -> int:
-        """Write what a finished run leaves, or nothing for a user's mistake."""
-        code = self._end.settle(self.roster.members())
-        if code == USER_ERROR and not self.roster.ever_committed:
-            self._out.leave_nothing()
+        """Write the final outputs, or discard them after a usage error before the first step."""
+        code = self._shutdown.final_exit_code(self.registry.members())
+        if code == USER_ERROR and not self.registry.ever_committed:
+            self._outputs.discard()
         else:
-            totals = [get_number(m.row, "total_samples", 0) for m in self.roster.members()]
-            self._out.finish(code, int(max(totals, default=0)) or None)
-        self._premises.release()
-        if self._end.message:
+            totals = [get_number(m.row, "total_samples", 0) for m in self.registry.members()]
+            self._outputs.finish(code, int(max(totals, default=0)) or None)
+            if self._on_finish is not None:
+                self._on_finish(self.config.run_dir)
+        self._resources.release()
+        if self._shutdown.message:
             with contextlib.suppress(OSError):
-                print(self._end.message, file=sys.stderr, flush=True)
+                print(self._shutdown.message, file=sys.stderr, flush=True)
         return code
 
-    # ---- signals, notices, events --------------------------------------------------------------
-
-    def _obey_signals(self) -> None:
-        for number_ in self._signals.take():
-            if self._end.exit_code is None and not self.roster.stopping:
-                self._out.record("drain", signal=signal.Signals(number_).name)
+    def _handle_signals(self) -> None:
+        for signum in self._signals.drain():
+            if self._shutdown.exit_code is None and not self.registry.stopping:
+                self._outputs.record("drain", signal=signal.Signals(signum).name)
                 self._stop()
-            elif number_ == signal.SIGINT:
-                self._end.interrupt()
+            elif signum == signal.SIGINT:
+                self._shutdown.interrupt()
 
-    def _obey_notice(self) -> None:
-        names = self._notice.take()
-        if names is None or self.roster.stopping:
+    def _handle_notice(self) -> None:
+        names = self._notice.poll()
+        if names is None or self.registry.stopping:
             return
-        self._out.record("notice", names=names)
+        self._outputs.record("notice", names=names)
         if not names:
             self._stop()
         for name in names:
-            self.roster.ask_to_leave(name)
+            self.registry.request_leave(name)
 
     def _stop(self) -> None:
-        """Ask everybody to leave, for the run can be resumed."""
-        self._aftermath.stop(RESUMABLE, self.settings.drain_seconds)
+        self._exits.stop(RESUMABLE, self.config.drain_seconds)
 
-    def _take_events(self) -> None:
-        for name, row in self.roster.mail.empty():
+    def _handle_events(self) -> None:
+        for name, row in self.registry.events.drain():
             kind = str(row.get("kind", "note"))
-            member = self.roster.get(name)
+            member = self.registry.get(name)
             more = {} if member is None else member.group_field
             fields = {**more, "worker": name, **{k: v for k, v in row.items() if k != "kind"}}
-            self._out.record(kind, **fields)
+            self._outputs.record(kind, **fields)
             if kind == "finish":
-                self._aftermath.finished(name)
-                if not self.roster.finishing:
-                    self.roster.finishing = True
-                    self._turn_back()
+                self._exits.on_finish(name)
+                if not self.registry.finished:
+                    self.registry.finished = True
+                    self._dismiss_late_workers()
             if kind == "describe":
-                self._out.describe(row)
-        self._out.metrics(self.roster.metrics.empty())
+                self._outputs.write_run_config(row)
+        self._outputs.write_metrics(self.registry.metrics.drain())
 
-    def _turn_back(self) -> None:
-        """The run is over: whoever was still on its way would train it again, or end it twice."""
-        for member in self.roster.alive():
+    def _dismiss_late_workers(self) -> None:
+        """Dismiss workers that are still starting, so they cannot train a finished run."""
+        for member in self.registry.alive():
             if member.commits <= 0:
-                self.roster.ask_to_leave(member.name)
-                self._crew.terminate(member.name)
-
-    # ---- processes -----------------------------------------------------------------------------
+                self.registry.request_leave(member.name)
+                self._workers.terminate(member.name)
 
     def _reap(self, now: float) -> None:
-        for name, code in self._crew.take_ended():
-            self._take_events()  # what it said before it ended comes first
-            member = self.roster.ended(name, code)
+        for name, code in self._workers.reap():
+            self._handle_events()  # log its last events before its exit
+            member = self.registry.record_exit(name, code)
             assert member is not None
-            self._aftermath.ended(member, code, now)
-        for member in self.roster.take_ended_elsewhere():
-            self._aftermath.ended_elsewhere(member, alone=not self._crew.processes)
-        for member in self.roster.alive():
-            silent = now - (member.heard or member.started)
-            limit = 2 * self.settings.hang_seconds
-            if self.roster.finishing and not member.closed:
-                limit = min(limit, FAREWELL_SECONDS)
+            self._exits.on_local_exit(member, code, now)
+        for member in self.registry.pop_remote_exits():
+            self._exits.on_remote_exit(member, alone=not self._workers.processes)
+        for member in self.registry.alive():
+            silent = now - (member.reported_at or member.started_at)
+            limit = 2 * self.config.hang_seconds
+            if self.registry.finished and not member.closed:
+                limit = min(limit, FINISHED_SILENCE_SECONDS)
             if member.host and silent > limit:
-                self.roster.ended(member.name, -signal.SIGKILL)
-                self.roster.take_ended_elsewhere()
-                self._aftermath.record(member, "lost")
-        if not self.roster.stopping and not self.roster.finishing:
-            self._note_lost_fleet()
+                self.registry.record_exit(member.name, -signal.SIGKILL)
+                self.registry.pop_remote_exits()
+                self._exits.record_exit(member, "lost")
+        if not self.registry.stopping and not self.registry.finished:
+            self._log_fleet_loss()
 
-    def _note_lost_fleet(self) -> None:
-        """Once per loss: whoever is started next goes on from the newest checkpoint."""
-        if self.roster.lost_everybody():
-            self._out.record("fleet_lost")
+    def _log_fleet_loss(self) -> None:
+        if self.registry.pop_fleet_lost():
+            self._outputs.record("fleet_lost")
 
-    def _note_emptied_groups(self) -> None:
-        ending = self.roster.stopping or self.roster.finishing
-        for group in self.roster.take_emptied():
+    def _log_emptied_groups(self) -> None:
+        ending = self.registry.stopping or self.registry.finished
+        for group in self.registry.pop_emptied_groups():
             if not ending:
-                self._out.record("group_empty", group=group, workers=self.roster.sizes())
+                self._outputs.record("group_empty", group=group, workers=self.registry.sizes())
 
-    def _even_out(self) -> None:
-        """Let a worker of a much larger group leave; one is started in the smallest."""
-        if self.settings.rebalance != grouping.LEAVE:
+    def _rebalance(self) -> None:
+        if self.config.rebalance != grouping.LEAVE:
             return
-        moved = self.roster.even_out()
+        moved = self.registry.rebalance()
         if moved is not None:
             member, large, small = moved
-            self._out.record("rebalance", worker=member.name, group=large, to_group=small)
+            self._outputs.record("rebalance", worker=member.name, group=large, to_group=small)
 
     def _restart_coordinators(self) -> None:
         try:
             for address in self._coordinators.restart_dead():
-                self._out.record("coordinator_restarted", address=address)
+                self._outputs.record("coordinator_restarted", address=address)
         except OSError as error:
-            self._out.trouble("the coordinator cannot be started again yet", error)
+            self._outputs.warn_once("Could not restart the coordinator yet", error)
 
-    def _dismiss_unstarted(self) -> None:
-        """End those that are to leave before they have said hello: they have no state to save."""
-        for member in self.roster.alive():
-            if member.is_unneeded:
-                self._crew.terminate(member.name)
+    def _terminate_cancelled(self) -> None:
+        """Terminate workers that cannot receive their leave request. They have no state."""
+        for member in self.registry.alive():
+            if member.cancelled_before_connect:
+                self._workers.terminate(member.name)
 
     def _kill_hung(self, now: float) -> None:
-        is_over = self.roster.finishing
-        for hang in self._watchdog.look(self.roster.alive(), now, is_over=is_over):
-            member = self.roster.get(hang.name)
+        is_over = self.registry.finished
+        for hang in self._watchdog.find_hung(self.registry.alive(), now, is_over=is_over):
+            member = self.registry.get(hang.name)
             assert member is not None
-            self._out.record("hang", worker=hang.name, phase=hang.phase, seconds=hang.seconds)
-            self._aftermath.hung(member)
-            self._crew.kill(hang.name)
+            self._outputs.record("hang", worker=hang.name, phase=hang.phase, seconds=hang.seconds)
+            self._exits.on_hang(member)
+            self._workers.kill(hang.name)
 
     def _kill_overdue(self, now: float) -> None:
-        """End whoever was asked to leave and does not."""
-        limit = self.settings.drain_seconds
-        for member in self.roster.alive():
-            alone = member.leave is not None and now - member.leave > limit
-            if (alone or self._end.is_overdue(now)) and member.killed is None:
+        limit = self.config.drain_seconds
+        for member in self.registry.alive():
+            alone = (
+                member.leave_requested_at is not None and now - member.leave_requested_at > limit
+            )
+            if (alone or self._shutdown.is_overdue(now)) and member.killed is None:
                 member.killed = "drain"
-                self._end.killed()
-                self._out.record("kill_overdue", worker=member.name)
-                if not self._crew.kill(member.name):
-                    self.roster.ended(member.name, -signal.SIGKILL)  # the machine there is silent
+                self._shutdown.record_forced_kill()
+                self._outputs.record("kill_overdue", worker=member.name)
+                if not self._workers.kill(member.name):
+                    self.registry.record_exit(
+                        member.name, -signal.SIGKILL
+                    )  # its machine is not responding
 
-    def _missing(self) -> int:
-        """Workers wanted on this machine that are not there."""
-        # One that was killed for hanging is dealt with when it has ended, like any other death.
-        here = [m for m in self.roster.alive() if not m.host and m.leave is None]
+    def _count_missing(self) -> int:
+        # A hung worker counts until it is reaped, so its restart goes through the policy.
+        here = [m for m in self.registry.alive() if not m.host and m.leave_requested_at is None]
         local = sum(m.killed in (None, "hang") for m in here)
-        return self.roster.wanted_local - local
+        return self.registry.target_local - local
 
     def _start_missing(self, now: float) -> None:
-        if self.roster.stopping or self.roster.finishing:
+        if self.registry.stopping or self.registry.finished:
             return
-        for _ in range(self._missing() - self._aftermath.owed(now)):
-            self._watch_script(now, at_once=True)
-            member = self.roster.add()
+        for _ in range(self._count_missing() - self._exits.pending_restarts(now)):
+            self._watch_script(now, force=True)
+            member = self.registry.add()
             try:
-                member.pid = self._crew.start(member.name, member.group)
+                member.pid = self._workers.start(member.name, member.group)
             except OSError as error:
-                self.roster.ended(member.name, FAILURE)
-                self._aftermath.unstarted(member, error, now)
+                self.registry.record_exit(member.name, FAILURE)
+                self._exits.on_spawn_failure(member, error, now)
             else:
-                self._out.record(
+                self._outputs.record(
                     "worker_started", worker=member.name, pid=member.pid, **member.group_field
                 )
 
-    def _watch_script(self, now: float, *, at_once: bool = False) -> None:
-        change = self._script.change(now, at_once=at_once)
+    def _watch_script(self, now: float, *, force: bool = False) -> None:
+        change = self._script.poll(now, force=force)
         if change is not None:
-            self._out.record("script_changed", **change)
+            self._outputs.record("script_changed", **change)
 
     def _check_minimum(self, now: float) -> None:
-        """Workers wait below the minimum by themselves; this catches a fleet that cannot."""
-        settings = self.settings
-        enough = len(self.roster.staying()) >= settings.minimum or self.roster.finishing
-        if enough or self.roster.stopping or self._missing() > 0:
-            self._thin_since = None
-        elif self._thin_since is None:
-            self._thin_since = now
-        elif now - self._thin_since > settings.patience_seconds + settings.drain_seconds:
-            self._aftermath.fail(RESUMABLE, f"fewer than {settings.minimum} workers for too long")
-
-    # ---- what others ask for -------------------------------------------------------------------
+        """Stop a fleet that is too small and whose workers failed to time out themselves."""
+        config = self.config
+        enough = len(self.registry.active()) >= config.minimum or self.registry.finished
+        if enough or self.registry.stopping or self._count_missing() > 0:
+            self._below_minimum_since = None
+        elif self._below_minimum_since is None:
+            self._below_minimum_since = now
+        elif now - self._below_minimum_since > config.patience_seconds + config.drain_seconds:
+            self._exits.fail(RESUMABLE, f"Timed out waiting for at least {config.minimum} workers.")
 
     def _status(self) -> dict[str, object]:
-        members = self.roster.members()
+        members = self.registry.members()
         alive = [m for m in members if m.alive]
         return {
-            "run_dir": str(self.settings.run_dir),
+            "run_dir": str(self.config.run_dir),
             "pid": os.getpid(),
-            "workers": len(self.roster.staying()),
-            "stopping": self.roster.stopping,
+            "workers": len(self.registry.active()),
+            "stopping": self.registry.stopping,
             "step": max((get_number(m.row, "step", 0) for m in alive), default=0),
-            **({} if self.settings.groups is None else {"group_sizes": self.roster.sizes()}),
+            **({} if self.config.groups is None else {"group_sizes": self.registry.sizes()}),
             "members": [
                 {
                     "name": m.name,
@@ -354,6 +351,6 @@ class Supervisor:
             ],
         }
 
-    def _joined(self) -> dict[str, object]:
-        settings = self.settings
-        return {"resume": settings.resume, "checkpoint_seconds": settings.checkpoint_seconds}
+    def _join_config(self) -> dict[str, object]:
+        config = self.config
+        return {"resume": config.resume, "checkpoint_seconds": config.checkpoint_seconds}

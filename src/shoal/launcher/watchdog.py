@@ -1,9 +1,8 @@
-"""Which workers hang: a pure decision over what the roster knows.
+"""Detect hung workers from their progress reports.
 
-A hung worker keeps its heartbeat towards the coordinator (a native thread sends it), so the others
-wait for it without an error. It is told from its victims by the phase it reports: victims wait in
-``exchange`` or ``quorum``, and are never killed. A worker that is stopped, or holds the
-interpreter's lock, does not report at all.
+A native thread keeps sending a hung worker's lighthouse heartbeat, so its peers wait without an
+error. They report the phase ``exchange`` or ``quorum`` and are never killed for waiting. A worker
+that is suspended or holds the GIL sends no reports at all.
 """
 
 from __future__ import annotations
@@ -14,17 +13,16 @@ from dataclasses import dataclass
 from shoal.launcher.registry import WorkerRecord, get_number
 
 WAITING_PHASES = frozenset({"exchange", "quorum"})
-# Code of the user's outside of the loop over the batches (a plot, an evaluation of its own) may take
-# long, and so may whatever a worker does for the first time (compilation, a cold cache, the first
-# evaluation): that gets so many times the limit.
-LENIENCY = 10.0
-# A step, or a chunk of an evaluation, may take up to so many times the longest one seen.
-SLOWDOWN = 5.0
+# Multiplies the limit for user code outside the batch loop and for a worker's first step or
+# evaluation, which may include compilation and cold caches.
+GRACE_FACTOR = 10.0
+# A phase may take this many times its longest earlier duration.
+SLOWDOWN_FACTOR = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class HungWorker:
-    """A worker that hangs: its name, the phase it reported last, and for how long."""
+    """A hung worker, its last reported phase and the time spent in it."""
 
     name: str
     phase: str
@@ -32,12 +30,11 @@ class HungWorker:
 
 
 class HangWatchdog:
-    """Finds hung workers; remembers how long a worker's own phases took before.
+    """Finds hung workers, adapting its limits to how long each worker's phases have taken.
 
     Args:
-        hang_seconds: a worker without progress in its own phase, or without any report, for so long
-            hangs.
-        start_seconds: a worker that has not introduced itself so long after its start hangs.
+        hang_seconds: Base limit on silence and on the duration of one phase.
+        start_seconds: Limit on the time from process start to connection.
     """
 
     def __init__(self, hang_seconds: float, start_seconds: float) -> None:
@@ -45,49 +42,46 @@ class HangWatchdog:
         self._longest: dict[tuple[str, str], float] = {}
         self._current: dict[str, tuple[tuple[str, float], float]] = {}
         self._stepped: set[str] = set()
-        self._last_look: float | None = None
-        self._asleep_until = 0.0
+        self._last_check: float | None = None
+        self._paused_until = 0.0
 
-    def look(
+    def find_hung(
         self, members: Iterable[WorkerRecord], now: float, *, is_over: bool = False
     ) -> list[HungWorker]:
-        """The workers that hang at ``now`` (monotonic seconds).
+        """Return the workers that are hung at monotonic time ``now``.
 
-        Once the training ``is_over`` nobody waits for a worker, and a script's own code may take as long as it
-        likes.
-
-        A supervisor that was itself stopped, or a machine that slept, has heard of nobody: nobody
-        is judged until everybody had time to speak again.
+        Once training ``is_over``, user code has no time limit. After the supervisor itself was
+        suspended, workers get ``hang_seconds`` to report again.
         """
-        if self._last_look is not None and now - self._last_look > self.hang_seconds / 2:
-            self._asleep_until = now + self.hang_seconds
-        self._last_look = now
-        hangs = [self._judge(member, now, is_over) for member in members if member.alive]
-        return [hang for hang in hangs if hang is not None] if now >= self._asleep_until else []
+        if self._last_check is not None and now - self._last_check > self.hang_seconds / 2:
+            self._paused_until = now + self.hang_seconds
+        self._last_check = now
+        hangs = [self._check(member, now, is_over) for member in members if member.alive]
+        return [hang for hang in hangs if hang is not None] if now >= self._paused_until else []
 
-    def _judge(self, member: WorkerRecord, now: float, is_over: bool) -> HungWorker | None:
+    def _check(self, member: WorkerRecord, now: float, is_over: bool) -> HungWorker | None:
         if member.killed is not None or member.closed:
             return None
-        if member.heard is None:
-            # Before its first report a worker imports, loads data or stands at the start barrier.
-            waited = now - member.started
-            if member.hello is None and not member.host and waited > self.start_seconds:
+        if member.reported_at is None:
+            # The worker is importing, loading data or waiting at the start barrier.
+            waited = now - member.started_at
+            if member.connected_at is None and not member.host and waited > self.start_seconds:
                 return HungWorker(name=member.name, phase="start", seconds=waited)
             return None
-        silent = now - member.heard
+        silent = now - member.reported_at
         if silent > self.hang_seconds:
             return HungWorker(name=member.name, phase="silent", seconds=silent)
         phase = str(member.row.get("phase", ""))
-        seconds = member.heard - member.progressed
-        self._remember(member, phase, seconds)
+        seconds = member.reported_at - member.phase_started_at
+        self._track_phase(member, phase, seconds)
         if is_over and phase == "user":
             return None
         if not phase or phase in WAITING_PHASES or seconds <= self._limit(member.name, phase):
             return None
         return HungWorker(name=member.name, phase=phase, seconds=seconds)
 
-    def _remember(self, member: WorkerRecord, phase: str, seconds: float) -> None:
-        """Note how long a phase took once it is over; one that goes on proves nothing."""
+    def _track_phase(self, member: WorkerRecord, phase: str, seconds: float) -> None:
+        """Record the duration of a phase once it has completed."""
         step = get_number(member.row, "step", 0)
         if step > 0:
             self._stepped.add(member.name)
@@ -103,5 +97,5 @@ class HangWatchdog:
         if longest is None and phase == "compute" and name in self._stepped:
             longest = 0.0
         if phase == "user" or longest is None:
-            return LENIENCY * self.hang_seconds
-        return max(self.hang_seconds, SLOWDOWN * longest)
+            return GRACE_FACTOR * self.hang_seconds
+        return max(self.hang_seconds, SLOWDOWN_FACTOR * longest)

@@ -1,11 +1,8 @@
-"""What a worker's process runs: the user's script, as ``python train.py`` would, and a clear end.
+"""Entry point of a worker: ``python worker_main.py train.py [arguments]``.
 
-Run by path, not imported: it uses the standard library alone, so that a worker pays nothing for it.
-
-    python worker_main.py train.py [arguments]
-
-Besides running the script it dies with its parent, and turns an uncaught error of shoal into one
-line and the exit status of its class; every other error keeps its traceback and status 1.
+Runs the script as ``python train.py`` would, except that the process dies with its parent and
+shoal's expected errors become one line and an exit code. It is run by path and loads only the
+standard library, to keep startup fast.
 """
 
 from __future__ import annotations
@@ -27,27 +24,24 @@ if TYPE_CHECKING:
 
 PR_SET_PDEATHSIG = 1
 PARENT_VARIABLE = "SHOAL_PARENT_PID"
-# Ends that say all there is to say; any other error, of shoal's too, is a defect and is traced.
+# Any other error, including shoal's own, indicates a bug and keeps its traceback.
 ONE_LINE_ERRORS = ("UsageError", "DivergedError", "ResumableStop")
 RESUMABLE = 75
-# To the supervisor a non-finite loss, which all workers stop for, is not any failure; it exits with 1.
+# Lets the supervisor tell divergence from a crash. The run itself exits with 1.
 DIVERGED = 65
 
 
 def die_with_parent() -> None:
-    """Have the kernel kill this process when the thread that started it ends (Linux).
-
-    As :func:`shoal._support.processes.die_with_parent`, which cannot be imported here.
-    """
+    """Copy of :func:`shoal._support.processes.die_with_parent`, which cannot be imported here."""
     parent = int(os.environ.pop(PARENT_VARIABLE))
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
-    if os.getppid() != parent:  # it died before the call above
+    if os.getppid() != parent:  # the parent died before prctl
         os._exit(1)
 
 
-def own_error(error: BaseException) -> int | None:
-    """The exit status of an error that ends in one line, None for one that needs a traceback."""
+def expected_exit_code(error: BaseException) -> int | None:
+    """Return the exit code of an expected error, or None if the error needs a traceback."""
     for kind in type(error).__mro__:
         if kind.__module__ == "shoal.errors" and kind.__name__ in ONE_LINE_ERRORS:
             if kind.__name__ == "DivergedError":
@@ -56,10 +50,9 @@ def own_error(error: BaseException) -> int | None:
     return None
 
 
-def was_turned_back() -> bool:
-    """Whether the supervisor asked this worker to leave before it took part in a run that goes on."""
+def was_dismissed() -> bool:
+    """Ask the supervisor whether this worker became unnecessary before it trained."""
     try:
-        # Whatever raised an error of shoal's has imported it, and this is on the standard library alone.
         from shoal.control.client import ControlClient
         from shoal.errors import ShoalError
     except ImportError:
@@ -67,15 +60,14 @@ def was_turned_back() -> bool:
     name = os.environ["SHOAL_WORKER"]
     try:
         client = ControlClient(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"])
-        news = client.call("watch", {"name": name, "seen": -1})
+        state = client.call("watch", {"name": name, "seen": -1})
         client.close()
     except (OSError, ShoalError):
         return False
-    return news.get("turned_back") is True
+    return state.get("turned_back") is True
 
 
-def below_this_file(trace: TracebackType | None) -> TracebackType | None:
-    """The traceback without the frames that start the script."""
+def strip_launcher_frames(trace: TracebackType | None) -> TracebackType | None:
     while trace is not None:
         if trace.tb_frame.f_code.co_filename != __file__:
             return trace
@@ -83,11 +75,10 @@ def below_this_file(trace: TracebackType | None) -> TracebackType | None:
     return None
 
 
-class Output(io.FileIO):
-    """Standard output or error of a worker: a disk that is full costs the text, not the training."""
+class BestEffortOutput(io.FileIO):
+    """An output stream that drops text when the disk is full instead of stopping training."""
 
     def write(self, data: Buffer) -> int:
-        """Write all of it, or say so."""
         rest = memoryview(data).cast("B")
         with contextlib.suppress(OSError):
             while rest:
@@ -95,21 +86,17 @@ class Output(io.FileIO):
         return memoryview(data).nbytes
 
 
-def keep_printing() -> None:
-    """Let nothing that is printed end this process."""
+def ignore_output_errors() -> None:
     for name in ("stdout", "stderr"):
         old = getattr(sys, name)
-        raw = Output(old.fileno(), "w", closefd=False)
+        raw = BestEffortOutput(old.fileno(), "w", closefd=False)
         setattr(sys, name, io.TextIOWrapper(raw, old.encoding, old.errors, write_through=True))
 
 
 def run_as_main(script: str) -> None:
-    """Run a script as the process's main module: the interpreter takes that one apart when it ends.
-
-    What the script leaves open is closed then, as after ``python train.py``.
-    """
+    """Run a script as ``__main__``, so the interpreter finalizes its globals at exit."""
     module = ModuleType("__main__")
-    # Only a module that is still there is taken apart, and nothing else refers to this one.
+    # The self-reference keeps the module alive until the interpreter finalizes it.
     vars(module).update(__file__=script, __builtins__=builtins, _shoal_main=module)
     sys.modules["__main__"] = module
     with io.open_code(os.path.abspath(script)) as file:
@@ -117,39 +104,42 @@ def run_as_main(script: str) -> None:
     exec(code, vars(module))
 
 
-def write_out_files() -> None:
-    """Flush every file that is still open for writing."""
-    for found in gc.get_objects():
-        if type(found) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-            # A full disk; a file that is closed, or open for reading.
+def flush_open_files() -> None:
+    for candidate in gc.get_objects():
+        if type(candidate) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            # The disk may be full, or the file closed or read-only.
             with contextlib.suppress(OSError, ValueError):
-                found.flush()
+                candidate.flush()
 
 
 def main(script: str, arguments: list[str]) -> int:
-    """Run the script and return the exit status; ``SystemExit`` passes through."""
+    """Run the script and return the exit code. ``SystemExit`` propagates."""
     die_with_parent()
-    keep_printing()
+    ignore_output_errors()
     sys.argv = [script, *arguments]
     sys.path[0] = os.path.dirname(os.path.abspath(script))
     try:
         run_as_main(script)
     except Exception as error:
-        status = own_error(error)
+        status = expected_exit_code(error)
         sys.stdout.flush()
         if status is None:
-            trace = below_this_file(error.__traceback__)
+            trace = strip_launcher_frames(error.__traceback__)
             traceback.print_exception(type(error), error, trace)
             return 1
-        if status == RESUMABLE and was_turned_back():
-            print("shoal: asked to leave before this worker took part", file=sys.stderr, flush=True)
+        if status == RESUMABLE and was_dismissed():
+            print(
+                "shoal: This worker is no longer needed and exits without training.",
+                file=sys.stderr,
+                flush=True,
+            )
             return 0
         print(f"shoal: {error}", file=sys.stderr, flush=True)
         return status
     finally:
-        # Python's last collections would look at all that torch has imported: a second of work, beside
-        # workers that go on. Files that only they would have found are written out here.
-        write_out_files()
+        # Skip the final garbage collections, which spend about a second on torch's objects while
+        # other workers train. Flush the files that they would have closed.
+        flush_open_files()
         gc.freeze()
     return 0
 

@@ -109,13 +109,15 @@ class Place:
         life: Callable[[str, str, Task, str], dict[str, Any]] = take_part,
     ) -> None:
         self.directory, self.task, self._life = directory, task, life
-        self.roster = WorkerRegistry(start=workers)
-        self.server = ControlServer("127.0.0.1", 0, TOKEN, ControlHandlers(self.roster, dict, dict))
-        self.server.serve()
+        self.registry = WorkerRegistry(start=workers)
+        self.server = ControlServer(
+            "127.0.0.1", 0, TOKEN, ControlHandlers(self.registry, dict, dict)
+        )
+        self.server.start()
         self.herd = Herd(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"})
         coordinator = self.herd.start(sync_processes.coordinate, [0], name="coordinator")
         addresses: Any = coordinator.message(60)
-        (self.roster.coordinator,) = addresses
+        (self.registry.coordinator,) = addresses
         self.workers: dict[str, Child] = {}
         self.add(workers)
 
@@ -123,7 +125,7 @@ class Place:
         """Start workers."""
         address = f"127.0.0.1:{self.server.port}"
         for _ in range(count):
-            name = self.roster.add().name
+            name = self.registry.add().name
             self.workers[name] = self.herd.start(
                 self._life, address, name, self.task, str(self.directory), name=name
             )
@@ -148,18 +150,18 @@ class Place:
 
     def leave(self, name: str) -> dict[str, Any]:
         """Ask a worker to leave, and see it go."""
-        self.roster.ask_to_leave(name)
+        self.registry.request_leave(name)
         return self.result(name)
 
     def kill(self, name: str) -> None:
         """SIGKILL, seen by the supervisor at once."""
         self.workers[name].kill()
-        self.roster.ended(name, -signal.SIGKILL)
+        self.registry.record_exit(name, -signal.SIGKILL)
 
     def result(self, name: str) -> dict[str, Any]:
         """Wait for a worker's result."""
         result: Any = self.workers[name].result(60)
-        self.roster.ended(name, 0)
+        self.registry.record_exit(name, 0)
         return result
 
     def hurry(self) -> None:

@@ -34,7 +34,7 @@ def test_training_survives_joins_leaves_hangs_and_kills(tmp_path: Path, trigger:
         assert len(trained) < task.samples, "all of it in the first epoch"
         place.hurry()
         slow, quick = place.result("w0"), place.result("w2")
-        events = [row for _, row in place.roster.mail.empty()]
+        events = [row for _, row in place.registry.events.drain()]
         trained = torch.cat([place.rows(name) for name in place.workers])
     everything = task.samples * task.epochs
     for result in (slow, quick):

@@ -44,7 +44,7 @@ def test_pushes_count_once_through_membership_changes_and_failover(
         dead = counted(place.rows("w0"), task.samples)
         place.hurry()
         slow, quick = place.result("w2"), place.result("w3")
-        events = [row for _, row in place.roster.mail.empty()]
+        events = [row for _, row in place.registry.events.drain()]
         living = sum(counted(place.rows(name), task.samples) for name in ("w1", "w2", "w3"))
     assert left["how"] == "left"
     center = torch.tensor(slow["center"])
@@ -73,7 +73,7 @@ def test_primary_hands_over_when_its_loop_breaks(
         centers = [set(place.result(name)["center"]) for name in ("w1", "w2")]
         (tmp_path / "w0.ends").touch()
         place.result("w0")
-        events = [row for _, row in place.roster.mail.empty()]
+        events = [row for _, row in place.registry.events.drain()]
     assert centers == [{1.0}] * 2
     assert not [row for row in events if row["kind"] == "server_lost"]
 
@@ -90,7 +90,7 @@ def test_no_updates_are_lost_if_the_primary_dies_after_the_last_round(tmp_path: 
         (tmp_path / "w0.dies").touch()
         place.hurry()
         until(lambda: not place.workers["w0"].alive, "the end of w0")
-        place.roster.ended("w0", -signal.SIGKILL)
+        place.registry.record_exit("w0", -signal.SIGKILL)
         centers = [set(place.result(name)["center"]) for name in ("w1", "w2")]
     assert centers == [{1.0}] * 2
 
@@ -107,7 +107,7 @@ def test_no_updates_are_lost_if_the_primary_dies_at_a_sync_point(
         place.add()
 
         def waits() -> bool:
-            (first,) = [member for member in place.roster.alive() if member.name == "w0"]
+            (first,) = [member for member in place.registry.alive() if member.name == "w0"]
             return first.row.get("phase") == "quorum" and monotonic() - first.progressed > 0.5
 
         until(waits, "w0 in the meeting")
