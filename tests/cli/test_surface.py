@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from importlib import metadata
 
 import pytest
 
@@ -133,3 +134,8 @@ def test_json_is_one_document_and_lines_go_elsewhere(tmp_path):
     # What follows the script is the script's, and it runs as if by `python train.py`.
     assert f"arguments ['--json', '--lr', '0.1'] __main__ {train}" in done.stderr
     assert "[worker_exited] worker w0" in done.stderr
+
+
+def test_version(capsys):
+    assert main(["--version"]) == 0
+    assert capsys.readouterr().out == f"shoal {metadata.version('shoal')}\n"

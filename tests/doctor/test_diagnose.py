@@ -119,6 +119,13 @@ TRAPS: list[tuple[str, dict[str, Any], dict[str, Any], str, str]] = [
         "pip install 'torchft",
     ),
     ("torchft", {}, {"torchft_error": "ImportError: no lib"}, "no lib", "reinstall"),
+    (
+        "torchft",
+        {},
+        {"torchft_error": "cannot import name 'LoggingHandler' from 'opentelemetry.sdk._logs'"},
+        "LoggingHandler",
+        "'opentelemetry-sdk<1.46'",
+    ),
     ("torch", {}, {"versions": {**MACHINE.versions, "torch": None}}, "not installed", "pip"),
     ("loopback port", {}, {"bind_error": "Permission denied"}, "Permission denied", "allow"),
     ("run directory", {}, {"writable": False}, "not writable", "permissions"),

@@ -121,6 +121,8 @@ def phases(watchdog, workers, now):
 def test_the_culprit_is_found_and_its_victims_are_not():
     watchdog = HangWatchdog(10.0, 100.0)
     culprit, victim = member(connected_at=0.0), member(name="w1", connected_at=0.0)
+    hears(culprit, 0.0, step=4)
+    assert phases(watchdog, [culprit], 0.0) == []
     for now in range(0, 12):
         hears(culprit, float(now), seconds=float(now))
         hears(victim, float(now), phase="exchange", seconds=float(now))
@@ -157,11 +159,15 @@ def test_a_worker_that_is_slow_by_nature_is_left_alone():
     assert phases(watchdog, [slow], now) == [("w0", "compute")]
 
 
-def test_the_first_step_and_the_users_own_code_get_longer():
+@pytest.mark.parametrize("step", [0, 500], ids=["fresh", "resumed"])
+def test_the_first_step_and_the_users_own_code_get_longer(step):
     watchdog = HangWatchdog(10.0, 1000.0)
     first, own = member(connected_at=0.0), member(name="w1", connected_at=0.0)
+    for phase, at_step in [("quorum", 0), ("compute", step), ("exchange", step)]:
+        hears(first, 0.0, phase=phase, step=at_step)
+        assert phases(watchdog, [first], 0.0) == []
     for now in range(0, 102):
-        hears(first, float(now), seconds=float(now), step=0)
+        hears(first, float(now), seconds=float(now), step=step)
         hears(own, float(now), phase="user", seconds=float(now), step=5)
         expected = [("w0", "compute"), ("w1", "user")] if now > 100 else []
         assert phases(watchdog, [first, own], float(now)) == expected
@@ -177,11 +183,12 @@ def test_after_the_training_a_script_may_take_as_long_as_it_likes():
         assert found == (["w1"] if now > 10 else []), "w1 says nothing at all any more"
 
 
-def test_waiting_below_the_minimum_is_no_hang():
+@pytest.mark.parametrize("phase", ["quorum", "busy"])
+def test_waiting_below_the_minimum_is_no_hang(phase):
     watchdog = HangWatchdog(2.0, 20.0)
     waits = member(connected_at=0.0)
     for now in range(0, 300):
-        hears(waits, float(now), phase="quorum", seconds=float(now))
+        hears(waits, float(now), phase=phase, seconds=float(now))
         assert phases(watchdog, [waits], float(now)) == []
 
 
@@ -382,7 +389,7 @@ def test_settings_that_cannot_work_are_refused(tmp_path):
 
 def test_workers_find_what_they_need_in_their_environment(tmp_path, monkeypatch):
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setattr("os.sched_getaffinity", lambda _pid: set(range(8)))
+    monkeypatch.setattr("shoal.launcher.worker_group.available_cpus", lambda: 8)
     join = parse("[[event]]\nat_step = 1\njoin = 2")
     given = settings(tmp_path, start=2, events=join, resume=True, checkpoint_seconds=5.0)
     environment = worker_environment(given, "w7", 1, "127.0.0.1:5", "secret")

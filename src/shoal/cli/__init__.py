@@ -31,7 +31,15 @@ def application() -> typer.Typer:
     )
 
     @app.callback()
-    def _shoal() -> None:
+    def _shoal(
+        version: bool = typer.Option(
+            False,
+            "--version",
+            help="Show the version and exit.",
+            is_eager=True,
+            callback=_print_version,
+        ),
+    ) -> None:
         """Elastic data-parallel training for PyTorch."""
 
     for name in VERBS:
@@ -70,6 +78,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
             _print_error(f"shoal: {text} (see `shoal {_subcommand(argv)}--help`)")
         return int(getattr(error, "exit_code", 2))
     return result if isinstance(result, int) else 0
+
+
+def _print_version(requested: bool) -> None:
+    import typer
+
+    from shoal import __version__
+
+    if requested:
+        typer.echo(f"shoal {__version__}")
+        raise typer.Exit
 
 
 def _print_error(text: str) -> None:

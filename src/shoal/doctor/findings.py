@@ -30,8 +30,7 @@ class Check:
 
     def line(self) -> str:
         """Format the value, rule and fix as one line."""
-        advice = [text for text in (self.rule, self.fix) if text]
-        return ". ".join([self.value, *advice]) + ("." if advice else "")
+        return ". ".join(text for text in (self.value, self.rule, self.fix) if text)
 
 
 def ok(name: str, value: str) -> Check:

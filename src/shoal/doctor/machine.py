@@ -208,6 +208,10 @@ def _check_torchft(machine: Machine) -> Check:
         return trap("torchft", version, rule, install)
     if machine.torchft_error:
         value = f"{version}, cannot be imported ({machine.torchft_error})"
+        if "opentelemetry" in machine.torchft_error:
+            rule = "torchft 0.2 needs OpenTelemetry older than 1.46"
+            fix = "Run pip install 'opentelemetry-sdk<1.46' 'opentelemetry-exporter-otlp-proto-http<1.46'"
+            return trap("torchft", value, rule, fix)
         rule = "It must be compatible with the installed torch and Python"
         return trap(
             "torchft", value, rule, f"Run {install} --force-reinstall --no-deps, then pip check"

@@ -112,6 +112,7 @@ class ExitHandler:
         # Per group: the newest worker index and the restart time at its last divergence.
         self._diverged: dict[int | None, tuple[int, float | None]] = {}
         self._succeeded = 0
+        self._warned_no_init = False
         self._writers: set[str] = set()
 
     def pending_restarts(self, now: float) -> int:
@@ -215,6 +216,19 @@ class ExitHandler:
             reason=reason,
             **fields,
         )
+        ran_alone = member.code == SUCCESS or member.killed == "hang"
+        if ran_alone and member.connected_at is None and member.leave_requested_at is None:
+            self._warn_no_init(member)
+
+    def _warn_no_init(self, member: WorkerRecord) -> None:
+        if not self._warned_no_init:
+            self._warned_no_init = True
+            self._outputs.record(
+                "note",
+                text=f"Warning: {member.name} ended without calling shoal.init, so nothing it trained "
+                "was synchronized or checkpointed. Call shoal.init(model, optimizer) and train "
+                "with fleet.batches, fleet.backward and fleet.step.",
+            )
 
     def _fail_after_finish(self, member: WorkerRecord, decision: ExitDecision) -> None:
         """Handle a failure in the part of the script that follows training."""

@@ -31,6 +31,8 @@ class WorkerRecord:
     reported_at: float | None = None
     row: dict[str, object] = field(default_factory=dict)
     phase_started_at: float = 0.0
+    advanced_at: float = 0.0  # when its step count last changed
+    agent_polled_at: float = 0.0  # when its node agent last listed it as running
     leave_requested_at: float | None = None
     rebalancing: bool = False  # leaving so that a replacement can start in a smaller group
     closed: bool = False  # it disconnected cleanly
@@ -205,6 +207,8 @@ class WorkerRegistry:
                 started_at=self._clock(),
                 group=self._next_group(host),
             )
+            if self.finished:  # the run finished while the caller was deciding to start it
+                member.leave_requested_at = member.started_at
             self._next_index += 1
             self._members[member.name] = member
             self._notify()
@@ -276,7 +280,11 @@ class WorkerRegistry:
             peers = [m for m in alive if m.group == member.group]
             if self.groups is not None and not peers:
                 self._emptied.append(member.group or 0)
-            if code != 0 and not _have_trained(peers) and (member.commits > 0 or not peers):
+            was_last = member.commits > 0 and not _have_trained(alive)
+            if was_last and not self.stopping and self._all_left_cleanly():
+                self.finish()
+            lost_state = code != 0 or (was_last and not self.finished)
+            if lost_state and not _have_trained(peers) and (member.commits > 0 or not peers):
                 # The group lost its state, so its new workers must start together.
                 group = member.group or 0
                 wanted = self.target_local if self.groups is None else self._target_size(group)
@@ -352,6 +360,8 @@ class WorkerRegistry:
                 return
             now = self._clock()
             committed_before = member.commits > 0
+            if row.get("step") != member.row.get("step"):
+                member.advanced_at = now - age_seconds
             member.reported_at, member.row = now, row
             member.phase_started_at = now - age_seconds - get_number(row, "phase_seconds", 0.0)
             if member.commits > 0:
@@ -392,6 +402,15 @@ class WorkerRegistry:
                 self.target_local = max(0, self.target_local - 1)
             self._notify()
             return True
+
+    def finish(self) -> None:
+        """Mark training as complete and dismiss the workers that have not trained yet."""
+        with self._changed:
+            self.finished = True
+            for member in self.alive():
+                if member.commits <= 0:
+                    self.request_leave(member.name)
+            self._notify()
 
     def stop(self) -> None:
         """Ask all workers to leave and admit no more."""
@@ -467,6 +486,8 @@ class WorkerRegistry:
         with self._changed:
             known = [self._members.get(name) for name in names]
             members = [m for m in known if m is not None and m.alive]
+            for member in members:
+                member.agent_polled_at = self._clock()
             kill = [m.name for m in members if m.killed is not None]
             return kill, [
                 m.name for m in members if m.cancelled_before_connect and m.killed is None
@@ -490,7 +511,7 @@ class WorkerRegistry:
             return {
                 "version": self._version,
                 "joins": sum(m.join_requests for m in others),
-                "trained": any(self._is_trained(m) for m in others),
+                "trained": self.finished or any(self._is_trained(m) for m in others),
                 "leave": member is None or member.leave_requested_at is not None,
                 "turned_back": self._is_dismissed(member),
                 "mark_step": self._report_triggers[0],
@@ -499,7 +520,7 @@ class WorkerRegistry:
                 "fleet_coordinator": self.coordinator,
                 "group": group or 0,
                 "group_sizes": self.sizes(),
-                "fleet_trained": any(self._is_trained(m) for m in all_others),
+                "fleet_trained": self.finished or any(self._is_trained(m) for m in all_others),
                 # Groups have no minimum. The supervisor enforces the fleet's.
                 "min_workers": self.minimum if self.groups is None else 1,
                 "patience_seconds": self.patience_seconds,
@@ -551,11 +572,22 @@ class WorkerRegistry:
         if self.stopping or self.finished:
             raise UsageError("Cannot change the number of workers because the run is ending.")
 
+    def _all_left_cleanly(self) -> bool:
+        """Return whether the last workers to train ended their scripts successfully, unasked."""
+        trained = [m for m in self._members.values() if m.commits > 0]
+        last_steps = [
+            m.advanced_at for m in trained if m.code == 0 and m.leave_requested_at is None
+        ]
+        # A failed worker may have been the last to train, unless a step followed its failure.
+        failures = [m.exited_at or self._clock() for m in trained if m.code != 0]
+        return bool(last_steps) and all(failed_at < max(last_steps) for failed_at in failures)
+
     def _is_trained(self, member: WorkerRecord) -> bool:
         if not member.alive or member.commits <= 0 or member.killed is not None:
             return False
         silent = self._clock() - (member.reported_at or 0.0)
-        return not member.host or silent < REMOTE_SILENCE_SECONDS
+        # A disconnected worker may still be saving its model, so late workers must keep waiting.
+        return not member.host or member.closed or silent < REMOTE_SILENCE_SECONDS
 
     def _is_dismissed(self, member: WorkerRecord | None) -> bool:
         if member is None or member.leave_requested_at is None or self.stopping:

@@ -89,6 +89,8 @@ class Supervisor:
         self._notice = PreemptionNoticeFile(config.notice_file)
         self._script = ScriptChangeWatcher(config.train_script)
         self._progress = RunStatusTracker(config.groups)
+        self._finish_logged = False
+        self._terminated: set[str] = set()
         self._below_minimum_since: float | None = None
 
     @property
@@ -122,6 +124,7 @@ class Supervisor:
                 self._signals.wait(TICK_SECONDS)
                 is_over = self._tick()
             self._handle_events()
+            self._log_early_finish()
         finally:
             self._tear_down()
         return self._finish()
@@ -200,19 +203,18 @@ class Supervisor:
             self._outputs.record(kind, **fields)
             if kind == "finish":
                 self._exits.on_finish(name)
-                if not self.registry.finished:
-                    self.registry.finished = True
-                    self._dismiss_late_workers()
+                self._finish_logged = True
+                self.registry.finish()
             if kind == "describe":
                 self._outputs.write_run_config(row)
         self._outputs.write_metrics(self.registry.metrics.drain())
 
-    def _dismiss_late_workers(self) -> None:
-        """Dismiss workers that are still starting, so they cannot train a finished run."""
-        for member in self.registry.alive():
-            if member.commits <= 0:
-                self.registry.request_leave(member.name)
-                self._workers.terminate(member.name)
+    def _log_early_finish(self) -> None:
+        """Log the end of a run whose workers all left without reporting it."""
+        if self.registry.finished and not self._finish_logged:
+            rows = [m.row for m in self.registry.members() if m.code == 0]
+            last = max(rows, key=lambda row: get_number(row, "samples", 0))
+            self._outputs.record("finish", step=last.get("step"), samples=last.get("samples"))
 
     def _reap(self, now: float) -> None:
         for name, code in self._workers.reap():
@@ -224,6 +226,9 @@ class Supervisor:
             self._exits.on_remote_exit(member, alone=not self._workers.processes)
         for member in self.registry.alive():
             silent = now - (member.reported_at or member.started_at)
+            if member.closed or (self.registry.finished and member.reported_at is None):
+                # It sends no heartbeats after training or while starting, but its agent does.
+                silent = min(silent, now - member.agent_polled_at)
             limit = 2 * self.config.hang_seconds
             if self.registry.finished and not member.closed:
                 limit = min(limit, FINISHED_SILENCE_SECONDS)
@@ -260,9 +265,11 @@ class Supervisor:
             self._outputs.warn_once("Could not restart the coordinator yet", error)
 
     def _terminate_cancelled(self) -> None:
-        """Terminate workers that cannot receive their leave request. They have no state."""
+        """Terminate unneeded workers that may not see their leave request. They have no state."""
         for member in self.registry.alive():
-            if member.cancelled_before_connect:
+            is_late = self.registry.finished and member.commits <= 0
+            if (member.cancelled_before_connect or is_late) and member.name not in self._terminated:
+                self._terminated.add(member.name)
                 self._workers.terminate(member.name)
 
     def _kill_hung(self, now: float) -> None:

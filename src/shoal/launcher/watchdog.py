@@ -12,7 +12,8 @@ from dataclasses import dataclass
 
 from shoal.launcher.registry import WorkerRecord, get_number
 
-WAITING_PHASES = frozenset({"exchange", "quorum"})
+# Waiting for peers, or inside ``fleet.long_operation()``.
+UNLIMITED_PHASES = frozenset({"exchange", "quorum", "busy"})
 # Multiplies the limit for user code outside the batch loop and for a worker's first step or
 # evaluation, which may include compilation and cold caches.
 GRACE_FACTOR = 10.0
@@ -41,6 +42,7 @@ class HangWatchdog:
         self.hang_seconds, self.start_seconds = hang_seconds, start_seconds
         self._longest: dict[tuple[str, str], float] = {}
         self._current: dict[str, tuple[tuple[str, float], float]] = {}
+        self._first_step: dict[str, float] = {}
         self._stepped: set[str] = set()
         self._last_check: float | None = None
         self._paused_until = 0.0
@@ -76,14 +78,15 @@ class HangWatchdog:
         self._track_phase(member, phase, seconds)
         if is_over and phase == "user":
             return None
-        if not phase or phase in WAITING_PHASES or seconds <= self._limit(member.name, phase):
+        if not phase or phase in UNLIMITED_PHASES or seconds <= self._limit(member.name, phase):
             return None
         return HungWorker(name=member.name, phase=phase, seconds=seconds)
 
     def _track_phase(self, member: WorkerRecord, phase: str, seconds: float) -> None:
         """Record the duration of a phase once it has completed."""
         step = get_number(member.row, "step", 0)
-        if step > 0:
+        # Resumed and joining workers start at the fleet's step, not at 0.
+        if phase == "compute" and self._first_step.setdefault(member.name, step) != step:
             self._stepped.add(member.name)
         moment = (phase, step)
         before, took = self._current.get(member.name, (moment, 0.0))
@@ -94,8 +97,8 @@ class HangWatchdog:
 
     def _limit(self, name: str, phase: str) -> float:
         longest = self._longest.get((name, phase))
-        if longest is None and phase == "compute" and name in self._stepped:
-            longest = 0.0
+        if phase == "compute":
+            longest = (longest or 0.0) if name in self._stepped else None
         if phase == "user" or longest is None:
             return GRACE_FACTOR * self.hang_seconds
         return max(self.hang_seconds, SLOWDOWN_FACTOR * longest)

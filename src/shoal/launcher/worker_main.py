@@ -120,7 +120,12 @@ def main(script: str, arguments: list[str]) -> int:
     sys.path[0] = os.path.dirname(os.path.abspath(script))
     try:
         run_as_main(script)
-    except Exception as error:
+    except BaseException as error:
+        if not isinstance(error, SystemExit) or error.code not in (None, 0):
+            # The fleet's exit handler reads this to tell a failure from a ``break``.
+            sys.last_value = error
+        if not isinstance(error, Exception):
+            raise
         status = expected_exit_code(error)
         sys.stdout.flush()
         if status is None:
