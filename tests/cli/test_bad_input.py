@@ -92,7 +92,7 @@ def test_resuming(tmp_path: Path) -> None:
     # Another model is named; another data set or seed in test_fleet_checkpoint.py.
     status, text = shoal_run(run, "other_model", "--workers", "1", "--resume", EPOCHS="5")
     assert status == 2, text
-    assert "model = another" in text and "Traceback" not in text, text
+    assert "The model's" in text and "Traceback" not in text, text
     # A cut file is noticed, said, and the checkpoint before is taken.
     newest = sorted(written)[-1]
     largest = max(newest.iterdir(), key=lambda path: path.stat().st_size)

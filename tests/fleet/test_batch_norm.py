@@ -309,5 +309,5 @@ def test_instance_norm_statistics_belong_to_the_fleet() -> None:
 @pytest.mark.parametrize("mode", ["ghost:1", "ghost:", "ghost", "synced", "sync:3"])
 def test_unknown_modes(mode: str) -> None:
     model = seeded(0)
-    with pytest.raises(shoal.UsageError, match="batch_norm = "):
+    with pytest.raises(shoal.UsageError, match="batch_norm must be"):
         shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), batch_norm=mode)

@@ -209,7 +209,7 @@ def test_what_the_loop_itself_changes_is_kept_or_made_good(who: int) -> None:
 
 
 def test_a_buffer_that_changes_its_shape_is_left_alone_aloud(
-    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Growing(nn.Module):
         def __init__(self, seed: int) -> None:
@@ -225,6 +225,6 @@ def test_a_buffer_that_changes_its_shape_is_left_alone_aloud(
         return train(world, model=Growing(world.number), local_batch=4).fleet.samples_seen
 
     assert run_workers(2, worker) == [200, 200]
-    lines = [line for line in capsys.readouterr().err.splitlines() if "seen" in line]
+    lines = [line for line in caplog.text.splitlines() if "seen" in line]
     assert len(lines) == 2 and len(set(lines)) == 1
-    assert lines[0].startswith("shoal: buffer seen = ") and "persistent=False" in lines[0]
+    assert "Buffer seen" in lines[0] and "persistent=False" in lines[0]

@@ -68,8 +68,7 @@ def test_training_is_not_held_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(module, "_save", slow)
     store = Checkpointer(tmp_path, every_seconds=1e-9)
-    state = tree()
-    assert store.maybe_write(lambda: module._join(module._split(state, "", t := {}), t), 1)
+    assert store.maybe_write(tree, 1)
     assert store.newest_step() == -1
     assert not store.maybe_write(tree, 2)
     go.set()
@@ -81,13 +80,14 @@ def test_cadence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = [100.0]
     monkeypatch.setattr(module.time, "monotonic", lambda: now[0])
     store = Checkpointer(tmp_path, every_seconds=10)
-    written = []
+    written, events = [], []
+    store.on_event = events.append
     for step in range(1, 40):
         now[0] += 1
         if store.maybe_write(tree, step):
             written.append(step)
             store.close()
-    assert written == [10, 20, 30] and store.written == written
+    assert written == [10, 20, 30] and [event["step"] for event in events] == written
 
 
 def test_only_the_last_three_are_kept_and_left_overs_go(tmp_path: Path) -> None:
@@ -99,22 +99,22 @@ def test_only_the_last_three_are_kept_and_left_overs_go(tmp_path: Path) -> None:
 
 
 def test_a_state_that_is_not_finite_is_never_written(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = Checkpointer(tmp_path, every_seconds=60)
     store.write(tree, 1, wait=True)
     store.write(lambda: {"model": {"w": torch.tensor([1.0, float("nan")])}}, 2, wait=True)
     assert store.newest_step() == 1
-    assert "not finite" in capsys.readouterr().err
+    assert "not finite" in caplog.text
 
 
 def test_a_disk_that_fails_does_not_stop_training(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "file").write_text("in the way")
     store = Checkpointer(tmp_path / "file" / "c", every_seconds=60)
     store.write(tree, 1, wait=True)
-    assert "was not written" in capsys.readouterr().err
+    assert "was not written" in caplog.text
 
 
 damages = ["cut", "flip", "empty", "lost", "no_state", "bad_manifest"]
@@ -140,7 +140,7 @@ def damage(path: Path, how: str) -> None:
 
 @pytest.mark.parametrize("how", damages)
 def test_a_damaged_checkpoint_is_passed_over_aloud(
-    tmp_path: Path, how: str, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = Checkpointer(tmp_path, every_seconds=60)
     for step in (1, 2):
@@ -148,8 +148,8 @@ def test_a_damaged_checkpoint_is_passed_over_aloud(
     damage(tmp_path / "step-000000000002", how)
     fresh = Checkpointer(tmp_path, every_seconds=60)
     assert digest(fresh.load_newest()) == digest(tree(1))
-    line = capsys.readouterr().err
-    assert "step-000000000002 is damaged" in line and "the one before" in line
+    line = caplog.text
+    assert "step-000000000002 is damaged" in line and "previous" in line
     damage(tmp_path / "step-000000000001", how)
     with pytest.raises(shoal.UsageError, match="restore one from a copy"):
         Checkpointer(tmp_path, every_seconds=60).load_newest()
@@ -200,9 +200,12 @@ def test_a_kill_while_writing_leaves_the_one_before(
 
     store = Checkpointer(tmp_path, every_seconds=60)
     store.write(tree, 1, wait=True)
-    target = {"split": "_split", "save": "_digest", "manifest": "_sync", "rename": "os.replace"}[
-        stage
-    ]
+    target = {
+        "split": "flatten_state",
+        "save": "_digest",
+        "manifest": "_sync",
+        "rename": "os.replace",
+    }[stage]
     where = module.os if "." in target else module
     monkeypatch.setattr(where, target.rpartition(".")[2], die)
     with pytest.raises(Kill):
@@ -292,7 +295,7 @@ def test_an_evaluation_cut_by_a_checkpoint_starts_again(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("keep_lr", [True, False])
 def test_only_an_explicit_wish_changes_a_runs_learning_rate(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], keep_lr: bool
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, keep_lr: bool
 ) -> None:
     """As a run that has diverged is told to go on; whoever comes later is given it too."""
     train(optimizer="sgd", run_dir=tmp_path, until=4)
@@ -309,8 +312,8 @@ def test_only_an_explicit_wish_changes_a_runs_learning_rate(
     expected = 0.05 if keep_lr else 0.01
     assert set(run.lrs) == {expected}
     assert run.fleet._replica.snapshot()["base_lrs"] == [expected]
-    told = "stays [0.05]; to change it" if keep_lr else "lr = [0.01] from step 4 on, [0.05] before"
-    assert told in capsys.readouterr().err
+    told = "keeps [0.05]. To change it" if keep_lr else "from [0.05] to [0.01] at step 4"
+    assert told in caplog.text
 
 
 def test_a_run_directory_with_checkpoints_needs_resume(tmp_path: Path) -> None:
@@ -333,11 +336,11 @@ def another_model() -> torch.nn.Sequential:
 @pytest.mark.parametrize(
     ("change", "named"),
     [
-        ({"seed": 3}, "seed = 3, but the state was made with seed 0"),
-        ({"model": another_model}, "model = another one than the state's: 0"),
+        ({"seed": 3}, "seed is 3 here, but 0"),
+        ({"model": another_model}, "model's 0.bias"),
         ({"data": 90}, "dataset = 90 samples, but this run was begun on 100"),
-        ({"optimizer": "adamw"}, "optimizer = "),
-        ({"scaling": shoal.scaling.Linear(reference_batch=8)}, "scaling = linear, but"),
+        ({"optimizer": "adamw"}, "The optimizer"),
+        ({"scaling": shoal.scaling.Linear(reference_batch=8)}, "scaling rule is linear"),
     ],
 )
 def test_resuming_another_run_says_what_differs(
@@ -485,14 +488,14 @@ def test_loader_processes_keep_the_set_as_they_found_it(tmp_path: Path) -> None:
 
 
 def test_a_resume_passes_over_a_truncated_checkpoint(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     train(run_dir=tmp_path, until=3)
     train(run_dir=tmp_path, resume=True, until=6)
     assert steps(tmp_path) == [3, 6]
     damage(newest(tmp_path), "cut")
     run = train(run_dir=tmp_path, resume=True)
-    assert "step-000000000006 is damaged" in capsys.readouterr().err
+    assert "step-000000000006 is damaged" in caplog.text
     assert run.fleet.samples_seen == 200 and same_bits(run.model, train().model)
 
 
@@ -506,7 +509,7 @@ def test_a_diverging_run_keeps_its_last_good_checkpoint(tmp_path: Path) -> None:
     train(run_dir=tmp_path, until=3, loss=loss)
     kept = digest(Checkpointer(tmp_path / "checkpoints", every_seconds=60).load_newest())
     model = classifier()
-    with pytest.raises(shoal.DivergedError, match=r"step 5 .*last good checkpoint is kept; try"):
+    with pytest.raises(shoal.DivergedError, match=r"step 5 .*last good checkpoint is kept. Try"):
         train(run_dir=tmp_path, resume=True, loss=loss, model=model)
     assert steps(tmp_path) == [3]
     assert digest(Checkpointer(tmp_path / "checkpoints", every_seconds=60).load_newest()) == kept

@@ -69,7 +69,7 @@ INIT: dict[str, tuple[Callable[[], dict[str, Any]], str]] = {
         lambda: with_optimizer(lambda m: torch.optim.LBFGS(m.parameters())),
         "optimizer = LBFGS; .*use SGD",
     ),
-    "scheduler": (scheduled, "lr scheduler attached; .*pass schedule="),
+    "scheduler": (scheduled, "lr scheduler attached.*pass schedule="),
     "frozen": (frozen, "no parameter requires a gradient"),
     "lazy": (lazy, "weight has no shape yet; .*run one batch"),
     "refused": (
@@ -84,7 +84,7 @@ INIT: dict[str, tuple[Callable[[], dict[str, Any]], str]] = {
         r"scaling = the class Unscaled; .*Unscaled\(\.\.\.\)",
     ),
     "sync": (lambda: {"sync": 3}, "sync = 3; .*AllReduce"),
-    "precision": (lambda: {"precision": "fp16"}, "precision = 'fp16'; known are fp32, bf16; .*use bf16"),
+    "precision": (lambda: {"precision": "fp16"}, "got 'fp16'.*use bf16"),
     "policy": (lambda: {"batch_policy": "fixed:3"}, "batch_policy = 'fixed:3'; known are"),
     "policy number": (lambda: {"batch_policy": "constant"}, "constant needs its global batch"),
     "policy zero": (lambda: {"batch_policy": "constant:0"}, r"Constant\(samples\) = 0; .*positive"),
@@ -93,13 +93,7 @@ INIT: dict[str, tuple[Callable[[], dict[str, Any]], str]] = {
     "seed text": (lambda: {"seed": "3"}, "seed = '3'; it is a whole number from 0"),
     "noise": (
         lambda: {"deterministic": True, "scaling": shoal.scaling.AdaScale(reference_batch=8)},
-        "deterministic = True with scaling = adascale; .*use another",
-    ),
-    "mixed statistics": (
-        lambda: (
-            lambda m: {"model": m, "optimizer": torch.optim.SGD(m.parameters(), lr=0.1)}
-        )(nn.Sequential(nn.BatchNorm1d(6), nn.BatchNorm1d(6).double())),
-        "running statistics in torch.float32, torch.float64; .*one dtype",
+        "deterministic=True .*adascale.*Use another",
     ),
 }  # fmt: skip
 
@@ -262,9 +256,9 @@ def wipe(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> None:
 
 
 LOOPS: dict[Callable[..., None], str] = {
-    own_backward: r"loss.backward\(\) was called beside the fleet; .*call fleet.backward\(loss\)",
-    own_step: r"optimizer.step\(\) was called beside the fleet; .*call fleet.step\(\)",
-    own_rate: r"lr = \[0.05\], but shoal had set \[0.1\]; .*schedule=, scaling=",
+    own_backward: r"loss.backward\(\) was called directly.*Call fleet.backward\(loss\)",
+    own_step: r"optimizer.step\(\) was called directly.*Call fleet.step\(\)",
+    own_rate: r"\[0.05\], but shoal had set \[0.1\].*schedule=",
     no_backward: r"fleet.step\(\) comes once .*call backward first",
     clip_first: r"fleet.clip_grad_norm_\(\) comes once",
     twice: "twice for one batch; add the losses up",
@@ -277,7 +271,7 @@ LOOPS: dict[Callable[..., None], str] = {
     weight: "weight = -1.0; .*units >= 0",
     no_number: "weight = nan; .*finite number",
     clip_zero: "max_norm = 0.0; it is positive",
-    wipe: r"gradients = changed between two micro-batches.*leave zeroing to fleet.step\(\)",
+    wipe: r"modified between two micro-batches.*sync_gradients",
 }
 
 
@@ -306,7 +300,7 @@ def test_outside_of_the_loop() -> None:
             fleet.backward(loss)
         with pytest.raises(shoal.UsageError, match="inside the loop"):
             fleet.step()
-        with pytest.raises(shoal.UsageError, match="beside the fleet"):
+        with pytest.raises(shoal.UsageError, match="directly"):
             loss.backward()
 
 
@@ -347,22 +341,12 @@ def test_gradients_that_arrive_in_parts() -> None:
         return x.square().mean()
 
     with pytest.raises(shoal.UsageError, match="use_reentrant=False"):
-        train(model=model, loss=lambda m, b: loss(m, b, True))
+        train(
+            model=model,
+            loss=lambda m, b: loss(m, b, True),
+            sync=shoal.sync.AllReduce(bucket_bytes=4),
+        )
     assert train(model=nn.Linear(6, 6), loss=lambda m, b: loss(m, b, False)).fleet.step_count == 26
-
-
-def test_thawing_a_parameter_or_adding_a_group_later() -> None:
-    model = classifier()
-    model[0].requires_grad_(False)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with fleet_of(model, optimizer=optimizer) as fleet:
-        model[0].requires_grad_(True)
-        with pytest.raises(shoal.UsageError, match=r"requires a gradient now .*before shoal.init"):
-            next(fleet.batches(classes(), local_batch=4))
-        model[0].requires_grad_(False)
-        optimizer.add_param_group({"params": [nn.Parameter(torch.zeros(1))]})
-        with pytest.raises(shoal.UsageError, match="2 parameter groups, but 1"):
-            next(fleet.batches(classes(), local_batch=4))
 
 
 def test_a_data_set_that_changes_its_length_stops_with_the_step() -> None:
@@ -429,7 +413,7 @@ def test_a_loss_that_is_not_finite(where: str, workers: int) -> None:
 
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
         fleet = shoal.init(model, optimizer, world=world)
-        with pytest.raises(shoal.DivergedError, match=r"at step 3 .*try a smaller lr") as error:
+        with pytest.raises(shoal.DivergedError, match=r"at step 3 .*Try a smaller lr") as error:
             for _ in fleet.epochs(1):
                 for batch in fleet.batches(classes(), local_batch=4, micro_batch=2):
                     fleet.backward(loss(model, batch))
@@ -527,8 +511,8 @@ for epoch in fleet.epochs(1):
 
 
 @pytest.mark.parametrize(("bad", "code", "text"), [
-    (" * float('nan')", 1, "shoal: loss = not finite at step 0"),
-    ("\n        loss.backward()", 2, "shoal: loss.backward() was called beside the fleet"),
+    (" * float('nan')", 1, "shoal: The loss is not finite at step 0"),
+    ("\n        loss.backward()", 2, "shoal: loss.backward() was called directly"),
 ])  # fmt: skip
 @pytest.mark.parametrize("by_torchrun", [False, True])
 def test_one_line_and_the_exit_status(

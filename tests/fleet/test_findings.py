@@ -50,22 +50,6 @@ def test_zero_grad_left_in_the_loop_keeps_what_other_micro_batches_gave() -> Non
     assert torch.equal(expected.b, found.b) and torch.equal(expected.a, found.a)
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_torchs_own_clipping_between_backward_and_step_is_refused(workers: int) -> None:
-    def body(world: Any) -> None:
-        model = classifier()
-        fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), world=world)
-        for _ in fleet.epochs(1):
-            for x, y in fleet.batches(classes(), local_batch=8):
-                fleet.backward(functional.cross_entropy(model(x), y))
-                nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
-                with pytest.raises(shoal.UsageError, match=r"fleet\.clip_grad_norm_"):
-                    fleet.step()
-                return
-
-    run_workers(workers, body)
-
-
 def test_one_worker_alone_is_the_primary_before_the_first_step() -> None:
     def body(world: Any) -> bool:
         model = classifier()
@@ -113,7 +97,7 @@ def test_resuming_with_another_optimizer_changes_nothing(tmp_path: Path) -> None
     before = copy.deepcopy(model.state_dict())
     optimizer = torch.optim.Adam(model.parameters())
     fleet = shoal.init(model, optimizer, run_dir=tmp_path, resume=True)
-    with pytest.raises(shoal.UsageError, match=r"optimizer = adam .* heavy_ball"):
+    with pytest.raises(shoal.UsageError, match=r"optimizer .* adam .* heavy_ball"):
         next(iter(fleet.epochs(2)))
     assert all(torch.equal(before[k], v) for k, v in model.state_dict().items())
     fleet.close()

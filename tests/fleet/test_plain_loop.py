@@ -146,8 +146,8 @@ def test_small_parameters_travel_with_a_large_neighbour() -> None:
     layers = nn.Sequential(nn.Linear(32, 40), nn.Linear(40, 50), nn.Linear(50, 3))
     sync = shoal.sync.AllReduce(bucket_bytes=1024)
     with shoal.init(layers, torch.optim.SGD(layers.parameters(), lr=0.1), sync=sync) as fleet:
-        buckets = fleet._stepper.reducer.buckets
-        sizes = [[p.numel() for p in bucket.parameters] for bucket in buckets]
+        reducer = fleet._stepper.reducer
+        sizes = [[reducer.parameters[i].numel() for i in b.indices] for b in reducer.buckets]
     assert sizes == [[3, 150, 50, 2000], [40, 1280]]
 
 

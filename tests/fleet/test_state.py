@@ -149,7 +149,7 @@ def test_register_refuses_what_it_cannot_carry() -> None:
         run.fleet.register("other", object())  # type: ignore[arg-type]
     odd = Meter()
     odd.values = {"deep": [{"set": {1}}]}
-    with pytest.raises(shoal.UsageError, match=r"deep\[0\]\.set = set"):
+    with pytest.raises(shoal.UsageError, match=r"deep\[0\]\.set.* set"):
         run.fleet.register("odd", odd)
     assert "odd" not in run.fleet._replica.snapshot()["extra"]  # type: ignore[operator]
     run.fleet.close()
@@ -181,8 +181,8 @@ def test_numbers_of_other_types_travel_as_plain_ones() -> None:
 
 @pytest.mark.parametrize(("state", "named"), [
     ({0.5: 1}, "the key 0.5"),
-    ({"pairs": {(1, 2): 1}}, r"pairs = a dict with the key \(1, 2\)"),
-    ({"graph": torch.eye(2).to_sparse()}, "graph = a tensor of layout torch.sparse_coo"),
+    ({"pairs": {(1, 2): 1}}, r"pairs.* the key \(1, 2\)"),
+    ({"graph": torch.eye(2).to_sparse()}, "graph.* layout torch.sparse_coo"),
 ])  # fmt: skip
 def test_what_no_joiner_could_be_given_is_refused_at_once(state: Any, named: str) -> None:
     run = new(shoal.scaling.Unscaled(), seed=0)
@@ -249,10 +249,10 @@ def test_the_first_workers_weights_start_the_run() -> None:
 @pytest.mark.parametrize(
     ("change", "named"),
     [
-        ({"seed": 4}, "seed = 4, but"),
-        ({"rule": shoal.scaling.Linear(reference_batch=8)}, "scaling = linear"),
-        ({"kind": "adamw"}, "optimizer = "),
-        ({"model": 16}, "model = "),
+        ({"seed": 4}, "seed is 4"),
+        ({"rule": shoal.scaling.Linear(reference_batch=8)}, "scaling rule is linear"),
+        ({"kind": "adamw"}, "The optimizer"),
+        ({"model": 16}, "The model"),
     ],
 )
 def test_a_state_of_another_run_is_refused_by_name(change: dict[str, Any], named: str) -> None:
@@ -277,7 +277,7 @@ def test_another_format_is_refused() -> None:
 
 
 def test_the_runs_base_rate_outlives_another_one_in_the_script(
-    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     run = train(optimizer="sgd", epochs=1, close=False)
     tree = run.fleet._replica.snapshot()
@@ -286,7 +286,7 @@ def test_the_runs_base_rate_outlives_another_one_in_the_script(
     fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.7))
     fleet._replica.restore(tree)
     assert fleet.lr == 0.05
-    assert "lr = [0.7] of the optimizer is not used" in capsys.readouterr().err
+    assert "Ignored the optimizer's lr [0.7]" in caplog.text
     fleet.close()
 
 

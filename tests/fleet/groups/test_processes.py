@@ -357,7 +357,7 @@ def test_a_group_whose_loss_is_not_finite_ends_all_of_its_members(groups: Any) -
     ids = [run.start(g, nan_at=6 if g == 1 else None, epochs=3) for g in (0, 1, 1)]
     run.open()
     for which in ids[1:]:
-        with pytest.raises(ChildFailed, match="loss = not finite at step 6"):
+        with pytest.raises(ChildFailed, match="not finite at step 6"):
             run.workers[which].result(60)
         run.boards[1].mark_dead(which[1])
         run.gone.add(which)

@@ -389,7 +389,7 @@ def test_samples_missing_from_a_checkpoint_count_as_discarded(
 def test_a_model_of_another_shape_is_refused(steady: dict[str, Any]) -> None:
     (first, refused, last), _ = steady["misshapen"]
     assert refused["how"] == "refused"
-    assert "model = another one than the state's" in refused["error"]
+    assert "The model's" in refused["error"]
     results = [first, last]
     assert all(result["how"] == "ended" for result in results)
     assert counted(results) == dict.fromkeys(range(96), 4)
