@@ -165,7 +165,7 @@ def test_invalid_spans_are_rejected(span: tuple[int, int]) -> None:
     [
         ({"num_workers": -1}, "num_workers = -1"),
         ({"prefetch": 0}, "prefetch = 0"),
-        ({"seed": -1}, "seed = -1"),
+        ({"seed": -1}, "seed must.*got -1"),
         (
             {"num_workers": 1, "multiprocessing_context": "thread"},
             "multiprocessing_context = 'thread'",

@@ -83,10 +83,12 @@ def test_a_damaged_file_is_named(tiny, tmp_path: Path) -> None:
     folder = put(tmp_path / "mine", tiny)
     name = "t10k-labels-idx1-ubyte"
     (folder / f"{name}.gz").write_bytes(gzip.compress(tiny[name][:-1] + b"\x0b"))
-    with pytest.raises(UsageError, match=rf"{name}.gz is damaged: its decompressed MD5.*fetch it"):
+    with pytest.raises(
+        UsageError, match=rf"{name}.gz is damaged: its decompressed MD5.*download it"
+    ):
         load_fashion_mnist(folder)
     (folder / f"{name}.gz").write_bytes(gzip.compress(tiny[name])[:-9])
-    with pytest.raises(UsageError, match=rf"{name}.gz cannot be read.*remove it"):
+    with pytest.raises(UsageError, match=rf"{name}.gz cannot be read.*Delete it"):
         load_fashion_mnist(folder)
     (folder / f"{name}.gz").write_bytes(b"no gzip file")
     with pytest.raises(UsageError, match=rf"{name}.gz cannot be read"):
@@ -97,7 +99,7 @@ def test_a_damaged_file_is_named(tiny, tmp_path: Path) -> None:
 
 
 def test_folder_without_the_files_is_rejected(tiny, tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"folder = .*train-images-idx3-ubyte.*neither there nor"):
+    with pytest.raises(UsageError, match=r"train-images-idx3-ubyte.*are not in"):
         load_fashion_mnist(tmp_path)
 
 
@@ -183,7 +185,7 @@ def test_nothing_is_left_of_a_bad_download(
         fetch_fashion_mnist(dest, mirrors=[mirror.address], use_apt=False)
     mirror.cut = 0
     monkeypatch.setattr(fm, "_LARGEST_BYTES", 10)
-    with pytest.raises(fm.DataMissing, match=r"no file of 10 bytes or less within 120 s"):
+    with pytest.raises(fm.DataMissing, match=r"limit of 10 bytes or 120 s"):
         fetch_fashion_mnist(dest, mirrors=[mirror.address], use_apt=False)
     assert not dest.exists() and os.listdir(tmp_path) == []
 
@@ -231,7 +233,7 @@ def test_debians_package_is_unpacked_and_not_installed(
     with pytest.raises(fm.DataMissing, match="timed out"):
         fetch_fashion_mnist(tmp_path / "nowhere", mirrors=[], limit_seconds=0.2)
     (tools / "dpkg-deb").unlink()
-    with pytest.raises(fm.DataMissing, match="there is no dpkg-deb here"):
+    with pytest.raises(fm.DataMissing, match="dpkg-deb is not installed"):
         fetch_fashion_mnist(tmp_path / "nowhere", mirrors=[])
 
 

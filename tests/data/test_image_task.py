@@ -43,7 +43,7 @@ def test_the_split_is_frozen() -> None:
 
 
 def test_another_name_is_refused() -> None:
-    with pytest.raises(UsageError, match="name = 'mnist'; use 'auto'"):
+    with pytest.raises(UsageError, match="got 'mnist'"):
         image_task("mnist")
 
 
@@ -54,27 +54,26 @@ def nowhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(fm, "DEBIAN_FOLDER", tmp_path / "debian")
 
 
-def test_fallback_to_digits_warns_once(nowhere, capsys, monkeypatch) -> None:
+def test_fallback_to_digits_warns_once(nowhere, caplog, monkeypatch) -> None:
     def fails() -> Path:
         raise fm.DataMissing("Fashion-MNIST could not be fetched. no network here")
 
     monkeypatch.setattr(image_tasks, "fetch_fashion_mnist", fails)
     task = image_task()
     assert task.name == "digits" and "no network here" in task.note
-    out, err = capsys.readouterr()
-    assert out == "" and err.count("\n") == 1
-    assert "digits" in err and "no network here" in err and "SHOAL_DATA" in err
+    (warning,) = caplog.messages
+    assert all(part in warning for part in ("digits", "no network here", "SHOAL_DATA"))
     with pytest.raises(fm.DataMissing, match="no network here"):
         image_task("fashion-mnist")
 
 
-def test_nothing_is_fetched_unless_allowed(nowhere, capsys, monkeypatch) -> None:
+def test_nothing_is_fetched_unless_allowed(nowhere, caplog, monkeypatch) -> None:
     def never() -> Path:
         raise AssertionError("fetched")
 
     monkeypatch.setattr(image_tasks, "fetch_fashion_mnist", never)
     assert image_task(may_fetch=False).name == "digits"
-    assert capsys.readouterr().err.count("\n") == 1
+    assert len(caplog.messages) == 1
 
 
 def test_a_damaged_set_is_an_error_and_not_a_reason_for_digits(nowhere) -> None:
@@ -89,7 +88,7 @@ def test_a_damaged_set_is_an_error_and_not_a_reason_for_digits(nowhere) -> None:
     not (fm.DEBIAN_FOLDER / "train-images-idx3-ubyte.gz").exists(),
     reason="Debian's dataset-fashion-mnist is not installed",
 )
-def test_fashion_mnist_is_taken_when_it_is_there(capsys) -> None:
+def test_fashion_mnist_is_taken_when_it_is_there(caplog) -> None:
     task = image_task()
     assert task.name == "fashion-mnist" and task.note.startswith("from ")
     parts = (task.train, task.validation, task.test)
@@ -98,4 +97,4 @@ def test_fashion_mnist_is_taken_when_it_is_there(capsys) -> None:
     assert (task.train[1].bincount() + task.validation[1].bincount()).tolist() == [6000] * 10
     assert float(task.train[0].mean()) == pytest.approx(0, abs=1e-4)
     assert float(task.train[0].std()) == pytest.approx(1, abs=1e-3)
-    assert capsys.readouterr() == ("", "")
+    assert not caplog.messages

@@ -232,14 +232,14 @@ def test_orders_compare_by_value() -> None:
 def test_positions_outside_are_refused(n: int) -> None:
     one = Order(n=n, seed=0, epoch=0)
     for bad in (-1, n, n + 5):
-        with pytest.raises(IndexError, match=f"position = {bad} of an epoch of {n} samples"):
+        with pytest.raises(IndexError, match=f"position {bad} .* an epoch of {n} samples"):
             one[bad]
-        with pytest.raises(IndexError, match=f"position = {bad} "):
+        with pytest.raises(IndexError, match=f"position {bad} "):
             one[np.array([0, bad, 1])]
-        with pytest.raises(IndexError, match=f"sample = {bad} "):
+        with pytest.raises(IndexError, match=f"sample {bad} "):
             one.positions(np.array([bad]))
     for start, stop in ((-1, 2), (3, 2), (0, n + 1)):
-        with pytest.raises(IndexError, match="0 <= start <= stop <= n"):
+        with pytest.raises(IndexError, match="Invalid positions"):
             one.take(start, stop)
     with pytest.raises(TypeError, match="float64"):
         one[np.array([0.0])]
@@ -250,11 +250,11 @@ def test_positions_outside_are_refused(n: int) -> None:
 @pytest.mark.parametrize(
     ("bad", "said"),
     [
-        ({"n": 0}, "n = 0"),
+        ({"n": 0}, "n must.*got 0"),
         ({"n": 2**40 + 1}, "1 to 2\\*\\*40"),
-        ({"seed": -1}, "seed = -1"),
-        ({"seed": 2**64}, "seed = "),
-        ({"epoch": -1}, "epoch = -1"),
+        ({"seed": -1}, "seed must.*got -1"),
+        ({"seed": 2**64}, "seed must.*got "),
+        ({"epoch": -1}, "epoch must.*got -1"),
     ],
 )
 def test_keys_outside_are_refused(bad: dict[str, int], said: str) -> None:

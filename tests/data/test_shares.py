@@ -64,11 +64,11 @@ def test_micro_batches_do_not_depend_on_the_workers(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        ((-1, 4, 2, 0), "samples = -1"),
-        ((4, 0, 2, 0), "micro_batch = 0"),
-        ((4, 4, 0, 0), "workers = 0"),
-        ((4, 4, 2, 2), "rank = 2"),
-        ((4, 4, 2, -1), "rank = -1"),
+        ((-1, 4, 2, 0), "samples must.*got -1"),
+        ((4, 0, 2, 0), "micro_batch must.*got 0"),
+        ((4, 4, 0, 0), "workers must.*got 0"),
+        ((4, 4, 2, 2), "rank must.*got 2"),
+        ((4, 4, 2, -1), "rank must.*got -1"),
     ],
 )
 def test_invalid_share_arguments_are_rejected(
@@ -105,12 +105,12 @@ def test_steps_left_counts_the_short_one() -> None:
 @pytest.mark.parametrize(
     ("call", "said"),
     [
-        (lambda: epoch_of(-1, 5), "cursor = -1"),
-        (lambda: offset_of(0, 0), "n = 0"),
-        (lambda: epoch_end(0, -2), "n = -2"),
-        (lambda: step_span(0, 5, 0), "global_batch = 0"),
-        (lambda: steps_left(0, 5, 0), "global_batch = 0"),
-        (lambda: step_span(-3, 5, 1), "cursor = -3"),
+        (lambda: epoch_of(-1, 5), "cursor must.*got -1"),
+        (lambda: offset_of(0, 0), "n must.*got 0"),
+        (lambda: epoch_end(0, -2), "n must.*got -2"),
+        (lambda: step_span(0, 5, 0), "global_batch must.*got 0"),
+        (lambda: steps_left(0, 5, 0), "global_batch must.*got 0"),
+        (lambda: step_span(-3, 5, 1), "cursor must.*got -3"),
     ],
 )
 def test_invalid_cursor_arguments_are_rejected(call, said: str) -> None:

@@ -143,8 +143,8 @@ def test_flipped_worker_summary() -> None:
 
 
 def test_last_error_is_taken_from_the_log() -> None:
-    log = "[end] exit_code 1\nshoal: scores = nan; no worker can lead\nsummary: x\n"
-    assert demo_leader.find_last_error(log) == "scores = nan; no worker can lead"
+    log = "[end] exit_code 1\nshoal: scores = nan; No worker has a finite score\nsummary: x\n"
+    assert demo_leader.find_last_error(log) == "scores = nan; No worker has a finite score"
     assert demo_leader.find_last_error("") == "The log is empty."
 
 

@@ -335,7 +335,7 @@ def test_all_workers_diverged_is_an_outcome():
     bad = {w: (WorkerFault(kind="nan"),) for w in range(4)}
     found = run(Leader(sync_every=16), faults=bad)
     assert found.ended == "diverged"
-    assert "no worker can lead" in found.notes[0]
+    assert "No worker has a finite score" in found.notes[0]
 
 
 def test_only_synchronous_rounds_wait_for_stragglers():

@@ -100,12 +100,12 @@ def test_integer_traces_are_the_stored_ones() -> None:
                 key=f"{label(case)} x {workers}",
             )
     assert len(golden) == len(TRACED) * len(CASES)
-    with pytest.raises(UsageError, match="none is stored"):
+    with pytest.raises(UsageError, match="no golden trace"):
         suite.check_trace(make(CASES[0]), workers=5, steps=1, golden=golden, key="none")
 
 
 def test_names_and_settings_are_checked() -> None:
-    with pytest.raises(UsageError, match="there is no such rule; choose one of allreduce, bmuf"):
+    with pytest.raises(UsageError, match="Choose one of allreduce, bmuf"):
         by_name("average")
-    with pytest.raises(UsageError, match="'local_sgd' has no such setting; it takes sync_every"):
+    with pytest.raises(UsageError, match="'local_sgd' has no setting"):
         by_name("local_sgd", pull=0.1)

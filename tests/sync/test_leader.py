@@ -244,7 +244,7 @@ def test_given_scores_count_for_auto_and_probe_but_not_for_own() -> None:
         leaders.append(outcome.state.leader)
     assert leaders == [0, 1, 1, 1]
     rule = Leader(sync_every=1, score="probe")
-    with pytest.raises(UsageError, match="without scores at step 1"):
+    with pytest.raises(UsageError, match="no scores at step 1"):
         rule.after_step(rule.init(x, exchange), x, exchange, replace(signals, scores=None))
 
 
@@ -323,14 +323,14 @@ def test_a_newcomer_takes_its_donors_place_without_its_losses() -> None:
         ({"pull": 1.5}, r"Leader expects pull to be a number in \[0, 1\]"),
         ({"global_pull": -0.1}, "expects global_pull"),
         ({"pull": nan}, "expects pull"),
-        ({"global_sync_every": 100}, "needs a multiple of sync_every = 64 .*global_sync_every=128"),
+        ({"global_sync_every": 100}, "multiple of sync_every=64.*global_sync_every=128"),
         ({"sync_every": 0}, "expects sync_every"),
         ({"window": 0}, "expects window"),
-        ({"score": "vote"}, "score = 'vote'"),
-        ({"momentum_policy": "drop"}, "momentum_policy = 'drop'"),
-        ({"statistics_policy": "theirs"}, "statistics_policy = 'theirs'"),
+        ({"score": "vote"}, "score must.*got 'vote'"),
+        ({"momentum_policy": "drop"}, "momentum_policy must.*got 'drop'"),
+        ({"statistics_policy": "theirs"}, "statistics_policy must.*got 'theirs'"),
         ({"verify": 1}, "expects verify"),
-        ({"anchor": 0.1, "pull": 0.0}, "anchor = 0.1 with pull = 0"),
+        ({"anchor": 0.1, "pull": 0.0}, "anchor=0.1 needs pull"),
     ],
 )
 def test_bad_settings_are_one_clear_line(settings: dict[str, object], message: str) -> None:
@@ -340,12 +340,12 @@ def test_bad_settings_are_one_clear_line(settings: dict[str, object], message: s
 
 
 def test_groups_must_divide_the_workers() -> None:
-    with pytest.raises(UsageError, match=r"groups = 3 with 8 workers.*use 1, 2, 4, 8"):
+    with pytest.raises(UsageError, match=r"8 workers evenly into 3 groups.* 1, 2, 4, 8"):
         Stacked(8, groups=3)
 
 
 def test_the_workers_must_form_the_groups_that_the_rule_asks_for() -> None:
-    with pytest.raises(UsageError, match=r"groups = 2; the workers at the start form 1"):
+    with pytest.raises(UsageError, match=r"2 groups, but the workers form 1"):
         Leader(groups=2).init(torch.zeros(4, 1), Stacked(4))
     Leader(groups=2).init(torch.zeros(1, 1), Stacked(1))  # alone it is one all the same
 

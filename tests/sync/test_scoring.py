@@ -114,8 +114,8 @@ def test_the_probe_is_the_default_on_fixed_shards_only() -> None:
 def test_a_probe_set_must_not_touch_the_test_set() -> None:
     scoring.check_probe(range(100), range(100, 200))
     with pytest.raises(
-        UsageError, match="2 of its 100 samples are in the test set, sample 98 first"
+        UsageError, match="2 of the 100 probe samples are in the test set, starting with sample 98"
     ):
         scoring.check_probe(range(100), range(98, 200))
-    with pytest.raises(UsageError, match="0 samples"):
+    with pytest.raises(UsageError, match="is empty"):
         scoring.check_probe([], range(3))

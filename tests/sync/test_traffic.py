@@ -102,17 +102,17 @@ def test_one_workers_view_shares_server_and_traffic_and_refuses_collectives() ->
     view.push(0, torch.ones(1, 2))
     assert exchange.server.tolist() == [[1.0, 1.0]]
     assert exchange.traffic.transfers[-1].workers == (2, -1)
-    with pytest.raises(UsageError, match="mean of 1 rows; 3 workers take part"):
+    with pytest.raises(UsageError, match="3 workers, got 1 rows"):
         view.mean(torch.zeros(1, 2))
 
 
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"workers": 0}, "workers = 0"),
-        ({"workers": 4, "groups": 3}, "groups = 3 with 4 workers.*use 1, 2, 4"),
-        ({"workers": 2, "nodes": [0]}, r"nodes = \(0,\); there are 2 workers"),
-        ({"workers": 2, "wire": "fp4"}, "wire = 'fp4'"),
+        ({"workers": 0}, "workers must.*got 0"),
+        ({"workers": 4, "groups": 3}, "4 workers evenly into 3 groups.* 1, 2, 4"),
+        ({"workers": 2, "nodes": [0]}, r"nodes needs one entry per rank"),
+        ({"workers": 2, "wire": "fp4"}, "wire must.*got 'fp4'"),
     ],
 )
 def test_bad_exchanges_are_refused(settings: dict[str, object], message: str) -> None:
@@ -121,7 +121,7 @@ def test_bad_exchanges_are_refused(settings: dict[str, object], message: str) ->
 
 
 def test_no_server_variable_before_a_rule_has_placed_one() -> None:
-    with pytest.raises(UsageError, match="call the rule's init first"):
+    with pytest.raises(UsageError, match="Call the rule's init first"):
         Stacked(2).fetch(0)
 
 

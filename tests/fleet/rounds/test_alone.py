@@ -182,7 +182,7 @@ def test_resume_is_exact_at_epoch_end_and_mid_period(
 
 def test_a_state_of_another_rule_is_refused(tmp_path: Path) -> None:
     train(1, sync=short(Leader), run_dir=tmp_path, stop_at=8)[0].close()
-    with pytest.raises(UsageError, match="sync rule = local_sgd, but the fleet's is leader"):
+    with pytest.raises(UsageError, match="sync rule local_sgd, but the fleet has leader"):
         train(1, sync=LocalSGD(sync_every=4), run_dir=tmp_path, resume=True)
 
 
@@ -199,7 +199,7 @@ def test_a_state_with_other_shards_is_refused(tmp_path: Path) -> None:
     for before, after in (("shared", "fixed"), ("fixed", "shared")):
         place = tmp_path / before
         train(1, sync=rule, run_dir=place, stop_at=8, shards=before)[0].close()
-        with pytest.raises(UsageError, match=f'shards = "{after}".*pass shards="{before}"'):
+        with pytest.raises(UsageError, match=f"Pass shards='{before}'"):
             train(1, sync=rule, run_dir=place, resume=True, shards=after)
 
 
@@ -335,7 +335,7 @@ def trained(fleet: shoal.Fleet) -> Any:
 
 
 BAD: dict[str, tuple[dict[str, Any], str]] = {
-    "trigger": ({"trigger": "late"}, "trigger = 'late'; known are 'fixed'"),
+    "trigger": ({"trigger": "late"}, "trigger must.*'late'"),
     "wire": ({"wire": "int8"}, "wire = 'int8'; known are 'full' and 'bf16'"),
     "lost": ({"lost": "never"}, "lost = 'never'; known are 'discard' and 'again'"),
     "shards": ({"shards": "own"}, "shards = 'own'; known are 'shared' and 'fixed'"),
@@ -369,12 +369,12 @@ def test_settings_that_cannot_be_used(name: str) -> None:
 
 @pytest.mark.parametrize("pull", [-0.1, 1.5, float("nan")])
 def test_a_pull_outside_its_range(pull: float) -> None:
-    with pytest.raises(UsageError, match=r"pull = .*\[0, 1\]"):
+    with pytest.raises(UsageError, match=r"expects pull.*\[0, 1\]"):
         Leader(pull=pull)
 
 
 def test_global_period_must_be_a_multiple_of_the_local_one() -> None:
-    with pytest.raises(UsageError, match=r"global_sync_every = 12; .*multiple of sync_every"):
+    with pytest.raises(UsageError, match=r"multiple of sync_every.*got 12"):
         Leader(sync_every=8, global_sync_every=12)
 
 
@@ -398,9 +398,11 @@ def test_probes() -> None:
     plain.close()
     model, optimizer = task()
     fleet = shoal.init(model, optimizer, sync=Leader(score="probe"))
-    with pytest.raises(UsageError, match="2 of its 4 samples are in the test set, sample 3 first"):
+    with pytest.raises(
+        UsageError, match="2 of the 4 probe samples are in the test set, starting with sample 3"
+    ):
         fleet.probe(data(), loss_sum, indices=[1, 2, 3, 4], test=[3, 4, 5])
-    with pytest.raises(UsageError, match="probe set = 0 samples"):
+    with pytest.raises(UsageError, match="probe set is empty"):
         fleet.probe(data(), loss_sum, indices=[], test=[3])
     with pytest.raises(UsageError, match="local_batch = 0"):
         fleet.probe(data(), loss_sum, local_batch=0)

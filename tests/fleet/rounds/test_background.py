@@ -296,9 +296,9 @@ def test_endpoint_timeout_is_a_resumable_stop() -> None:
 
 def test_all_scores_nonfinite_raises(fleet: Any) -> None:
     first, second = fleet(2)
-    with pytest.raises(DivergedError, match="no worker can lead"):
+    with pytest.raises(DivergedError, match="No worker has a finite score"):
         first.turn(1.0, loss=float("nan"))
-    with pytest.raises(DivergedError, match="no worker can lead"):
+    with pytest.raises(DivergedError, match="No worker has a finite score"):
         second.turn(1.0, loss=float("nan"))
 
 
@@ -307,5 +307,5 @@ def test_divergence_is_not_declared_before_all_workers_post(fleet: Any) -> None:
     first.rounds.observe(lr=0.1, loss=float("nan"), samples=1)
     assert first.follower.opportunity(["w0", "w1"]) == ()
     second.rounds.observe(lr=0.1, loss=float("nan"), samples=1)
-    with pytest.raises(DivergedError, match="no worker can lead"):
+    with pytest.raises(DivergedError, match="No worker has a finite score"):
         second.follower.opportunity(["w0", "w1"])

@@ -171,5 +171,5 @@ def test_every_worker_gets_a_batch_even_if_the_global_batch_is_small() -> None:
 
 def test_more_workers_than_samples() -> None:
     fleet = Fleet(2, local_batch=1)
-    with pytest.raises(UsageError, match=r"shards = 'fixed' of 2 samples for 3 workers.*fewer"):
+    with pytest.raises(UsageError, match=r"fixed shards of 2 samples for 3 workers.*fewer"):
         fleet.meet(["w0", "w1", "w2"], {})

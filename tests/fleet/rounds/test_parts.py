@@ -103,14 +103,14 @@ def test_every_rule_supports_the_fixed_trigger() -> None:
     ids=repr,
 )
 def test_rules_that_act_in_every_step_need_equal_numbers_of_steps(rule: SyncRule[Any]) -> None:
-    with pytest.raises(UsageError, match=r"trigger = 'total-count' with sync = .*'fixed'"):
+    with pytest.raises(UsageError, match=r"same number of steps.*'fixed'"):
         check_trigger("total-count", rule)
 
 
 def test_other_rules_support_total_count() -> None:
     for rule in (Leader(), LocalSGD(), Independent()):
         check_trigger("total-count", rule)
-    with pytest.raises(UsageError, match="trigger = 'sometimes'; known are 'fixed', 'total-count'"):
+    with pytest.raises(UsageError, match="got 'sometimes'"):
         check_trigger("sometimes", Leader())
 
 
@@ -118,9 +118,7 @@ def test_background_needs_a_leader_or_a_parameter_server() -> None:
     for rule in (Leader(), Independent(), EASGD(), EAMSGD(), Downpour()):
         check_trigger("background", rule)
     for rule in (LocalSGD(), PowerSGD(), SGP(), EASGD(synchronous=True)):
-        with pytest.raises(
-            UsageError, match=r"'background' with sync = .*take all workers together"
-        ):
+        with pytest.raises(UsageError, match=r"does not support trigger='background'"):
             check_trigger("background", rule)
 
 

@@ -261,7 +261,7 @@ def test_handover_during_a_sync_point_is_not_lost(fleet: Any) -> None:
     first.visit(100.0)
     stale = notes_of([second, third])
     first.visitor.hand_over()
-    with pytest.raises(ExchangeFailed, match="after it had called"):
+    with pytest.raises(ExchangeFailed, match="after sending its metadata"):
         meet([second, third], notes=stale)
     assert meet([second, third]) == []
     assert second.seen == 100.0
@@ -331,7 +331,7 @@ def test_deposed_primary_stops_serving(fleet: Any) -> None:
     meet([second, third])
     first.visit(100.0)
     first.board.others = {"w1": PostedRow(row={"met": 2}, age_seconds=0.0)}
-    with pytest.raises(ServerLost, match="gone on without"):
+    with pytest.raises(ServerLost, match="has become the primary"):
         first.visit(100.0)
     first.rounds.load_state_dict(second.rounds.state_dict())
     first.visitor.forget()
