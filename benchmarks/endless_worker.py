@@ -82,7 +82,7 @@ def main() -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     fleet = shoal.init(model, optimizer, scaling=shoal.scaling.Dynamic(reference_batch=LOCAL_BATCH))
     signals = Signals(Path(os.environ["SHOAL_BENCH_PLACE"]), os.environ["SHOAL_WORKER"])
-    signals.watch(fleet._loop.world)
+    signals.watch(fleet._world)
     training = data(sizes[0], 1 << 14)
     for _ in fleet.epochs(1_000_000):
         for x, y in fleet.batches(training, local_batch=LOCAL_BATCH):

@@ -232,7 +232,7 @@ def _fail_once(world: ElasticWorld, fleet: shoal.Fleet, step: int) -> None:
         return FailsOnce(world)
 
     world.all_reduce = all_reduce  # type: ignore[method-assign]
-    fleet._stepper.reducer._all_reduce = all_reduce
+    fleet._session.executor.reducer._all_reduce = all_reduce
 
 
 def board_path(directory: Path) -> str:

@@ -52,7 +52,7 @@ def life(
     seen: Seen = []
 
     def metric(m: torch.nn.Module, batch: Any) -> dict[str, tuple[Any, int]]:
-        if die_in == fleet._progress.bodies:
+        if die_in == fleet._progress.completed_epochs:
             raise Killed
         return accuracy(m, batch)
 
@@ -186,7 +186,7 @@ def test_a_state_of_the_first_format_is_read() -> None:
         fleet._replica.restore(tree)
         fleet._world._started = True  # type: ignore[attr-defined]
         epochs = fleet.epochs(2)
-        assert next(epochs) == 1 and fleet._progress.bodies == 1
+        assert next(epochs) == 1 and fleet._progress.completed_epochs == 1
 
 
 @pytest.mark.parametrize("workers", [1, 2])
@@ -247,5 +247,5 @@ def test_a_loop_of_the_users_own_draws_an_epoch_each_time() -> None:
                 assert fleet.epoch == epoch
                 fleet.backward(F.cross_entropy(model(x), y))
                 fleet.step()
-        assert fleet.samples_seen == 48 and fleet._progress.bodies == 2
+        assert fleet.samples_seen == 48 and fleet._progress.completed_epochs == 2
         assert list(fleet.epochs(2)) == []

@@ -98,7 +98,7 @@ def test_virtual_workers_are_like_real_ones(workers: int, policy: str) -> None:
 
 def test_nothing_is_added_to_a_model_without_them() -> None:
     run = train(model=classifier(norm=True), close=False)
-    assert run.fleet._stepper.buffers.slots == 0
+    assert run.fleet._session.executor.buffers.slots == 0
     run.fleet.close()
 
 

@@ -282,7 +282,7 @@ def test_an_evaluation_cut_by_a_checkpoint_starts_again(tmp_path: Path) -> None:
     run = train(run_dir=tmp_path, until=5, close=False)
     run.fleet._replica.evaluation.cursor = 4
     run.fleet._replica.evaluation.parts = [b'{"mean": [100.0, 1.0]}']
-    run.fleet._loop._checkpoints.write(run.fleet._replica.snapshot, 6, wait=True)  # type: ignore[union-attr]
+    run.fleet._session.checkpoints.write(run.fleet._replica.snapshot, 6, wait=True)  # type: ignore[union-attr]
     run.fleet.close()
     model = classifier()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
@@ -475,16 +475,12 @@ def test_resuming_a_set_whose_samples_change_with_the_epoch(tmp_path: Path) -> N
 
 def test_loader_processes_keep_the_set_as_they_found_it(tmp_path: Path) -> None:
     """So its mark is read once, however long the run."""
-    from shoal.fleet.progress import TrainingProgress
-    from shoal.fleet.source import TrainingSet
-
-    data, progress = Harder(), TrainingProgress()
-    found = TrainingSet(progress, pin_memory=False)
-    for data.epoch in range(2):
-        found.open(data, 1, None)
-        found.check(len(data), resumed=False)
-    found.close()
-    assert progress.mark and not progress.sets_differ
+    data, model = Harder(), classifier()
+    with shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1)) as fleet:
+        for data.epoch in fleet.epochs(2):
+            for _ in fleet.batches(data, local_batch=50, num_workers=1):
+                fleet.skip()
+    assert fleet._progress.fingerprint and not fleet._progress.sets_differ
 
 
 def test_a_resume_passes_over_a_truncated_checkpoint(

@@ -188,13 +188,13 @@ def own_backward(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> None:
 
 def own_step(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> None:
     fleet.backward(value(fleet, x, y))
-    fleet._stepper.optimizer.step()
+    fleet._session.executor.optimizer.step()
 
 
 def own_rate(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> None:
     fleet.backward(value(fleet, x, y))
     fleet.step()
-    fleet._stepper.optimizer.param_groups[0]["lr"] *= 0.5
+    fleet._session.executor.optimizer.param_groups[0]["lr"] *= 0.5
 
 
 def no_backward(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> None:
@@ -250,7 +250,7 @@ def clip_zero(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> None:
 
 
 def wipe(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> None:
-    fleet._stepper.optimizer.zero_grad(set_to_none=False)
+    fleet._session.executor.optimizer.zero_grad(set_to_none=False)
     fleet.backward(value(fleet, x, y))
     fleet.step()
 

@@ -175,9 +175,9 @@ def test_a_worker_that_dies_in_an_evaluation() -> None:
 def test_a_virtual_worker_that_dies_in_an_evaluation() -> None:
     world = VirtualWorld(3, [VirtualEvent(kind="kill", at_samples=0)])
     with fresh(world) as fleet:
-        fleet._loop.begin("train")  # the script's event happens at a training step
+        fleet._strategy.begin("train")  # the script's event happens at a training step
         assert fleet.evaluate(torch.arange(30), seen, local_batch=2)["mean"] == 14.5
-        assert fleet._loop.begin("evaluate").workers == 2
+        assert fleet._strategy.begin("evaluate").workers == 2
 
 
 def test_a_planned_leave_in_an_evaluation() -> None:

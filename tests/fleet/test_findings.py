@@ -182,7 +182,7 @@ def test_a_newcomer_with_another_script_is_refused_by_name(
     local_batch, total = change.pop("local_batch", 8), change.pop("epochs", 2)
     with fleet_of(**change) as newcomer, pytest.raises(shoal.UsageError, match=f"{named} = "):
         newcomer._replica.restore(tree)
-        newcomer._loop.world._started = True  # it was healed, so it does not start a run
+        newcomer._world._started = True  # it was healed, so it does not start a run
         epochs = newcomer.epochs(total)
         next(epochs)
         next(newcomer.batches(classes(), local_batch=local_batch))

@@ -135,7 +135,9 @@ def test_left_over_zero_grad_is_harmless() -> None:
 
 def test_gradients_are_views_of_the_buckets() -> None:
     run = train(close=False)
-    storages = {b.flat.untyped_storage().data_ptr() for b in run.fleet._stepper.reducer.buckets}
+    storages = {
+        b.flat.untyped_storage().data_ptr() for b in run.fleet._session.executor.reducer.buckets
+    }
     grads = [p.grad for p in run.model.parameters()]
     assert all(g is not None and g.untyped_storage().data_ptr() in storages for g in grads)
     run.fleet.close()
@@ -146,7 +148,7 @@ def test_small_parameters_travel_with_a_large_neighbour() -> None:
     layers = nn.Sequential(nn.Linear(32, 40), nn.Linear(40, 50), nn.Linear(50, 3))
     sync = shoal.sync.AllReduce(bucket_bytes=1024)
     with shoal.init(layers, torch.optim.SGD(layers.parameters(), lr=0.1), sync=sync) as fleet:
-        reducer = fleet._stepper.reducer
+        reducer = fleet._session.executor.reducer
         sizes = [[reducer.parameters[i].numel() for i in b.indices] for b in reducer.buckets]
     assert sizes == [[3, 150, 50, 2000], [40, 1280]]
 

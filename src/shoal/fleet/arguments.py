@@ -1,4 +1,4 @@
-"""Checks of what users hand to a fleet: each error names the value, the rule and the fix."""
+"""Validate the arguments of ``shoal.init`` and of ``Fleet``'s methods."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from numbers import Integral
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn.parameter import UninitializedParameter
 
 from shoal.errors import UsageError
@@ -15,172 +15,95 @@ from shoal.scaling import Rule
 from shoal.sync import AllReduce, SyncRule
 
 
-def check_init(model: object, optimizer: object, unknown: Mapping[str, Any]) -> None:
-    """Refuse what :func:`shoal.init` cannot work with.
-
-    Raises:
-        UsageError: no module, an uninitialised one, no optimizer or several, an optimizer that needs
-            several gradients a step or holds foreign tensors, an unknown argument.
-    """
+def reject_unknown(function: str, unknown: Mapping[str, Any]) -> None:
     if "batch_size" in unknown:
         raise UsageError(
-            f"batch_size = {unknown['batch_size']}; shoal tells apart local_batch (samples per worker and "
-            "step), micro_batch (per forward pass) and the global batch; pass local_batch= to "
-            "fleet.batches and reference_batch= to the scaling rule"
+            f"batch_size={unknown['batch_size']} is ambiguous. Pass local_batch= (samples per worker per "
+            "step) to fleet.batches(), and reference_batch= to the scaling rule."
         )
     if unknown:
-        raise UsageError(f"init({', '.join(unknown)}): no such argument; see help(shoal.init)")
+        raise UsageError(
+            f"{function}() has no argument {', '.join(unknown)}. See help({function})."
+        )
+
+
+def check_model_and_optimizer(model: object, optimizer: object) -> None:
     if not isinstance(model, nn.Module):
-        raise UsageError(f"model = {type(model).__name__}; it is a torch.nn.Module")
-    lazy = [n for n, p in model.named_parameters() if isinstance(p, UninitializedParameter)]
+        raise UsageError(f"model must be a torch.nn.Module, got {type(model).__name__}.")
+    lazy = [name for name, p in model.named_parameters() if isinstance(p, UninitializedParameter)]
     if lazy:
         raise UsageError(
-            f"model = one whose parameter {lazy[0]} has no shape yet; gradients need their place before "
-            "the first step; run one batch through the model before shoal.init"
+            f"Parameter {lazy[0]} has no shape yet. Run one batch through the model before shoal.init()."
         )
     if isinstance(optimizer, list | tuple | dict):
         raise UsageError(
-            f"optimizer = {len(optimizer)} of them; shoal drives one optimizer, because a step is one "
-            "commit; put all parameters into one optimizer as parameter groups"
+            f"Expected one optimizer, got {len(optimizer)}. Use one optimizer with parameter groups."
         )
     if not isinstance(optimizer, torch.optim.Optimizer):
-        raise UsageError(f"optimizer = {type(optimizer).__name__}; it is a torch.optim.Optimizer")
+        raise UsageError(
+            f"optimizer must be a torch.optim.Optimizer, got {type(optimizer).__name__}."
+        )
     if isinstance(optimizer, torch.optim.LBFGS):
         raise UsageError(
-            "optimizer = LBFGS; it asks for several gradients in one step, and a fleet's step has one; "
-            "use SGD, Adam or AdamW"
+            "LBFGS is not supported, because it needs several gradients per step. Use SGD, Adam or AdamW."
         )
     own = {id(p) for p in model.parameters()}
-    held = [p for group in optimizer.param_groups for p in group["params"]]
-    strangers = sum(id(p) not in own for p in held)
-    if strangers:
+    foreign = sum(id(p) not in own for group in optimizer.param_groups for p in group["params"])
+    if foreign:
         raise UsageError(
-            f"optimizer = holds {strangers} tensor(s) that are not parameters of the model; their gradients "
-            "would not be exchanged; build the optimizer from model.parameters()"
+            f"The optimizer holds {foreign} tensor(s) that are not parameters of the model, so their "
+            "gradients would not be reduced. Pass a module that contains them all, such as "
+            "nn.ModuleList([model, head])."
         )
 
 
 def check_sync(sync: object, *, deterministic: bool, batch_norm: str) -> SyncRule[Any]:
-    """The sync rule of a run.
-
-    Raises:
-        UsageError: no rule, or settings that need equal replicas with one that lets them differ.
-    """
+    """Return the run's sync rule, after checking the settings that need equal replicas."""
     if sync is None:
         return AllReduce()
     if not isinstance(sync, SyncRule):
         raise UsageError(
-            f"sync = {sync!r}; it is a rule of shoal.sync, for example Leader(sync_every=64); pass one, or "
-            "AllReduce()"
+            f"sync must be a rule from shoal.sync, such as Leader(sync_every=64), got {sync!r}."
         )
-    rule: SyncRule[Any] = sync
-    if isinstance(rule, AllReduce):
-        return rule
-    if deterministic:
+    name = type(sync).__name__
+    if deterministic and not isinstance(sync, AllReduce):
         raise UsageError(
-            f"deterministic = True with sync = {type(rule).__name__}; exact sums are of all workers' "
-            "gradients, which this rule does not sum; use AllReduce()"
+            f"deterministic=True makes the sum of all gradients exact, but {name} has no such sum. Use "
+            "sync=AllReduce()."
         )
-    if batch_norm == "sync":
+    if batch_norm == "sync" and not isinstance(sync, AllReduce):
         raise UsageError(
-            f'batch_norm = "sync" with sync = {type(rule).__name__}; workers that train by themselves have '
-            'nobody to synchronise with; use "worker" or "ghost:N"'
+            f'batch_norm="sync" needs workers that step together, which they do not under {name}. Use '
+            '"worker" or "ghost:N".'
         )
-    return rule
+    return sync
 
 
-def check_rule(rule: Rule[Any]) -> Rule[Any]:
-    """The rule itself; a class in place of an instance is a usual slip.
-
-    Raises:
-        UsageError: ``rule`` is a class.
-    """
+def check_scaling(rule: Rule[Any]) -> Rule[Any]:
     if isinstance(rule, type):
         raise UsageError(
-            f"scaling = the class {rule.__name__}; a rule is an instance; "
-            f"write scaling=shoal.scaling.{rule.__name__}(...)"
+            f"scaling must be an instance, got the class {rule.__name__}. Write "
+            f"scaling=shoal.scaling.{rule.__name__}(...)."
         )
     return rule
 
 
 def check_seed(seed: object) -> int:
-    """The seed as a plain number, which NumPy's are not.
-
-    Raises:
-        UsageError: it is no whole number from 0 to 2**64 - 1.
-    """
-    number = _plain(seed)
-    if not isinstance(number, int) or not 0 <= number < 2**64:
-        raise UsageError(
-            f"seed = {seed!r}; it is a whole number from 0 to 2**64 - 1; pass one, or leave it out for 0"
-        )
-    return number
+    if not isinstance(seed, Integral) or not 0 <= int(seed) < 2**64:
+        raise UsageError(f"seed must be an integer from 0 to 2**64 - 1, got {seed!r}.")
+    return int(seed)
 
 
-def check_sizes(
-    local_batch: int | None, micro_batch: int | None, unknown: Mapping[str, Any]
-) -> tuple[int, int]:
-    """Samples per worker and step, and per forward pass.
+def check_count(name: str, value: object) -> int:
+    """Return a positive integer as a plain ``int``, which NumPy's integers are not."""
+    if not isinstance(value, Integral) or int(value) < 1:
+        raise UsageError(f"{name} must be an integer of at least 1, got {value!r}.")
+    return int(value)
 
-    Raises:
-        UsageError: one is missing, no whole number or out of range; an unknown argument.
-    """
-    if "batch_size" in unknown:
-        raise UsageError(
-            f"batch_size = {unknown['batch_size']}; shoal tells apart local_batch (samples per worker "
-            "and step), micro_batch (per forward pass) and the global batch; pass local_batch="
-        )
-    if unknown:
-        raise UsageError(
-            f"batches({', '.join(unknown)}): no such argument; see help(shoal.Fleet.batches)"
-        )
-    local = _plain(local_batch)
-    if not isinstance(local, int) or local < 1:
-        raise UsageError(
-            f"local_batch = {local_batch}; each worker needs a whole number of at least 1 sample a step; "
-            "pass local_batch="
-        )
-    micro = local if micro_batch is None else _plain(micro_batch)
-    if not isinstance(micro, int) or not 1 <= micro <= local:
-        raise UsageError(
-            f"micro_batch = {micro}; it is a whole number between 1 and local_batch = {local_batch}; pass "
-            "a smaller one to save memory, or leave it out"
-        )
+
+def check_batch_sizes(local_batch: int | None, micro_batch: int | None) -> tuple[int, int]:
+    local = check_count("local_batch", local_batch)
+    micro = local if micro_batch is None else check_count("micro_batch", micro_batch)
+    if micro > local:
+        raise UsageError(f"micro_batch must be at most local_batch ({local}), got {micro}.")
     return local, micro
-
-
-def check_loss(loss: Tensor, reduction: str) -> None:
-    """Refuse a loss per sample and an unknown reduction.
-
-    Raises:
-        UsageError: as said.
-    """
-    if not isinstance(loss, Tensor) or loss.dim() != 0:
-        what = tuple(loss.shape) if isinstance(loss, Tensor) else type(loss).__name__
-        raise UsageError(
-            f"loss = {what}; backward needs a scalar tensor; take the mean over the batch"
-        )
-    if reduction not in ("mean", "sum"):
-        raise UsageError(
-            f'reduction = {reduction!r}; known are "mean" and "sum"; say which one the loss is'
-        )
-
-
-def check_chunk(local_batch: int) -> int:
-    """Samples per chunk of an evaluation.
-
-    Raises:
-        UsageError: no whole number, or below 1.
-    """
-    chunk = _plain(local_batch)
-    if not isinstance(chunk, int) or chunk < 1:
-        raise UsageError(
-            f"local_batch = {local_batch}; a chunk has a whole number of at least 1 sample; "
-            "pass local_batch=256 or leave it out"
-        )
-    return chunk
-
-
-def _plain(number: object) -> object:
-    """A whole number without its own type, such as NumPy's; anything else as it is."""
-    return int(number) if isinstance(number, Integral) else number

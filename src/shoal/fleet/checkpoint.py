@@ -281,7 +281,7 @@ def _completed_epochs(tree: Mapping[str, Any]) -> int:
     progress = TrainingProgress()
     if "progress" in tree:
         progress.load_state_dict(dict(tree["progress"]))
-    return progress.bodies
+    return progress.completed_epochs
 
 
 def is_finite(value: Any, *, allow_inf: bool = False) -> bool:

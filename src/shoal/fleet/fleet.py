@@ -1,169 +1,126 @@
-"""The fleet: what a user's loop talks to."""
+"""``Fleet``: the object that a training script calls."""
 
 from __future__ import annotations
 
 import atexit
+import math
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
-from shoal.distributed.base import World
 from shoal.errors import UsageError
-from shoal.fleet.arguments import check_chunk, check_loss, check_sizes
+from shoal.fleet.arguments import check_batch_sizes, check_count, reject_unknown
 from shoal.fleet.batch_policy import BatchPolicy
-from shoal.fleet.checkpoint import Checkpointer
-from shoal.fleet.describe import describe, learning_rate
-from shoal.fleet.loop import Loop
-from shoal.fleet.recorder import RunRecorder
-from shoal.fleet.replica import Replica, Stateful
-from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.rounds.output_model import Which
+from shoal.fleet.evaluation import Evaluator
+from shoal.fleet.loop import TrainingLoop
+from shoal.fleet.replica import Stateful
+from shoal.fleet.rounds.output_model import Which, check_which
 from shoal.fleet.rounds.score import LossSum, ProbeScorer
-from shoal.fleet.scoring import Scoring
-from shoal.fleet.source import TrainingSet
-from shoal.fleet.step.executor import CommittedStep, StepExecutor
+from shoal.fleet.source import BatchSource, DatasetReader, DatasetSource
 from shoal.fleet.step.plan import Batching
-from shoal.fleet.weights import write_final_weights, write_weights
-from shoal.scaling.schedules import Schedule
+from shoal.fleet.strategies.base import SyncStrategy
+from shoal.fleet.training_step import StepState, TrainingStep
+from shoal.fleet.weights import write_weights
 from shoal.sync.scoring import check_probe
+
+Collate = Callable[[list[Any]], Any]
 
 
 class Fleet:
-    """Made by :func:`shoal.init`; see there for an example.
+    """One worker's view of a training run. :func:`shoal.init` returns it.
 
-    Attributes are read-only for users: ``step_count`` (committed optimizer steps), ``samples_seen``
-    (committed samples of the whole fleet), ``epoch``, ``workers``, ``rank``, ``is_primary``, ``lr``.
+    A script iterates over :meth:`epochs` and :meth:`batches`, or over :meth:`steps`, and calls
+    :meth:`backward` and :meth:`step` for each batch. A framework that owns its loop uses
+    :meth:`source` and :meth:`begin_step` instead.
     """
 
-    def __init__(
-        self,
-        replica: Replica,
-        world: World,
-        *,
-        recorder: RunRecorder,
-        checkpoints: Checkpointer | None,
-        policy: BatchPolicy,
-        schedule: Schedule,
-        settings: Mapping[str, Any],
-        device: torch.device,
-        make_loop: Callable[..., Loop] = Loop,
-        rounds: Rounds | None = None,
-    ) -> None:
-        self._replica = replica
-        self._stepper: StepExecutor = replica.stepper
-        self._model = replica.stepper.model
-        self._progress = replica.progress
-        self._world = world
-        self._recorder = recorder
-        self._checkpoints = checkpoints
-        if checkpoints is not None:
-            checkpoints.on_event = recorder.event
-        self._policy = policy
-        self._schedule = schedule
-        self._settings = dict(settings)
-        self._device = device
-        self._rounds = rounds
-        self._loop = make_loop(
-            replica,
-            world,
-            recorder=recorder,
-            checkpoints=checkpoints,
-            device=device,
-            prepare=self._prepare,
-            describe=self._describe,
-            close=self.close,
-        )
-        self._scoring = Scoring(self._loop, replica, recorder, rounds)
-        self._training_set = TrainingSet(replica.progress, pin_memory=device.type == "cuda")
-        self._epochs: int | None = None
+    def __init__(self, strategy: SyncStrategy, *, policy: BatchPolicy) -> None:
+        self._strategy, self._session, self._policy = strategy, strategy.session, policy
+        self._loop = TrainingLoop(strategy)
+        self._replica, self._progress = self._session.replica, self._session.progress
+        self._model, self._rounds = self._session.executor.model, strategy.rule_driver
+        self._world = self._session.world
+        self._reader: DatasetReader | None = None
+        # The micro-batch that `batches` has yielded, until `step` is called for it.
+        self._batch_index: int | None = None
         self._closed = False
+        self._earlier_error = getattr(sys, "last_value", None)
+        self._session.on_exit = self.close
         atexit.register(self.close)
-
-    # -- where the run stands -----------------------------------------------------------------
 
     @property
     def step_count(self) -> int:
-        """Committed optimizer steps of the fleet."""
+        """Committed optimizer steps."""
         return self._progress.step
 
     @property
     def samples_seen(self) -> int:
-        """Committed training samples of the whole fleet."""
+        """Committed training samples, over all workers."""
         return self._progress.cursor
 
     @property
     def epoch(self) -> int:
-        """The present epoch, counted from 0."""
+        """The current epoch, counted from 0."""
         return self._progress.epoch
 
     @property
     def workers(self) -> int:
-        """Workers in the present membership."""
-        return self._loop.present().workers
+        """The current number of workers."""
+        return self._strategy.membership.workers
 
     @property
     def rank(self) -> int:
-        """This worker's (lowest) rank in the present membership."""
-        return self._loop.present().ranks[0]
+        """This worker's rank. It can change when workers join or leave."""
+        return self._strategy.membership.ranks[0]
 
     @property
     def is_primary(self) -> bool:
-        """Whether this worker speaks for the fleet now (rank 0); exactly one worker does.
-
-        In a run with groups it is rank 0 of the first group that was at the groups' last meeting.
-        """
-        return self._loop.speaks_for_fleet
+        """Whether this worker is rank 0 (of the first group). Exactly one worker is."""
+        return self._strategy.is_primary
 
     @property
     def lr(self) -> float:
-        """Learning rate of the first parameter group in the last committed step."""
-        last = self._loop.last
-        return last.lr if last else self._stepper.base_lrs[0]
+        """The first parameter group's learning rate in the last committed step."""
+        last = self._session.last_step
+        return last.lr if last else self._session.executor.base_lrs[0]
+
+    @property
+    def sync_gradients(self) -> bool:
+        """Whether the current micro-batch is its step's last, whose ``backward`` reduces gradients."""
+        return self._loop.step is not None and self._loop.step.sync_gradients
+
+    @property
+    def stopped(self) -> bool:
+        """Whether :meth:`stop`, called on any worker, has taken effect."""
+        return bool(self._progress.stopped)
 
     @property
     def seconds_by_phase(self) -> dict[str, float]:
-        """Seconds that this worker has spent in each phase so far: ``compute``, ``exchange``, ``quorum``
-        (waiting for the others to come), ``evaluate`` and ``user`` (between epochs)."""
-        return dict(self._recorder.seconds_by_phase)
+        """This worker's time in ``compute``, ``exchange``, ``quorum``, ``evaluate`` and ``user`` code."""
+        return dict(self._session.recorder.seconds_by_phase)
 
-    # -- the loop -----------------------------------------------------------------------------
+    # Training
 
     def epochs(self, total: int) -> Iterator[int]:
-        """Yield the numbers of the epochs that remain of ``total``; a joiner enters at the fleet's.
+        """Yield the remaining epoch numbers. A joining or resumed worker starts at the run's epoch.
 
-        An epoch counts as over when the loop's body has come to its end. If the run was stopped before
-        that, in an evaluation say, a resumed run enters this epoch's body again: ``batches`` yields what
-        is left to train, which may be nothing, and the rest of the body is done again. After the last one
-        a run directory, if there is one, holds ``model.safetensors`` as :meth:`save` writes it, or the
-        script's own file of that name.
+        An epoch is complete when its loop body ends. A run that was interrupted before that, during an
+        evaluation for example, runs the body again with the batches that are left, which may be none.
+        At the end the run directory gets a checkpoint and ``model.safetensors``, unless the script has
+        written a file of that name.
 
         Args:
-            total: epochs of the whole run, >= 1; also the length of schedules that name none.
-
-        Raises:
-            UsageError: ``total`` < 1, or the body of the loop drew no batches.
+            total: epochs of the whole run, at least 1. Also the default length of the schedule.
         """
         if total < 1:
-            raise UsageError(f"epochs(total) = {total}; a run has at least one epoch")
-        self._epochs = total
-        self._replica.begin_training()
-        return self._run_epochs(total)
-
-    def _run_epochs(self, total: int) -> Iterator[int]:
-        """The epochs, and what is left to do after the last."""
-        yield from self._loop.run_epochs(total)
-        run_dir = self._recorder.run_dir
-        if run_dir is None or self._progress.bodies < total or not self.is_primary:
-            return
-        try:
-            write_final_weights(self._scoring.delivered(None), run_dir / "model.safetensors")
-        except Exception as error:  # nobody asked for this file: its failure ends nothing
-            print(f"shoal: no final model in {run_dir} ({error})", file=sys.stderr, flush=True)
+            raise UsageError(f"fleet.epochs() needs at least 1 epoch, got {total}.")
+        self._session.set_limits(epochs=total)
+        return self._loop.epochs(total)
 
     def batches(
         self,
@@ -172,87 +129,212 @@ class Fleet:
         local_batch: int | None = None,
         micro_batch: int | None = None,
         num_workers: int = 0,
-        collate: Callable[[list[Any]], Any] | None = None,
-        **unknown: Any,
+        collate: Collate | None = None,
+        **options: Any,
     ) -> Iterator[Any]:
-        """Yield this worker's micro-batches of the present epoch, on the fleet's device.
+        """Yield this worker's micro-batches of the current epoch, on the fleet's device.
 
-        Every sample of ``dataset`` is trained exactly once an epoch by the fleet as a whole, in an
-        order that depends on the seed and the epoch alone. After each batch the loop calls
-        :meth:`backward` and :meth:`step`.
-
-        Args:
-            dataset: tensors, a ``TensorDataset``, or anything with ``__getitem__`` and ``__len__``.
-            local_batch: samples per worker per step, >= 1 (see the batch policy).
-            micro_batch: samples per forward pass, 1 to ``local_batch``; default ``local_batch``. A
-                smaller one saves memory: gradients are accumulated, the step stays the same.
-            num_workers: background loading processes, as in PyTorch's DataLoader.
-            collate: makes a batch of a list of samples; default PyTorch's.
+        Together the workers train each sample once per epoch, in an order that depends only on the seed
+        and the epoch. Call :meth:`backward` and :meth:`step` for every batch. ``break`` makes this worker
+        leave the run; :meth:`stop` ends the run. The arguments are those of :meth:`source`.
 
         Raises:
-            UsageError: an empty data set, one of another length than the run's, sizes below 1; called
-                twice in one body of :meth:`epochs`, or after its end.
+            UsageError: called twice in one epoch, or after :meth:`epochs` has ended.
         """
-        local_batch, micro_batch = check_sizes(local_batch, micro_batch, unknown)
-        draws = self._loop.own_part(self._training_set.open(dataset, num_workers, collate))
-        cut = Batching(
-            policy=self._policy, samples=draws.n, local_batch=local_batch, micro_batch=micro_batch
+        source = self.source(
+            dataset,
+            local_batch=local_batch,
+            micro_batch=micro_batch,
+            num_workers=num_workers,
+            collate=collate,
+            **options,
         )
-        return self._loop.run_epoch(draws, cut)
+        return self._batches(source)
+
+    def _batches(self, source: BatchSource) -> Iterator[Any]:
+        try:
+            while (step := self.begin_step(source)) is not None:
+                for index, batch in enumerate(step.micro_batches):
+                    self._batch_index = index
+                    yield batch
+                    if self._batch_index is not None:
+                        missing = "backward" if step.backward_calls == index else "step"
+                        raise UsageError(
+                            f"fleet.{missing}() was not called for the last batch. Call it, or call "
+                            "fleet.skip() before `continue`."
+                        )
+        except GeneratorExit:
+            self._batch_index = None
+            self._loop.break_epoch()
+            raise
+
+    def steps(
+        self,
+        dataset: Any,
+        *,
+        max_steps: int | None = None,
+        max_samples: int | None = None,
+        **options: Any,
+    ) -> Iterator[Any]:
+        """Yield micro-batches across epochs until a limit is reached, then end as :meth:`stop` does.
+
+        Args:
+            max_steps: optimizer steps of the whole run, including those before a resume.
+            max_samples: the run ends with the step that reaches this many samples.
+            options: as for :meth:`source`.
+        """
+        if max_steps is None and max_samples is None:
+            raise UsageError("fleet.steps() needs a limit. Pass max_steps= or max_samples=.")
+        self._session.set_limits(
+            steps=None if max_steps is None else check_count("max_steps", max_steps),
+            samples=None if max_samples is None else check_count("max_samples", max_samples),
+        )
+        return self._steps(self.source(dataset, **options))
+
+    def _steps(self, source: BatchSource) -> Iterator[Any]:
+        with closing(self._loop.epochs(math.inf)) as epochs:
+            for _ in epochs:
+                yield from self._batches(source)
 
     def backward(
         self, loss: Tensor, *, weight: float | Tensor | None = None, reduction: str = "mean"
     ) -> None:
-        """Backward of this micro-batch's loss; the last one of a step starts the exchange.
+        """Replace ``loss.backward()``. After a step's last micro-batch, ``p.grad`` is the global gradient.
 
         Args:
-            loss: scalar. With ``reduction="mean"`` a mean over the micro-batch's samples, or over
-                ``weight`` units (tokens, say); with ``"sum"`` the sum over them.
-            weight: units the loss is a mean or sum over; default the number of samples. The fleet's
-                gradient is that of the mean over all units of the global batch.
-            reduction: ``"mean"`` or ``"sum"``.
-
-        Raises:
-            UsageError: called twice or outside ``batches``, a loss per sample, a negative weight.
+            loss: a scalar: the mean over the micro-batch, or its sum with ``reduction="sum"``.
+            weight: the number of items in that mean or sum, such as tokens; by default the samples. The
+                global gradient is that of the mean over all items of the global batch.
         """
-        start, stop, last = self._loop.stage.backward_due()
-        check_loss(loss, reduction)
-        units = float(stop - start if weight is None else weight)
-        if not 0 <= units < float("inf"):
-            raise UsageError(
-                f"weight = {units}; a loss is a mean over a finite number of units >= 0; pass how many the "
-                "loss is a mean of"
-            )
-        with self._loop.stage.adding():
-            self._stepper.add(
-                loss, samples=stop - start, weight=units, summed=reduction == "sum", last=last
-            )
+        self._current_step("backward").backward(loss, weight=weight, reduction=reduction)
 
     def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> Tensor | None:
-        """Clip the fleet's gradient (after the exchange) to ``max_norm`` > 0.
+        """Clip the global gradient and return its norm before clipping.
 
-        Returns: the norm before clipping; None while a step still accumulates, or when it is not
-        committed because a worker was lost.
+        Returns None while the step still accumulates, and if it will not be committed.
         """
-        if not max_norm > 0:
-            raise UsageError(
-                f"max_norm = {max_norm}; it is positive; leave the call out to clip nothing"
-            )
-        last = self._loop.stage.between("clip_grad_norm_")
-        return self._loop.clip(max_norm, norm_type) if last else None
+        step = self._current_step("clip_grad_norm_", after_backward=True)
+        return step.clip_grad_norm_(max_norm, norm_type)
 
     def step(self) -> bool:
-        """Exchange, commit, update and zero the gradients; call it after every ``backward``.
+        """Replace ``optimizer.step()`` and ``zero_grad()``. Call it after every :meth:`backward`.
 
-        Returns: whether this call committed an optimizer step (False while accumulating, and when a
-        worker was lost: the step's samples are then drawn again by those that are left).
+        Returns:
+            Whether the model was updated. False while gradients accumulate, and when another worker
+            failed, left or stopped in this step, whose samples are then drawn again.
 
         Raises:
-            DivergedError: a non-finite loss on any worker; raised on all of them at this step.
+            DivergedError: the loss is not finite on some worker. All workers raise it.
         """
-        return self._loop.step()
+        step = self._current_step("step", after_backward=True)
+        self._batch_index = None
+        return step.state is StepState.REDUCED and step.commit()
 
-    # -- beside the loop ------------------------------------------------------------------------
+    def skip(self) -> bool:
+        """Skip the current batch, in place of :meth:`backward` and :meth:`step`. Its samples count as seen.
+
+        Returns:
+            As :meth:`step`: the step's other micro-batches still update the model.
+        """
+        self._current_step("skip").skip()
+        return self.step()
+
+    def _current_step(self, call: str, *, after_backward: bool = False) -> TrainingStep:
+        step, index = self._loop.step, self._batch_index
+        if step is None or index is None:
+            raise UsageError(
+                f"fleet.{call}() was called without a current batch. Call it once for each batch, inside "
+                "the loop over fleet.batches()."
+            )
+        if after_backward and step.backward_calls == index:
+            raise UsageError(
+                f"fleet.{call}() was called too early. Call fleet.backward(loss) first."
+            )
+        return step
+
+    def stop(self) -> None:
+        """End the run on all workers, with a final checkpoint and model. Any worker may call it.
+
+        The loops end by themselves after the current step, so no ``break`` is needed. Where replicas
+        differ, the other workers stop at their next sync point. A resume continues the run.
+        """
+        self._session.stop_requested = True
+
+    @contextmanager
+    def long_operation(self) -> Iterator[None]:
+        """Tell the launcher that this worker is not hung while the ``with`` block runs."""
+        with self._session.recorder.busy():
+            yield
+
+    # The step API
+
+    def source(
+        self,
+        dataset: Any,
+        *,
+        local_batch: int | None = None,
+        micro_batch: int | None = None,
+        num_workers: int = 0,
+        collate: Collate | None = None,
+        **unknown: Any,
+    ) -> BatchSource:
+        """Describe the training data for :meth:`begin_step`. One source serves all epochs.
+
+        Args:
+            dataset: tensors, a ``TensorDataset``, or anything with ``__getitem__`` and ``__len__``.
+            local_batch: samples per worker per step.
+            micro_batch: samples per forward pass, at most ``local_batch`` (the default). A smaller value
+                saves memory by accumulating gradients.
+            num_workers: loader processes, as in ``DataLoader``.
+            collate: makes a batch from a list of samples; PyTorch's by default.
+        """
+        reject_unknown("fleet.batches", unknown)
+        local_batch, micro_batch = check_batch_sizes(local_batch, micro_batch)
+        reader = self._reader
+        if reader is None or not reader.matches(dataset, num_workers, collate):
+            reader = DatasetReader(
+                dataset,
+                seed=self._progress.seed,
+                num_workers=num_workers,
+                collate=collate,
+                pin_memory=self._session.device.type == "cuda",
+            )
+            if self._reader is not None:
+                self._reader.draws.close()
+            self._reader = reader
+        sizes = {"local_batch": local_batch, "micro_batch": micro_batch}
+        return DatasetSource(reader, Batching(policy=self._policy, samples=reader.draws.n, **sizes))
+
+    def begin_step(self, source: BatchSource) -> TrainingStep | None:
+        """Open the next optimizer step, or return None at the end of the epoch and after a stop.
+
+        Membership changes, state transfers and checkpoints happen here. Steps in which this worker has
+        no samples run inside the call, so :attr:`step_count` can advance by more than one.
+
+        Example:
+            >>> import torch, shoal
+            >>> model = torch.nn.Linear(2, 1)
+            >>> fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
+            >>> source = fleet.source(torch.ones(8, 2), local_batch=4, micro_batch=2)
+            >>> for epoch in fleet.epochs(2):
+            ...     while step := fleet.begin_step(source):
+            ...         for batch in step.micro_batches:
+            ...             step.backward(model(batch).mean())
+            ...         committed = step.commit()
+            >>> fleet.step_count
+            4
+        """
+        return self._loop.begin_step(source)
+
+    def on_state_loaded(self, callback: Callable[[], object]) -> None:
+        """Call ``callback()`` when the run starts and whenever a peer's state replaces this worker's."""
+        self._session.on_state_loaded.append(callback)
+
+    def on_membership_change(self, callback: Callable[[], object]) -> None:
+        """Call ``callback()`` when this worker joins and whenever :attr:`workers` or ranks change."""
+        self._session.on_membership_change.append(callback)
+
+    # Results
 
     def evaluate(
         self,
@@ -260,31 +342,34 @@ class Fleet:
         metric_fn: Callable[[nn.Module, Any], Mapping[str, Any]],
         *,
         local_batch: int = 256,
-        collate: Callable[[list[Any]], Any] | None = None,
+        collate: Collate | None = None,
         name: str = "evaluate",
         which: Which | None = None,
     ) -> dict[str, float]:
-        """Means of metrics over ``dataset``, each sample once, computed by all workers together.
+        """Average metrics over ``dataset``, each sample once. Call it on all workers, between steps.
 
         Args:
-            dataset: as for :meth:`batches`; read in its own order.
-            metric_fn: ``metric_fn(model, batch) -> {name: (sum, count)}``; the model is in evaluation
-                mode, without gradients.
-            local_batch: samples per chunk, >= 1.
-            name: under which the scores are stored.
-            which: of the models where replicas differ: ``"leader"``, ``"mean"``, ``"near"`` (the mean of
-                the workers nearly as good as the leader), ``"center"`` (the average that the rule itself
-                keeps, as EASGD does) or this worker's ``"own"``, which each worker evaluates by itself;
-                default the leader's under the leader rule, else the mean. The training state is not touched.
+            metric_fn: ``metric_fn(model, batch)`` returns ``{name: (sum, count)}``. The model is in
+                evaluation mode, and gradients are off.
+            local_batch: samples per forward pass.
+            name: labels the scores in the run's events.
+            which: the model to use where replicas differ: ``"leader"``, ``"mean"``, ``"near"`` (the mean
+                of the workers that score near the leader), ``"center"`` (the rule's own average, as in
+                EASGD) or this worker's ``"own"``. The default is the leader if the rule has one, and
+                otherwise the mean.
 
-        Returns: ``{name: sum of sums / sum of counts}``, the same bits on every worker and for any
-        number of workers, except of ``"own"``.
+        Returns:
+            ``{name: total sum / total count}``, with the same bits for any number of workers.
         """
         if self._rounds is not None and self._rounds.score.probe is not None and self.is_primary:
             self._rounds.score.probe.warn_if_tested_on(dataset)
-        return self._scoring.evaluate(
-            dataset, metric_fn, local_batch=local_batch, collate=collate, name=name, which=which
-        )
+        scores = self._evaluator(dataset, local_batch, collate, which).evaluate(metric_fn)
+        if self._strategy.is_writer:
+            where = {"step": self.step_count, "samples": self.samples_seen, "epoch": self.epoch}
+            self._session.recorder.event(
+                {"kind": "evaluate", "name": name, **where, "scores": scores}
+            )
+        return scores
 
     def predict(
         self,
@@ -292,37 +377,30 @@ class Fleet:
         predict_fn: Callable[[nn.Module, Any], Any] | None = None,
         *,
         local_batch: int = 256,
-        collate: Callable[[list[Any]], Any] | None = None,
+        collate: Collate | None = None,
         which: Which | None = None,
     ) -> Any:
-        """Predictions for every sample of ``dataset``, in its order, on the CPU of every worker.
+        """Return predictions for all of ``dataset``, in order, on every worker's CPU.
 
         Args:
-            predict_fn: ``predict_fn(model, batch)`` -> a tensor (or dict or tuple of tensors) with one
-                row a sample; default ``model(batch)``, or ``model(batch[0])`` for a tuple or list.
+            predict_fn: ``predict_fn(model, batch)`` returns a tensor with one row per sample, or a dict or
+                tuple of them. The default is ``model(batch)``, or ``model(batch[0])`` for a tuple or list.
             which: as for :meth:`evaluate`.
         """
-        return self._scoring.predict(
-            dataset, predict_fn, local_batch=local_batch, collate=collate, which=which
-        )
+        return self._evaluator(dataset, local_batch, collate, which).predict(predict_fn)
 
-    def register(self, name: str, obj: Stateful) -> None:
-        """Carry ``obj`` (anything with state_dict/load_state_dict) to joiners and into checkpoints."""
-        self._replica.register(name, obj)
-
-    def save(self, path: str | os.PathLike[str], *, which: Which | None = None) -> None:
-        """Write the model's weights as one safetensors file, atomically; only the primary writes.
-
-        Args:
-            path: of the file.
-            which: as for :meth:`evaluate`. Where replicas differ, what is written is the model as last
-                delivered: at the end of :meth:`epochs`, or in the last evaluation of it.
-
-        Raises:
-            UsageError: that model has not been delivered yet.
-        """
-        if self.is_primary:
-            write_weights(self._scoring.delivered(which), Path(path))
+    def _evaluator(
+        self, dataset: Any, local_batch: int, collate: Collate | None, which: Which | None
+    ) -> Evaluator:
+        step = self._loop.step
+        if step is not None and step.state is not StepState.ENDED:
+            raise UsageError(
+                "Cannot evaluate in the middle of an optimizer step. Evaluate after it: "
+                "`if fleet.step() and fleet.step_count % 100 == 0: fleet.evaluate(...)`."
+            )
+        check_which(which, self._rounds.rule if self._rounds else None)
+        chunk = check_count("local_batch", local_batch)
+        return Evaluator(self._strategy, dataset, local_batch=chunk, collate=collate, which=which)
 
     def probe(
         self,
@@ -333,83 +411,86 @@ class Fleet:
         indices: Sequence[int] | None = None,
         test: Sequence[int] = (),
     ) -> None:
-        """Give the samples on which a leader rule scores workers, and followers score their leader.
+        """Set the samples on which a leader rule scores workers and followers verify their leader.
 
         Args:
-            dataset: as for :meth:`batches`; the same on all workers, and not what is tested on.
-            loss_fn: ``loss_fn(model, batch) -> (sum, count)``.
-            local_batch: samples per forward pass, >= 1.
-            indices: where the samples lie in the data set that ``test`` counts in.
-            test: samples that the result is tested on; needs ``indices``. Without both, only an
-                :meth:`evaluate` on the very data set given here is noticed, with a warning.
-
-        Raises:
-            UsageError: replicas are equal under this run's rule, no samples, or some are tested on.
+            dataset: the same on all workers, and not the test set.
+            loss_fn: ``loss_fn(model, batch)`` returns ``(sum, count)``.
+            local_batch: samples per forward pass.
+            indices: the probe samples' indices in a larger data set.
+            test: the test samples' indices in that data set. An overlap is an error. Without indices,
+                shoal only warns when this very ``dataset`` is passed to :meth:`evaluate`.
         """
         if self._rounds is None:
             raise UsageError(
-                "fleet.probe under sync = AllReduce(); replicas are equal there and nobody is chosen; pass "
-                "shoal.init(sync=shoal.sync.Leader(...)), or leave the call out"
+                "fleet.probe() has no effect with sync=AllReduce(), whose replicas are equal. Pass "
+                "shoal.init(sync=shoal.sync.Leader(...)), or remove the call."
             )
         if indices is not None:
             check_probe(indices, test)
         elif len(test):
             raise UsageError(
-                f"test = {len(test)} samples without indices; an overlap shows only where both are known; "
-                "pass indices=, the probe's places in the same data set, too"
+                f"Got {len(test)} test samples without indices. To check for an overlap, also pass "
+                "indices=, the probe samples' indices in the same data set."
             )
         self._rounds.score.probe = ProbeScorer(
             self._model,
             self._rounds.flat,
             dataset,
             loss_fn,
-            local_batch=check_chunk(local_batch),
-            device=self._device,
-            kept=self._stepper.buffers.kept,
+            local_batch=check_count("local_batch", local_batch),
+            device=self._session.device,
+            kept=self._session.executor.buffers.kept,
         )
 
+    # State
+
+    def register(self, name: str, obj: Stateful) -> None:
+        """Include ``obj.state_dict()`` in checkpoints and in the state that other workers receive."""
+        self._replica.register(name, obj)
+
+    def save(self, path: str | os.PathLike[str], *, which: Which | None = None) -> None:
+        """Atomically write the model as one safetensors file. Only the primary writes.
+
+        Args:
+            which: as for :meth:`evaluate`. Where replicas differ, this is the model as of the end of
+                training or of its last evaluation.
+        """
+        if self.is_primary:
+            check_which(which, self._rounds.rule if self._rounds else None)
+            with self.long_operation():
+                write_weights(self._strategy.model_for_save(which), Path(path))
+
     def checkpoint(self) -> None:
-        """Write a checkpoint of the last commit now and wait for it; only the primary writes."""
-        self._loop.checkpoint()
+        """Write a checkpoint of the last committed step and wait for it. Only the primary writes."""
+        if self._session.checkpoints is not None and self._strategy.is_writer:
+            self._session.write_checkpoint(wait=True)
 
     def close(self) -> None:
-        """Leave the fleet and free its threads, processes and sockets. Harmless when called twice."""
+        """Leave the run, remove shoal's hooks and release its resources. Also runs at exit."""
         if self._closed:
             return
         self._closed = True
         atexit.unregister(self.close)
-        self._training_set.close()
-        if self._checkpoints is not None:
-            self._checkpoints.close()
-        self._stepper.close()
-        self._loop.vanish()
-        self._loop.release()
-        if self._rounds is not None:
-            self._rounds.flat.release()
-        self._recorder.close()
+        session, error = self._session, sys.exception()
+        if error is None and getattr(sys, "last_value", None) is not self._earlier_error:
+            error = sys.last_value  # an uncaught exception is ending the process
+        is_clean = error is None or (isinstance(error, SystemExit) and not error.code)
+        try:
+            self._loop.close(failed=not is_clean)
+        finally:
+            if self._reader is not None:
+                self._reader.draws.close()
+            if session.checkpoints is not None:
+                session.checkpoints.close()
+            session.executor.close()
+            self._strategy.close()
+            if self._rounds is not None:
+                self._rounds.flat.release()
+            session.recorder.close()
 
     def __enter__(self) -> Fleet:
         return self
 
     def __exit__(self, *exc: object) -> None:
         self.close()
-
-    # -- parts --------------------------------------------------------------------------------------
-
-    def _prepare(self, cut: Batching) -> None:
-        """Tie the run to its data set and resolve what depends on its length."""
-        self._training_set.check(cut.samples, resumed=self._replica.is_resumed)
-        self._replica.check_batching(
-            {
-                "local_batch": cut.local_batch,
-                "micro_batch": cut.micro_batch,
-                "epochs": self._epochs,
-            }
-        )
-        if self._stepper.rate is None:
-            total = None if self._epochs is None else self._epochs * cut.samples
-            self._loop.total_samples = total
-            self._stepper.rate = learning_rate(self._stepper.rule, self._schedule, total)
-
-    def _describe(self, cut: Batching, last: CommittedStep) -> dict[str, Any]:
-        return describe(self._stepper, cut, last, self._progress, self._settings)

@@ -1,15 +1,13 @@
-"""``shoal.init``: check every setting, choose the world, put the fleet together."""
+"""``shoal.init``: validate the settings, choose the world and build the fleet."""
 
 from __future__ import annotations
 
 import atexit
-import math
 import os
 import sys
 import threading
 import types
-from collections.abc import Callable
-from dataclasses import dataclass
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,23 +18,26 @@ from torch import nn
 from shoal.distributed.base import World
 from shoal.distributed.single import SingleWorld
 from shoal.errors import ShoalError, UsageError
-from shoal.fleet.arguments import check_init, check_rule, check_seed, check_sync
+from shoal.fleet.arguments import (
+    check_model_and_optimizer,
+    check_scaling,
+    check_seed,
+    check_sync,
+    reject_unknown,
+)
 from shoal.fleet.batch_policy import BatchPolicy
 from shoal.fleet.batch_policy import batch_policy as _policy
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.groups.link import GroupLink, group_link
-from shoal.fleet.loop import Loop
-from shoal.fleet.progress import EvaluationState, TrainingProgress
+from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.recorder import RunRecorder
-from shoal.fleet.replica import Replica
-from shoal.fleet.rounds.build import RoundOptions, round_parts
-from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.device import check_precision, move_to_device, warm_up
-from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.norm import check_batch_norm
+from shoal.fleet.strategies.factory import RoundOptions, StrategyFactory
 from shoal.scaling import Rule, Schedule, Unscaled, check_optimizer, schedules
-from shoal.sync import AllReduce, SyncRule
+from shoal.sync import SyncRule
 
 
 def init(
@@ -63,52 +64,43 @@ def init(
     world: World | None = None,
     **unknown: Any,
 ) -> Fleet:
-    """Make this process a worker of a fleet: alone by itself, or of the run that ``shoal run`` started.
+    """Make this process a worker: alone, under ``shoal run``, or under torchrun.
 
     Args:
-        model: the replica; moved to ``device``. Its BatchNorm layers take the fleet's forward. Other
-            persistent buffers are kept equal: a step that changes one on any worker makes all of them
-            take over rank 0's (see :mod:`shoal.fleet.step.buffers`).
-        optimizer: one torch optimizer over the model's parameters; its lr is the base learning rate,
-            tuned at the scaling rule's reference batch.
-        scaling: how the learning rate follows the global batch; default ``Unscaled()``.
-        sync: how replicas exchange; default ``AllReduce()``. Under any other rule of ``shoal.sync`` each
-            worker trains its own replica, and they meet for the rule's rounds. In a run with groups
-            (``shoal run --groups``) gradients are averaged inside each, and such a rule acts between
-            them: to it a group is one worker, with its own part of every epoch's samples, in which
-            schedules and ``fleet.samples_seen`` count.
-        trigger: when a round of such a rule falls due: ``"fixed"``, after each worker's own steps;
-            ``"total-count"``, when all together have made p times as many, so that nobody waits for a slow
-            one; ``"background"``, after a worker's own steps for it alone, without any waiting.
-        wire: ``"bf16"`` halves the bytes of such a rule's rounds.
-        lost: samples dealt to a worker since its last meeting when it was lost. What it made of them is lost
-            with it, so they are dealt ``"again"``, as a failed step is under all-reduce; ``"discard"`` counts
-            them as drawn, and an epoch has fewer. In the background: those it had drawn.
-        shards: ``"fixed"`` gives each worker its own part of the data, the same samples in every epoch: for
-            experiments with a rule whose replicas differ. ``Leader`` then scores workers on the samples
-            given to ``fleet.probe``. Default ``"shared"``: all draw from one order.
-        schedule: a factor in [0, 1] over samples; default constant 1. Its length is that of the run
-            (``fleet.epochs``) unless given.
-        batch_policy: ``"proportional"``, ``"constant:N"``, ``"capped:N"``, or an object.
+        model: moved to ``device``. BatchNorm statistics are averaged over workers. Other persistent
+            buffers follow rank 0.
+        optimizer: a torch optimizer over the model's parameters. Its lr is the base learning rate, tuned
+            for the scaling rule's reference batch.
+        scaling: how the learning rate follows the global batch; ``Unscaled()`` by default.
+        sync: how workers synchronize; ``AllReduce()`` by default. Under other rules each worker trains
+            its own replica between rounds. With ``shoal run --groups`` the rule acts between groups. Each
+            group trains its own part of an epoch, and schedules and ``samples_seen`` count that part.
+        trigger: when a round is due. ``"fixed"``: after the rule's period on every worker.
+            ``"total-count"``: when the workers' mean step count reaches it, so slow workers delay no
+            round. ``"background"``: on each worker separately, without waiting.
+        wire: ``"bf16"`` halves the bytes of a round.
+        lost: what happens to the samples whose updates are lost with a failed worker. They are trained
+            ``"again"``, or ``"discard"`` counts them as seen.
+        shards: ``"shared"`` draws from one order. ``"fixed"`` gives each worker the same part of the data
+            in every epoch; ``Leader`` then needs :meth:`Fleet.probe`.
+        schedule: a factor in [0, 1] over samples; 1 by default. It spans the run unless it has a length.
+        batch_policy: how the global batch follows the workers: ``"proportional"``, ``"constant:N"``,
+            ``"capped:N"``, or a policy object.
         precision: ``"fp32"``, or ``"bf16"`` for autocast.
-        device: ``"auto"`` is the CUDA device LOCAL_RANK (0 without it) if there is one, else the CPU;
-            ``"cuda"`` is that device too. It becomes the process's current one.
+        device: ``"auto"`` is CUDA device ``LOCAL_RANK`` if CUDA is available, and otherwise the CPU. A
+            CUDA device becomes the current one.
         batch_norm: ``"worker"``, ``"ghost:N"`` or ``"sync"``.
-        deterministic: sum gradients exactly, so that with a constant global batch the weights are the
-            same bits for any number of workers. Costs four times the bytes.
-        seed: key of the data order and of everything random that depends on a sample.
-        run_dir: where metrics, events and checkpoints go; default that of ``shoal run``, else nowhere.
-        resume: go on from ``run_dir``'s newest checkpoint; default what ``shoal run`` says, else False.
-        keep_lr: a resumed run keeps its base learning rate; False: it goes on at the optimizer's, as after
-            a divergence. Whoever joins a run takes its rate in any case.
-        checkpoint_seconds: least time between checkpoints, > 0; default 60.
-        world: who is there; chosen from the environment by default.
-
-    Returns:
-        The fleet.
+        deterministic: sum gradients exactly, so that a constant global batch gives the same bits for any
+            number of workers. Sends four times the bytes.
+        seed: determines the data order and the random draws in the training loop.
+        run_dir: receives metrics, events and checkpoints. By default that of ``shoal run``, or none.
+        resume: continue from the newest checkpoint in ``run_dir``. ``shoal run`` uses ``--resume``.
+        keep_lr: on a resume, keep the run's base learning rate. False takes the optimizer's instead.
+        checkpoint_seconds: the least time between checkpoints; 60 by default.
+        world: the membership and its collectives. By default it follows from the environment.
 
     Raises:
-        UsageError: a setting that cannot be used, with the fix; nothing has been written.
+        UsageError: a setting is invalid. Nothing has been written.
 
     Example:
         >>> import torch, shoal
@@ -122,133 +114,61 @@ def init(
         >>> fleet.samples_seen
         16
     """
-    _install_hook()
-    check_init(model, optimizer, unknown)
-    rule: Rule[Any] = check_rule(scaling if scaling is not None else Unscaled())
-    check_optimizer(rule, optimizer)
-    exchanging = check_sync(sync, deterministic=deterministic, batch_norm=batch_norm)
+    _install_excepthook()
+    reject_unknown("shoal.init", unknown)
+    check_model_and_optimizer(model, optimizer)
+    scaling = check_scaling(scaling if scaling is not None else Unscaled())
+    check_optimizer(scaling, optimizer)
+    sync = check_sync(sync, deterministic=deterministic, batch_norm=batch_norm)
     options = RoundOptions(trigger=trigger, wire=wire, lost=lost, shards=shards)
     policy, seed = _policy(batch_policy), check_seed(seed)
     check_precision(precision)
-    every = _positive("checkpoint_seconds", checkpoint_seconds, "SHOAL_CHECKPOINT_SECONDS", 60.0)
-    on = _device(device)
-    if deterministic and on.type == "cuda":
-        # torch looks for it once, at the process's first matrix product there.
+    checkpoint_seconds = _checkpoint_interval(checkpoint_seconds)
+    device = _device(device)
+    if deterministic and device.type == "cuda":
+        # torch reads this once, at the first matrix product on a GPU.
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-    chosen = world if world is not None else _world(on)
+    world = world if world is not None else _world(device)
     directory = run_dir or os.environ.get("SHOAL_RUN_DIR")
-    link = group_link(chosen)
-    checkpoints = _checkpoints(directory, link, every, resume)
-    check_batch_norm(batch_norm, chosen)
-    move_to_device(model, optimizer, on)
+    checkpoints = _checkpoints(directory, group_link(world), checkpoint_seconds, resume)
+    check_batch_norm(batch_norm, world)
+    move_to_device(model, optimizer, device)
     if deterministic:
         torch.use_deterministic_algorithms(True, warn_only=True)
-    parts = _parts(
-        model,
-        optimizer,
-        rule=exchanging,
-        scaling=rule,
-        world=chosen,
-        link=link,
+    settings = {"batch_norm": batch_norm, "precision": precision, "deterministic": deterministic}
+    strategy = StrategyFactory(
+        model=model,
+        optimizer=optimizer,
+        rule=sync,
+        scaling=scaling,
         options=options,
-        seed=seed,
-        checkpoints=checkpoints,
         deterministic=deterministic,
-    )
-    replica = parts.replica
-    replica.stepper.prepare_model(batch_norm=batch_norm, precision=precision)
-    if parts.rounds is not None:
-        replica.stepper.restrict_training_to(parts.rounds.flat.parameters)
+        world=world,
+        progress=TrainingProgress(seed=seed),
+        checkpoints=checkpoints,
+        make_session=partial(
+            WorkerSession,
+            world=world,
+            recorder=_recorder(world, directory),
+            checkpoints=checkpoints,
+            device=device,
+            schedule=schedule if schedule is not None else schedules.constant(),
+            settings={**settings, "device": str(device), "schedule": repr(schedule)},
+        ),
+    ).build()
+    replica, executor = strategy.session.replica, strategy.session.executor
+    executor.prepare_model(batch_norm=batch_norm, precision=precision)
+    if strategy.rule_driver is not None:
+        executor.restrict_training_to(strategy.rule_driver.flat.parameters)
     replica.keeps_lr = keep_lr
     replica.settings = {
+        **settings,
         "batch_policy": repr(policy),
-        "batch_norm": batch_norm,
-        "precision": precision,
-        "deterministic": deterministic,
-        "sync": f"{exchanging!r} {options!r}",
+        "sync": f"{sync!r} {options!r}",
         "trained_parameters": [name for name, p in model.named_parameters() if p.requires_grad],
     }
-    chosen.attach(replica)
-    return Fleet(
-        replica,
-        chosen,
-        recorder=_recorder(chosen, directory),
-        checkpoints=checkpoints,
-        policy=policy,
-        schedule=schedule if schedule is not None else schedules.constant(),
-        settings={
-            "precision": precision,
-            "device": str(on),
-            "batch_norm": batch_norm,
-            "deterministic": deterministic,
-            "schedule": repr(schedule),
-        },
-        device=on,
-        make_loop=parts.make_loop,
-        rounds=parts.rounds,
-    )
-
-
-@dataclass(frozen=True)
-class _Parts:
-    """What depends on how replicas exchange."""
-
-    replica: Replica
-    rounds: Rounds | None
-    make_loop: Callable[..., Loop]
-
-
-def _parts(
-    model: nn.Module,
-    optimizer: torch.optim.Optimizer,
-    *,
-    rule: SyncRule[Any] | AllReduce,
-    scaling: Rule[Any],
-    world: World,
-    link: GroupLink | None,
-    options: RoundOptions,
-    seed: int,
-    checkpoints: Checkpointer | None,
-    deterministic: bool,
-) -> _Parts:
-    """All-reduce over the whole fleet, a rule between workers, or one between groups."""
-    if link is None and isinstance(rule, AllReduce):
-        if options.shards == "fixed":
-            raise UsageError(
-                "shards = 'fixed' with sync = AllReduce(), whose workers share each step's samples; use a rule "
-                "whose replicas differ, such as Leader(), or leave the argument out"
-            )
-        progress = TrainingProgress(seed=seed)
-        stepper = StepExecutor(
-            model,
-            optimizer,
-            world=world,
-            rule=scaling,
-            progress=progress,
-            sync=rule,
-            deterministic=deterministic,
-        )
-        evaluation = EvaluationState()
-        replica = Replica(
-            stepper, progress=progress, evaluation=evaluation, checkpoints=checkpoints
-        )
-        return _Parts(replica, None, Loop)
-    make = round_parts
-    if link is not None:
-        from shoal.fleet.groups.build import group_parts
-
-        make = partial(group_parts, link=link)
-    parts = make(
-        model,
-        optimizer,
-        rule=rule,
-        scaling=scaling,
-        world=world,
-        options=options,
-        seed=seed,
-        checkpoints=checkpoints,
-    )
-    return _Parts(parts.replica, parts.rounds, parts.make_loop)
+    world.attach(replica)
+    return Fleet(strategy, policy=policy)
 
 
 def _checkpoints(
@@ -257,7 +177,6 @@ def _checkpoints(
     every: float,
     resume: bool | None,
 ) -> Checkpointer | None:
-    """Where this worker's state is written; groups differ, so each has a place of its own."""
     if directory is None:
         return None
     place = Path(directory) / "checkpoints"
@@ -268,7 +187,7 @@ def _checkpoints(
 
 
 def _recorder(world: World, directory: str | os.PathLike[str] | None) -> RunRecorder:
-    """Under torchrun there is no supervisor and several processes: the first one writes the events."""
+    # Without the launcher, rank 0 writes the events.
     return RunRecorder(
         world,
         name=os.environ.get("SHOAL_WORKER", f"w{os.environ.get('RANK', '0')}"),
@@ -277,45 +196,34 @@ def _recorder(world: World, directory: str | os.PathLike[str] | None) -> RunReco
     )
 
 
-def _positive(name: str, value: float | None, variable: str, default: float) -> float:
-    if value is not None:
-        if not value > 0:
-            raise UsageError(f"{name} = {value}; it is a time in seconds > 0")
-        return value
-    told = os.environ.get(variable)
-    if told is None:
-        return default
-    try:
-        value = float(told)
-    except ValueError:
-        value = math.nan
-    if not value > 0:
-        raise UsageError(
-            f"{variable} = {told!r}; it is a time in seconds > 0; set it to a number, or unset it"
-        )
-    return value
+def _checkpoint_interval(seconds: float | None) -> float:
+    name = "SHOAL_CHECKPOINT_SECONDS" if seconds is None else "checkpoint_seconds"
+    value = os.environ.get(name, 60.0) if seconds is None else seconds
+    with suppress(ValueError):
+        if float(value) > 0:
+            return float(value)
+    raise UsageError(f"{name} must be a positive number of seconds, got {value!r}.")
 
 
-def _device(device: str | torch.device) -> torch.device:
-    """The device meant, a CUDA device with its number; that becomes the process's own."""
-    found = torch.device("cuda" if torch.cuda.is_available() else "cpu")
-    on = found if device == "auto" else torch.device(device)
-    if on.type != "cuda":
-        return on
-    there = torch.cuda.device_count()
-    number = int(os.environ.get("LOCAL_RANK", "0")) if on.index is None else on.index
-    if number >= there:
+def _device(name: str | torch.device) -> torch.device:
+    """Resolve the device, and make a CUDA device the current one."""
+    if name == "auto":
+        name = "cuda" if torch.cuda.is_available() else "cpu"
+    device = torch.device(name)
+    if device.type != "cuda":
+        return device
+    count = torch.cuda.device_count()
+    index = int(os.environ.get("LOCAL_RANK", "0")) if device.index is None else device.index
+    if index >= count:
         raise UsageError(
-            f"device = cuda:{number}; this machine shows {there} CUDA device(s), and each worker needs one of "
-            'its own; start fewer workers here, or pass device="cpu"'
+            f"Device cuda:{index} does not exist: this machine has {count} CUDA device(s), and each "
+            'worker needs its own. Start fewer workers here, or pass device="cpu".'
         )
-    # What is made on "cuda" without a number belongs there too, and so do streams and events.
-    torch.cuda.set_device(number)
-    return torch.device("cuda", number)
+    torch.cuda.set_device(index)
+    return torch.device("cuda", index)
 
 
 def _world(device: torch.device) -> World:
-    """The world this process was started into."""
     if "SHOAL_CONTROL" in os.environ:
         return _join_fleet(device)
     if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
@@ -326,7 +234,6 @@ def _world(device: torch.device) -> World:
 
 
 def _join_fleet(device: torch.device) -> World:
-    """The elastic world of the run that ``shoal run`` started this process for."""
     from shoal.control.supervisor_client import connect
     from shoal.distributed.elastic.timeouts import ElasticTimeouts
     from shoal.distributed.elastic.world import ElasticWorld
@@ -350,16 +257,16 @@ def _check_resume(checkpoints: Checkpointer, directory: Path, resume: bool | Non
         resume = os.environ.get("SHOAL_RESUME") == "1"
     if not resume and checkpoints.newest_step() >= 0:
         raise UsageError(
-            f"run_dir = {directory}; it holds checkpoints of an earlier run; pass resume=True to go on from "
-            "them, or choose another directory"
+            f"run_dir {directory} holds checkpoints of an earlier run. Pass resume=True to continue it, "
+            "or choose another directory."
         )
 
 
 _previous_hook = sys.excepthook
 
 
-def _install_hook() -> None:
-    """A user's mistake that nobody caught ends the process with one line and its exit status."""
+def _install_excepthook() -> None:
+    """Make an uncaught ShoalError print one line and set the exit status."""
     if sys.excepthook is not _hook and threading.current_thread() is threading.main_thread():
         global _previous_hook
         _previous_hook = sys.excepthook
@@ -372,13 +279,9 @@ def _hook(
     if not isinstance(error, ShoalError):
         _previous_hook(kind, error, trace)
         return
-    # torch.distributed wraps this hook and puts a buffer in place of sys.stderr, read only after a return.
+    # torch.distributed wraps this hook and replaces sys.stderr with a buffer.
     print(f"shoal: {error}", file=sys.__stderr__ or sys.stderr, flush=True)
     sys.stdout.flush()
-    # The interpreter would exit with 1 whatever the hook does; run what atexit holds, then leave.
+    # Returning would always exit with status 1.
     atexit._run_exitfuncs()
     os._exit(error.exit_code)
-
-
-# Arguments are made before init is called, and may be the mistake.
-_install_hook()

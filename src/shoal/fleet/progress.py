@@ -1,33 +1,81 @@
-"""What a fleet has done so far: the counters every worker holds equal."""
+"""Training and evaluation progress: the counters that all workers share."""
 
 from __future__ import annotations
 
+import enum
 import hashlib
+import struct
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from shoal.errors import UsageError
 
 FORMAT = 2
-# Format 1 did not count bodies: those of all epochs that had been trained were taken for completed.
-READ = (1, 2)
+_READABLE_FORMATS = (1, 2)
+_HEADER = struct.Struct("<Bqqq")
 
 
 def extend_lineage(parent: str, *parts: object) -> str:
-    """The id of a history that continues ``parent``; equal on all members that saw the same."""
+    """Return the next link of a hash chain. Workers with the same history get the same value."""
     text = "|".join((parent, *map(str, parts)))
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
 
+class StopPoint(enum.IntEnum):
+    """Where the worker that stopped the run was in its loop."""
+
+    NONE = 0
+    IN_EPOCH = 1
+    BETWEEN_EPOCHS = 2
+
+
+class MessageKind(enum.IntEnum):
+    """What a worker contributes to an all-gather between steps."""
+
+    READY = 0
+    """Nothing. It is waiting for the next step."""
+    STALE = 1
+    """Nothing. It did not run the loop body for the last step."""
+    CHUNK = 2
+    """The result for the evaluation samples ``start`` to ``stop`` of ``total``."""
+    VALUE = 3
+    """A value for ``fleet.gather``."""
+
+
+class GatherMessage(NamedTuple):
+    """One worker's part of an all-gather between steps.
+
+    Messages describe themselves, so a worker that is not in the user's call can follow its progress.
+    """
+
+    kind: int
+    start: int = 0
+    stop: int = 0
+    total: int = 0
+    payload: bytes = b""
+
+    def encode(self) -> bytes:
+        return _HEADER.pack(self.kind, self.start, self.stop, self.total) + self.payload
+
+    @classmethod
+    def decode(cls, data: bytes) -> GatherMessage:
+        kind, start, stop, total = _HEADER.unpack_from(data)
+        return cls(kind, start, stop, total, data[_HEADER.size :])
+
+
 @dataclass
 class EvaluationState:
-    """An evaluation under way: finished calls, the cursor of the present one, its partial results.
+    """The progress of ``evaluate``, ``predict`` and ``gather``.
 
-    ``parts`` are the chunks' payloads in the order of the samples; ``finished`` those of the last
-    finished call, kept until the next training step, so that a worker which missed the last round
-    still gets the answer.
+    Attributes:
+        calls: finished calls.
+        cursor: samples done in the current call.
+        parts: its results so far, in sample order.
+        finished: the last call's results. They are kept until the next training step, for a worker
+            that missed the last round.
     """
 
     calls: int = 0
@@ -35,8 +83,20 @@ class EvaluationState:
     parts: list[bytes] = field(default_factory=list)
     finished: list[bytes] = field(default_factory=list)
 
+    def add_round(self, messages: Sequence[GatherMessage]) -> None:
+        """Apply one all-gather. Chunks after a gap are dropped and computed again."""
+        results = [m.payload for m in messages if m.kind == MessageKind.VALUE]
+        for message in messages:
+            if message.kind == MessageKind.CHUNK and self.cursor == message.start < message.stop:
+                self.parts.append(message.payload)
+                self.cursor = message.stop
+                if message.stop == message.total:
+                    results = self.parts
+        if results:
+            self.finished, self.parts, self.cursor = results, [], 0
+            self.calls += 1
+
     def state_dict(self) -> dict[str, Any]:
-        """Numbers and uint8 tensors."""
         return {
             "calls": self.calls,
             "cursor": self.cursor,
@@ -45,7 +105,6 @@ class EvaluationState:
         }
 
     def load_state_dict(self, values: dict[str, Any]) -> None:
-        """The inverse of :meth:`state_dict`."""
         self.calls = int(values["calls"])
         self.cursor = int(values["cursor"])
         self.parts = [bytes(part.numpy()) for part in values["parts"]]
@@ -58,21 +117,22 @@ def _as_tensor(payload: bytes) -> torch.Tensor:
 
 @dataclass
 class TrainingProgress:
-    """How far the run has come. Every field is equal on all workers at a commit point.
+    """How far the run has come. Every field is equal on all workers after a commit.
 
-    Args:
-        commits: committed exchanges (steps and rounds of evaluation); -1 while this worker is blank.
-        lineage: id of the history of commits.
+    Attributes:
+        commits: committed collectives of any kind; -1 before this worker has joined.
+        lineage: hash chain over those commits.
         step: committed optimizer steps.
-        cursor: samples committed, counted over all epochs; the only position the data has.
-        samples: length of the training set, None until the first ``batches``.
+        cursor: position in the data, counted over all epochs.
+        samples: positions per epoch; None before the first batch.
         seed: key of the data order.
-        bodies: bodies of ``fleet.epochs`` that have come to their end; between an epoch's last step and
-            the end of its body one less than ``epoch``.
-        row: id of the last committed training step, for merging metrics along the lineage.
-        mark: of the training set's values, see :mod:`shoal.fleet.fingerprint`; empty if there is none.
-        sets_differ: whether epochs were trained on sets of different values.
-        workers: of the last exchange; 0 before the first.
+        completed_epochs: epochs whose loop body has ended.
+        row: hash chain over training steps, for merging the workers' metrics.
+        fingerprint: of the training set; empty if it has none.
+        sets_differ: whether the training set has changed between epochs.
+        workers: members of the last collective.
+        stopped: whether ``fleet.stop`` has taken effect. A resume clears it.
+        catch_up_due: whether a catch-up precedes the next step (:mod:`shoal.fleet.consistency`).
     """
 
     commits: int = -1
@@ -81,19 +141,21 @@ class TrainingProgress:
     cursor: int = 0
     samples: int | None = None
     seed: int = 0
-    bodies: int = 0
+    completed_epochs: int = 0
     row: str = ""
-    mark: list[float] = field(default_factory=list[float])
+    fingerprint: list[float] = field(default_factory=list[float])
     sets_differ: bool = False
     workers: int = 0
+    stopped: StopPoint = StopPoint.NONE
+    catch_up_due: bool = False
 
     @property
     def epoch(self) -> int:
-        """Epochs trained to their end, so also the number of the one to train now."""
+        """The epoch that the cursor is in."""
         return self.cursor // self.samples if self.samples else 0
 
     def commit(self, *, token: str, cursor: int | None = None) -> None:
-        """Count one committed exchange, and with ``cursor`` one optimizer step."""
+        """Count one collective. With ``cursor``, also count one optimizer step."""
         self.commits += 1
         self.lineage = extend_lineage(self.lineage, token, self.commits)
         if cursor is not None:
@@ -101,8 +163,11 @@ class TrainingProgress:
             self.cursor = cursor
             self.row = extend_lineage(self.row, token, self.step, cursor)
 
+    def resume(self) -> None:
+        """Clear what applied only to the workers that wrote the checkpoint."""
+        self.stopped, self.catch_up_due = StopPoint.NONE, False
+
     def state_dict(self) -> dict[str, Any]:
-        """Plain numbers and strings."""
         return {
             "format": FORMAT,
             "commits": self.commits,
@@ -111,19 +176,20 @@ class TrainingProgress:
             "cursor": self.cursor,
             "samples": self.samples,
             "seed": self.seed,
-            "bodies": self.bodies,
+            "bodies": self.completed_epochs,
             "row": self.row,
-            "mark": list(self.mark),
+            "mark": list(self.fingerprint),
             "sets_differ": self.sets_differ,
             "workers": self.workers,
+            "stopped": int(self.stopped),
+            "catch_up_due": self.catch_up_due,
         }
 
     def load_state_dict(self, values: dict[str, Any]) -> None:
-        """The inverse of :meth:`state_dict`. Raises UsageError for another format version."""
-        if values.get("format") not in READ:
+        if values.get("format") not in _READABLE_FORMATS:
             raise UsageError(
-                f"state format = {values.get('format')}; this shoal reads formats up to {FORMAT}; "
-                "use the version of shoal that wrote it"
+                f"The state has format {values.get('format')}, but this version of shoal reads formats "
+                f"up to {FORMAT}. Use the version that wrote it."
             )
         self.commits = int(values["commits"])
         self.lineage = str(values["lineage"])
@@ -131,8 +197,11 @@ class TrainingProgress:
         self.cursor = int(values["cursor"])
         self.samples = None if values["samples"] is None else int(values["samples"])
         self.seed = int(values["seed"])
-        self.bodies = self.epoch if values["format"] == 1 else int(values["bodies"])
+        # Format 1 treats every trained epoch as complete.
+        self.completed_epochs = self.epoch if values["format"] == 1 else int(values["bodies"])
         self.row = str(values["row"])
-        self.mark = [float(value) for value in values["mark"]]
+        self.fingerprint = [float(value) for value in values["mark"]]
         self.sets_differ = bool(values.get("sets_differ", False))
         self.workers = int(values.get("workers", 0))
+        self.stopped = StopPoint(values.get("stopped", 0))
+        self.catch_up_due = bool(values.get("catch_up_due", False))

@@ -101,6 +101,9 @@ class Replica:
         kind, lineage = self._learned
         return kind if lineage == self.progress.lineage else ""
 
+    def forget_expected(self) -> None:
+        self._learned = ("", "")
+
     @property
     def is_resumed(self) -> bool:
         """Whether the fleet has resumed from a checkpoint and not stepped since."""
@@ -140,7 +143,8 @@ class Replica:
         if self._checkpoints is not None and self._checkpoints.newest_step() >= 0:
             self._take_over(self._checkpoints.load_newest(), from_peer=False)
             self.resumed_from = self._fleet_resumed_at = self.progress.step
-            self._learned = ("", "")
+            self.progress.resume()
+            self.forget_expected()
             return
         self.stepper.reducer.reset_layout()
         self.stepper.norm.mark()
@@ -199,6 +203,46 @@ class Replica:
         """
         self._take_over(tree, from_peer=True)
 
+    def _user_objects(self) -> dict[str, Stateful]:
+        return {
+            name: obj for name, obj in self._registered.items() if not name.startswith("shoal.")
+        }
+
+    @property
+    def has_loop_state(self) -> bool:
+        """Whether the user's loop is known to change anything in :meth:`loop_state`."""
+        is_changed = self._trainable() != self._initially_trainable
+        return bool(
+            is_changed or self._user_objects() or self.stepper.managed_optimizer.added_groups()
+        )
+
+    def loop_state(self, *, with_weights: bool) -> dict[str, Any]:
+        """Copy what the user's loop can change, for a worker whose replica may differ from this one."""
+        managed = self.stepper.managed_optimizer
+        optimizer = managed.state_dict()
+        state = {
+            "extra": {name: obj.state_dict() for name, obj in self._user_objects().items()},
+            "trainable": self._trainable(),
+            "optimizer_kind": _describe_optimizer(self.stepper.optimizer),
+            "optimizer": optimizer if with_weights else {"param_groups": optimizer["param_groups"]},
+            "added_groups": managed.added_groups(),
+            "base_lrs": self.stepper.base_lrs,
+            "parameters": list(self._model.parameters()) if with_weights else [],
+        }
+        return copy_to_host(state)
+
+    @torch.no_grad()
+    def load_loop_state(self, state: dict[str, Any]) -> None:
+        managed = self.stepper.managed_optimizer
+        optimizer = managed.state_dict() | state["optimizer"]
+        managed.load_state_dict(optimizer, self._find_missing_groups(state))
+        managed.base_lrs[: len(state["base_lrs"])] = state["base_lrs"]
+        self._set_trainable(state["trainable"])
+        for parameter, value in zip(self._model.parameters(), state["parameters"], strict=False):
+            parameter.copy_(value)
+        for name, obj in self._user_objects().items():
+            obj.load_state_dict(state["extra"][name])
+
     def begin_training(self) -> None:
         """Undo setup code that ran over the state of a resumed or joined run.
 
@@ -225,7 +269,7 @@ class Replica:
     def check_batching(self, own: dict[str, Any]) -> None:
         """Raise UsageError if this worker joined mid-epoch with other batch sizes than its peers."""
         self.begin_training()
-        if self._peers_batching is not None:
+        if self._peers_batching is not None and self.progress.cursor % (self.progress.samples or 1):
             _check_same_settings(own, self._peers_batching)
         self._batching, self._peers_batching = own, None
 

@@ -6,13 +6,12 @@ import os
 import socket
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from shoal.transfer.sockets import own_sockets, socket_bytes
 
 if TYPE_CHECKING:
     from shoal.distributed.base import World
-    from shoal.fleet.fleet import Fleet
     from shoal.fleet.rounds.driver import Rounds
 
 
@@ -53,7 +52,7 @@ class SocketMeter:
         self._seen: dict[str, int] = {}
 
     @classmethod
-    def of(cls, fleet: Fleet) -> SocketMeter:
+    def of(cls, fleet: Any) -> SocketMeter:
         """The meter of a worker's fleet."""
         return cls(fleet._world, fleet._rounds)
 

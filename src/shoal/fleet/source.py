@@ -1,107 +1,120 @@
-"""The training set of a run: its loader, and whether it is the one the run was begun on."""
+"""The interface through which the training loop reads data, and its map-style implementation."""
 
 from __future__ import annotations
 
-import sys
-from typing import Any
+import logging
+from dataclasses import replace
+from typing import Any, Protocol
 
-from shoal.data.draws import Draws
+from shoal.data.draws import Draws, Upcoming
 from shoal.errors import UsageError
 from shoal.fleet.fingerprint import fingerprint_dataset, fingerprints_match
+from shoal.fleet.groups.segment import Segment, SegmentDraws
 from shoal.fleet.progress import TrainingProgress
+from shoal.fleet.step.plan import Batching
+
+_log = logging.getLogger(__name__)
 
 
-class TrainingSet:
-    """Keeps the loader from epoch to epoch while the loop asks for the same one."""
+class BatchSource(Protocol):
+    """Training data, addressed by position. :meth:`shoal.Fleet.source` makes one."""
 
-    def __init__(self, progress: TrainingProgress, *, pin_memory: bool) -> None:
-        self._progress = progress
-        self._pin_memory = pin_memory
-        self._draws: Draws | None = None
-        self._asked: tuple[Any, ...] = ()
-        self._marked: list[float] | None = None
+    batching: Batching
 
-    def open(self, dataset: Any, num_workers: int, collate: Any) -> Draws:
-        """The loader of ``dataset``.
+    @property
+    def length(self) -> int | None:
+        """Samples per epoch, or None if that is not known."""
+        ...
 
-        Raises:
-            UsageError: a data set without samples, or one that cannot be read by index.
-        """
-        # The data set itself is held and compared: another one may get its id once it is gone.
-        held = self._draws
-        if held and self._asked[0] is dataset and self._asked[1:] == (num_workers, collate):
-            return held
+    def bind(self, progress: TrainingProgress, *, resumed: bool) -> None:
+        """Check that this is the data that the run was trained on, and record its identity."""
+        ...
+
+    def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+        """Return the batch at positions ``start`` to ``stop``. ``upcoming`` guides prefetching."""
+        ...
+
+    def select_group(self, group: int, groups: int) -> Segment:
+        """Read only one group's segment of every epoch."""
+        ...
+
+    def use_fixed_shards(self, shards: int) -> None:
+        """Order the samples as ``shards`` fixed shards; 0 means one shared order."""
+        ...
+
+
+class DatasetReader:
+    """A data set and its loader processes, which outlive an epoch."""
+
+    def __init__(
+        self, dataset: Any, *, seed: int, num_workers: int, collate: Any, pin_memory: bool
+    ) -> None:
+        self._dataset, self._num_workers, self._collate = dataset, num_workers, collate
+        self._fingerprint: list[float] | None = None
         try:
-            draws = Draws(
-                dataset,
-                seed=self._progress.seed,
-                num_workers=num_workers,
-                collate=collate,
-                pin_memory=self._pin_memory,
+            self.draws = Draws(
+                dataset, seed=seed, num_workers=num_workers, collate=collate, pin_memory=pin_memory
             )
         except TypeError as error:
             raise UsageError(str(error)) from error
-        self.close()
-        self._draws, self._asked = draws, (dataset, num_workers, collate)
-        self._marked = None
-        return draws
 
-    def check(self, samples: int, *, resumed: bool) -> None:
-        """Tie the run to this data set.
+    def matches(self, dataset: Any, num_workers: int, collate: Any) -> bool:
+        options = (self._num_workers, self._collate)
+        return dataset is self._dataset and (num_workers, collate) == options
 
-        Args:
-            samples: its length.
-            resumed: the run has just come from a checkpoint.
+    def fingerprint(self) -> list[float]:
+        # Samples may depend on the epoch, but loader processes keep the data set that they forked.
+        if self._fingerprint is None or not self._num_workers:
+            self._fingerprint = fingerprint_dataset(self._dataset, self._num_workers)
+        return self._fingerprint
 
-        Raises:
-            UsageError: another length than the run's, or other values after a resume.
-        """
-        progress = self._progress
-        if progress.samples is None:
-            progress.samples = samples
-        elif progress.samples != samples:
+
+class DatasetSource:
+    """A :class:`BatchSource` over a map-style data set."""
+
+    def __init__(self, reader: DatasetReader, batching: Batching) -> None:
+        self._reader, self._draws, self.batching = reader, reader.draws, batching
+
+    @property
+    def length(self) -> int:
+        return self._draws.n
+
+    def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+        self._draws.check_length()
+        return self._draws.fetch(start, stop, upcoming)
+
+    def select_group(self, group: int, groups: int) -> Segment:
+        segment = Segment(group=group, groups=groups, samples=self._reader.draws.n)
+        self._draws = SegmentDraws(self._reader.draws, segment)
+        self.batching = replace(self.batching, samples=segment.size)
+        return segment
+
+    def use_fixed_shards(self, shards: int) -> None:
+        self._draws.divide(shards)
+
+    def bind(self, progress: TrainingProgress, *, resumed: bool) -> None:
+        if progress.samples not in (None, self.length):
             raise UsageError(
-                f"dataset = {samples:,} samples, but this run was begun on {progress.samples:,}; positions "
-                "would mean other samples; pass the same training set, or start a new run directory"
+                f"The data set has {self.length:,} samples, but this run started with "
+                f"{progress.samples:,}. Pass the same training set, or use a new run directory."
             )
-        mark = self._mark()
-        if resumed and progress.step and not (progress.mark and mark):
-            print(
-                "shoal: dataset = cannot be compared with the one this run was begun on; make sure that it is "
-                "the same",
-                file=sys.stderr,
-                flush=True,
+        progress.samples = self.length
+        fingerprint = self._reader.fingerprint()
+        if resumed and not (progress.fingerprint and fingerprint):
+            _log.warning(
+                "The data set cannot be compared with the one that this run started with. Make sure "
+                "that it is the same."
             )
-        elif not fingerprints_match(progress.mark, mark):
+        elif not fingerprints_match(progress.fingerprint, fingerprint):
+            if resumed and (not progress.sets_differ or progress.cursor % self.length):
+                raise UsageError(
+                    f"The data set has other values than before the resume at step {progress.step}, so "
+                    "samples would be skipped or repeated. Pass the same training set, or use a new "
+                    "run directory."
+                )
             if resumed:
-                self._compare_with_run()
+                _log.warning(
+                    "The data set changed at the resume, as it did between earlier epochs."
+                )
             progress.sets_differ = True
-        progress.mark = mark
-
-    def _compare_with_run(self) -> None:
-        """Refuse other values than the run's, unless its epochs had sets of their own before."""
-        progress = self._progress
-        if progress.sets_differ and progress.cursor % (progress.samples or 1) == 0:
-            print(
-                "shoal: dataset = other values than in the epoch before the resume; as in earlier epochs",
-                file=sys.stderr,
-                flush=True,
-            )
-            return
-        raise UsageError(
-            f"dataset = other values than those this run was begun on, at step {progress.step}; some "
-            "samples would be missed and others repeated; pass the same training set, or start a new run "
-            "directory"
-        )
-
-    def close(self) -> None:
-        """End the loader processes."""
-        if self._draws is not None:
-            self._draws.close()
-
-    def _mark(self) -> list[float]:
-        """Read in every epoch, on which samples may depend; loader processes keep the set as they found it."""
-        dataset, num_workers, _ = self._asked
-        if self._marked is None or not num_workers:
-            self._marked = fingerprint_dataset(dataset, num_workers)
-        return self._marked
+        progress.fingerprint = fingerprint

@@ -105,7 +105,7 @@ def _train(board: str, slot: int, rule: SyncRule[Any], device: str) -> dict[str,
     except SystemExit:
         left.touch()
     stayed = slot != LEAVER
-    delivered = fleet._scoring.delivered(None) if stayed else model
+    delivered = fleet._strategy.model_for_save(None) if stayed else model
     found = {
         "drawn": drawn,
         "step": fleet.step_count,

@@ -112,7 +112,7 @@ def train(
         resume=resume,
         checkpoint_seconds=60.0,
     )
-    loop: Any = fleet._loop
+    loop: Any = fleet._strategy
     rounds: list[dict[str, Any]] = []
     _watch(loop, rounds, die)
     numbers = torch.arange(samples)
@@ -127,14 +127,14 @@ def train(
         for batch in fleet.batches(numbers, local_batch=local_batch):
             _hold(boards, fleet, hold_at, hold_seconds)
             time.sleep(pause_seconds)
-            at = (loop._progress.lineage, fleet.epoch)
+            at = (loop.progress.lineage, fleet.epoch)
             bad = nan_at is not None and fleet.step_count >= nan_at
             fleet.backward(model(batch) * (float("nan") if bad else 1.0))
             if die_step is not None and fleet.step_count >= die_step:
                 os.kill(os.getpid(), 9)
             if fleet.step():
                 drawn.append((at[1], batch.tolist()))
-                hashes.append((loop._progress.commits, fleet.step_count, _hash(fleet)))
+                hashes.append((loop.progress.commits, fleet.step_count, _hash(fleet)))
                 if len(hashes) < 200:
                     processes.tell(("step", fleet.step_count, fleet.workers))
             if fleet.step_count == stops_at:
@@ -175,7 +175,7 @@ def _hash(fleet: shoal.Fleet) -> str:
 
 def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None) -> None:
     """Record the weights around each inter-group result, and inject the scripted kill."""
-    apply, start = loop._apply, loop._delegate.start
+    apply, start = loop._apply, loop._representative.start
     begun = 0
 
     def watched_start(errand: str, lineage: str, standing: Any) -> Any:
@@ -195,7 +195,7 @@ def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None)
         apply(result)
         rounds.append(
             {
-                "step": loop._progress.step,
+                "step": loop.progress.step,
                 "before": before[: len(loop.replica.stepper.model.weight)].tolist(),
                 "after": loop.rounds.flat.flat[: len(loop.replica.stepper.model.weight)].tolist(),
                 "kinds": [row["kind"] for row in result.get("events", ())],
@@ -209,13 +209,13 @@ def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None)
         )
 
     loop._apply = watched_apply
-    loop._delegate.start = watched_start
+    loop._representative.start = watched_start
     lose = loop.rounds.lose_round
 
     def watched_lose() -> None:
         lose()
         weights = loop.replica.stepper.model.weight.tolist()
-        rounds.append({"step": loop._progress.step, "lost": True, "after": weights})
+        rounds.append({"step": loop.progress.step, "lost": True, "after": weights})
 
     loop.rounds.lose_round = watched_lose
 

@@ -18,14 +18,12 @@ from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
 from shoal.fleet.groups.agenda import Agenda
 from shoal.fleet.groups.aside import HeldBeside, HeldWeights
-from shoal.fleet.groups.build import check_between_groups
 from shoal.fleet.groups.link import FleetLink, group_link, group_number
 from shoal.fleet.groups.representative import packed
 from shoal.fleet.groups.rounds import GroupRounds
 from shoal.fleet.groups.segment import Segment, SegmentDraws
 from shoal.fleet.groups.sent import SeatMeter, SentToGroups
 from shoal.fleet.groups.spread import tell, unpacked
-from shoal.fleet.rounds.build import RoundOptions
 from shoal.fleet.rounds.flat import (
     AuxiliaryStateView,
     FlatWeights,
@@ -33,6 +31,7 @@ from shoal.fleet.rounds.flat import (
     SnapshotWeights,
 )
 from shoal.fleet.step.buffers import RunningStatistics
+from shoal.fleet.strategies.factory import RoundOptions, check_between_groups
 from shoal.sync.traffic import TransferRecord
 
 # -- the data -------------------------------------------------------------------------------------------

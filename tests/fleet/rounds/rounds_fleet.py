@@ -19,8 +19,8 @@ import shoal
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.rounds import goodbye
 from shoal.fleet.rounds.http_transport import HttpCarrier
+from shoal.fleet.strategies import periodic
 from shoal.sync import SyncRule
 from shoal.testing import processes
 from shoal.testing.links import BoardLink
@@ -185,7 +185,7 @@ def take_part(board: str, slot: int, job: Job, workers: int) -> dict[str, Any]:
         _at_sum(world, job.misses_sum[1], lambda: FailsOnce(world))
     if job.dies_in_transfer is not None and job.dies_in_transfer[0] == slot:
         (_die_lending if job.lends else _die_in_transfer)(job.dies_in_transfer[1])
-    goodbye.GOODBYE_SECONDS = 10.0 if job.falls_silent is None else 0.2
+    periodic.LEAVE_TIMEOUT_SECONDS = 10.0 if job.falls_silent is None else 0.2
     fleet = shoal.init(model, optimizer, sync=job.sync, world=world, **job.settings)
     return Life(board, slot, job, fleet, model, world, workers).run()
 
@@ -329,7 +329,7 @@ class Life:
     def _trained(self) -> str:
         """A hash of all that a step changes."""
         tree: Any = self.fleet._replica.snapshot()
-        optimizer = self.fleet._stepper.optimizer.state_dict()
+        optimizer = self.fleet._session.executor.optimizer.state_dict()
         own = {"model": dict(self.model.state_dict()), "optimizer": optimizer}
         return state_hash(
             {**own, "rule": tree["rule"], "sync": tree["extra"]["shoal.sync"]["rounds"]}
@@ -338,7 +338,7 @@ class Life:
     def _beside(self) -> dict[str, list[float]]:
         """BatchNorm's statistics, and the largest number in the optimizer's buffers."""
         norm: Any = self.model.body[1]
-        held = self.fleet._stepper.optimizer.state.values()
+        held = self.fleet._session.executor.optimizer.state.values()
         buffers = [v for state in held for v in state.values() if isinstance(v, torch.Tensor)]
         largest = max((float(buffer.abs().max()) for buffer in buffers), default=0.0)
         statistics = torch.cat([norm.running_mean, norm.running_var])
@@ -349,8 +349,8 @@ class Life:
 
     def _result(self, how: str) -> dict[str, Any]:
         fleet, job = self.fleet, self.job
-        loop: Any = fleet._loop
-        accounts = getattr(loop, "_accounts", None)
+        loop: Any = fleet._strategy
+        accounts = getattr(loop, "accounts", None)
         pool = None if accounts is None else accounts._dealer.pool
         result: dict[str, Any] = {
             "how": how,
@@ -375,7 +375,7 @@ class Life:
             path = Path(f"{self.board}.saved{self.slot}")
             if fleet.is_primary:
                 fleet.save(path)
-            served = loop.served
+            served = loop.outputs.served
             result["served"] = {
                 which: nn.utils.parameters_to_vector(served[which].model.parameters()).tolist()
                 for which in served

@@ -67,7 +67,7 @@ def take_part(address: str, name: str, task: Task, directory: str) -> dict[str, 
             how = "left"
     if (here / f"{name}.breaks").exists():
         until((here / f"{name}.ends").exists, "the others' end")
-    served = fleet._loop.served
+    served = fleet._strategy.outputs.served
     result = {
         "how": how,
         "steps": steps,

@@ -188,9 +188,9 @@ def test_a_state_of_another_rule_is_refused(tmp_path: Path) -> None:
 
 def test_asynchronous_checkpoint_is_rejected() -> None:
     fleet, _, _ = train(1, sync=short(Leader))
-    kept = {**fleet._loop.state_dict(), "mark": {}}
+    kept = {**fleet._strategy.state_dict(), "mark": {}}
     with pytest.raises(UsageError, match=r"trigger = 'fixed'.*state.*in the background"):
-        fleet._loop.load_state_dict(kept)
+        fleet._strategy.load_state_dict(kept)
     fleet.close()
 
 

@@ -352,7 +352,7 @@ class EvaluationGuard:
 
     Its scores would be reduced with the others' gradients, and Gloo aborts a process that receives
     more data than it expects. An evaluating worker therefore compares its first reduction with the
-    next rank's. Consecutive evaluations are checked only once.
+    next rank's.
 
     Attributes:
         evaluates: Whether the current exchange is part of an evaluation.
@@ -361,12 +361,11 @@ class EvaluationGuard:
 
     def __init__(self, me: str, server: StateServer):
         self._me, self._server = me, server
-        self._evaluated = False
         self.evaluates = False
         self.is_due = True
 
     def end_exchange(self) -> None:
-        self._evaluated, self.is_due = self.evaluates, True
+        self.is_due = True
 
     def begin(
         self,
@@ -381,7 +380,7 @@ class EvaluationGuard:
         self.is_due = False
         mine = tensor.dtype, tensor.numel()
         self._server.set_first_reduction(mine)
-        if not self.evaluates or self._evaluated:
+        if not self.evaluates:
             return
         peer = peers[rank % len(peers)]
         deadline = monotonic() + seconds

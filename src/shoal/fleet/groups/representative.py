@@ -63,6 +63,7 @@ class Standing:
 
     entered: bool
     ended: bool
+    stopped: bool
     step: int
     cursor: int
     held: int
@@ -256,6 +257,7 @@ class Delegate:
             "at": told(self._holder.position()),
             "cursor": standing.cursor,
             "ended": standing.ended,
+            "stopped": standing.stopped,
             "expected": max(1, sum(size > 0 for size in self.link.group_sizes)),
             "patient": patient,
             "regrouping": time.monotonic() < self._regroup_until,
@@ -304,6 +306,7 @@ class Delegate:
             "is_blank": standing.is_blank,
             "served": served,
             "is_last": agenda.is_last,
+            "stopped": any(note["stopped"] for note in agenda.meeting.notes.values()),
             "meeting": agenda.key,
             "groups": agenda.groups,
             "cursors": agenda.cursors,

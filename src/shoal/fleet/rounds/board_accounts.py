@@ -101,6 +101,11 @@ class BoardAccounts:
         """Samples used or discarded according to the lease checkpoint."""
         return whole(self._mark, "used") + whole(self._mark, "discarded")
 
+    def fetch_mark(self) -> None:
+        """Wait for the current lease state, for a final checkpoint."""
+        if not self._to_restore:
+            self._mark, self._marking = dict(answer(self._board.mark(), self._patience)), None
+
     def renew_mark(self) -> bool:
         """Collect the requested lease checkpoint and request another. Return whether one exists."""
         marking = self._marking

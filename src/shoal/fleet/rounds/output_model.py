@@ -64,6 +64,21 @@ def check_which(which: object, rule: SyncRule[Any] | None) -> None:
         )
 
 
+def select_for_save(
+    served: Mapping[str, Served], which: Which, own: nn.Module, *, step: int, is_alone: bool
+) -> nn.Module:
+    """Return the output model ``which`` without communicating, or ``own`` if no peer can have a newer one."""
+    output = served.get(which)
+    if which == "own" or step == 0 or (is_alone and (output is None or output.step != step)):
+        return own
+    if output is None:
+        raise UsageError(
+            f"Cannot save the {which} model, because the workers have not exchanged it yet. Save after "
+            f"fleet.epochs() has ended, or after fleet.evaluate(..., which={which!r})."
+        )
+    return output.model
+
+
 def common(rule: SyncRule[Any]) -> tuple[Which, ...]:
     """All models that are delivered to every worker at the end."""
     return WHICH[:3] if rule.center_at is None else WHICH[:4]

@@ -16,10 +16,10 @@ from torch import Tensor, nn
 
 from shoal.data.draws import Draws
 from shoal.errors import UsageError
-from shoal.fleet.evaluate import evaluating
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights, copy_for_evaluation
 from shoal.fleet.step.buffers import layers_with_statistics
 from shoal.fleet.step.device import to_device
+from shoal.fleet.weights import eval_mode
 from shoal.sync.base import Signals, SyncRule
 from shoal.sync.policies import recompute_statistics
 from shoal.sync.scoring import finite_rows, resolve_score, window_score
@@ -163,7 +163,7 @@ class ProbeScorer:
 
     def score(self) -> float:
         """Return the mean loss of this worker's model."""
-        with evaluating(self._model), self._kept():
+        with eval_mode(self._model), self._kept():
             return self._mean(self._model)
 
     def judge(self, rows: Tensor) -> list[float]:

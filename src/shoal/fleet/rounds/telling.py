@@ -40,7 +40,7 @@ def tell_degenerate(
     event = rule.degenerates(workers, step)
     if event is not None:
         row = {"kind": event.kind, "step": event.step, **event.values}
-        recorder.say(row, f"{type(rule).__name__} with one {unit} is {rule.alone}")
+        recorder.notify(row, f"{type(rule).__name__} with one {unit} is {rule.alone}")
 
 
 def tell_pull(recorder: RunRecorder, rounds: Rounds, *, lr: float, step: int) -> None:
@@ -48,7 +48,7 @@ def tell_pull(recorder: RunRecorder, rounds: Rounds, *, lr: float, step: int) ->
     for name, scalings in scalings_of(rounds.rule, lr).items():
         row = {"kind": "pull", "step": step, "of": name, **asdict(scalings), "lr": lr}
         whose = "global " if name == "global_pull" else ""
-        recorder.say(row, f"{whose}{scalings} at lr {lr:g}")
+        recorder.notify(row, f"{whose}{scalings} at lr {lr:g}")
 
 
 def tell_totals(

@@ -4,8 +4,8 @@ Each micro-batch's gradient is weighted by its share of the step. The last one w
 all-reduce, so ``p.grad`` then holds the global gradient and the loop may edit it. A step that is not
 committed leaves the model and the optimizer unchanged.
 
-A float32 header is summed with the gradients. It holds the fixed slots below, a usage count per
-parameter, a flag per buffer, the update of the running statistics, and the world's flags.
+A float32 header is summed with the gradients. It holds the fixed slots below, the strategy's signals, a
+usage count per parameter, a flag per buffer, the update of the running statistics, and the world's flags.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from shoal.sync import AllReduce
 
 logger = logging.getLogger(__name__)
 
-_FIXED_SLOTS = 8
+_SIGNALS, _FIXED_SLOTS = 8, 18
 _SAMPLES, _WEIGHT_LO, _WEIGHT_HI, _LOSS, _NONFINITE, _ABORTED, _SQUARES, _MICRO_BATCHES = range(8)
 # float32 is exact for integers up to 2**24. Weights travel as two digits, which reach 2**36.
 _EXACT_FLOAT32 = 2**24
@@ -65,6 +65,8 @@ class StepExecutor:
 
     Attributes:
         launched: Whether this worker has sent its contribution to the current step.
+        signals: Numbers that the strategy may set after :meth:`open`, to be summed over workers.
+        defers_world_flags: Set after :meth:`open` to keep planned membership changes out of a step.
         on_wait: Called with True before a forward or backward pass waits for peers, and with False
             afterwards.
     """
@@ -120,6 +122,11 @@ class StepExecutor:
         """The learning rate of each parameter group before scheduling and scaling."""
         return self.managed_optimizer.base_lrs
 
+    @property
+    def summed_signals(self) -> list[float]:
+        """The last step's signals, summed over workers. Empty if its all-reduce failed."""
+        return [] if self._sums is None else self._sums[_SIGNALS:_FIXED_SLOTS]
+
     def prepare_model(self, *, batch_norm: str, precision: str) -> None:
         """Apply the BatchNorm mode and the precision to the model until :meth:`close`."""
         model = unwrap_compiled(self.model)
@@ -171,7 +178,8 @@ class StepExecutor:
         if self._norm_sync is not None:
             self._norm_sync.begin(plan.membership.workers)
         self._micro_batches_done = 0
-        self._local_sums = [0.0] * _FIXED_SLOTS
+        self._local_sums, self.signals = [0.0] * _SIGNALS, [0.0] * (_FIXED_SLOTS - _SIGNALS)
+        self.defers_world_flags = False
         self._sums: list[float] | None = None
         self._reduced: bool | None = None
         self._unedited: list[Tensor | None] | None = None
@@ -228,10 +236,10 @@ class StepExecutor:
         self._local_sums[_ABORTED] = float(void)
         header = self.reducer.header
         changed = self.buffers.changed() if self.buffers.slots else ()
-        self.reducer.write_header([*self._local_sums, *self.reducer.usage, *changed])
+        self.reducer.write_header([*self._local_sums, *self.signals, *self.reducer.usage, *changed])
         if self._averages_statistics:
             self.norm.write(header[self._norm_start : self._flags_start])
-        if self._flag_slots:
+        if self._flag_slots and (void or not self.defers_world_flags):
             slots = header[self._flags_start :]
             flags = slots if header.device.type == "cpu" else torch.zeros(self._flag_slots)
             self.world.write_flags(flags)
@@ -283,7 +291,8 @@ class StepExecutor:
         self.launch(void=True)
         try:
             self.reducer.wait()
-            self.world.settle(torch.tensor(self.reducer.header[self._flags_start :].tolist()))
+            self._sums = self.reducer.header.tolist()
+            self.world.settle(torch.tensor(self._sums[self._flags_start :]))
         except ExchangeFailed:
             self.world.settle(None)
         self._roll_back()

@@ -1,0 +1,1 @@
+"""How workers synchronize: all-reduce, periodic, asynchronous or hierarchical."""

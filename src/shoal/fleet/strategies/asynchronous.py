@@ -1,301 +1,260 @@
-"""The loop of background rounds: workers meet where they must, and wait for nobody in between.
+"""Run a sync rule without waiting for other workers (``trigger="background"``).
 
-They meet at the start, at the end of an epoch, where somebody wants to join or leave, and to evaluate. In
-between each draws leases from the run's board, and has its rounds by itself (:mod:`.snapshots`).
+Workers wait for each other only at membership changes, epoch boundaries, evaluations and stops. In
+between, each one leases samples from the launcher and runs its own rounds: it moves toward a
+downloaded leader, or pushes to and pulls from a parameter server.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from shoal.data.allocator import LostPolicy
 from shoal.distributed.base import Membership
 from shoal.errors import DivergedError, ShoalError
-from shoal.fleet.rounds.board_accounts import BoardAccounts, LeaseBoard
+from shoal.fleet.rounds.board_accounts import BoardAccounts
+from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.parameter_server_client import ServerLost
+from shoal.fleet.rounds.pool import Lease
 from shoal.fleet.rounds.sync_point import whole
 from shoal.fleet.rounds.telling import named
-from shoal.fleet.step.plan import Batching, StepPlan
-from shoal.fleet.strategies.local_steps import MeetingLoop
+from shoal.fleet.rounds.trigger import Trigger
+from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.strategies.local_steps import DEFAULT_PERIOD_STEPS, STATE_KEY, LocalStepStrategy
 from shoal.sync.base import Event
 
 if TYPE_CHECKING:
     from shoal.distributed.elastic.world import ElasticWorld
 
-_DEFAULT_STEPS = 64
-# Each finds the server at another worker, or where it was lost to this one alone.
-_ROUND_TRIES = 5
+_FAILOVER_ATTEMPTS = 5
 
 
-class OwnRounds(Protocol):
-    """The rounds that a worker has by itself: it follows a leader, or visits a server."""
+class AsyncRounds(Protocol):
+    """The rounds that one worker runs by itself.
+
+    Attributes:
+        names: worker names by the rule's worker number.
+    """
 
     names: dict[int, str]
-    """Of the workers, by number."""
 
     @property
     def is_under_way(self) -> bool:
-        """Whether a round has broken off that is to go on before this worker's next step."""
+        """Whether an interrupted round must finish before the next step."""
         ...
 
     def forget(self) -> None:
-        """This worker was given another one's state."""
+        """Reset after this worker has loaded a peer's state."""
         ...
 
     def note(self) -> dict[str, object]:
-        """What others are to know of them in a meeting."""
+        """Return metadata for the next sync point."""
         ...
 
     def meet(self, exchange: FleetExchange) -> tuple[Event, ...]:
-        """In a meeting, agree on whatever they need. May raise ExchangeFailed."""
+        """Communicate in a sync point. May raise ExchangeFailed."""
         ...
 
     def opportunity(self, names: Sequence[str]) -> tuple[Event, ...]:
-        """A round is due; ``names``: of those in the fleet. May raise ServerLost: all have to meet first."""
+        """Run a round among the members ``names``. May raise ServerLost."""
         ...
 
     def apply_arrived(self) -> tuple[Event, ...]:
-        """Between two steps, take what has come since the last round."""
+        """Apply the weights that were downloaded since the last step."""
         ...
 
     def before_meeting(self, names: Sequence[str]) -> tuple[Event, ...]:
-        """Give what the others are to have of the steps since the last round. May raise ServerLost."""
+        """Push the updates since the last round. May raise ServerLost."""
         ...
 
     def hand_over(self) -> bool:
-        """This worker will be gone, without a meeting: give others what it alone has; whether they have it."""
+        """Give a peer the state that only this worker holds, and return whether that worked."""
         ...
 
     def outlived_by(self, drawn: int) -> int:
-        """Of so many samples drawn, those whose steps are not lost with this worker."""
+        """Count the drawn samples whose updates would survive this worker's failure."""
         ...
 
-    def close(self) -> None:
-        """Free sockets and threads."""
-        ...
+    def close(self) -> None: ...
 
 
-class BackgroundLoop(MeetingLoop):
-    """Drives one worker of a fleet that has background rounds.
-
-    Args:
-        board: of the run.
-        own: this worker's rounds.
-        others: as :class:`~shoal.fleet.strategies.local_steps.MeetingLoop`.
-    """
-
-    world: ElasticWorld  # pyright: ignore[reportIncompatibleVariableOverride] - no other has a board
+class AsyncStrategy(LocalStepStrategy):
+    """Let each worker run its own rounds, with leases that the launcher keeps."""
 
     def __init__(
-        self, *loop: Any, board: LeaseBoard, own: OwnRounds, lost: LostPolicy, **others: Any
+        self,
+        session: WorkerSession,
+        *,
+        rounds: Rounds,
+        trigger: Trigger,
+        lost: LostPolicy,
+        own: AsyncRounds,
     ) -> None:
-        super().__init__(*loop, lost=lost, **others)
-        self._own = own
-        self._board_accounts = BoardAccounts(
-            board,
-            self.world.name,
-            self._accounts,
-            self._local(),
-            self._progress,
-            self._recorder,
-            period=self.rounds.rule.period or _DEFAULT_STEPS,
+        super().__init__(session, rounds=rounds, trigger=trigger, lost=lost)
+        self._elastic = world = cast("ElasticWorld", session.world)
+        self._own, self._trigger_name = own, "background"
+        self._leases = BoardAccounts(
+            world.board,
+            world.name,
+            self.accounts,
+            self.executor,
+            self.progress,
+            session.recorder,
+            period=rounds.rule.period or DEFAULT_PERIOD_STEPS,
             lost=lost,
-            patience_seconds=self.world.timing.patience_seconds,
+            patience_seconds=world.timing.patience_seconds,
         )
-        self._left: frozenset[str] = frozenset()
-        self._lost = 0
-        self.replica.register("shoal.sync", self)
+        self._departed: frozenset[str] = frozenset()
+        self._failovers = 0
+        session.replica.register(STATE_KEY, self)
 
     @property
-    def is_primary(self) -> bool:
-        """As that of any loop; whoever left in the last meeting has not been met again, and speaks no more."""
-        names = self.present().names
-        if self.out or self._left.issuperset(names):
-            return super().is_primary
-        return next(name for name in names if name not in self._left) == self.world.name
-
-    # -- the state ------------------------------------------------------------------------------------
-
-    _is_by_board = True
+    def is_writer(self) -> bool:
+        # The membership still lists the workers that left at the last sync point.
+        staying = [name for name in self.membership.names if name not in self._departed]
+        if self.session.has_left or not staying:
+            return super().is_writer
+        return staying[0] == self._elastic.name
 
     def state_dict(self) -> dict[str, Any]:
-        """The rule's state, and where the leases stand."""
-        return {**super().state_dict(), "mark": self._board_accounts.mark()}
+        return {**super().state_dict(), "mark": self._leases.mark()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """The inverse of :meth:`state_dict`; what this worker holds of the leases stays its own."""
-        lease = self._accounts.lease
+        lease = self.accounts.lease  # the launcher still counts it as this worker's
         super().load_state_dict(state_dict)
-        self._accounts.lease = None if lease is None or lease.is_over else lease
-        self._board_accounts.restore(state_dict["mark"])
+        self.accounts.lease = None if lease is None or lease.is_over else lease
+        self._leases.restore(state_dict["mark"])
         self._own.forget()
 
-    # -- meetings -------------------------------------------------------------------------------------
+    def _rendezvous(self, kind: str) -> Membership:
+        if self._request or self.session.lifecycle is Lifecycle.LEAVING:
+            self._elastic.call_meeting()  # otherwise the peers come at the end of the epoch
+        if kind != "deliver":
+            with suppress(ServerLost):  # the sync point then moves the server
+                self._record(self._own.before_meeting(self._leases.stay))
+            is_writer = self.session.membership is not None and self.is_writer
+            self._leases.settle_all(self._own.outlived_by, speaks=is_writer)
+        return super()._rendezvous(kind)
 
-    def _start(self, kind: str) -> Membership:
-        if kind in ("train", "end", "open"):
-            self._bring()
-            speaks = self.membership is not None and self.is_primary
-            self._board_accounts.settle_all(self._own.outlived_by, speaks=speaks)
-        return super()._start(kind)
+    def _metadata(self) -> dict[str, object]:
+        samples = {"accounted": self._leases.accounted, "unshared": self._leases.unshared}
+        return {**super()._metadata(), **self._own.note(), **samples}
 
-    def _note(self) -> dict[str, object]:
-        accounts = self._board_accounts
-        told = {"accounted": accounts.accounted, "unshared": accounts.unshared}
-        return {**super()._note(), **self._own.note(), **told}
+    def _on_quorum(self, exchange: FleetExchange) -> None:
+        super()._on_quorum(exchange)
+        self._record(self._own.meet(exchange))
 
-    def _act(self, exchange: FleetExchange) -> bool:
-        """No round; but those that begin are given the leader's model."""
-        self._holder.check(step=self._progress.step)
-        self._delivery.hand_on(exchange)
+    def _exchange(self, exchange: FleetExchange) -> bool:
+        self._runner.check(step=self.progress.step)
+        self._exchange_outputs(exchange)
         exchange.confirm()
         return True
 
-    def _gathered(self, exchange: FleetExchange) -> None:
-        self._tell_own(self._own.meet(exchange))
-
-    def _conclude_meeting(self, cut: Batching) -> None:
-        meeting = self.meetings.present
-        progress = self._progress
-        notes = meeting.notes.values()
-        told = max(whole(note, "accounted") for note in notes)
-        told += sum(whole(note, "unshared") for note in notes)
-        progress.cursor = max(progress.cursor, self._board_accounts.marked, told)
-        self._settle_accounts(together=False)
+    def _commit_sync_point(self) -> None:
+        sync_point, progress, batching = self.sync_points.present, self.progress, self._batching
+        membership, notes = sync_point.membership, sync_point.notes.values()
+        samples = max(whole(note, "accounted") for note in notes)
+        samples += sum(whole(note, "unshared") for note in notes)
+        progress.cursor = max(progress.cursor, self._leases.marked, samples)
+        self._commit_samples()
         progress.step = max(progress.step, *(whole(note, "step") for note in notes))
-        progress.commit(token=meeting.membership.token)
-        stay = [n for n in meeting.membership.names if n not in meeting.leaving]
-        nominal = cut.policy.global_batch(cut.local_batch, max(1, len(stay)))
-        self._board_accounts.met(stay, token=meeting.membership.token, nominal=nominal)
-        self._left = meeting.leaving
-        self._holder.begin_period()
-        self.world.adjourn()
-        self._broken = False
-        if self.world.name in stay:
-            self._board_accounts.take(cut)
+        progress.commit(token=membership.token)
+        self._apply_requests()
+        staying = [name for name in membership.names if name not in sync_point.leaving]
+        nominal = batching.policy.global_batch(batching.local_batch, max(1, len(staying)))
+        self._leases.met(staying, token=membership.token, nominal=nominal)
+        self._departed = sync_point.leaving
+        self._runner.begin_period()
+        self._end_sync_point()
+        if self._elastic.name in staying and not progress.stopped:
+            self._leases.take(batching)
         if self._own.is_under_way:
-            self._tell_own(self._opportunity(cut))
-        self._write_checkpoint()
+            self._run_round()
+        self._prepare_checkpoint()
 
-    def _settle_accounts(self, *, together: bool) -> None:
-        self._board_accounts.shared()
+    def _commit_samples(self, *, together: bool = False) -> None:
+        self._leases.shared()
 
-    def _write_checkpoint(self) -> None:
-        if self._checkpoints is None or self.last is None:
-            return
-        # On all workers: each writes a checkpoint when it has to stop without the others.
-        is_marked = self._board_accounts.renew_mark()
-        if not is_marked or not self.is_primary:
-            return
-        self._checkpoints.maybe_write(self.replica.snapshot, self._progress.step)
+    def _prepare_checkpoint(self) -> None:
+        session = self.session
+        # Every worker keeps the lease state current, since any may have to checkpoint alone.
+        if session.checkpoints is not None and session.last_step and self._leases.renew_mark():
+            self._checkpoint_due = session.is_checkpoint_due and self.is_writer
 
-    # -- steps ----------------------------------------------------------------------------------------
-
-    def _stepped(self, *, lr: float, loss: float, samples: int) -> None:
-        """Count a step; a round of one's own if it is time, and the next lease."""
-        lease, cut = self._accounts.lease, self._cut
-        assert lease is not None and cut is not None
-        lease.done += 1
-        self._holder.stepped(loss=loss, samples=samples)
-        self.rounds.observe(lr=lr, loss=loss, samples=samples)
-        self._board_accounts.drew(samples)
-        late = self._own.apply_arrived()
-        is_due = self.rounds.is_due
+    def _after_update(self, lease: Lease, samples: int) -> None:
+        rounds = self.rounds
+        self._leases.drew(samples)
+        self._record(self._own.apply_arrived())
+        is_due = rounds.is_due
         if is_due:
-            try:
-                late += self._opportunity(cut)
-            except DivergedError:
-                self._keep_last_good()
-                raise
+            self._run_round()
         else:
-            self.rounds.rest()
-        self._tell_own(late)
-        # A rule without rounds has opportunities to meet and to account all the same.
-        is_due = is_due or (
-            self.rounds.rule.period is None and self.rounds.steps % _DEFAULT_STEPS == 0
-        )
+            rounds.rest()
+            is_due = rounds.rule.period is None and rounds.steps % DEFAULT_PERIOD_STEPS == 0
         if is_due:
-            self._board_accounts.use(self._own.outlived_by)
-        self._board_accounts.look_ahead(cut)
-        if self.world.is_meeting_wanted:
-            # Somebody wants to come, or this worker to go; not all may have heard of it. Looked at after every
-            # step: whoever is there first waits for the others' present steps, not for their opportunities.
-            self.world.call_meeting()
-            self._meet(cut)
+            self._leases.use(self._own.outlived_by)
+        self._leases.look_ahead(self._batching)
+        # Checked after every step, so that the first worker to arrive waits one step at most.
+        if self._elastic.is_meeting_wanted:
+            self._call_sync_point()
         elif lease.is_over:
-            self._board_accounts.take(cut)
+            self._leases.take(self._batching)
         if is_due:
-            self._write_checkpoint()
-        self.tell("compute", None)
+            self._prepare_checkpoint()
 
-    def _opportunity(self, cut: Batching) -> tuple[Event, ...]:
-        """A round of one's own; where the server was lost, all meet to bring its variable to another worker."""
+    def _call_sync_point(self) -> None:
+        self._catch_up()
+        self._elastic.call_meeting()
+        self._synchronize()
+
+    def _run_round(self) -> None:
         if self.rounds.rule.center_at == "server":
-            self.phase("exchange")  # whoever hangs, it is not this worker that waits for an answer
+            self.session.recorder.phase("exchange")  # waiting for the server is not a hang
         try:
-            events = self._own.opportunity(self._board_accounts.stay)
+            self._record(self._own.opportunity(self._leases.stay))
+            self._failovers = 0
+        except DivergedError:
+            self._checkpoint_after_divergence()
+            raise
         except ServerLost as error:
-            self._lost += 1
-            if self._lost > _ROUND_TRIES:
+            self._failovers += 1
+            if self._failovers > _FAILOVER_ATTEMPTS:
                 raise ShoalError(
-                    f"the server of {self.rounds.rule.name} cannot be visited ({error}), though its worker "
-                    f"came to {_ROUND_TRIES} meetings; workers must reach each other on all ports"
+                    f"Cannot reach the parameter server of {self.rounds.rule.name} after "
+                    f"{_FAILOVER_ATTEMPTS} attempts ({error}), although its worker is alive. Workers must "
+                    "be able to reach each other on all ports."
                 ) from error
-            self.world.call_meeting()
-            self._meet(cut)  # and then this visit goes on
-            return ()
-        self._lost = 0
-        return events
+            self._call_sync_point()  # moves the server, then finishes this round
 
-    def _bring(self) -> bool:
-        """Give the others what they are to have of the steps since the last round; whether they have it."""
-        try:
-            self._tell_own(self._own.before_meeting(self._board_accounts.stay))
-        except ServerLost:
-            return False
-        return True
-
-    def _tell_own(self, events: tuple[Event, ...]) -> None:
-        """Rounds are a worker's own: each writes its own down."""
+    def _record(self, events: tuple[Event, ...]) -> None:
         for event in events:
-            values = {
-                key: named(key, value, self._own.names) for key, value in event.values.items()
-            }
-            self._recorder.event({"kind": event.kind, "step": event.step, **values, "own": True})
+            values = {key: named(key, item, self._own.names) for key, item in event.values.items()}
+            row = {"kind": event.kind, "step": event.step, **values, "own": True}
+            self.session.recorder.event(row)
 
-    def _break_off(self, plan: StepPlan) -> None:
-        """The loop was left early: what was drawn is settled, the rest goes back by itself."""
-        done = self.stage.step_done
-        self.stage.drop()
-        if self._broken:
-            return
-        if not done:
-            self._local().forget()
-        with contextlib.suppress(ShoalError):
-            # Samples of steps that nobody else has are for others to train again.
-            if self._bring() and self._own.hand_over():
-                self._board_accounts.settle()
-        self.out = True
-        self.vanish()
+    def leave(self, *, mid_step: bool = False) -> None:
+        if mid_step:
+            self.abort_step()
+        self._leave_at_sync_point()
+        self._leases.settle()
+        if self.world.survivors:
+            self.disconnect()  # returns the rest of the lease
+        else:
+            self._leases.fetch_mark()
 
-    def _say_goodbye(self) -> None:
-        self.world.call_meeting()  # the others would come at the end of their epoch
-        super()._say_goodbye()
+    def finalize(self) -> None:
+        super().finalize()
+        self._leases.fetch_mark()
 
-    def vanish(self) -> None:
-        """The others go on without this worker from now on, and with what it alone had for them."""
-        if not self._ending:
+    def disconnect(self) -> None:
+        if self.session.lifecycle is not Lifecycle.FINISHED:
             self._own.hand_over()
-        super().vanish()
+        super().disconnect()
 
-    @property
-    def _trigger_name(self) -> str:
-        return "background"
-
-    def release(self) -> None:
-        """Free sockets and threads."""
+    def close(self) -> None:
+        self.disconnect()
         self._own.close()
-        super().release()
+        self.rounds.carrier.close()

@@ -1,91 +1,83 @@
-"""The training loop of one worker in a group: all-reduce inside it, rounds of a sync rule with the others.
+"""All-reduce inside each group of workers, and a sync rule between the groups.
 
-Inside a group everything is as in a fleet without groups. A group has *errands* to the other groups: an
-entry before its first step, a round when its rule says so, and the last meeting. Which of them is due
-follows from the state that all members share. The member of rank 0 goes; the others, and it while it
-waits for slower groups, meet in short exchanges of the group, so that nobody runs into a time limit and
-whoever comes, leaves or dies meanwhile is seen to. What the errand brought is given to all members in one
-more exchange, which commits it: all of them hold it at the same step, or none.
+A group has three inter-group operations: an entry before its first step, a round whenever the rule
+asks for one, and a final exchange. The state that its members share determines which one is due. Rank 0
+runs it in a thread. Meanwhile the group polls it in short collectives, so that nothing times out and
+membership changes are handled. One more collective broadcasts and commits the result.
 """
 
 from __future__ import annotations
 
-import sys
+import logging
 import time
-from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
 
-from shoal.data.draws import Draws
 from shoal.distributed.base import MeetingWorld, Membership
 from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
 from shoal.fleet.groups.link import GroupLink
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.groups.representative import Delegate, Errand, Standing
 from shoal.fleet.groups.rounds import GroupRounds
-from shoal.fleet.groups.segment import Segment, SegmentDraws
+from shoal.fleet.groups.segment import Segment
 from shoal.fleet.groups.spread import Word, tell, unpacked
-from shoal.fleet.loop import Loop
-from shoal.fleet.rounds.output_model import WHICH, Served, Which, stored
+from shoal.fleet.progress import StopPoint
+from shoal.fleet.rounds.output_model import Served, Which, select_for_save, stored
 from shoal.fleet.rounds.telling import tell_degenerate, tell_pull, tell_totals
+from shoal.fleet.session import Lifecycle, WorkerSession
 from shoal.fleet.socket_meter import SocketMeter
-from shoal.fleet.step.executor import CommittedStep
-from shoal.fleet.step.plan import Batching, StepPlan
+from shoal.fleet.source import BatchSource
+from shoal.fleet.step.plan import StepPlan
+from shoal.fleet.strategies.all_reduce import AllReduceStrategy
 from shoal.sync.policies import AuxiliaryState
 
-TOUCH_SECONDS = 0.5
-"""While one member is with the other groups, its own hears of it so often."""
+_log = logging.getLogger(__name__)
 
-STOP_SECONDS = 30.0
-"""For so long a group whose members have all broken out of their loops waits for other groups to end."""
+POLL_SECONDS = 0.5
+FINAL_EXCHANGE_TIMEOUT_SECONDS = 30.0
+"""How long a group whose members have all left waits for the other groups to end."""
 
-_COMMON = ("round", "lock_in")
+_FLEET_WIDE_EVENTS = ("round", "lock_in")
 _ERRORS = {"diverged": DivergedError, "usage": UsageError, "other": ShoalError}
 
 
-class GroupLoop(Loop):
-    """Drives one worker of a group.
-
-    Args:
-        rounds: the sync rule in this group.
-        delegate: goes to the other groups.
-        link: this worker's own.
-        others: as :class:`~shoal.fleet.loop.Loop`.
-    """
-
-    world: MeetingWorld
-    replica: GroupReplica
+class HierarchicalStrategy(AllReduceStrategy):
+    """Train one member of a group. To the sync rule, each group is one worker."""
 
     def __init__(
         self,
-        *loop: Any,
+        session: WorkerSession,
+        *,
         rounds: GroupRounds,
-        delegate: Delegate,
+        representative: Delegate,
         link: GroupLink,
-        **others: Any,
     ) -> None:
-        super().__init__(*loop, **others)
-        self.rounds = rounds
+        super().__init__(session)
+        assert isinstance(session.replica, GroupReplica)
+        self.replica, self.rounds = session.replica, rounds
         self.served: dict[str, Served] = {}
-        self._delegate, self._link = delegate, link
-        self._meter = SocketMeter(self.world, rounds)
+        self._representative, self._link = representative, link
+        self._meter = SocketMeter(session.world, rounds)
+        self._segment: Segment | None = None
+        # Shared by the group's members.
         self._samples: int | None = None
-        self._entered = self._ended = self._ending = self._has_told = False
-        self._owes_end = False
-        self._present: list[int] = []
+        self._entered = self._ended = False
+        self._groups: list[int] = []
         self._cursors: dict[int, int] = {}
-        self._held, self._history = 0, ""
-        # Of which state it is known that a member was on its errand, or that none is.
-        self._seen_at = self._vacant_at = ""
+        self._commits, self._lineage = 0, ""
+        # The lineages at which a poll last found that a peer runs the operation, or that none does.
+        self._running_at = self._vacant_at = ""
+        self._final_exchange_pending = False
         self.replica.register(GROUP_STATE, self)
-        self.replica.started = self._begin_run
+        self.replica.started = self._reset_entry
 
-    # -- the state ------------------------------------------------------------------------------------
+    @property
+    def rule_driver(self) -> GroupRounds:
+        return self.rounds
 
     def state_dict(self) -> dict[str, Any]:
-        """What all members of the group share beside the replica."""
         return {
             "rounds": self.rounds.state_dict(),
             "group": self._link.group,
@@ -93,310 +85,286 @@ class GroupLoop(Loop):
             "samples": self._samples,
             "entered": self._entered,
             "ended": self._ended,
-            "present": list(self._present),
+            "present": list(self._groups),
             "cursors": dict(self._cursors),
-            "held": self._held,
-            "history": self._history,
+            "held": self._commits,
+            "history": self._lineage,
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """The inverse of :meth:`state_dict`.
-
-        Raises:
-            UsageError: the state is of a run with another number of groups.
-        """
         groups = int(state_dict["groups"])
         if groups != self._link.groups:
             raise UsageError(
-                f"groups = {self._link.groups}, but the state was made with {groups}; each trains a part of "
-                f"its own of the data; start the run with --groups {groups}, or in a new run directory"
+                f"The run has {self._link.groups} groups, but the state was made with {groups}, and each "
+                f"group trains its own part of the data. Pass --groups {groups}, or use a new run directory."
             )
         self.rounds.load_state_dict(state_dict["rounds"])
         samples = state_dict["samples"]
         self._samples = None if samples is None else int(samples)
         self._entered, self._ended = bool(state_dict["entered"]), bool(state_dict["ended"])
-        self._present = [int(group) for group in state_dict["present"]]
+        self._groups = [int(group) for group in state_dict["present"]]
         self._cursors = {int(group): int(at) for group, at in state_dict["cursors"].items()}
-        self._held, self._history = int(state_dict["held"]), str(state_dict["history"])
+        self._commits, self._lineage = int(state_dict["held"]), str(state_dict["history"])
 
-    def _begin_run(self) -> None:
-        """The group starts, maybe from a checkpoint: it meets the others before its first step."""
+    def _reset_entry(self) -> None:
         self._entered = self._ended = False
 
     @property
-    def speaks_for_fleet(self) -> bool:
-        """Whether this worker is the primary of the first group that was at the last meeting."""
-        if self._owes_end:
-            self._end_alone()
-        return self.is_primary and self._is_first
+    def is_primary(self) -> bool:
+        """Whether this is rank 0 of the first group at the last inter-group sync."""
+        self.complete_leave()
+        return self.is_writer and self._is_first_group
 
     @property
-    def _is_first(self) -> bool:
-        return self._link.group == min(self._present, default=self._link.group)
+    def _is_first_group(self) -> bool:
+        return self._link.group == min(self._groups, default=self._link.group)
 
-    # -- the data -------------------------------------------------------------------------------------
+    # Steps
 
-    def own_part(self, draws: Draws) -> Draws:
-        """The draws of this group's part of every epoch."""
-        self._samples = draws.n
-        return SegmentDraws(draws, self._segment(draws.n))
+    def set_source(self, source: BatchSource) -> None:
+        super().set_source(source)
+        self._segment = source.select_group(self._link.group, self._link.groups)
+        self._samples = self._segment.samples
 
-    def _segment(self, samples: int) -> Segment:
-        return Segment(group=self._link.group, groups=self._link.groups, samples=samples)
-
-    def _seed(self, position: int) -> None:
-        assert self._samples is not None
-        super()._seed(self._segment(self._samples).position(position))
-
-    # -- steps ----------------------------------------------------------------------------------------
+    def global_position(self, position: int) -> int:
+        assert self._segment is not None
+        return self._segment.position(position)
 
     def begin(self, kind: str) -> Membership:
-        """The membership of the coming exchange of the group, once it has no errand."""
-        if not self._is_alone:
-            self._mishap.check()
         while True:
-            self._run_errands(kind)
+            self._run_operations(kind)
             membership = super().begin(kind)
-            if self.out or self._errand() is None:
+            if self.session.has_left or self._due_operation() is None:
                 return membership
 
-    def _run_step(self, draws: Draws, cut: Batching, plan: StepPlan) -> Iterator[Any]:
-        self.rounds.before_step()
-        yield from super()._run_step(draws, cut, plan)
+    def _begin_catch_up(self) -> None:
+        while True:
+            self._run_operations("open")
+            super()._begin_catch_up()
+            if self._due_operation() is None or not self.progress.catch_up_due:
+                return
 
-    def _noted(self, done: CommittedStep) -> None:
-        if not self._has_told and self.speaks_for_fleet:
-            tell_pull(self._recorder, self.rounds, lr=done.lr, step=self._progress.step)
-        self._has_told = True
-        samples = done.plan.stop - done.plan.start
-        self.rounds.observe(lr=done.lr, loss=done.loss, samples=samples)
-        self._ended = False
-        if not self.rounds.is_due:
-            self.rounds.rest()
+    def next_step(self) -> StepPlan | None:
+        plan = super().next_step()
+        if plan is not None:
+            self.rounds.before_step()
+        return plan
 
-    def _conclude(self) -> bool:
-        if not super()._conclude():
+    def commit_step(self) -> bool:
+        session, rounds = self.session, self.rounds
+        is_first = session.last_step is None
+        if not super().commit_step():
             return False
-        self._run_errands("open")
+        step = session.last_step
+        assert step is not None
+        if is_first and self.is_primary:
+            tell_pull(session.recorder, rounds, lr=step.lr, step=self.progress.step)
+        samples = step.plan.stop - step.plan.start if step.weight else 0
+        rounds.observe(lr=step.lr, loss=step.loss, samples=samples)
+        self._ended = False
+        if rounds.is_due:
+            # A worker that joins during the round misses the rest of the loop body.
+            self.progress.catch_up_due = True
+            self._run_operations("open")
+        else:
+            rounds.rest()
         return True
 
-    def _end_together(self) -> None:
-        """The last meeting of all groups, in which the models are delivered."""
-        self._ending = True
-        self._run_errands("end")
-        if self.world.left and not self.out:
-            self._depart()
+    # Ending
 
-    def _say_goodbye(self) -> None:
-        super()._say_goodbye()
-        # An error may have ended the loops: other groups do not wait for what may never be asked for.
-        self._delegate.close()
-        self._owes_end = self.is_primary and self._entered
+    def finalize(self) -> None:
+        self._run_operations("end")
+        if self.session.world.left:
+            self.session.exit()
 
-    def _end_alone(self) -> None:
-        """All members have left their loops early: the first goes to the last meeting, for the models."""
-        self._owes_end, self._ending = False, True
-        self.phase("quorum")
-        deadline = time.monotonic() + STOP_SECONDS
+    def leave(self, *, mid_step: bool = False) -> None:
+        super().leave(mid_step=mid_step)
+        # An exception may have ended the loop, so the other groups must not wait for this one.
+        self._representative.close()
+        self._final_exchange_pending = self.is_writer and self._entered
+
+    def complete_leave(self) -> None:
+        """Fetch the output models for a group whose members have all left."""
+        if not self._final_exchange_pending:
+            return
+        self._final_exchange_pending = False
+        self.session.recorder.phase("quorum")
+        representative = self._representative
+        deadline = time.monotonic() + FINAL_EXCHANGE_TIMEOUT_SECONDS
         while not self._ended and time.monotonic() < deadline:
-            attempt = self._delegate.present or self._delegate.start(
-                "end", self._progress.lineage, self._standing()
+            attempt = representative.present or representative.start(
+                "end", self.progress.lineage, self._group_progress()
             )
-            if attempt.wait(TOUCH_SECONDS):
+            if attempt.wait(POLL_SECONDS):
                 assert attempt.blob is not None
-                self._delegate.done()
+                representative.done()
                 self._apply(unpacked(attempt.blob))
-        self._delegate.close()
+        representative.close()
         if not self._ended:
-            print(
-                f"shoal: group {self._link.group} has ended early and others go on; what it saves is its own "
-                "model; let all groups stop at the same step to have the leader's",
-                file=sys.stderr,
-                flush=True,
+            _log.warning(
+                "Group %d has ended early while other groups continue, so it saves its own model. Call "
+                "fleet.stop() to end all groups with one model.",
+                self._link.group,
             )
 
-    # -- errands --------------------------------------------------------------------------------------
+    # Inter-group operations
 
-    def _errand(self) -> Errand | None:
-        """What is due with the other groups; equal on all members that hold the same state."""
+    def _due_operation(self) -> Errand | None:
         if not self._entered:
             return "entry"
         if self.rounds.is_due:
             return "round"
-        return "end" if self._ending and not self._ended else None
+        is_ending = self.session.lifecycle is Lifecycle.FINISHED
+        return "end" if is_ending and not self._ended else None
 
-    def _run_errands(self, kind: str) -> None:
-        """Do what is due; whoever is let in meanwhile learns that ``kind`` comes after it."""
-        while not (self.out or self.world.left) and self._errand() is not None:
-            membership = super().begin(kind)
-            # This worker may have been healed, into a state where something else is due.
-            errand = self._errand()
-            if errand is None:
-                return
-            self._touch(membership, errand)
+    def _run_operations(self, next_kind: str) -> None:
+        session = self.session
+        while not (session.has_left or session.world.left) and self._due_operation() is not None:
+            membership = session.begin(next_kind)
+            operation = self._due_operation()  # healing may have changed it
+            if operation is not None:
+                self._poll(membership, operation)
 
-    def _touch(self, membership: Membership, errand: Errand) -> None:
-        """One exchange of the group about an errand; it is committed in that which brings the result."""
-        lineage = self._progress.lineage
-        attempt = self._delegate.under_way(errand, lineage)
-        known = lineage in (self._seen_at, self.replica.healed_at)
-        may_go = not known or (errand != "round" and lineage == self._vacant_at)
-        if membership.ranks[0] == 0 and attempt is None and may_go:
-            attempt = self._delegate.start(errand, lineage, self._standing())
+    def _poll(self, membership: Membership, operation: Errand) -> None:
+        """Start the operation or ask how far it is, in one collective of the group."""
+        session, lineage = self.session, self.progress.lineage
+        attempt = self._representative.under_way(operation, lineage)
+        was_started = lineage in (self._running_at, self.replica.healed_at)
+        may_start = not was_started or (operation != "round" and lineage == self._vacant_at)
+        if membership.ranks[0] == 0 and attempt is None and may_start:
+            attempt = self._representative.start(operation, lineage, self._group_progress())
         if attempt is None:
-            self._seen_at = lineage
-            self._delegate.close()
-        self.phase("exchange")
-        self._broken = True
-        ready = attempt is not None and attempt.wait(TOUCH_SECONDS)
+            self._running_at = lineage
+            self._representative.close()
+        session.enter_collective()
         try:
-            word, flags = tell(
-                self.world,
+            status, flags = tell(
+                cast(MeetingWorld, session.world),
                 membership,
                 on_errand=attempt is not None,
-                was_seen=attempt is None and known,
-                blob=attempt.blob if attempt is not None and ready else None,
+                was_seen=attempt is None and was_started,
+                blob=attempt.blob if attempt is not None and attempt.wait(POLL_SECONDS) else None,
             )
         except ExchangeFailed:
-            self.world.settle(None)
+            session.world.settle(None)
             return
-        self.world.settle(flags)
-        self._hear(word, errand, membership)
-        self._broken = False
-        if self._entered:
-            # Before that nobody hears of commits: a resumed group still waits for the others' checkpoints.
-            self.tell("compute", None)
+        session.world.settle(flags)
+        self._handle_status(status, operation)
+        session.in_collective = False
+        if self._entered:  # until then, a resumed group waits for the others' checkpoints
+            session.report("compute")
 
-    def _hear(self, word: Word, errand: Errand, membership: Membership) -> None:
-        """What the members have told each other."""
-        lineage = self._progress.lineage
-        self._vacant_at = ""
-        if word.blob is not None:
-            self._delegate.done()
-            self._apply(unpacked(word.blob))
-        elif not word.on_errand and errand == "round":
-            # Whoever was with the others is lost, and what it was to bring with it.
-            self.rounds.lose_round()
-            if self.is_primary:
-                self._recorder.event({"kind": "lost_round", "step": self._progress.step})
-        else:
-            if not word.on_errand:
-                self._vacant_at = lineage
+    def _handle_status(self, status: Word, operation: Errand) -> None:
+        lineage, self._vacant_at = self.progress.lineage, ""
+        if status.blob is not None:
+            self._representative.done()
+            self._apply(unpacked(status.blob))
+        elif status.on_errand:
             return
-        self._progress.commit(token=membership.token)
+        elif operation == "round":  # the representative failed, and the result with it
+            self.rounds.lose_round()
+            if self.is_writer:
+                self.session.recorder.event({"kind": "lost_round", "step": self.progress.step})
+        else:
+            self._vacant_at = lineage
+            return
+        self.progress.commit(token=self.membership.token)
         self.replica.relearn(lineage)
 
-    def _standing(self) -> Standing:
+    def _group_progress(self) -> Standing:
         return Standing(
             entered=self._entered,
-            ended=self._ending,
-            step=self._progress.step,
-            cursor=self._progress.cursor,
-            held=self._held,
-            history=self._history,
+            ended=self.session.lifecycle in (Lifecycle.FINISHED, Lifecycle.LEFT),
+            stopped=bool(self.progress.stopped),
+            step=self.progress.step,
+            cursor=self.progress.cursor,
+            held=self._commits,
+            history=self._lineage,
         )
 
-    # -- their results --------------------------------------------------------------------------------
-
     def _apply(self, result: dict[str, Any]) -> None:
-        """Take over what an errand has brought; the same on all members, bit for bit."""
+        """Apply an operation's result. Every member gets the same bits."""
         if "error" in result:
             raise _ERRORS[str(result["kind"])](str(result["error"]))
         if "tree" in result:
-            self._adopt(result["tree"], is_blank=bool(result["is_blank"]))
+            self._load_other_group(result["tree"], is_blank=bool(result["is_blank"]))
         else:
-            self._move(result)
+            self._load_round(result)
+        recorder, step = self.session.recorder, self.progress.step
         self._entered = True
-        before, self._present = self._present, [int(group) for group in result["groups"]]
-        if len(before) != len(self._present) and self.speaks_for_fleet:
-            tell_degenerate(
-                self._recorder, self.rounds, len(self._present), self._progress.step, unit="group"
-            )
+        if result["stopped"] and not self.progress.stopped:
+            self.progress.stopped = StopPoint.IN_EPOCH
+        before, self._groups = self._groups, [int(group) for group in result["groups"]]
+        if len(before) != len(self._groups) and self.is_primary:
+            tell_degenerate(recorder, self.rounds, len(self._groups), step, unit="group")
         self._cursors |= {int(group): int(at) for group, at in result["cursors"].items()}
-        self._held, self._history = int(result["held"]), str(result["history"])
-        if result["is_last"]:
-            self._ended = True
-            self._deliver(result["served"])
+        self._commits, self._lineage = int(result["held"]), str(result["history"])
         for row in result["events"]:
-            self._write(row, result["payload_by_link"])
+            self._record(row, result["payload_by_link"])
         self._meter.look()
         if result["is_last"]:
-            step = self._progress.step
-            tell_totals(self._recorder, self.rounds, self._meter, step=step, trigger="fixed")
+            self._ended = True
+            for which, state in result["served"].items():
+                self.served[which] = stored(which, step, state, self.session.executor.model)
+            tell_totals(recorder, self.rounds, self._meter, step=step, trigger="fixed")
 
     @torch.no_grad()
-    def _move(self, result: dict[str, Any]) -> None:
-        rounds = self.rounds
-        x, beside = result["x"], result["beside"]
+    def _load_round(self, result: dict[str, Any]) -> None:
+        rounds, weights, auxiliary = self.rounds, result["x"], result["beside"]
+        device = rounds.flat.flat.device
         rounds.load_state_dict(result["rounds"])
-        if x is not None:
-            rounds.flat.write(x.to(rounds.flat.flat.device).unsqueeze(0))
-        if beside is not None:
-            device = rounds.flat.flat.device
+        if weights is not None:
+            rounds.flat.write(weights.to(device).unsqueeze(0))
+        if auxiliary is not None:
             slow = {
-                k: v if k.endswith("step") else v.to(device)
-                for k, v in beside["slow_momentum"].items()
+                name: value if name.endswith("step") else value.to(device)
+                for name, value in auxiliary["slow_momentum"].items()
             }
-            rounds.beside.take(
-                AuxiliaryState(
-                    momentum=beside["momentum"],
-                    statistics=beside["statistics"],
-                    slow_momentum=slow,
-                )
-            )
-        # The next step starts from these, not from those of the commit before.
-        self._stepper.norm.mark()
+            rounds.beside.take(AuxiliaryState(**{**auxiliary, "slow_momentum": slow}))
+        self.session.executor.norm.mark()
 
-    def _adopt(self, tree: dict[str, Any], *, is_blank: bool) -> None:
+    def _load_other_group(self, tree: dict[str, Any], *, is_blank: bool) -> None:
         group = self._link.group
-        known = int(tree["extra"][GROUP_STATE]["cursors"].get(group, 0))
+        trained = int(tree["extra"][GROUP_STATE]["cursors"].get(group, 0))
         cursor = self.replica.adopt(tree, group=group, is_blank=is_blank)
-        if not self.is_primary:
+        self.session.notify_state_loaded()
+        if not self.is_writer or (is_blank and not cursor):
             return
         kind = "group_entered" if is_blank else "group_replaced"
-        row = {"kind": kind, "group": group, "step": self._progress.step, "samples": cursor}
-        if is_blank:
-            # While the group was empty nobody trained its part of the data.
-            row |= {"epoch": self._progress.epoch, "untrained_samples": max(0, cursor - known)}
-        if cursor or not is_blank:
-            self._recorder.event(row)
+        row = {"kind": kind, "group": group, "step": self.progress.step, "samples": cursor}
+        if is_blank:  # the group's segment was not trained while it had no members
+            row |= {"epoch": self.progress.epoch, "untrained_samples": max(0, cursor - trained)}
+        self.session.recorder.event(row)
 
-    def _deliver(self, served: dict[str, Any]) -> None:
-        for which, state in served.items():
-            step, model = self._progress.step, self._stepper.model
-            self.served[which] = stored(_which(which), step, state, model)
-
-    def _write(self, row: dict[str, Any], payload: dict[str, int]) -> None:
-        """Once for what all groups saw, by each group what befell itself."""
-        if not self.is_primary or (row["kind"] in _COMMON and not self._is_first):
+    def _record(self, row: dict[str, Any], payload: dict[str, int]) -> None:
+        if not self.is_writer or (row["kind"] in _FLEET_WIDE_EVENTS and not self._is_first_group):
             return
         if row["kind"] == "round":
             sent = {"payload_bytes": sum(payload.values()), "payload_by_link": payload}
-            row = {**row, "groups": self._present, **sent}
-        self._recorder.event(row)
+            row = {**row, "groups": self._groups, **sent}
+        self.session.recorder.event(row)
 
-    def serving(self, which: Which | None) -> nn.Module:
-        """A model to evaluate: the group's own, or after the last epoch one that was delivered.
+    # Output models
 
-        Raises:
-            UsageError: that one has not been delivered.
-        """
+    def model_for_eval(self, which: Which | None) -> nn.Module:
         if which in (None, "own"):
-            return self._stepper.model
+            return self.session.executor.model
         if which not in self.served:
             raise UsageError(
-                f"which = {which!r} before the end of fleet.epochs; groups do not stop to evaluate together, "
-                "and deliver their models at the end; leave which out for this group's own model"
+                f"which={which!r} is not available before the end of fleet.epochs(), because groups "
+                "exchange output models only then. Omit `which` to evaluate this group's model."
             )
         return self.served[which].model
 
-    def release(self) -> None:
-        """Give up the place among the groups."""
-        self._delegate.close()
+    def model_for_save(self, which: Which | None) -> nn.Module:
+        return select_for_save(
+            self.served,
+            which or self.rounds.delivers,
+            self.session.executor.model,
+            step=self.progress.step,
+            is_alone=self.session.has_left,
+        )
 
-
-def _which(name: str) -> Which:
-    for which in WHICH:
-        if name == which:
-            return which
-    raise AssertionError(name)
+    def close(self) -> None:
+        super().close()
+        self._representative.close()

@@ -1,366 +1,437 @@
-"""The training loop where replicas differ: own steps between meetings.
+"""What the periodic and asynchronous strategies share: local steps between sync points.
 
-A meeting is where workers come and go, say how far they have come, and bring the model to deliver. A worker
-trains from one to the next without asking anybody. When they meet, and what for, is a matter of :mod:`.loop`
-(for every round) and :mod:`.background` (where they must).
+A sync point is a quorum that all-gathers metadata. Workers join, leave and stop there, account for
+their samples and exchange output models. Between two sync points a worker trains its leased samples
+without waiting for any peer.
 """
 
 from __future__ import annotations
 
-import functools
+import logging
 from abc import abstractmethod
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, cast
 
+import torch
 from torch import nn
 
 from shoal.data.allocator import LostPolicy
-from shoal.data.draws import Draws
 from shoal.distributed.base import MeetingWorld, Membership
-from shoal.errors import DivergedError, UsageError
-from shoal.fleet.loop import Loop
+from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
+from shoal.fleet import consistency
+from shoal.fleet.progress import GatherMessage, MessageKind, StopPoint
 from shoal.fleet.rounds.accounts import Accounts
 from shoal.fleet.rounds.dealing import step_of
 from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.goodbye import Goodbye
 from shoal.fleet.rounds.holding import RoundHolder
-from shoal.fleet.rounds.joint import JointSteps
-from shoal.fleet.rounds.output_model import Delivery, Which
+from shoal.fleet.rounds.output_model import WHICH, Delivery, Which, select_for_save
 from shoal.fleet.rounds.pool import Lease
-from shoal.fleet.rounds.sync_point import Meetings
+from shoal.fleet.rounds.sync_point import Meetings, whole
 from shoal.fleet.rounds.telling import tell_pull, tell_totals
 from shoal.fleet.rounds.trigger import Trigger
-from shoal.fleet.step.device import to_device
+from shoal.fleet.session import Lifecycle, WorkerSession
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import Batching, StepPlan
+from shoal.fleet.strategies.base import SyncStrategy
 
-_MEETS = ("open", "train", "deliver", "end")
-# What a worker is healed for while the others are in the body of an epoch, and once a model is delivered.
-_IN_EPOCHS = ("train", "deliver", "evaluate")
-_PAST_DELIVERY = ("train", "evaluate", "end")
+_log = logging.getLogger(__name__)
+
+STATE_KEY = "shoal.sync"
+DEFAULT_PERIOD_STEPS = 64
+"""How often samples are accounted for under a rule that has no rounds."""
 
 
-class MeetingLoop(Loop):
-    """Drives one worker through its own steps and the fleet's meetings; children register it with the replica.
+class LocalStepStrategy(SyncStrategy):
+    """Train a replica that differs from its peers' between sync points.
 
     Args:
-        rounds: the sync rule in this process.
-        trigger: when a round falls due.
-        lost: what becomes of samples that a lost worker drew since its last meeting.
-        others: as :class:`~shoal.fleet.loop.Loop`.
+        lost: what happens to the samples that a failed worker drew since its last sync point.
     """
 
-    world: MeetingWorld
-
     def __init__(
-        self, *loop: Any, rounds: Rounds, trigger: Trigger, lost: LostPolicy, **others: Any
+        self, session: WorkerSession, *, rounds: Rounds, trigger: Trigger, lost: LostPolicy
     ) -> None:
-        super().__init__(*loop, **others)
-        self.rounds = rounds
-        self.meetings = Meetings(
+        super().__init__(session)
+        assert isinstance(session.executor, LocalStepExecutor)
+        self.executor, self.rounds = session.executor, rounds
+        self.world = cast(MeetingWorld, session.world)
+        self.sync_points = Meetings(
             rounds,
             self.world,
-            self._progress,
+            self.progress,
             begin=self.begin,
-            expected=lambda: self.replica.expected,
-            opening=self.exchanging,
-            exchanging=self._exchange_begins,
-            gathered=self._gathered,
+            expected=lambda: session.replica.expected,
+            opening=lambda: None,
+            exchanging=session.enter_collective,
+            gathered=self._on_quorum,
         )
-        self._joint = JointSteps(rounds, self.meetings, self._progress)
-        self._holder = RoundHolder(rounds, self.meetings, trigger, self._recorder)
-        self._delivery = Delivery(rounds, self.meetings, self._local(), self._progress)
-        self.served = self._delivery.served
-        self._trigger = trigger
-        self._accounts = Accounts(rounds, self.meetings, self._progress, self._recorder, lost)
-        # The epoch whose samples the body under way draws.
-        self._drawing = 0
-        self._ending = False
-        self._goodbye = Goodbye(self.world, self._forsake)
+        self.outputs = Delivery(rounds, self.sync_points, self.executor, self.progress)
+        self.accounts = Accounts(rounds, self.sync_points, self.progress, session.recorder, lost)
+        self._runner = RoundHolder(rounds, self.sync_points, trigger, session.recorder)
+        self._trigger, self._trigger_name = trigger, trigger.name
+        self._epoch = 0
+        # What this worker asks of the next sync point, beyond its usual metadata.
+        self._request: dict[str, object] = {}
+        self._is_stale = self._catch_up_due = self._checkpoint_due = False
+        session.settings["sync"] = repr(rounds.rule)
 
-    # -- the state ---------------------------------------------------------------------------------------
+    @property
+    def rule_driver(self) -> Rounds:
+        return self.rounds
 
-    _is_by_board = False
-    """Whether the run's board keeps account of the samples, and not each worker's pool."""
+    @property
+    def _batching(self) -> Batching:
+        assert self.session.source is not None
+        return self.session.source.batching
 
     def state_dict(self) -> dict[str, Any]:
-        """The rule's state, and which samples are whose."""
+        # A worker that missed the exchange of an output model still takes part in evaluating it.
+        evaluating = self.session.replica.coming == "evaluate"
         return {
             "rounds": self.rounds.state_dict(),
-            "round_workers": self._holder.workers,
-            **self._accounts.state_dict(self.membership),
-            # Whoever has missed how a model was delivered takes part in evaluating it.
-            "served": self._delivery.state_dict() if self.replica.coming == "evaluate" else None,
+            "round_workers": self._runner.workers,
+            **self.accounts.state_dict(self.session.membership),
+            "served": self.outputs.state_dict() if evaluating else None,
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """The inverse of :meth:`state_dict`; a lease is nobody else's.
-
-        Raises:
-            UsageError: it is of rounds in the background and these are not, or the other way round.
-        """
-        if ("mark" in state_dict) != self._is_by_board:
-            there = "in which workers meet" if self._is_by_board else "in the background"
+        was_background = "mark" in state_dict
+        if was_background != (self._trigger_name == "background"):
             raise UsageError(
-                f"trigger = {self._trigger_name!r}, but the state to go on from is of rounds {there}, which "
-                "keep account of samples in another way; go on with the trigger, and the command, that began it"
+                f"Cannot continue with trigger={self._trigger_name!r}: the state comes from "
+                f"{'background' if was_background else 'synchronous'} rounds, which account for samples "
+                "differently. Use the trigger and the command that started the run."
             )
         self.rounds.load_state_dict(state_dict["rounds"])
-        self._accounts.load_state_dict(state_dict)
-        self._holder.workers = int(state_dict["round_workers"])
+        self.accounts.load_state_dict(state_dict)
+        self._runner.workers = int(state_dict["round_workers"])
         if state_dict["served"] is not None:
-            self._delivery.load_state_dict(state_dict["served"])
+            self.outputs.load_state_dict(state_dict["served"])
 
-    # -- meetings ----------------------------------------------------------------------------------------
+    # Sync points
 
-    def _start(self, kind: str) -> Membership:
-        if kind not in _MEETS:
-            return super()._start(kind)
-        # Whoever says goodbye does so wherever the others are.
-        note = self._note() | {"kind": "open" if self._goodbye.is_being_said else kind}
-        return self.meetings.meet(note, shrink_only=kind == "deliver")
+    def begin(self, kind: str) -> Membership:
+        if kind == "evaluate":
+            return self.session.begin(kind)
+        while True:
+            membership = self.session.begin(kind, lambda: self._rendezvous(kind))
+            if self.session.replica.expected != "catch_up":
+                return membership
+            # Healed by peers that are in a catch-up. They give it up and come to a sync point.
+            self.world.settle(None)
+            self.session.replica.forget_expected()
 
-    def _exchange_begins(self) -> None:
-        self._broken = True
-        self.phase("exchange")
+    def _rendezvous(self, kind: str) -> Membership:
+        # A leaving worker joins whichever kind of sync point comes next.
+        is_leaving = self.session.lifecycle is Lifecycle.LEAVING
+        metadata = self._metadata() | {"kind": "open" if is_leaving else kind, "stops": is_leaving}
+        return self.sync_points.meet(metadata, shrink_only=kind == "deliver")
 
-    def _gathered(self, exchange: FleetExchange) -> None:
-        """All are there, in a meeting of whatever kind."""
-
-    def _note(self) -> dict[str, object]:
-        """What this worker tells the others at a meeting."""
+    def _metadata(self) -> dict[str, object]:
         return {
             **self.rounds.note(),
-            **self._accounts.note(),
-            "lineage": self._progress.lineage,
-            "step": self._progress.step,
-            "ill": self._holder.is_ill,
-            "keeps": self.last is not None
-            and self._checkpoints is not None
-            and self._checkpoints.is_due,
-            "stops": self._goodbye.is_being_said,
+            **self.accounts.note(),
+            **self._request,
+            "lineage": self.progress.lineage,
+            "step": self.progress.step,
+            "ill": self._runner.is_ill,
+            "keeps": self.session.is_checkpoint_due,
+            "in_step": self.session.in_step,
+            "stale": self._is_stale,
+            "has_loop_state": self.session.replica.has_loop_state or self.rounds.reduces,
         }
 
-    def _meet(self, cut: Batching) -> bool | None:
-        """One meeting, until it succeeds; what :meth:`_act` did, None if the others are elsewhere."""
+    def _gathered(self, key: str) -> list[object]:
+        """One metadata field of every member that arrived with its own state."""
+        notes = self.sync_points.present.notes
+        return [notes[name].get(key) for name in self.sync_points.known]
+
+    def _on_quorum(self, exchange: FleetExchange) -> None:
+        """Called in every sync point, once all members have arrived."""
+        if self.session.lifecycle is Lifecycle.LEAVING and "deliver" in self._gathered("kind"):
+            raise ShoalError("This worker left the loop while the others evaluate. Disconnecting.")
+
+    def _synchronize(self, **request: object) -> bool | None:
+        """Run one sync point. Return what :meth:`_exchange` did, or None if the peers are elsewhere."""
+        self._request = request
         try:
-            held = self.meetings.hold("train", self._act, lambda: self._prepare(cut))
+            done = self.sync_points.hold("train", self._exchange, self.session.bind_source)
         except DivergedError:
-            self._keep_last_good()
+            self._checkpoint_after_divergence()
             raise
-        if self.meetings.healed_for in _IN_EPOCHS:
-            self.bodies.adopt()
-            self._drawing = self.meetings.epoch
-        if held:
-            self._conclude_meeting(cut)
-        return held
+        finally:
+            self._request = {}
+        if self.sync_points.healed_for in ("train", "deliver", "evaluate"):
+            self.session.epochs.follow_peers()
+            self._epoch = self.sync_points.epoch
+        if done:
+            self._commit_sync_point()
+        return done
 
     @abstractmethod
-    def _act(self, exchange: FleetExchange) -> bool:
-        """What there is to do in a meeting; False: the others are in the middle of a step."""
+    def _exchange(self, exchange: FleetExchange) -> bool:
+        """Communicate in a sync point. Return False if the peers are in the middle of a step."""
+
+    def _exchange_outputs(self, exchange: FleetExchange) -> None:
+        self.outputs.hand_on(exchange)
+        wanted: list[Which] = [which for which in WHICH if which in self._gathered("evaluates")]
+        if wanted:
+            self.outputs.serve(wanted, exchange)
 
     @abstractmethod
-    def _conclude_meeting(self, cut: Batching) -> None:
-        """Count the meeting, and go on with samples to train."""
+    def _commit_sync_point(self) -> None:
+        """Account for the samples, end the sync point and take the next lease."""
 
-    def _settle_accounts(self, *, together: bool) -> None:
-        self._accounts.settle(together=together, is_primary=self.is_primary, is_ending=self._ending)
+    def _apply_requests(self) -> None:
+        """Act on the stop requests and stale workers that the sync point has reported."""
+        sync_point, newcomers = self.sync_points.present, self.sync_points.newcomers
+        membership = sync_point.membership
+        points = [whole(note, "stop") for note in sync_point.notes.values()]
+        self.progress.stopped = StopPoint(max(self.progress.stopped, *points))
+        if not any(self._gathered("has_loop_state")):
+            return
+        stale = {name for name in self.sync_points.known if sync_point.notes[name].get("stale")}
+        if any(self._gathered("in_step")):
+            stale |= newcomers  # their state was taken before the rest of the loop body ran
+        staying = set(membership.names) - sync_point.leaving
+        self._catch_up_due = bool(staying & stale and staying - stale)
+        self._is_stale = self._catch_up_due and membership.names[membership.ranks[0]] in stale
 
-    def _keep_last_good(self) -> None:
-        """Nobody is fit to go on: keep the model that led last, or this worker's own if it is sound."""
-        if self.is_primary and self._checkpoints is not None and self._progress.step:
-            # The round that nobody could lead is not held again by those that go on from here.
-            self.rounds.reset_period()
-            self._checkpoints.write(self.replica.snapshot, self._progress.step, wait=True)
+    def _end_sync_point(self) -> None:
+        self.world.adjourn()
+        self.session.in_collective = False
+
+    def _catch_up(self) -> None:
+        """Give stale workers a peer's registered objects, and its weights if replicas are equal.
+
+        This commits nothing. After a failure the next sync point reports the stale workers again.
+        """
+        session, replica = self.session, self.session.replica
+        is_due, self._catch_up_due = self._catch_up_due, False
+        if not is_due or self.world.left:
+            return
+        session.begin("catch_up")
+        kind = MessageKind.STALE if self._is_stale else MessageKind.READY
+        own = GatherMessage(kind, payload=b"unfinished" if session.in_step else b"")
+        try:
+            messages, flags = consistency.gather_messages(session, [own])
+            consistency.update_stale_workers(
+                session,
+                [message.kind == MessageKind.STALE for message in messages],
+                lambda: replica.loop_state(with_weights=self.rounds.reduces),
+                replica.load_loop_state,
+            )
+        except ExchangeFailed:
+            self.world.settle(None)
+        else:
+            self._is_stale &= any(message.payload for message in messages)
+            self.world.settle(torch.zeros_like(flags))  # membership changes only at sync points
+        session.in_collective = False
+
+    def _commit_samples(self, *, together: bool = False) -> None:
+        is_ending = self.session.lifecycle in (Lifecycle.FINISHED, Lifecycle.LEAVING)
+        self.accounts.settle(together=together, is_primary=self.is_writer, is_ending=is_ending)
+
+    def _checkpoint_after_divergence(self) -> None:
+        """Keep the last leader's model, or this worker's own if it is finite."""
+        if self.is_writer and self.progress.step:
+            self.rounds.reset_period()  # so that a resume does not repeat the failed round
+            self.session.write_checkpoint(wait=True)
+
+    # Steps
+
+    def start_epoch(self) -> None:
+        self._epoch = self.progress.epoch
+        if self.accounts.lease is None or self.accounts.lease.is_over:
+            self._synchronize()
+            # A worker that joins at an epoch's last sync point has nothing to train in that epoch.
+            self._epoch = self.sync_points.epoch
+            self.end_step(checkpoint=True)
+        else:
+            self.session.bind_source()
 
     @property
-    def _trigger_name(self) -> str:
-        return self._trigger.name
+    def is_epoch_over(self) -> bool:
+        return self.progress.epoch != self._epoch
 
-    # -- epochs ------------------------------------------------------------------------------------------
-
-    def run_epoch(self, draws: Draws, cut: Batching) -> Iterator[Any]:
-        """Yield this worker's micro-batches of the present epoch."""
-        if self._gone(None):
-            return
-        self._cut = cut
-        if not self.bodies.draw():
-            self._prepare(cut)
-            self.phase("user")
-            return
-        if self.last is not None:
-            self._usually_evaluated = self._evaluated
-        self._drawing = self._progress.epoch
-        if self._accounts.lease is None or self._accounts.lease.is_over:
-            self._meet(cut)
-            # Whoever comes to the meeting that settles the rest of an epoch has nothing to train of it.
-            self._drawing = self.meetings.epoch
-            if self.world.left:
-                self._depart()
-        else:
-            self._prepare(cut)
+    def next_step(self) -> StepPlan | None:
+        session = self.session
         while True:
-            self.bodies.drawn()
-            is_over = self._progress.epoch != self._drawing or self._accounts.lease is None
-            if is_over or self.out:
-                self.phase("user")
-                return
-            self._check_length(draws)
-            draws.divide(self._accounts.part_count)
-            yield from self._own_step(draws, cut)
-            if self.world.left and not self.out:
-                self._depart()
-
-    def _own_step(self, draws: Draws, cut: Batching) -> Iterator[Any]:
-        """One optimizer step of this worker, and the meeting after it if there is one."""
-        lease = self._accounts.lease
-        assert lease is not None
-        if lease.is_over:  # nothing was left to deal
-            self._meet(cut)
-            return
-        plan = self._plan_of(lease)
+            if self.world.left:
+                session.exit()
+            lease = self.accounts.lease
+            if lease is None or self.is_epoch_over or self.progress.stopped:
+                return None
+            if session.wants_stop:
+                self.stop(StopPoint.IN_EPOCH)
+            elif lease.is_over:
+                self._synchronize()
+                self.end_step(checkpoint=True)
+            else:
+                break
+        assert session.source is not None
+        session.source.use_fixed_shards(self.accounts.part_count)
         self.rounds.before_step()
-        stepper = self._local()
-        stepper.reduce = self._joint.reduce if self.rounds.reduces else None
-        stepper.open(plan)
-        self._recorder.check_range(stepper.rule, stepper.own_batch)
-        self.tell("compute", plan)
-        for index, (start, stop) in enumerate(plan.pieces):
-            upcoming = functools.partial(lease.after, index)
-            batch = to_device(draws.fetch(start, stop, upcoming), self.device)
-            self._seed(start)
-            self.stage.hand_out(start, stop, index == len(plan.pieces) - 1)
-            try:
-                yield batch
-            except GeneratorExit:
-                self._break_off(plan)
-                raise
-            self.stage.take_back()
-        if not plan.pieces:
-            self._without_samples(stepper)
+        session.recorder.check_range(self.executor.rule, self.executor.own_batch)
+        return self._open_step(lease)
 
-    def _plan_of(self, lease: Lease) -> StepPlan:
-        start = self._local().clock.cursor
-        return step_of(lease, self.present(), start=start, nominal=self._accounts.nominal)
+    def _open_step(self, lease: Lease) -> StepPlan:
+        start = self.executor.clock.cursor
+        plan = step_of(lease, self.membership, start=start, nominal=self.accounts.nominal)
+        self.session.open_step(plan)
+        return plan
 
-    def _without_samples(self, stepper: LocalStepExecutor) -> None:
-        """A step that the others make and this worker has no samples for: it is counted all the same."""
-        if stepper.reduce is not None:
-            stepper.launch(void=False)
-            self._conclude()
-            return
-        stepper.forget()
-        stepper.clock.commit(token="")
-        self._stepped(lr=self.last.lr if self.last else stepper.base_lrs[0], loss=0.0, samples=0)
+    def upcoming(self, plan: StepPlan, index: int) -> Iterable[tuple[int, int]]:
+        assert self.accounts.lease is not None
+        return self.accounts.lease.after(index)
 
-    def _conclude(self) -> bool:
-        """What ``fleet.step()`` does with the last micro-batch of a step."""
-        stepper = self._local()
-        plan = stepper.present_plan
-        done = stepper.finish()
-        if done is None:
-            assert self._cut is not None
-            self._meet(self._cut)
+    def commit_step(self) -> bool:
+        session = self.session
+        step = self.executor.finish()
+        if step is None:
             return False
-        first, self.last = self.last is None, done
-        self.replica.evaluation.finished = []
-        self._evaluated = 0
-        self._recorder.committed(done, self._progress, samples=stepper.clock.cursor)
-        if first and self.is_primary and self._cut is not None:
-            config = self._describe(self._cut, done) | {"sync": repr(self.rounds.rule)}
-            self._recorder.event({"kind": "describe", "config": config})
-            tell_pull(self._recorder, self.rounds, lr=done.lr, step=self._progress.step)
-        samples = plan.stop - plan.start if plan is not None else 0
-        self._stepped(lr=done.lr, loss=done.loss, samples=samples)
+        is_first = session.last_step is None
+        session.record_step(step, samples=self.executor.clock.cursor)
+        if is_first and self.is_writer:
+            tell_pull(session.recorder, self.rounds, lr=step.lr, step=self.progress.step)
+        drawn = step.plan.stop - step.plan.start
+        self._count_step(
+            lr=step.lr, loss=step.loss, samples=drawn if step.weight else 0, drawn=drawn
+        )
         return True
 
+    def run_idle_step(self) -> None:
+        """Count the step, so that all workers reach the next round together."""
+        executor, last = self.executor, self.session.last_step
+        self._is_stale = True
+        if executor.reduce is not None:
+            executor.launch(void=False)
+            self.commit_step()
+            return
+        executor.forget()
+        executor.clock.commit(token="")
+        self._count_step(lr=last.lr if last else executor.base_lrs[0], loss=0.0, samples=0)
+
+    def _count_step(self, *, lr: float, loss: float, samples: int, drawn: int = 0) -> None:
+        """``samples`` counts those of the ``drawn`` samples that contributed to the loss."""
+        lease = self.accounts.lease
+        assert lease is not None
+        lease.done += 1
+        self._runner.stepped(loss=loss, samples=samples)
+        self.rounds.observe(lr=lr, loss=loss, samples=samples)
+        self._after_update(lease, drawn)
+        self.session.report("compute")
+
     @abstractmethod
-    def _stepped(self, *, lr: float, loss: float, samples: int) -> None:
-        """Count a step for the rule, and meet if it is time."""
-
-    # -- which model -------------------------------------------------------------------------------------
+    def _after_update(self, lease: Lease, samples: int) -> None:
+        """Run the round or sync point that the step has made due."""
 
     @property
-    def speaks_for_fleet(self) -> bool:
-        """As that of any loop; whoever has left its own is first out of the fleet."""
-        self._part()
-        return super().speaks_for_fleet
+    def can_abort(self) -> bool:
+        return self.executor.reduce is None or not self.executor.launched
+
+    def abort_step(self) -> None:
+        self.executor.forget()
+
+    def end_step(self, *, checkpoint: bool) -> None:
+        self._catch_up()
+        is_due, self._checkpoint_due = self._checkpoint_due, False
+        if is_due and checkpoint:
+            self.session.write_checkpoint(wait=False)
+
+    # Output models
 
     @property
-    def is_last(self) -> bool:
-        """Whether this worker has left, or is the only one."""
-        return self.out or self.present().workers == 1
+    def is_primary(self) -> bool:
+        self.complete_leave()
+        return self.is_writer
 
-    def is_private(self, which: Which | None) -> bool:
-        """Whether a model is this worker's alone, and nobody else can evaluate it."""
-        return which == "own"
+    def evaluates_locally(self, which: Which | None) -> bool:
+        # Inside an epoch the peers may not make the same call: their step counts can differ.
+        return which == "own" or self.session.in_step
 
-    def serving(self, which: Which | None) -> nn.Module:
-        """A model to evaluate: another module than the one that trains, or that one for ``"own"``."""
-        self._part()
+    def model_for_eval(self, which: Which | None) -> nn.Module:
+        self.complete_leave()
+        session = self.session
         wanted: Which = which or self.rounds.delivers
-        is_early = self._progress.step == 0 or self.stage.held
-        if wanted == "own" or is_early:
-            return self._local().model
-        is_elsewhere = self.replica.expected in _PAST_DELIVERY
-        if not self.out and not is_elsewhere and self._delivery.deliver(wanted):
-            self._accounts.mark_led(settled=False)
-            self._progress.commit(token=self.present().token)
-            self.world.adjourn()
-            self._broken = False
-        # Whoever has missed a delivery was given the model, unless nobody evaluates any more.
-        return self._delivery.at_present(wanted)
+        if wanted == "own" or self.progress.step == 0:
+            return self.executor.model
+        if session.in_step:
+            return self._model_between_steps(wanted)
+        is_past = session.replica.expected in ("train", "evaluate", "end")
+        if not (session.is_detached or is_past):
+            self._exchange_output(wanted)
+        return self.outputs.at_present(wanted)
 
-    # -- leaving -----------------------------------------------------------------------------------------
+    def _exchange_output(self, which: Which) -> None:
+        if self.outputs.deliver(which):
+            self.accounts.mark_led(settled=False)
+            self.progress.commit(token=self.membership.token)
+            self._end_sync_point()
 
-    def _part(self) -> None:
-        """Before this process asks anything of the fleet: say a goodbye that was put off."""
-
-    def _gone(self, total: int | None) -> bool:
-        self._part()
-        return super()._gone(total)
-
-    def _forsake(self) -> None:
-        """Others wait for a goodbye that does not come: they are to go on as if this worker were lost."""
-        self.out = True
-        self.world.close()
-
-    def _say_goodbye(self) -> None:
-        """Say in the next meeting that this worker leaves."""
-        cut = self._cut
-        self._goodbye.say(lambda: None if cut is None else self._meet(cut))
-        self.out = True
-
-    def _end_together(self) -> None:
-        """The last meeting: every worker has trained its part, and the models are delivered."""
-        if self.out:
-            return
-        self._ending = True
-        if not self._delivery.deliver_all():
-            return
-        self._settle_accounts(together=False)
-        self._accounts.lease = None
-        self._progress.commit(token=self.present().token)
-        self.phase("user")
-        tell_totals(
-            self._recorder,
-            self.rounds,
-            self._holder.meter,
-            step=self._progress.step,
-            trigger=self._trigger_name,
+    def _model_between_steps(self, which: Which) -> nn.Module:
+        """Wait at the next sync point for an output model."""
+        if self.rounds.reduces:
+            return self.executor.model  # replicas are equal
+        self._catch_up()
+        if not (self.is_epoch_over or self.progress.stopped or self.world.left):
+            if self._synchronize(evaluates=which):
+                self._catch_up()
+                return self.outputs.served[which].model
+        elif self._is_in_lockstep:
+            self._exchange_output(which)
+            return self.outputs.at_present(which)
+        _log.warning(
+            "Evaluating this worker's own model at step %d, because other workers have left the loop "
+            "over the batches. Evaluate after that loop to get the %s model.",
+            self.progress.step,
+            which,
         )
-        self.world.adjourn()
-        self._broken = False
+        return self.executor.model
 
-    def release(self) -> None:
-        """Free sockets and threads."""
-        self._goodbye.take()  # nobody waits for a fleet that is closed
+    @property
+    def _is_in_lockstep(self) -> bool:
+        """Whether every member came to the last sync point from inside the same step."""
+        changed = self.sync_points.newcomers or self.sync_points.present.leaving
+        same_step = len(set(self._gathered("step"))) == 1
+        return not changed and same_step and all(self._gathered("in_step"))
+
+    def model_for_save(self, which: Which | None) -> nn.Module:
+        return select_for_save(
+            self.outputs.served,
+            which or self.rounds.delivers,
+            self.executor.model,
+            step=self.progress.step,
+            is_alone=self.session.has_left or self.membership.workers == 1,
+        )
+
+    # Stopping and leaving
+
+    def stop(self, point: StopPoint) -> None:
+        self._synchronize(stop=int(point))
+        self._catch_up()
+
+    def _leave_at_sync_point(self) -> None:
+        self.session.lifecycle = Lifecycle.LEAVING
+        self.world.request_leave()
+        if not self.world.left and self.session.source is not None:
+            self._synchronize()
+        self.session.lifecycle = Lifecycle.LEFT
+
+    def finalize(self) -> None:
+        if not self.outputs.deliver_all():
+            return
+        self._commit_samples()
+        self.accounts.lease = None
+        self.progress.commit(token=self.membership.token)
+        recorder, step = self.session.recorder, self.progress.step
+        recorder.phase("user")
+        tell_totals(
+            recorder, self.rounds, self._runner.meter, step=step, trigger=self._trigger_name
+        )
+        self._end_sync_point()
+
+    def close(self) -> None:
+        self.disconnect()
         self.rounds.carrier.close()
-
-    # -- parts -------------------------------------------------------------------------------------------
-
-    def _local(self) -> LocalStepExecutor:
-        stepper = self._stepper
-        assert isinstance(stepper, LocalStepExecutor)
-        return stepper

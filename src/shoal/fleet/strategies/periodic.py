@@ -1,167 +1,200 @@
-"""The training loop of rounds for which workers meet.
+"""Synchronize all workers every few local steps.
 
-In a meeting they hold the rule's round if it is due, settle what became of samples and are dealt the next ones
-(:mod:`.accounts`). A worker goes to it when a round falls due, or its lease is used up.
+A worker goes to a sync point when a round is due or its lease is used up. There the workers run the
+rule's round if it is due, commit their samples and receive new leases. Under a rule that reduces
+gradients, every step has a sync point between backward and the update.
 """
 
 from __future__ import annotations
 
-import sys
-from typing import Any
+import logging
+import math
+import threading
+import time
 
-from shoal.errors import ExchangeFailed, ShoalError
+import torch
+
+from shoal.data.allocator import LostPolicy
+from shoal.errors import DivergedError, ExchangeFailed, ShoalError
+from shoal.fleet.rounds.driver import Rounds
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.pool import Lease
 from shoal.fleet.rounds.sync_point import whole
 from shoal.fleet.rounds.telling import tell_degenerate
-from shoal.fleet.step.plan import Batching, StepPlan
-from shoal.fleet.strategies.local_steps import MeetingLoop
+from shoal.fleet.rounds.trigger import Trigger
+from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.step.plan import StepPlan
+from shoal.fleet.strategies.local_steps import DEFAULT_PERIOD_STEPS, STATE_KEY, LocalStepStrategy
 
-ACCOUNT_STEPS = 64
-"""Steps from one meeting to the next under a rule without rounds."""
+_log = logging.getLogger(__name__)
+
+LEAVE_TIMEOUT_SECONDS = 10.0
+"""How long peers wait at a sync point for a worker that broke out of a step."""
 
 
-class RoundLoop(MeetingLoop):
-    """Drives one worker from round to round; arguments as for :class:`.MeetingLoop`."""
+class PeriodicStrategy(LocalStepStrategy):
+    """Run a sync rule's rounds with all workers present."""
 
-    def __init__(self, *loop: Any, **others: Any) -> None:
-        super().__init__(*loop, **others)
-        # Of so many it was said what the rule comes to with them.
-        self._told_workers = 0
-        self.replica.register("shoal.sync", self)
+    def __init__(
+        self, session: WorkerSession, *, rounds: Rounds, trigger: Trigger, lost: LostPolicy
+    ) -> None:
+        super().__init__(session, rounds=rounds, trigger=trigger, lost=lost)
+        self._reported_workers = 0
+        self._leave_lock = threading.Lock()
+        session.replica.register(STATE_KEY, self)
 
-    # -- meetings ----------------------------------------------------------------------------------------
+    def _synchronize(self, **request: object) -> bool | None:
+        done = super()._synchronize(**request)
+        if done is False:  # the peers are reducing gradients: contribute none
+            empty = Lease([], size=1, micro_batch=1, steps=1)
+            self.accounts.lease = self.accounts.lease or empty
+            self._open_step(empty)
+            self.run_idle_step()
+        return done
 
-    def _meet(self, cut: Batching) -> bool | None:
-        held = super()._meet(cut)
-        if held is False:
-            self._join_step()
-        return held
-
-    def _act(self, exchange: FleetExchange) -> bool:
-        """What there is to do in a meeting; False: the others are in the middle of a step."""
-        if self._is_mid_step():
-            return False
-        self._holder.hold(exchange, step=self._progress.step)
-        self._delivery.hand_on(exchange)
+    def _exchange(self, exchange: FleetExchange) -> bool:
+        if any(self._gathered("reduces")):
+            return self._is_step_cancelled
+        self._runner.hold(exchange, step=self.progress.step)
+        self._exchange_outputs(exchange)
         return True
 
-    def _conclude_meeting(self, cut: Batching, *, together: bool = False) -> None:
-        """Account for the samples, count the meeting, deal the next leases.
-
-        Args:
-            cut: how the epoch is cut.
-            together: a step was made within the meeting: what was leased has been drawn.
-        """
-        meeting = self.meetings.present
-        membership, progress = meeting.membership, self._progress
-        self._accounts.begin(cut.samples)
-        self._settle_accounts(together=together)
-        steps = [whole(meeting.notes[n], "step") for n in self.meetings.known]
+    def _commit_sync_point(self, *, together: bool = False) -> None:
+        """``together``: the sync point contained a step, which used every lease."""
+        sync_point, progress, accounts = self.sync_points.present, self.progress, self.accounts
+        membership = sync_point.membership
+        accounts.begin(self._batching.samples)
+        self._commit_samples(together=together)
+        steps = [whole(sync_point.notes[name], "step") for name in self.sync_points.known]
         progress.step = max([progress.step, *steps])
         progress.commit(token=membership.token)
-        self._deal(cut)
-        if membership.workers != self._told_workers:
-            self._told_workers = membership.workers
-            if self.is_primary:
-                tell_degenerate(self._recorder, self.rounds, membership.workers, progress.step)
-        self.world.adjourn()
-        self._broken = False
-        if self.is_primary and meeting.notes[membership.names[0]].get("keeps"):
-            assert self._checkpoints is not None
-            self._checkpoints.write(self.replica.snapshot, progress.step, wait=False)
+        self._apply_requests()
 
-    def _deal(self, cut: Batching) -> None:
-        """Take this worker's next lease."""
-        accounts, stepper = self._accounts, self._local()
-        size = accounts.deal(cut, steps=self._trigger.lease_steps(self.rounds, ACCOUNT_STEPS))
-        stepper.clock.met(self.meetings.present.membership.token, accounts.nominal)
-        stepper.own_batch = accounts.nominal if self.rounds.reduces else max(1, size)
-        self._holder.begin_period()
-        self._trigger.begin(self.rounds, self._progress.lineage, self.meetings.present)
+        lease_steps = self._trigger.lease_steps(self.rounds, DEFAULT_PERIOD_STEPS)
+        local_batch = accounts.deal(self._batching, steps=lease_steps)
+        self.executor.clock.met(membership.token, accounts.nominal)
+        self.executor.own_batch = accounts.nominal if self.rounds.reduces else max(1, local_batch)
+        self._runner.begin_period()
+        self._trigger.begin(self.rounds, progress.lineage, sync_point)
 
-    def _stepped(self, *, lr: float, loss: float, samples: int) -> None:
-        """Count a step for the rule, and meet if it is time."""
-        lease, cut = self._accounts.lease, self._cut
-        assert lease is not None and cut is not None
-        lease.done += 1
-        self._holder.stepped(loss=loss, samples=samples)
-        self.rounds.observe(lr=lr, loss=loss, samples=samples)
+        if membership.workers != self._reported_workers and self.is_writer:
+            tell_degenerate(self.session.recorder, self.rounds, membership.workers, progress.step)
+        self._reported_workers = membership.workers
+        self._end_sync_point()
+        is_due = bool(sync_point.notes[membership.names[0]].get("keeps"))
+        self._checkpoint_due = is_due and self.is_writer
+
+    def _after_update(self, lease: Lease, samples: int) -> None:
         self._trigger.stepped(self.rounds, is_over=lease.is_over)
-        due = self._trigger.is_reached(self.rounds)
-        if self._joint.ends():
-            self._end_joint_step(cut, due=due)
-            return
-        if not due:
+        is_due = self._trigger.is_reached(self.rounds)
+        if not is_due:
             self.rounds.rest()
-        if due or lease.is_over:
-            self._meet(cut)
-        self.tell("compute", None)
-
-    # -- rules that exchange gradients -------------------------------------------------------------------
-
-    def _is_mid_step(self) -> bool:
-        """Whether the others have come to exchange gradients, and this worker with none."""
-        return self.rounds.reduces and self._accounts.are_open and bool(self.meetings.known)
-
-    def _join_step(self) -> None:
-        """Make the step that the others are in the middle of with them."""
-        stepper = self._local()
-        self._accounts.lease = self._accounts.lease or Lease([], size=1, micro_batch=1, steps=1)
-        stepper.reduce = self._joint.reduce
-        stepper.open(self._plan_of(Lease([], size=1, micro_batch=1, steps=1)))
-        self._without_samples(stepper)
-
-    def _end_joint_step(self, cut: Batching, *, due: bool) -> None:
-        """After the update: the round, if one is due, in the meeting that is still open."""
-        if due:
-            try:
-                self._holder.hold(self.meetings.exchange, step=self._progress.step)
-            except ExchangeFailed:
-                self.world.settle(None)
-                self._meet(cut)
-                return
-        else:
-            self.rounds.rest()
-        self._conclude_meeting(cut, together=True)
-
-    # -- leaving -----------------------------------------------------------------------------------------
-
-    def _break_off(self, plan: StepPlan) -> None:
-        """The loop over the batches was left early: a step that is not done is nobody else's concern.
-
-        An error may have ended it. So the goodbye, which can take until the others' next meeting, waits until
-        this process calls the fleet again: one that ends here says none.
-        """
-        done = self.stage.step_done
-        self.stage.drop()
-        if self._broken:
+        if self.executor.reduce is None:
+            if is_due or lease.is_over:
+                self._synchronize()
             return
-        if not done:
-            self._local().forget()
-            self.phase("user")
-            self._goodbye.put_off()
-            return
-        # Between meetings the cursor is that of the last one.
-        has_met = self._accounts.lease is None or self._accounts.lease.done == 0
-        if has_met and self._progress.cursor % (self._progress.samples or 1) == 0:
-            # The others may evaluate next; the goodbye waits for the next epoch.
-            self._quitting = True
-            return
-        self._leave()
-
-    def _break_outer(self, total: int) -> None:
-        if not self._goodbye.is_owed:
-            super()._break_outer(total)
-
-    def _part(self) -> None:
-        """Say a goodbye that was put off."""
-        if self._goodbye.take():
-            self._leave()
-
-    def _leave(self) -> None:
+        # The sync point of the gradient reduction is still open.
         try:
-            self._say_goodbye()
-        except ShoalError as error:
-            self.out = True
-            print(f"shoal: {error}", file=sys.stderr, flush=True)
+            if is_due:
+                self._runner.hold(self.sync_points.exchange, step=self.progress.step)
+        except ExchangeFailed:
+            self.world.settle(None)
+            self._synchronize()
+        else:
+            self._commit_sync_point(together=True)
+
+    # Rules that reduce gradients
+
+    def _open_step(self, lease: Lease) -> StepPlan:
+        self.executor.reduce = self._reduce_gradients if self.rounds.reduces else None
+        return super()._open_step(lease)
+
+    @property
+    def _is_step_cancelled(self) -> bool:
+        """Whether a worker with a lease came to stop or to leave instead of bringing gradients."""
+        return any(self._gathered("stop")) or any(self._gathered("stops"))
+
+    def _reduce_gradients(self, loss: float, samples: float) -> bool:
+        """Replace the gradients by the rule's reduction, or return False to abort the step."""
+        flat, lineage = self.rounds.flat, self.progress.lineage
+        gradients = flat.gradients()
+        if math.isnan(loss):
+            gradients.fill_(loss)
+
+        def reduce(exchange: FleetExchange) -> torch.Tensor | None:
+            if self._is_step_cancelled or not any(self._gathered("reduces")):
+                return None
+            if self.progress.lineage != lineage:  # healed: these gradients are for other weights
+                return self.rounds.reduce(exchange, gradients.zero_(), 0)
+            return self.rounds.reduce(exchange, gradients, samples)
+
+        self._request = {"reduces": True}
+        reduced = self.sync_points.hold("train", reduce)
+        self._request = {}
+        if reduced is None:
+            return False
+        if not bool(torch.isfinite(reduced).all()):
+            raise DivergedError(
+                f"A worker's gradients are not finite at step {self.progress.step}. All workers stopped "
+                "before the update. Resume from the last checkpoint with a smaller lr and keep_lr=False."
+            )
+        flat.write_gradients(reduced)
+        self.session.in_collective = False
+        return True
+
+    def commit_step(self) -> bool:
+        if super().commit_step():
+            return True
+        if self._is_step_cancelled and any(self._gathered("reduces")):
+            self._commit_sync_point()
+        else:
+            self._synchronize()
+        return False
+
+    # Leaving
+
+    def leave(self, *, mid_step: bool = False) -> None:
+        if not mid_step:
+            self._leave_at_sync_point()
+            return
+        # An exception is the likely cause, and the next sync point may be far away. Leave when the
+        # script calls the fleet again, so that a failing process exits at once.
+        self.abort_step()
+        self.session.recorder.phase("user")
+        self.session.lifecycle = Lifecycle.LEAVE_DEFERRED
+        threading.Thread(target=self._watch_peers, name="shoal-leave", daemon=True).start()
+
+    def complete_leave(self) -> None:
+        with self._leave_lock:
+            if self.session.lifecycle is not Lifecycle.LEAVE_DEFERRED:
+                return
+            try:
+                self._leave_at_sync_point()
+            except ShoalError as error:
+                self.session.lifecycle = Lifecycle.LEFT
+                _log.warning("%s", error)
+
+    def _watch_peers(self) -> None:
+        """Disconnect if a deferred leave keeps the peers waiting."""
+        waiting_since = None
+        while True:
+            with self._leave_lock:
+                if self.session.lifecycle is not Lifecycle.LEAVE_DEFERRED:
+                    return
+                now = time.monotonic()
+                waiting_since = (waiting_since or now) if self.world.is_awaited() else None
+                if waiting_since is not None and now - waiting_since >= LEAVE_TIMEOUT_SECONDS:
+                    self.session.lifecycle = Lifecycle.LEFT
+                    self.disconnect()
+                    _log.warning(
+                        "This worker broke out of fleet.batches() and has not called the fleet since. "
+                        "The other workers waited %g s and continue without it.",
+                        LEAVE_TIMEOUT_SECONDS,
+                    )
+            time.sleep(min(0.5, LEAVE_TIMEOUT_SECONDS))
+
+    def close(self) -> None:
+        with self._leave_lock:
+            if self.session.lifecycle is Lifecycle.LEAVE_DEFERRED:
+                self.session.lifecycle = Lifecycle.LEFT
+        super().close()

@@ -1,0 +1,313 @@
+"""One worker's membership, lifecycle and place in the user's loop over the epochs."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+import torch
+
+from shoal.distributed.base import Membership, World
+from shoal.errors import ResumableStop, UsageError
+from shoal.fleet.checkpoint import Checkpointer
+from shoal.fleet.describe import describe, learning_rate
+from shoal.fleet.progress import StopPoint, TrainingProgress
+from shoal.fleet.recorder import RunRecorder, resize_on_resume
+from shoal.fleet.replica import Replica
+from shoal.fleet.source import BatchSource
+from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.step.plan import StepPlan
+from shoal.scaling.schedules import Schedule
+
+
+class Lifecycle(enum.Enum):
+    """A worker's state. It goes from ``ACTIVE`` to either ``FINISHED`` or ``LEFT``."""
+
+    ACTIVE = enum.auto()
+    LEAVE_PENDING = enum.auto()
+    """Broke out after an epoch's last step. Peers may evaluate next, so the leave waits."""
+    LEAVE_DEFERRED = enum.auto()
+    """Broke out in the middle of a local step. Leaves when the script next calls the fleet."""
+    LEAVING = enum.auto()
+    """Announcing its leave."""
+    LEFT = enum.auto()
+    """No longer a member. Evaluation runs locally."""
+    FINISHED = enum.auto()
+    """At or past the final barrier, and still a member."""
+
+
+class EpochTracker:
+    """Track which iteration of ``fleet.epochs`` the user's loop is in.
+
+    The cursor moves to the next epoch with the last step, but the loop body may still evaluate. An
+    epoch is complete only when its body ends. A run resumed between the two runs that body again,
+    without batches.
+
+    Attributes:
+        current: the body's epoch, or None outside ``fleet.epochs``.
+    """
+
+    def __init__(self, progress: TrainingProgress) -> None:
+        self._progress = progress
+        self.current: int | None = None
+        self._has_batches = False
+        self._exhausted = False
+
+    def enter(self) -> int:
+        """Start the first incomplete epoch and return its number."""
+        self.current = self._progress.completed_epochs
+        self._has_batches = self._exhausted = False
+        return self.current
+
+    def follow_peers(self) -> None:
+        """Move to the epoch of the state that this worker has just received."""
+        if self.current is not None:
+            self.current = self._progress.completed_epochs
+
+    def complete(self) -> None:
+        """End the loop body. An epoch that was stopped early stays incomplete."""
+        assert self.current is not None
+        if not self._has_batches:
+            raise UsageError(
+                "The body of fleet.epochs() drew no batches. Iterate over fleet.batches(...) in it."
+            )
+        progress = self._progress
+        if not progress.stopped or progress.epoch > self.current:
+            progress.completed_epochs = max(progress.completed_epochs, self.current + 1)
+        self.current = None
+
+    def end(self) -> None:
+        """End the loop over the epochs."""
+        self.current, self._exhausted = None, True
+
+    def start_batches(self) -> bool:
+        """Start the epoch's batches and return whether any are left."""
+        if self._exhausted:
+            raise UsageError(
+                "fleet.batches() was called after fleet.epochs() ended. Call it inside that loop, and "
+                "pass more epochs to train longer."
+            )
+        if self.current is None:
+            return True
+        if self._has_batches:
+            raise UsageError(
+                "fleet.batches() was called twice in one epoch. Each sample is trained once per epoch. "
+                "Make the second pass in the next epoch."
+            )
+        self._has_batches = True
+        return self._progress.epoch <= self.current
+
+    def follow_cursor(self) -> None:
+        """Count trained epochs as complete when the script does not use ``fleet.epochs``."""
+        if self.current is None:
+            self._progress.completed_epochs = self._progress.epoch
+
+
+class WorkerSession:
+    """The state that the training loop, the sync strategy and evaluation share.
+
+    Every collective starts with :meth:`begin`, which names its kind: ``train``, ``evaluate``,
+    ``deliver``, ``catch_up``, ``end``, or ``open`` if that is not known yet. A worker that is healed
+    there learns its peers' kind (``replica.expected``) and follows them.
+
+    Attributes:
+        in_collective: a collective has started and not ended. If an exception unwinds the user's
+            loop at that point, the worker cannot leave gracefully.
+        in_step: the user's loop holds a step, from its first batch until it asks for the next step.
+        pending_error: describes an error that ended a collective on this worker alone.
+        evaluations: evaluations since the last step.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        world: World,
+        *,
+        recorder: RunRecorder,
+        checkpoints: Checkpointer | None,
+        device: torch.device,
+        schedule: Schedule,
+        settings: dict[str, Any],
+    ) -> None:
+        self.replica, self.world, self.device = replica, world, device
+        self.recorder, self.checkpoints, self.settings = recorder, checkpoints, settings
+        self.progress, self.executor = replica.progress, replica.stepper
+        self.lifecycle = Lifecycle.ACTIVE
+        self.membership: Membership | None = None
+        self.epochs = EpochTracker(self.progress)
+        self.source: BatchSource | None = None
+        self.last_step: CommittedStep | None = None
+        self.in_collective = self.in_step = self.stop_requested = False
+        self.pending_error = ""
+        self.evaluations = 0
+        self.max_epochs: int | None = None
+        self.max_steps: int | None = None
+        self.max_samples: int | None = None
+        self.on_state_loaded: list[Callable[[], object]] = []
+        self.on_membership_change: list[Callable[[], object]] = []
+        self.on_exit: Callable[[], None] = lambda: None
+        self._schedule = schedule
+        self._total_samples: int | None = None
+        self.executor.on_wait = lambda waiting: recorder.phase("exchange" if waiting else "compute")
+        if checkpoints is not None:
+            checkpoints.on_event = recorder.event
+
+    @property
+    def has_left(self) -> bool:
+        return self.lifecycle is Lifecycle.LEFT
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether every member runs in this process."""
+        return self.membership is None or self.membership.workers == len(self.membership.ranks)
+
+    @property
+    def is_detached(self) -> bool:
+        """Whether some peers will not make the calls that this worker's script makes next."""
+        # A worker that stops the run between two epochs does not enter the next loop body.
+        is_extra_epoch = self.progress.stopped is StopPoint.BETWEEN_EPOCHS
+        return self.has_left or (is_extra_epoch and self.epochs.current is not None)
+
+    def set_limits(
+        self, *, epochs: int | None = None, steps: int | None = None, samples: int | None = None
+    ) -> None:
+        """Set the length of the training loop that begins now."""
+        self.replica.begin_training()
+        self.max_epochs, self.max_steps, self.max_samples = epochs, steps, samples
+
+    @property
+    def wants_stop(self) -> bool:
+        """Whether the user asked to stop, or the run has reached its step or sample limit."""
+        progress = self.executor.progress
+        return (
+            self.stop_requested
+            or (self.max_steps is not None and progress.step >= self.max_steps)
+            or (self.max_samples is not None and progress.cursor >= self.max_samples)
+        )
+
+    def begin(self, kind: str, rendezvous: Callable[[], Membership] | None = None) -> Membership:
+        """Return the membership of the next collective, healing this worker if it lags.
+
+        Args:
+            rendezvous: replaces ``world.start_step``.
+        """
+        if self.pending_error and not self.is_alone:
+            self.raise_pending_error()
+        if self.world.left and not self.has_left:
+            self.exit()
+        progress, previous = self.progress, self.membership
+        commits, lineage = progress.commits, progress.lineage
+        self.in_collective = True
+        self.recorder.phase("quorum")
+        try:
+            with self.replica.announcing(kind):
+                if rendezvous is None:
+                    membership = self.world.start_step(shrink_only=kind in ("evaluate", "catch_up"))
+                else:
+                    membership = rendezvous()
+        except ResumableStop:
+            if commits >= 0:
+                self.write_checkpoint(wait=True)
+            raise
+        self.membership, self.in_collective = membership, False
+        self.recorder.add_changes(self.world.take_changes())
+        workers_before, progress.workers = progress.workers, membership.workers
+        if commits < 0 <= self.replica.resumed_from:
+            self.recorder.event({"kind": "resume", "step": progress.step})
+            self.recorder.add_changes(resize_on_resume(workers_before, membership.workers))
+        if previous is None or previous.names != membership.names:
+            for callback in self.on_membership_change:
+                callback()
+        if progress.lineage != lineage:
+            self.notify_state_loaded()
+        return membership
+
+    def notify_state_loaded(self) -> None:
+        for callback in self.on_state_loaded:
+            callback()
+
+    def enter_collective(self) -> None:
+        """Start waiting for peers. The watchdog does not treat a waiting worker as hung."""
+        self.in_collective = True
+        self.recorder.phase("exchange")
+
+    def end_collective(self, flags: torch.Tensor | None) -> None:
+        """Commit a collective that is not a step. ``flags`` is None if it failed."""
+        assert self.membership is not None
+        self.world.settle(flags)
+        if flags is not None:
+            self.progress.commit(token=self.membership.token)
+        self.in_collective = False
+
+    def raise_pending_error(self) -> NoReturn:
+        raise UsageError(
+            f"Cannot continue training: {self.pending_error} and your loop caught it. Continuing would "
+            "skip samples. Handle the error inside the data set or the metric, or let the worker exit."
+        )
+
+    def exit(self) -> NoReturn:
+        """End the process after a leave that the launcher or a signal asked for."""
+        assert self.membership is not None
+        self.lifecycle = Lifecycle.LEFT
+        is_last = self.world.survivors == 0
+        if is_last and self.membership.ranks[0] == 0:
+            self.write_checkpoint(wait=True)
+        self.on_exit()
+        raise SystemExit(ResumableStop.exit_code if is_last else 0)
+
+    def bind_source(self) -> None:
+        """Check the data against the run's state and resolve the schedule's length."""
+        assert self.source is not None
+        batching = self.source.batching
+        self.source.bind(self.progress, resumed=self.replica.is_resumed)
+        sizes = {"local_batch": batching.local_batch, "micro_batch": batching.micro_batch}
+        self.replica.check_batching({**sizes, "epochs": self.max_epochs})
+        if self.executor.rate is None and self.max_steps is None:
+            length = self.source.length
+            by_epochs = self.max_epochs * length if self.max_epochs and length else None
+            self._set_total_samples(self.max_samples or by_epochs)
+
+    def _set_total_samples(self, total: int | None) -> None:
+        if self.executor.rate is None or total != self._total_samples:
+            self._total_samples = total
+            self.executor.rate = learning_rate(self.executor.rule, self._schedule, total)
+
+    def open_step(self, plan: StepPlan) -> None:
+        if self.max_steps is not None:
+            # Schedules count samples, so the total follows the global batch.
+            remaining = max(1, self.max_steps - self.progress.step)
+            total = plan.start + remaining * plan.nominal
+            self._set_total_samples(min(total, self.max_samples or total))
+        self.executor.open(plan)
+
+    def record_step(self, step: CommittedStep, *, samples: int | None = None) -> None:
+        """Write a committed step's metrics, and the run's configuration when it is new."""
+        assert self.source is not None
+        is_first, self.last_step = self.last_step is None, step
+        self.replica.evaluation.finished = []
+        self.evaluations = 0
+        changed = self.recorder.record_step(step, self.progress, samples=samples)
+        if (is_first or changed) and step.plan.membership.ranks[0] == 0:
+            batching = self.source.batching
+            config = describe(self.executor, batching, step, self.progress, self.settings)
+            self.recorder.event({"kind": "describe", "config": config})
+
+    def report(self, phase: str, plan: StepPlan | None = None) -> None:
+        """Send this worker's progress and phase to the launcher."""
+        self.recorder.update_status(
+            self.progress, total_samples=self._total_samples, plan=plan, last=self.last_step
+        )
+        self.recorder.phase(phase)
+
+    @property
+    def is_checkpoint_due(self) -> bool:
+        return (
+            self.checkpoints is not None and self.last_step is not None and self.checkpoints.is_due
+        )
+
+    def write_checkpoint(self, *, wait: bool, state: dict[str, Any] | None = None) -> None:
+        """Write ``state``, by default the replica's current one."""
+        if self.checkpoints is not None:
+            snapshot = self.replica.snapshot if state is None else lambda: state
+            self.checkpoints.write(snapshot, self.progress.step, wait=wait)

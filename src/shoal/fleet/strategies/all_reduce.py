@@ -1,0 +1,230 @@
+"""Average gradients in every step, as DDP does."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from shoal.distributed.base import Membership
+from shoal.errors import ExchangeFailed
+from shoal.fleet import consistency
+from shoal.fleet.progress import GatherMessage, MessageKind, StopPoint
+from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.step.plan import Batching, StepPlan
+from shoal.fleet.strategies.base import SyncStrategy
+
+# A leave is announced again if another worker fails in the same step.
+_LEAVE_ATTEMPTS = 3
+# Signals in the gradient all-reduce: one per stop point, then the checksum.
+_STOP_POINTS = (StopPoint.IN_EPOCH, StopPoint.BETWEEN_EPOCHS)
+_CHECKSUM = len(_STOP_POINTS)
+
+
+class AllReduceStrategy(SyncStrategy):
+    """All workers take every step together, over the next positions of one shared cursor.
+
+    A worker announces a leave or a stop in one more step, which it aborts for everyone.
+    """
+
+    def __init__(self, session: WorkerSession) -> None:
+        super().__init__(session)
+        self._epoch = 0
+        self._is_stale = False
+        self._checksums_differ = False
+        session.on_state_loaded.append(self._state_loaded)
+
+    def _state_loaded(self) -> None:
+        # While a catch-up is due, the state may be from before or from inside the loop body.
+        self._is_stale = self.progress.catch_up_due
+
+    @property
+    def _batching(self) -> Batching:
+        assert self.session.source is not None
+        return self.session.source.batching
+
+    def begin(self, kind: str) -> Membership:
+        session = self.session
+        if session.in_step:
+            # A worker that missed this step follows the call from its catch-up.
+            self.progress.catch_up_due = not session.is_alone
+            return session.begin(kind)
+        while True:
+            self._catch_up()
+            membership = session.begin(kind)
+            if not self.progress.catch_up_due:
+                return membership
+
+    def _catch_up(self) -> None:
+        """Wait until every worker has ended its loop body, and update those that did not run it."""
+        session, replica = self.session, self.session.replica
+        while self.progress.catch_up_due and not session.world.left:
+            self._begin_catch_up()
+            if not self.progress.catch_up_due:
+                break
+            kind = MessageKind.STALE if self._is_stale else MessageKind.READY
+            own = GatherMessage(kind, payload=b"compare" if self._checksums_differ else b"")
+            try:
+                messages, flags = consistency.gather_messages(session, [own])
+                if any(m.kind in (MessageKind.CHUNK, MessageKind.VALUE) for m in messages):
+                    replica.evaluation.add_round(messages)
+                else:
+                    stale = [m.kind == MessageKind.STALE for m in messages]
+                    consistency.update_stale_workers(
+                        session, stale, replica.snapshot, replica.restore
+                    )
+                    if any(m.payload for m in messages):
+                        consistency.compare_replicas(session)
+                    self.progress.catch_up_due = self._is_stale = self._checksums_differ = False
+            except ExchangeFailed:
+                flags = None
+            session.end_collective(flags)
+
+    def _begin_catch_up(self) -> None:
+        self.session.begin("catch_up")
+
+    def start_epoch(self) -> None:
+        self.begin("train")
+        self.session.bind_source()
+        self._epoch = self.progress.epoch
+
+    @property
+    def is_epoch_over(self) -> bool:
+        return self.progress.epoch != self._epoch
+
+    def next_step(self) -> StepPlan | None:
+        session, progress = self.session, self.progress
+        if self.is_epoch_over or progress.stopped:
+            return None
+        self.begin("train")
+        expected = session.replica.expected
+        if expected == "train":
+            self._epoch = progress.epoch  # healed after an absence, possibly in a later epoch
+        if expected in ("train", "evaluate"):
+            session.epochs.follow_peers()
+        if session.wants_stop and not self.is_epoch_over:
+            self.stop(StopPoint.IN_EPOCH)
+        if self.is_epoch_over or progress.stopped:
+            return None
+        plan = self._open_step()
+        session.recorder.check_range(session.executor.rule, plan.nominal)
+        session.recorder.check_idle(plan, self._batching.micro_batch)
+        return plan
+
+    def _open_step(self) -> StepPlan:
+        session, executor = self.session, self.session.executor
+        plan = self._batching.plan(self.progress.cursor, self.membership)
+        session.open_step(plan)
+        if not session.is_alone:
+            # A planned leave waits for the catch-up: this may be the only worker with samples.
+            self.progress.catch_up_due = executor.defers_world_flags = plan.someone_idle
+            if consistency.is_checksum_step(self.progress.step):
+                executor.signals[_CHECKSUM:] = consistency.checksum_signals(executor.model)
+        return plan
+
+    def upcoming(self, plan: StepPlan, index: int) -> Iterable[tuple[int, int]]:
+        return self._batching.upcoming(plan, index)
+
+    def commit_step(self) -> bool:
+        session = self.session
+        session.enter_collective()
+        step = session.executor.finish()
+        session.in_collective = False
+        self._read_signals()
+        if step is None:
+            return False
+        session.record_step(step)
+        session.report("compute", step.plan)
+        return True
+
+    def _read_signals(self) -> None:
+        summed, membership = self.session.executor.summed_signals, self.membership
+        if not any(summed):
+            return
+        if not consistency.checksums_agree(summed[_CHECKSUM:], membership.workers):
+            self.progress.catch_up_due = self._checksums_differ = True
+        if any(summed[:_CHECKSUM]):
+            self.progress.stopped = max(p for i, p in enumerate(_STOP_POINTS) if summed[i])
+            # A commit makes a worker that saw this step fail lag, so it is healed and stops too.
+            self.progress.commit(token=membership.token)
+
+    def run_idle_step(self) -> None:
+        self.session.enter_collective()
+        self.session.executor.launch(void=False)
+        self._is_stale = True
+        self.commit_step()
+
+    @property
+    def can_abort(self) -> bool:
+        return self.session.is_alone or not self.session.executor.launched
+
+    def abort_step(self) -> None:
+        session = self.session
+        if session.is_alone:
+            session.executor.forget()
+            return
+        session.enter_collective()
+        session.executor.leave_void()
+        session.in_collective = False
+        self._read_signals()
+
+    def end_step(self, *, checkpoint: bool) -> None:
+        self._catch_up()
+        if checkpoint and self.session.is_checkpoint_due and self.is_writer:
+            self.session.write_checkpoint(wait=False)
+
+    def stop(self, point: StopPoint) -> None:
+        while not self.progress.stopped:
+            self.begin("train")
+            if self.progress.stopped:
+                break
+            if self.session.is_alone:
+                self.progress.stopped = point
+                break
+            self._open_step()
+            self.session.executor.signals[_STOP_POINTS.index(point)] = 1.0
+            self.abort_step()
+            self._catch_up()
+
+    def leave(self, *, mid_step: bool = False) -> None:
+        session = self.session
+        session.lifecycle = Lifecycle.LEAVING
+        session.world.request_leave()
+        if mid_step:
+            self.abort_step()
+        for _ in range(_LEAVE_ATTEMPTS):
+            self._catch_up()
+            if session.world.left:
+                break
+            self.begin("train")
+            if session.source is None or session.is_alone:
+                break
+            self._open_step()
+            self.abort_step()
+        session.lifecycle = Lifecycle.LEFT
+
+    def leave_before_evaluation(self) -> None:
+        world = self.session.world
+        world.request_leave()
+        if not world.left:
+            self.begin("evaluate")
+            self._barrier()
+        if world.left:
+            self.leave()
+        else:
+            self.session.lifecycle = Lifecycle.LEFT
+            self.disconnect()
+
+    def _barrier(self) -> bool:
+        try:
+            _, flags = consistency.gather_messages(self.session, [GatherMessage(MessageKind.READY)])
+        except ExchangeFailed:
+            flags = None
+        self.session.end_collective(flags)
+        return flags is not None
+
+    def finalize(self) -> None:
+        """Run one more collective, which heals a worker that alone saw the last step fail."""
+        while True:
+            self.begin("end")
+            is_past = self.session.replica.expected == "evaluate"  # healed by peers that went on
+            if self.session.is_alone or is_past or self._barrier():
+                return

@@ -1,0 +1,177 @@
+"""The public handle of one optimizer step."""
+
+from __future__ import annotations
+
+import enum
+import math
+import random
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from shoal.data.randomness import sample_seed
+from shoal.errors import UsageError
+from shoal.fleet.step.device import to_device
+from shoal.fleet.step.plan import StepPlan
+from shoal.fleet.strategies.base import SyncStrategy
+
+# Streams of `sample_seed`, above those that data sets use.
+MICRO_BATCH_STREAM, EPOCH_END_STREAM = 2**32, 2**32 + 1
+
+
+def seed_numpy_and_random(seed: int) -> None:
+    np.random.seed(seed >> 32)  # torch takes the low half, and uses the same algorithm
+    random.seed(seed)
+
+
+class StepState(enum.Enum):
+    """How far a step has come on this worker."""
+
+    ACCUMULATING = enum.auto()
+    FAILED = enum.auto()
+    """A backward pass raised an exception."""
+    REDUCED = enum.auto()
+    """Every backward pass has run."""
+    ENDED = enum.auto()
+    """Committed or aborted."""
+
+
+class TrainingStep:
+    """This worker's part of one optimizer step. :meth:`shoal.Fleet.begin_step` returns it.
+
+    Call :meth:`backward` or :meth:`skip` once for each micro-batch, in order, and then :meth:`commit`.
+    ``len(step)`` is the number of micro-batches, at least 1. It can differ between workers.
+    """
+
+    def __init__(self, strategy: SyncStrategy, plan: StepPlan) -> None:
+        self._strategy, self._session, self._plan = strategy, strategy.session, plan
+        self._fetched = 0
+        self.backward_calls = 0
+        self.state = StepState.ACCUMULATING
+
+    def __len__(self) -> int:
+        return len(self._plan.pieces)
+
+    @property
+    def sync_gradients(self) -> bool:
+        """Whether the last micro-batch has been fetched and all others have had their backward pass."""
+        return self._fetched == len(self) and self.backward_calls >= len(self) - 1
+
+    @property
+    def micro_batches(self) -> Iterator[Any]:
+        """Iterate over the remaining micro-batches, on the fleet's device.
+
+        They may be fetched ahead of their forward passes. The generators of torch, NumPy and ``random``
+        are seeded from a micro-batch's position when its turn comes, so draws do not depend on the rank.
+        """
+        session, plan = self._session, self._plan
+        assert session.source is not None
+        while (index := self._fetched) < len(self) and self.state is StepState.ACCUMULATING:
+            upcoming = partial(self._strategy.upcoming, plan, index)
+            try:
+                batch = to_device(
+                    session.source.fetch(*plan.pieces[index], upcoming), session.device
+                )
+            except Exception as error:
+                if session.is_alone:
+                    self._strategy.abort_step()
+                self.state = StepState.ENDED
+                self._strategy.fail("batches", error)
+                raise
+            self._fetched += 1
+            if index == self.backward_calls:
+                self._seed(index)
+            yield batch
+
+    def _seed(self, index: int) -> None:
+        progress, device = self._session.progress, self._session.device
+        position = self._strategy.global_position(self._plan.pieces[index][0])
+        seed = sample_seed(progress.seed, progress.epoch, position, MICRO_BATCH_STREAM)
+        # torch.manual_seed also queues a call for every accelerator, at 100 times the cost.
+        torch.default_generator.manual_seed(seed)
+        if device.type != "cpu":
+            torch.get_device_module(device).manual_seed(seed)
+        seed_numpy_and_random(seed)
+
+    def backward(
+        self, loss: Tensor, *, weight: float | Tensor | None = None, reduction: str = "mean"
+    ) -> None:
+        """Run the next micro-batch's backward pass; see :meth:`shoal.Fleet.backward`."""
+        index = self.backward_calls
+        if self.state is not StepState.ACCUMULATING or index == self._fetched:
+            raise UsageError(
+                "backward() was called twice for one batch. Add the losses and call it once."
+            )
+        if not isinstance(loss, Tensor) or loss.dim() != 0:
+            got = f"shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else type(loss).__name__
+            raise UsageError(
+                f"Expected a scalar loss tensor, got {got}. Take the mean over the batch."
+            )
+        if reduction not in ("mean", "sum"):
+            raise UsageError(f'reduction must be "mean" or "sum", got {reduction!r}.')
+        start, stop = self._plan.pieces[index]
+        units = float(stop - start if weight is None else weight)
+        if not 0 <= units < math.inf:
+            raise UsageError(
+                f"weight must be finite and at least 0, got {units}. Pass the number of items, such as "
+                "tokens, that the loss is averaged over."
+            )
+        is_last = index == len(self) - 1
+        self.state = StepState.FAILED
+        self._session.executor.add(
+            loss, samples=stop - start, weight=units, summed=reduction == "sum", last=is_last
+        )
+        self.state = StepState.REDUCED if is_last else StepState.ACCUMULATING
+        self.backward_calls += 1
+        if self.backward_calls < self._fetched:
+            self._seed(self.backward_calls)
+
+    def skip(self) -> None:
+        """Count the next micro-batch as used without training on it."""
+        self.backward(torch.zeros((), device=self._session.device, requires_grad=True), weight=0)
+
+    def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> Tensor | None:
+        """Clip the global gradient; see :meth:`shoal.Fleet.clip_grad_norm_`."""
+        if not max_norm > 0:
+            raise UsageError(
+                f"max_norm must be positive, got {max_norm}. Omit the call to not clip."
+            )
+        if self.state is not StepState.REDUCED:
+            return None
+        return self._session.executor.clip(max_norm, norm_type)
+
+    def commit(self) -> bool:
+        """Update the model and return True.
+
+        Returns False if another worker failed, left, stopped or aborted in this step. The model is then
+        unchanged, and the step's samples are drawn again.
+
+        Raises:
+            DivergedError: the loss is not finite on some worker. All workers raise it.
+        """
+        if self.state is not StepState.REDUCED:
+            raise UsageError(
+                f"Call commit() once, after backward() for each of the step's {len(self)} micro-batches."
+            )
+        self.state = StepState.ENDED
+        return self._strategy.commit_step()
+
+    def abort(self) -> None:
+        """Discard the step, on all workers that share it. Its samples are drawn again.
+
+        Raises:
+            UsageError: the last :meth:`backward` has already sent the gradients to other workers.
+        """
+        if self.state is StepState.ENDED:
+            return
+        if not self._strategy.can_abort:
+            raise UsageError(
+                "Cannot abort a step whose gradients were already reduced. To skip the update, call "
+                "optimizer.zero_grad() and commit() on every worker."
+            )
+        self.state = StepState.ENDED
+        self._strategy.abort_step()
