@@ -151,15 +151,15 @@ class NoLength:
     [
         (Stream(), r"IterableDataset \(Stream\).*by index.*list\(dataset\)"),
         (DataLoader(Squares()), "a DataLoader.*loader.dataset"),
-        ((i for i in range(3)), "a generator; it must have __getitem__"),
-        (NoLength(), "a NoLength; it must have"),
-        ({"a": "b"}, "a dict; it must have"),
-        ("text", "a str; it must have"),
-        (torch.tensor(1.0), "a Tensor; it must have"),
-        (np.array(1.0), "a ndarray; it must have"),
-        (None, "a NoneType; it must have"),
-        ((X, Y.tolist()), "tensors and a list in one tuple or dict"),
-        ({"x": X, "name": "train"}, "tensors and a str in one tuple or dict"),
+        ((i for i in range(3)), "a generator. Pass an object"),
+        (NoLength(), "a NoLength. Pass an object"),
+        ({"a": "b"}, "a dict. Pass an object"),
+        ("text", "a str. Pass an object"),
+        (torch.tensor(1.0), "a Tensor. Pass an object"),
+        (np.array(1.0), "a ndarray. Pass an object"),
+        (None, "a NoneType. Pass an object"),
+        ((X, Y.tolist()), "tensors and a list"),
+        ({"x": X, "name": "train"}, "tensors and a str"),
     ],
     ids=lambda value: type(value).__name__,
 )
@@ -173,7 +173,7 @@ def test_unsupported_dataset_raises_type_error(dataset, said: str) -> None:
 @pytest.mark.parametrize(
     ("dataset", "said"),
     [
-        ([], r"the data set \(list\) has no samples"),
+        ([], r"dataset \(list\) has no samples"),
         ((), "no samples"),
         (torch.zeros(0, 3), "no samples"),
         (TensorDataset(torch.zeros(0)), "no samples"),

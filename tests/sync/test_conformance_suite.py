@@ -157,7 +157,7 @@ FAULTS: list[tuple[type[Sound], Callable[[Any], None], str]] = [
     (NotQuitePlain, suite.check_alone, "not plain SGD, first in step 2"),
     (TakesAnyState, suite.check_foreign_state, "accepted a state"),
     (MovesOldWorkers, lambda rule: suite.check_joins(rule, 2), "a join moved workers"),
-    (KeepsCounting, lambda rule: suite.check_early_round(rule, 2), "it begins anew"),
+    (KeepsCounting, lambda rule: suite.check_early_round(rule, 2), "since must be 0"),
     (SaysNothing, suite.check_declarations, "alone is empty"),
 ]
 
