@@ -1,4 +1,4 @@
-"""Journals survive a kill at any byte, and give back what was put in."""
+"""Journals round-trip their rows and survive truncation at any byte."""
 
 import doctest
 import json
@@ -26,12 +26,12 @@ def write(path, rows):
             journal.append(row)
 
 
-def test_rows_come_back_as_they_went_in(tmp_path):
+def test_round_trip(tmp_path):
     write(tmp_path / "deep" / "rows.jsonl", ROWS)
     assert read(tmp_path / "deep" / "rows.jsonl") == ROWS
 
 
-def test_a_cut_at_every_byte_loses_only_the_line_being_written(tmp_path):
+def test_truncation_loses_only_the_last_line(tmp_path):
     path = tmp_path / "rows.jsonl"
     write(path, ROWS)
     whole = path.read_bytes()
@@ -45,7 +45,7 @@ def test_a_cut_at_every_byte_loses_only_the_line_being_written(tmp_path):
         assert read(path) == [*kept, {"after": cut}]
 
 
-def test_a_torn_line_longer_than_the_block_searched_is_cut_off(tmp_path):
+def test_long_incomplete_line_is_truncated(tmp_path):
     path = tmp_path / "rows.jsonl"
     write(path, ROWS)
     with path.open("ab") as file:
@@ -55,19 +55,19 @@ def test_a_torn_line_longer_than_the_block_searched_is_cut_off(tmp_path):
 
 
 @pytest.mark.parametrize("damage", [b"\n", b"garbage\n", b"[1,2]\n", b'{"a":\n', b"\xff\xfe\n"])
-def test_damage_inside_is_named_not_skipped(tmp_path, damage):
+def test_corrupt_line_is_an_error(tmp_path, damage):
     path = tmp_path / "rows.jsonl"
     path.write_bytes(b'{"a":1}\n' + damage + b'{"b":2}\n')
     with pytest.raises(UsageError, match=r"rows\.jsonl, line 2"):
         read(path)
 
 
-def test_a_missing_journal_is_an_error(tmp_path):
+def test_missing_journal_is_an_error(tmp_path):
     with pytest.raises(FileNotFoundError):
         read(tmp_path / "none.jsonl")
 
 
-def test_what_is_not_json_writes_nothing(tmp_path):
+def test_unserializable_row_writes_nothing(tmp_path):
     path = tmp_path / "rows.jsonl"
     with Journal(path) as journal:
         for bad in ({"x": object()}, {"x": math.nan, "y": object()}):
@@ -94,7 +94,7 @@ def test_stored_lines_are_strict_json_with_null_for_non_finite_numbers(tmp_path)
     }
 
 
-def test_a_disk_that_takes_half_a_row_leaves_none_of_it(tmp_path, monkeypatch):
+def test_short_write_is_rolled_back(tmp_path, monkeypatch):
     path = tmp_path / "rows.jsonl"
     real = os.write
     with Journal(path) as journal:
@@ -125,7 +125,7 @@ def test_threads_never_mix_their_rows(tmp_path):
         assert [row["i"] for row in rows if row["thread"] == t] == list(range(50))
 
 
-def test_a_forked_child_cannot_write(tmp_path, monkeypatch):
+def test_forked_child_cannot_write(tmp_path, monkeypatch):
     with Journal(tmp_path / "rows.jsonl") as journal:
         monkeypatch.setattr(os, "getpid", lambda: -1)
         with pytest.raises(RuntimeError, match="one writer"):
@@ -139,7 +139,7 @@ json_values = st.recursive(
 )
 
 
-def test_the_place_of_a_non_finite_number_is_never_ambiguous():
+def test_nonfinite_paths_are_unambiguous():
     for row in ({"": {"b": math.inf}}, {"b": math.inf, "": 1}, {"a/b": {"0": math.inf}, "a": {}}):
         assert decode(encode(row)) == row
 
@@ -151,7 +151,7 @@ def test_encode_and_decode_are_inverse(row):
     assert decode(line) == row
 
 
-def test_the_example_holds():
+def test_doctests():
     from shoal._support import journal
 
     result = doctest.testmod(journal)

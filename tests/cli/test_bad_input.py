@@ -1,4 +1,4 @@
-"""A user's mistakes end in one clear line and exit 2, and nothing is written."""
+"""Usage errors print one line, exit with 2 and write nothing."""
 
 from __future__ import annotations
 
@@ -37,14 +37,12 @@ def shoal_run_in(
     ("mistake", "said"),
     [
         ("batch_size", "local_batch"),
-        # What each mistake is told is checked without processes, in test_fleet_errors.py.
+        # tests/fleet checks the individual messages without processes.
         pytest.param("no_samples", "sample", marks=pytest.mark.nightly),
         pytest.param("refused_rule", "SquareRoot", marks=pytest.mark.nightly),
     ],
 )
-def test_a_mistake_in_the_loop_is_one_line_and_exit_2(
-    tmp_path: Path, mistake: str, said: str
-) -> None:
+def test_usage_error_in_the_loop(tmp_path: Path, mistake: str, said: str) -> None:
     status, text = shoal_run_in(tmp_path, mistake, "--workers", "2")
     assert status == 2, text
     assert "Traceback" not in text
@@ -53,7 +51,7 @@ def test_a_mistake_in_the_loop_is_one_line_and_exit_2(
     assert not list(tmp_path.iterdir()), "nothing was written"
 
 
-def test_a_range_of_workers_upside_down(tmp_path: Path) -> None:
+def test_reversed_worker_range(tmp_path: Path) -> None:
     status, text = shoal_run(tmp_path / "run", "none", "--workers", "4:1")
     assert status == 2
     assert "4:1" in text and "1:4" in text
@@ -61,13 +59,13 @@ def test_a_range_of_workers_upside_down(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_a_data_set_that_changes_its_length_stops_with_the_step(tmp_path: Path) -> None:
+def test_dataset_length_change_names_the_step(tmp_path: Path) -> None:
     status, text = shoal_run(tmp_path / "run", "shrinks", "--workers", "1")
     assert status == 2, text
     assert "at step" in text and "63" in text and "64" in text
 
 
-def test_a_loss_that_is_not_finite_stops_all_workers_and_keeps_the_checkpoint(
+def test_loss_that_is_not_finite_stops_all_workers_and_keeps_the_checkpoint(
     tmp_path: Path,
 ) -> None:
     run = tmp_path / "run"
@@ -89,11 +87,11 @@ def test_resuming(tmp_path: Path) -> None:
     # Without --resume the directory is refused, and stays as it was.
     status, text = shoal_run(run, "checkpointed", "--workers", "1")
     assert status == 2 and "--resume" in text, text
-    # Another model is named; another data set or seed in test_fleet_checkpoint.py.
+    # A different model is rejected.
     status, text = shoal_run(run, "other_model", "--workers", "1", "--resume", EPOCHS="5")
     assert status == 2, text
     assert "The model's" in text and "Traceback" not in text, text
-    # A cut file is noticed, said, and the checkpoint before is taken.
+    # A truncated checkpoint is reported, and the previous one is loaded.
     newest = sorted(written)[-1]
     largest = max(newest.iterdir(), key=lambda path: path.stat().st_size)
     largest.write_bytes(largest.read_bytes()[:-7])

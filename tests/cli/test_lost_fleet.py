@@ -1,4 +1,4 @@
-"""A fleet that is lost as a whole goes on by itself from its last checkpoint."""
+"""A fleet that loses all its workers resumes from its last checkpoint."""
 
 from __future__ import annotations
 

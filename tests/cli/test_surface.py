@@ -1,4 +1,4 @@
-"""The command line's surface: what may not change without anyone noticing."""
+"""The command line's subcommands, options and error format."""
 
 import json
 import subprocess
@@ -48,7 +48,7 @@ def surface():
     return walk(typer.main.get_command(application()), [])
 
 
-def test_the_verbs_and_their_options_are_these():
+def test_subcommands_and_options():
     listed = SURFACE.strip().replace("\n  ", " ").splitlines()
     assert surface() == listed
 
@@ -76,9 +76,7 @@ def test_importing_the_command_line_imports_nothing_heavy():
         (["swim"], "No such command 'swim'"),
     ],
 )
-def test_a_mistake_is_one_line_status_2_and_nothing_written(
-    arguments, message, tmp_path, monkeypatch, capsys
-):
+def test_usage_errors(arguments, message, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert main(arguments) == 2
     captured = capsys.readouterr()
@@ -88,7 +86,7 @@ def test_a_mistake_is_one_line_status_2_and_nothing_written(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_options_that_cannot_work_are_refused(tmp_path, capsys):
+def test_invalid_option_values(tmp_path, capsys):
     pytest.importorskip("torchft")  # the first thing `shoal run` wants
     (tmp_path / "train.py").write_text("")
     run_dir = tmp_path / "run"
@@ -109,7 +107,7 @@ def test_options_that_cannot_work_are_refused(tmp_path, capsys):
     assert not run_dir.exists()
 
 
-def test_help_is_no_failure(capsys):
+def test_help(capsys):
     assert main(["--help"]) == 0
     assert "reproduce" in capsys.readouterr().out
     assert main(["run", "--help"]) == 0
@@ -117,7 +115,7 @@ def test_help_is_no_failure(capsys):
 
 
 @pytest.mark.processes
-def test_json_is_one_document_and_lines_go_elsewhere(tmp_path):
+def test_json_goes_to_stdout_and_logs_to_stderr(tmp_path):
     train = tmp_path / "train.py"
     train.write_text("import sys\nprint('arguments', sys.argv[1:], __name__, __file__)\n")
     command = [sys.executable, "-m", "shoal", "run", "--json", "--run-dir", str(tmp_path / "run")]

@@ -1,4 +1,4 @@
-"""Scripts of events: parsed strictly, with errors that name the event and the field."""
+"""Parsing and validation of event scripts."""
 
 import doctest
 
@@ -31,7 +31,7 @@ kill_coordinator = true
 """
 
 
-def test_a_script_is_read_in_the_order_of_the_file():
+def test_events_keep_file_order():
     assert parse(DEMO) == (
         ScriptedEvent(action="join", count=2, at_samples=55000),
         ScriptedEvent(action="kill", at_step=40, name="w0"),
@@ -42,14 +42,14 @@ def test_a_script_is_read_in_the_order_of_the_file():
     assert parse("") == ()
 
 
-def test_an_event_is_due_from_its_mark_on():
+def test_event_is_due_from_its_trigger():
     event = ScriptedEvent(action="join", at_samples=100)
     assert not event.is_due(step=1000, samples=99)
     assert event.is_due(step=0, samples=100)
     assert ScriptedEvent(action="join", at_step=0).is_due(step=0, samples=0)
 
 
-def test_workers_follow_the_events():
+def test_worker_counts():
     assert worker_counts(parse(DEMO), 2) == [2, 4, 3, 2, 2, 2]
     assert worker_counts((), 3) == [3]
 
@@ -87,17 +87,17 @@ def test_workers_follow_the_events():
         ),
     ],
 )
-def test_what_is_wrong_is_named(text, message):
+def test_errors_name_the_event_and_key(text, message):
     with pytest.raises(UsageError, match=message):
         parse(text, "S")
 
 
-def test_a_script_that_cannot_be_read_is_a_mistake_of_the_user(tmp_path):
+def test_unreadable_script_is_a_usage_error(tmp_path):
     with pytest.raises(UsageError, match=r"--script .*none.*: cannot be read"):
         load(tmp_path / "none.toml")
 
 
-def test_a_script_may_not_leave_the_range_of_workers():
+def test_script_may_not_leave_the_range_of_workers():
     check(parse("[[event]]\nat_step = 1\njoin = 2\n[[event]]\nat_step = 2\nkill = 2"), 1, 1, 3)
     with pytest.raises(UsageError, match=r"event 2 \(kill = 3\) results in 0 workers, .* 1 to 3"):
         check(parse("[[event]]\nat_step = 1\njoin = 2\n[[event]]\nat_step = 2\nkill = 3"), 1, 1, 3)
@@ -105,7 +105,7 @@ def test_a_script_may_not_leave_the_range_of_workers():
         check(parse("[[event]]\nat_step = 1\njoin = 3"), 1, 1, 3)
 
 
-def test_the_examples_hold():
+def test_doctests():
     from shoal.control import event_script
     from shoal.distributed import election
     from shoal.launcher import config, worker_group

@@ -1,4 +1,4 @@
-"""What has to be equal on all workers of a fleet, and how a difference is said."""
+"""The version handshake."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def digest_of(package: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return client.source_digest()
 
 
-def test_the_source_is_what_workers_exchange(
+def test_digest_covers_only_protocol_packages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     step, page = tmp_path / "fleet" / "step.py", tmp_path / "report" / "page.py"
@@ -32,15 +32,13 @@ def test_the_source_is_what_workers_exchange(
     assert digest_of(tmp_path, monkeypatch) not in (before, edited)
 
 
-def test_files_edited_later_do_not_change_what_a_process_runs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_digest_is_fixed_at_import(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = versions()[SOURCE]
     assert digest_of(tmp_path, monkeypatch) != before
     assert versions()[SOURCE] == before
 
 
-def test_another_source_is_named_with_what_to_do() -> None:
+def test_source_mismatch_names_both_digests() -> None:
     ours = versions()
     assert ours[SOURCE] and version_conflict(ours, ours) is None
     said = version_conflict(ours, {**ours, SOURCE: "00000000"})

@@ -1,4 +1,4 @@
-"""The doctor: every trap and warning, its line, and the exit status."""
+"""Diagnostic checks and ``shoal doctor``."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def found(checks: list[Check], name: str) -> Check:
     return check
 
 
-def test_a_sound_run_on_a_sound_machine_has_nothing_against_it(run_dir: Path) -> None:
+def test_healthy_run_passes(run_dir: Path) -> None:
     checks = examined(run_dir, SOUND)
     assert {check.level for check in checks} == {"ok"}
     assert worst(checks) == "ok"
@@ -157,7 +157,7 @@ TRAPS: list[tuple[str, dict[str, Any], dict[str, Any], str, str]] = [
 
 
 @pytest.mark.parametrize(("name", "config", "facts", "value", "fix"), TRAPS)
-def test_every_trap_names_value_rule_and_fix(
+def test_traps(
     run_dir: Path,
     name: str,
     config: dict[str, Any],
@@ -219,7 +219,7 @@ WARNINGS: list[tuple[str, dict[str, Any], dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("name", "config", "facts", "text"), WARNINGS)
-def test_every_warning_says_what_to_know(
+def test_warnings(
     run_dir: Path, name: str, config: dict[str, Any], facts: dict[str, Any], text: str
 ) -> None:
     checks = examined(run_dir, changed(**config), **facts)
@@ -230,7 +230,7 @@ def test_every_warning_says_what_to_know(
     assert check.fix
 
 
-def test_an_old_style_missing_reference_is_refused_by_the_rule(run_dir: Path) -> None:
+def test_missing_reference_batch_is_a_trap(run_dir: Path) -> None:
     config = changed()
     del config["scaling"]["reference_batch"]
     check = found(examined(run_dir, config), "configuration")
@@ -246,7 +246,7 @@ def test_without_batch_norm_layers_a_micro_batch_of_one_is_fine(run_dir: Path) -
 
 
 @pytest.mark.parametrize(("system", "python"), [("darwin", "3.11.7"), ("linux", "3.14.0")])
-def test_where_torchft_is_not_made_it_is_not_missed(
+def test_torchft_is_optional_on_unsupported_platforms(
     run_dir: Path, system: str, python: str
 ) -> None:
     versions = {**MACHINE.versions, "torchft": None}
@@ -257,7 +257,7 @@ def test_where_torchft_is_not_made_it_is_not_missed(
     assert "fixed size" in check.value
 
 
-def test_the_learning_rate_with_one_worker_more_and_fewer() -> None:
+def test_learning_rate_with_one_worker_more_and_fewer() -> None:
     fewer, now, more = outlook(SOUND)
     assert [entry.workers for entry in (fewer, now, more)] == [1, 2, 3]
     assert [entry.global_batch for entry in (fewer, now, more)] == [64, 128, 192]
@@ -270,7 +270,7 @@ def test_the_learning_rate_with_one_worker_more_and_fewer() -> None:
     assert more.ramp_end_step == 100 + 12
 
 
-def test_the_learning_rate_in_the_middle_of_a_ramp_and_of_a_schedule() -> None:
+def test_learning_rate_in_the_middle_of_a_ramp_and_of_a_schedule() -> None:
     rule = Dynamic(reference_batch=64)
 
     def at(step: int, global_batch: int) -> At:
@@ -292,7 +292,7 @@ def test_the_learning_rate_in_the_middle_of_a_ramp_and_of_a_schedule() -> None:
     assert more.lr_target == pytest.approx(0.02 * 0.5 * 3)
 
 
-def test_with_one_worker_there_is_none_fewer_and_a_constant_batch_moves_nothing() -> None:
+def test_outlook_with_one_worker_and_a_constant_batch() -> None:
     config = changed(workers=1, batch_policy={"name": "constant", "samples": 128})
     now, more = outlook(config)
     assert (now.workers, more.workers) == (1, 2)
@@ -314,14 +314,14 @@ def test_each_worker_needs_a_gpu_of_its_own(run_dir: Path) -> None:
     assert found(examined(run_dir, changed(workers=3), gpus=2), "GPUs").level == "ok"
 
 
-def test_a_directory_that_is_no_run_is_refused(tmp_path: Path) -> None:
+def test_non_run_directory_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"contains none of run\.json"):
         examine(tmp_path)
     with pytest.raises(UsageError, match="no such directory"):
         examine(tmp_path / "nowhere")
 
 
-def test_a_run_before_its_first_step_is_looked_at(tmp_path: Path) -> None:
+def test_run_before_its_first_step(tmp_path: Path) -> None:
     (tmp_path / "events.jsonl").write_text("")
     checks = examine(tmp_path, machine=MACHINE)
     assert found(checks, "run.json").level == "warn"
@@ -335,7 +335,7 @@ def listening() -> Iterator[int]:
         yield server.getsockname()[1]
 
 
-def test_ports_are_really_tried(listening: int) -> None:
+def test_port_probes(listening: int) -> None:
     assert is_reachable("127.0.0.1", listening)
     assert is_reachable("0.0.0.0", listening)
     assert bind_error(listening) == os.strerror(errno.EADDRINUSE)
@@ -345,7 +345,7 @@ def test_ports_are_really_tried(listening: int) -> None:
         assert not is_reachable("127.0.0.1", free.getsockname()[1])
 
 
-def test_a_live_supervisor_whose_ports_answer_is_well(run_dir: Path, listening: int) -> None:
+def test_reachable_supervisor(run_dir: Path, listening: int) -> None:
     coordinators = [f"http://127.0.0.1:{listening}"] * 2
     write_control(run_dir, "127.0.0.1", listening, "secret", coordinators)
     checks = examine(run_dir)
@@ -354,13 +354,13 @@ def test_a_live_supervisor_whose_ports_answer_is_well(run_dir: Path, listening: 
         assert found(checks, f"{name} port").value == f"127.0.0.1:{listening}, reachable"
 
 
-def test_a_supervisor_that_is_gone_is_noticed(run_dir: Path) -> None:
+def test_dead_supervisor(run_dir: Path) -> None:
     process = subprocess.Popen([sys.executable, "-c", ""])
     process.wait()
     assert inspect_machine(run_dir, {"pid": process.pid}).pid_alive is False
 
 
-def test_this_machine_is_looked_at() -> None:
+def test_inspect_machine() -> None:
     machine = inspect_machine()
     assert machine.system == sys.platform
     assert machine.versions["torch"]
@@ -383,7 +383,7 @@ def this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("this_machine")
-def test_the_verb_prints_checks_and_the_learning_rates(run_dir: Path) -> None:
+def test_command_prints_checks_and_learning_rates(run_dir: Path) -> None:
     result = verb(str(run_dir))
     assert result.exit_code == 0
     lines = result.stdout.splitlines()
@@ -397,7 +397,7 @@ def test_the_verb_prints_checks_and_the_learning_rates(run_dir: Path) -> None:
 
 
 @pytest.mark.usefixtures("this_machine")
-def test_the_verb_exits_two_on_a_trap_and_zero_on_a_warning(run_dir: Path) -> None:
+def test_command_exit_codes(run_dir: Path) -> None:
     (run_dir / "run.json").write_text(json.dumps(changed(micro_batch=1)))
     result = verb(str(run_dir))
     assert result.exit_code == 2
@@ -407,7 +407,7 @@ def test_the_verb_exits_two_on_a_trap_and_zero_on_a_warning(run_dir: Path) -> No
 
 
 @pytest.mark.usefixtures("this_machine")
-def test_the_verb_as_one_document(run_dir: Path) -> None:
+def test_command_json(run_dir: Path) -> None:
     (run_dir / "run.json").write_text(json.dumps(changed(optimizer={"kind": "adamw"})))
     result = verb(str(run_dir), "--json")
     assert result.exit_code == 2
@@ -417,7 +417,7 @@ def test_the_verb_as_one_document(run_dir: Path) -> None:
     assert [entry["workers"] for entry in document["learning_rate"]] == [1, 2, 3]
 
 
-def test_the_verb_refuses_what_is_no_run_in_one_line(tmp_path: Path) -> None:
+def test_command_rejects_a_non_run_directory(tmp_path: Path) -> None:
     result = verb(str(tmp_path))
     assert result.exit_code == 2
     assert result.stdout == ""
@@ -426,7 +426,7 @@ def test_the_verb_refuses_what_is_no_run_in_one_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("this_machine")
-def test_the_verb_without_a_run_looks_at_the_machine() -> None:
+def test_command_without_a_run() -> None:
     result = verb("--json")
     assert result.exit_code == 0
     document = json.loads(result.stdout)

@@ -105,7 +105,7 @@ class Run:
         command = [*place, sys.executable, "-c", main, "run", "--run-dir", str(self.run_dir), *page]
         self._out = (directory / f"out-{self.run_dir.name}").open("w+")
         self._err = (directory / f"err-{self.run_dir.name}").open("w+")
-        # Through a pipe what it prints comes here, whatever its own files may hold.
+        # A pipe keeps the output from being affected by the process's file size limit.
         self._reader = None
         if piped:
             self._reader = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=self._out)
@@ -120,12 +120,12 @@ class Run:
 
     @property
     def out(self):
-        """What it printed so far."""
+        """Standard output so far."""
         return Path(self._out.name).read_text()
 
     @property
     def err(self):
-        """What it complained of so far."""
+        """Standard error so far."""
         return Path(self._err.name).read_text()
 
     def events(self, kind=None):
@@ -148,7 +148,7 @@ class Run:
             try:
                 members = {m["name"]: m for m in self.control("status")["members"]}
             except (UsageError, OSError):
-                return False  # not up yet
+                return False  # not listening yet
             return all(members.get(name, {}).get("commits", 0) > 0 for name in names)
 
         until(at_work, f"{names} at work; {self.process.poll()} out {self.out} err {self.err}")

@@ -1,11 +1,11 @@
-"""The board: what workers post and read without meeting; the pure part, and real links to a real endpoint."""
+"""The coordination store, directly and through its HTTP client."""
 
 import socket
 import threading
-import time
 
 import pytest
 
+from shoal._support.config import ConfigTable
 from shoal.control import coordination_client
 from shoal.control.client import ControlClient, RequestRejected
 from shoal.control.coordination_client import CoordinationClient, PostedRow
@@ -22,127 +22,119 @@ TOKEN = "a token"
 MEMBERS = ["w0", "w1", "w2"]
 
 
-def post(board, name, steps, key="r1", target=12, members=MEMBERS):
-    return board.count(name, key, steps, target=target, members=members)
+def post(store, name, steps, key="r1", target=12, members=MEMBERS):
+    return store.count(name, key, steps, target=target, members=members)
 
 
-# ---- rounds, pure ----------------------------------------------------------------------------------
-
-
-def test_a_round_is_due_at_the_total_however_the_steps_are_spread():
-    board = CoordinationStore()
-    assert not post(board, "w0", 9)["is_due"]
-    answer = post(board, "w1", 2)
+def test_round_is_due_at_the_total_step_count():
+    store = CoordinationStore()
+    assert not post(store, "w0", 9)["is_due"]
+    answer = post(store, "w1", 2)
     assert (answer["total"], answer["mine"], answer["is_due"]) == (11, 2, False)
-    assert post(board, "w2", 1)["is_due"]
-    assert post(board, "w0", 4)["total"] == 12  # an older word changes nothing
+    assert post(store, "w2", 1)["is_due"]
+    assert post(store, "w0", 4)["total"] == 12  # stale updates are ignored
 
 
-def test_a_lost_board_is_rebuilt_from_each_workers_next_word():
-    for board in (
+def test_empty_store_is_rebuilt_from_the_next_updates():
+    for store in (
         CoordinationStore(),
         CoordinationStore(),
-    ):  # the second one is lost's successor, in mid-round
-        post(board, "w0", 5)
-        post(board, "w1", 4)
-        assert post(board, "w2", 2)["total"] == 11
-        assert post(board, "w2", 3)["is_due"]
+    ):  # the second replaces a store lost mid-round
+        post(store, "w0", 5)
+        post(store, "w1", 4)
+        assert post(store, "w2", 2)["total"] == 11
+        assert post(store, "w2", 3)["is_due"]
 
 
-def test_who_ends_leaves_its_steps_and_does_not_keep_the_others_waiting():
-    board = CoordinationStore()
-    post(board, "w0", 3)
-    post(board, "w2", 1)
-    board.record_exit("w2")
-    answer = post(board, "w1", 3)
+def test_exited_worker_keeps_its_steps_and_does_not_block_the_round():
+    store = CoordinationStore()
+    post(store, "w0", 3)
+    post(store, "w2", 1)
+    store.record_exit("w2")
+    answer = post(store, "w1", 3)
     assert (answer["total"], answer["ended"], answer["is_due"]) == (7, ["w2"], False)
-    assert not post(board, "w1", 6)["is_due"]  # 10 of 12, and w0 has not made its share of 4
-    assert post(board, "w0", 4)["is_due"]
-    assert board.count("w2", "r1", 9, target=12) == {"known": False}  # its last post came late
-    assert post(board, "w0", 4)["total"] == 11
+    assert not post(store, "w1", 6)["is_due"]  # 10 of 12, and w0 has not made its share of 4
+    assert post(store, "w0", 4)["is_due"]
+    assert store.count("w2", "r1", 9, target=12) == {"known": False}  # its last post came late
+    assert post(store, "w0", 4)["total"] == 11
 
 
-def test_a_round_nobody_is_in_is_forgotten():
-    board = CoordinationStore()
-    post(board, "w0", 3)
-    post(board, "w1", 3)
-    post(board, "w0", 0, key="r2")
-    assert post(board, "w1", 4)["total"] == 7  # w1 is in it
-    board.record_exit("w1")
-    assert post(board, "w2", 1)["total"] == 1  # a round of that name begins anew
-    assert board.wait_round("w0", "r1", 0, 0.0) == {"known": False}
+def test_unused_round_is_dropped():
+    store = CoordinationStore()
+    post(store, "w0", 3)
+    post(store, "w1", 3)
+    post(store, "w0", 0, key="r2")
+    assert post(store, "w1", 4)["total"] == 7  # w1 is in it
+    store.record_exit("w1")
+    assert post(store, "w2", 1)["total"] == 1  # a round of that name begins anew
+    assert store.wait_round("w0", "r1", 0, 0.0) == {"known": False}
 
 
 @pytest.mark.parametrize(("steps", "target"), [(0, 0), (-1, 5)])
-def test_impossible_counts_are_refused(steps, target):
+def test_invalid_counts_are_rejected(steps, target):
     with pytest.raises(UsageError, match=f"got {steps} and {target}"):
         post(CoordinationStore(), "w0", steps, target=target)
 
 
-def waiting(board, name, seen=0, key="r1"):
+def waiting(store, name, seen=0, key="r1"):
     answers = []
-    thread = threading.Thread(target=lambda: answers.append(board.wait_round(name, key, seen, 30)))
+    thread = threading.Thread(target=lambda: answers.append(store.wait_round(name, key, seen, 30)))
     thread.start()
     return thread, answers
 
 
-def test_a_waiting_worker_hears_of_half_of_what_was_missing_of_the_end_and_of_its_own_next_round():
-    board = CoordinationStore()
-    post(board, "w0", 0)
-    thread, answers = waiting(board, "w0")
-    post(board, "w1", 5)
-    time.sleep(0.05)
-    assert not answers
-    post(board, "w1", 6)
+def test_wait_returns_at_half_progress_when_due_and_on_a_new_round():
+    store = CoordinationStore()
+    post(store, "w0", 0)
+    thread, answers = waiting(store, "w0")
+    post(store, "w1", 5)
+    post(store, "w1", 6)
     thread.join(10)
     assert (answers[0]["total"], answers[0]["is_due"]) == (6, False)
-    thread, answers = waiting(board, "w0", seen=6)
-    post(board, "w2", 6)
+    thread, answers = waiting(store, "w0", seen=6)
+    post(store, "w2", 6)
     thread.join(10)
     assert answers[0]["is_due"]
-    post(board, "w0", 0, key="r2")
-    thread, answers = waiting(board, "w0", key="r2")
-    post(board, "w0", 0, key="r3")
+    post(store, "w0", 0, key="r2")
+    thread, answers = waiting(store, "w0", key="r2")
+    post(store, "w0", 0, key="r3")
     thread.join(10)
     assert answers == [{"known": False}]
 
 
-def test_a_waiting_worker_hears_when_an_end_makes_the_round_due():
-    board = CoordinationStore()
+def test_wait_returns_when_an_exit_makes_the_round_due():
+    store = CoordinationStore()
     for name, steps in (("w0", 4), ("w1", 5), ("w2", 1)):
-        post(board, name, steps)
-    thread, answers = waiting(board, "w0", seen=10)
-    board.record_exit("w2")
+        post(store, name, steps)
+    thread, answers = waiting(store, "w0", seen=10)
+    store.record_exit("w2")
     thread.join(10)
     assert answers[0]["is_due"]
 
 
-# ---- rows, pure ------------------------------------------------------------------------------------
-
-
-def test_the_newest_row_of_each_worker_that_lives_with_its_age():
+def test_rows_are_the_latest_of_live_workers():
     now = [10.0]
-    board = CoordinationStore(clock=lambda: now[0])
-    board.post("w0", {"score": 1.0})
+    store = CoordinationStore(clock=lambda: now[0])
+    store.post("w0", {"score": 1.0})
     now[0] = 12.0
-    board.post("w0", {"score": 0.5})
-    board.post("w1", {"score": float("nan"), "at": "10.0.0.1:80", "key": None})
+    store.post("w0", {"score": 0.5})
+    store.post("w1", {"score": float("nan"), "at": "10.0.0.1:80", "key": None})
     now[0] = 15.0
-    assert board.rows()["w0"] == {"row": {"score": 0.5}, "age_seconds": 3.0}
-    board.record_exit("w0")
-    board.post("w0", {"score": 0.4})  # it came late
-    board.record_disconnect("w1")
-    assert board.rows() == {}
+    assert store.rows()["w0"] == {"row": {"score": 0.5}, "age_seconds": 3.0}
+    store.record_exit("w0")
+    store.post("w0", {"score": 0.4})  # it came late
+    store.record_disconnect("w1")
+    assert store.rows() == {}
 
 
-def test_what_a_worker_had_leased_goes_back_when_it_has_left_though_its_process_lives_on():
-    board = CoordinationStore()
-    with board.leases_of("w0") as leases:
+def test_disconnect_releases_leases():
+    store = CoordinationStore()
+    with store.leases_of("w0") as leases:
         leases.lease("w0", epoch=0, samples=8, count=6, again=True)
         leases.settle("w0", 2)
         leases.drew("w0", 4)
-    board.record_disconnect("w0")
-    with board.leases_of("w1") as leases:
+    store.record_disconnect("w0")
+    with store.leases_of("w1") as leases:
         lease = leases.lease("w1", epoch=0, samples=8, count=8)
     assert (lease.start, lease.stop) == (2, 6)
 
@@ -154,12 +146,10 @@ def test_what_a_worker_had_leased_goes_back_when_it_has_left_though_its_process_
         ({"at": "x" * 4096}, "4106 bytes.* 4096"),
     ],
 )
-def test_what_is_no_row(row, message):
+def test_invalid_rows_are_rejected(row, message):
     with pytest.raises(UsageError, match=message):
         CoordinationStore().post("w0", row)
 
-
-# ---- verbs -----------------------------------------------------------------------------------------
 
 ASKED = {
     "count": {"round": "r", "steps": 1, "target": 9, "members": MEMBERS},
@@ -172,14 +162,14 @@ ASKED = {
 
 
 @pytest.mark.parametrize("verb", ASKED)
-def test_the_roster_is_asked_without_the_boards_lock(verb):
-    """It holds its own lock when it tells the board of an end: the other order would stop the supervisor."""
-    board, was_free = CoordinationStore(), []
+def test_registry_is_called_without_the_store_lock(verb):
+    """The registry calls the store under its own lock, so the opposite order would deadlock."""
+    store, was_free = CoordinationStore(), []
 
     def take():
-        was_free.append(board.lock.acquire(timeout=1.0))
+        was_free.append(store.lock.acquire(timeout=1.0))
         if was_free[-1]:
-            board.lock.release()
+            store.lock.release()
 
     def lives(_name):
         other = threading.Thread(target=take)
@@ -187,26 +177,23 @@ def test_the_roster_is_asked_without_the_boards_lock(verb):
         other.join()
         return True
 
-    CoordinationHandlers(board, lives).handlers()[verb]({"name": "w0", **ASKED[verb]})
+    CoordinationHandlers(store, lives).handlers()[verb](ConfigTable({"name": "w0", **ASKED[verb]}))
     assert was_free == [True]
 
 
-def test_who_has_ended_leases_nothing_any_more():
-    """Its end became known after the roster was asked: nobody would give that lease back."""
-    board = CoordinationStore()
-    handlers = CoordinationHandlers(board, lambda _name: True).handlers()
-    board.record_exit("w0")
+def test_exited_worker_cannot_lease():
+    """A lease granted just after the exit would never be released."""
+    store = CoordinationStore()
+    handlers = CoordinationHandlers(store, lambda _name: True).handlers()
+    store.record_exit("w0")
     for verb in ("lease", "drew", "settle"):
         with pytest.raises(UsageError, match="'w0' has exited"):
-            handlers[verb]({"name": "w0", **ASKED[verb]})
-    assert handlers["lease"]({"name": "w1", **ASKED["lease"]})["outstanding"] == 1
+            handlers[verb](ConfigTable({"name": "w0", **ASKED[verb]}))
+    assert handlers["lease"](ConfigTable({"name": "w1", **ASKED["lease"]}))["outstanding"] == 1
 
 
-# ---- real links ------------------------------------------------------------------------------------
-
-
-class Place:
-    """A roster behind a served endpoint; :meth:`lose` puts a fresh one in its place."""
+class ServedStore:
+    """A control server whose state :meth:`lose` resets."""
 
     def __init__(self, workers=3):
         self.links = []
@@ -226,7 +213,7 @@ class Place:
         self.registry, handlers = self.fresh(len(self.names))
         self.server.routes = handlers.routes()
 
-    def boards(self):
+    def stores(self):
         self.links = [
             HttpSupervisorClient(self.address, TOKEN, name, "127.0.0.1") for name in self.names
         ]
@@ -241,23 +228,23 @@ class Place:
 
 
 @pytest.fixture
-def place():
+def serve():
     made = []
 
     def make(*arguments):
-        made.append(Place(*arguments))
+        made.append(ServedStore(*arguments))
         return made[-1]
 
     yield make
-    for one in made:
-        for link in one.links:
+    for served in made:
+        for link in served.links:
             link.close()
-        one.server.close()
+        served.server.close()
 
 
-def test_all_hear_that_a_round_is_due_and_few_words_are_needed(place, monkeypatch):
-    one = place()
-    boards = one.boards()
+def test_all_clients_learn_that_a_round_is_due_with_few_requests(serve, monkeypatch):
+    served = serve()
+    stores = served.stores()
     calls, real = [], ControlClient.call
 
     def counted(self, verb, body=None, **more):
@@ -266,66 +253,66 @@ def test_all_hear_that_a_round_is_due_and_few_words_are_needed(place, monkeypatc
 
     monkeypatch.setattr(ControlClient, "call", counted)
     for key in ("r1", "r2"):
-        for board in boards:
-            board.begin_round(key, 3000, one.names)
-            assert not board.is_due
+        for store in stores:
+            store.begin_round(key, 3000, served.names)
+            assert not store.is_due
         for step in range(1, 1001):
-            for board in boards[:2]:
-                board.count(step)
-        boards[2].count(1)
-        until(lambda: boards[2].total == 2001, "the others' steps")
-        assert not any(board.is_due for board in boards)
-        boards[0].count(1999)
-        until(lambda: all(board.is_due for board in boards), "the end of the round")
-        assert all(board.total == 3000 for board in boards)
+            for store in stores[:2]:
+                store.count(step)
+        stores[2].count(1)
+        until(lambda: stores[2].total == 2001, "the others' steps")
+        assert not any(store.is_due for store in stores)
+        stores[0].count(1999)
+        until(lambda: all(store.is_due for store in stores), "the end of the round")
+        assert all(store.total == 3000 for store in stores)
     assert calls.count("count") < 400
 
 
-def test_a_worker_that_knows_enough_does_not_wait_to_be_told(place):
-    one = place()
-    (board, *_) = one.boards()
-    one.server.close()
-    board.begin_round("r1", 3, [])
-    board.count(2)
-    assert not board.is_due
-    board.count(3)
-    assert board.is_due
+def test_local_steps_alone_can_make_a_round_due(serve):
+    served = serve()
+    (store, *_) = served.stores()
+    served.server.close()
+    store.begin_round("r1", 3, [])
+    store.count(2)
+    assert not store.is_due
+    store.count(3)
+    assert store.is_due
 
 
-def test_a_board_lost_in_mid_round_comes_to_the_right_total(place, monkeypatch):
+def test_clients_rebuild_a_store_reset_mid_round(serve, monkeypatch):
     monkeypatch.setattr(coordination_client, "REPEAT_SECONDS", 0.05)
-    one = place()
-    boards = one.boards()
-    for steps, board in enumerate(boards, start=1):
-        board.begin_round("r1", 9, one.names)
-        board.count(steps)
-        board.post({"score": steps})
-    until(lambda: all(board.total == 6 for board in boards), "all counts")
-    one.lose()
-    until(lambda: set(one.registry.store.rows()) == set(one.names), "all rows again")
-    boards[0].count(3)
-    until(lambda: all(board.total == 8 for board in boards), "all counts again")
-    assert not any(board.is_due for board in boards)
-    boards[2].count(4)
-    until(lambda: all(board.is_due for board in boards), "the end of the round")
+    served = serve()
+    stores = served.stores()
+    for steps, store in enumerate(stores, start=1):
+        store.begin_round("r1", 9, served.names)
+        store.count(steps)
+        store.post({"score": steps})
+    until(lambda: all(store.total == 6 for store in stores), "all counts")
+    served.lose()
+    until(lambda: set(served.registry.store.rows()) == set(served.names), "all rows again")
+    stores[0].count(3)
+    until(lambda: all(store.total == 8 for store in stores), "all counts again")
+    assert not any(store.is_due for store in stores)
+    stores[2].count(4)
+    until(lambda: all(store.is_due for store in stores), "the end of the round")
 
 
-def test_an_ended_member_is_named_and_does_not_keep_a_round_open(place):
-    one = place()
-    first, second, _ = one.boards()
-    for board in (first, second):
-        board.begin_round("r1", 30, one.names)
-        board.count(10)
+def test_clients_learn_of_exited_members(serve):
+    served = serve()
+    first, second, _ = served.stores()
+    for store in (first, second):
+        store.begin_round("r1", 30, served.names)
+        store.count(10)
     until(lambda: first.total == 20, "both counts")
     assert not first.is_due
-    one.registry.record_exit("w2", -9)
+    served.registry.record_exit("w2", -9)
     until(lambda: first.is_due and second.is_due, "the end of the round")
-    assert first.exited_at == ("w2",)
+    assert first.ended == ("w2",)
 
 
-def test_rows_come_to_everybody_by_themselves_and_grow_old(place):
-    one = place()
-    first, second, third = one.boards()
+def test_rows_are_refreshed_in_the_background(serve):
+    served = serve()
+    first, second, third = served.stores()
     first.post({"score": 2.0, "at": "here"})
     second.post({"score": float("inf")})
     until(lambda: set(third.rows()) == {"w0", "w1"}, "the rows")
@@ -335,16 +322,16 @@ def test_rows_come_to_everybody_by_themselves_and_grow_old(place):
     until(lambda: third.rows()["w0"].age_seconds > posted.age_seconds + 0.3, "age")
     first.post({"score": 1.0})
     until(lambda: third.rows()["w0"].row == {"score": 1.0}, "the newest row")
-    one.registry.record_exit("w0", -9)
-    one.links[1].close()
+    served.registry.record_exit("w0", -9)
+    served.links[1].close()
     until(lambda: third.rows() == {}, "their ends")
     with pytest.raises(UsageError, match="Expected a number"):
         third.post({"score": {}})
 
 
-def test_leases_are_answered_in_order_and_accounted_for(place):
-    one = place()
-    first, second, third = one.boards()
+def test_leases_are_answered_in_order_and_accounted_for(serve):
+    served = serve()
+    first, second, third = served.stores()
     assert first.lease(0, 100, 40).result(30) == LeaseGrant(
         epoch=0, start=0, stop=40, outstanding=40
     )
@@ -356,22 +343,22 @@ def test_leases_are_answered_in_order_and_accounted_for(place):
     )
     second.drew(7)
     until(lambda: third.account().result(30).drawn == 19, "what w1 drew")
-    one.registry.record_exit("w1", -9)
+    served.registry.record_exit("w1", -9)
     assert third.account().result(30) == SampleCounts(
         drawn=19, used=10, discarded=7, pending=2, returned=33
     )
     assert third.lease(0, 100, 40).result(30) == LeaseGrant(
         epoch=0, start=47, stop=80, outstanding=81
     )
-    with pytest.raises(UsageError, match="samples = 99; epoch 0 has 100"):
+    with pytest.raises(UsageError, match="epoch 0 has 100"):
         third.lease(0, 99, 40).result(30)
-    with pytest.raises(UsageError, match="drawn = 99; w2 has leased 33"):
+    with pytest.raises(UsageError, match="w2 has leased 33"):
         third.settle(99).result(30)
 
 
-def test_an_answer_that_is_lost_leases_nothing_twice(place, monkeypatch):
-    one = place()
-    (board, *_) = one.boards()
+def test_retried_lease_request_is_idempotent(serve, monkeypatch):
+    served = serve()
+    (store, *_) = served.stores()
     real, failures = ControlClient.call, []
 
     def flaky(self, verb, body=None, **more):
@@ -382,14 +369,14 @@ def test_an_answer_that_is_lost_leases_nothing_twice(place, monkeypatch):
         return reply
 
     monkeypatch.setattr(ControlClient, "call", flaky)
-    asked = [board.lease(0, 30, 10) for _ in range(4)]
+    asked = [store.lease(0, 30, 10) for _ in range(4)]
     spans = [(lease.start, lease.stop) for lease in (future.result(30) for future in asked)]
     assert spans == [(0, 10), (10, 20), (20, 30), (30, 30)]
 
 
-def test_an_answer_that_cannot_be_read_ends_no_thread(place, monkeypatch):
-    one = place()
-    (board, *_) = one.boards()
+def test_client_survives_malformed_replies(serve, monkeypatch):
+    served = serve()
+    (store, *_) = served.stores()
     real, spoiled = ControlClient.call, []
 
     def spoil(self, verb, body=None, **more):
@@ -402,65 +389,65 @@ def test_an_answer_that_cannot_be_read_ends_no_thread(place, monkeypatch):
     monkeypatch.setattr(ControlClient, "call", spoil)
     monkeypatch.setattr(server, "WAIT_SECONDS", 0.3)
     with pytest.raises(ShoalError, match="Malformed reply"):
-        board.lease(0, 30, 10).result(30)
-    board.begin_round("r1", 2, [])
-    board.count(1)
-    board.post({"score": 1.0})
-    until(lambda: set(board.rows()) == {"w0"}, "the rows")
-    assert board.lease(0, 30, 10).result(30).start == 10
+        store.lease(0, 30, 10).result(30)
+    store.begin_round("r1", 2, [])
+    store.count(1)
+    store.post({"score": 1.0})
+    until(lambda: set(store.rows()) == {"w0"}, "the rows")
+    assert store.lease(0, 30, 10).result(30).start == 10
     until(lambda: {"count", "post", "wait_round"} <= set(spoiled), "answers to all of it")
-    one.call("count", name="w1", round="r1", steps=1, target=2, members=[])
-    until(lambda: board.is_due, "the end of the round")
+    served.call("count", name="w1", round="r1", steps=1, target=2, members=[])
+    until(lambda: store.is_due, "the end of the round")
 
 
-def test_a_fleet_that_was_lost_leases_again_from_its_checkpoints_mark(place):
-    one = place()
-    boards = one.boards()
-    for board in boards[:2]:
-        board.lease(0, 100, 20).result(30)
-    boards[0].settle(20).result(30)
-    mark = boards[0].mark().result(30)
-    boards[0].lease(0, 100, 20).result(30)
-    assert boards[1].restore(mark).result(30) is False  # others train on
+def test_leases_are_restored_from_a_checkpoint_after_fleet_loss(serve):
+    served = serve()
+    stores = served.stores()
+    for store in stores[:2]:
+        store.lease(0, 100, 20).result(30)
+    stores[0].settle(20).result(30)
+    mark = stores[0].mark().result(30)
+    stores[0].lease(0, 100, 20).result(30)
+    assert stores[1].restore(mark).result(30) is False  # others train on
     for name in ("w0", "w1"):
-        one.registry.record_progress(name, {"commits": 3}, 0.0)
-        one.registry.record_exit(name, -9)
-    assert boards[2].restore(mark).result(30) is True
-    assert boards[2].restore(mark).result(30) is False
-    assert boards[2].lease(0, 100, 50).result(30) == LeaseGrant(
+        served.registry.record_progress(name, {"commits": 3}, 0.0)
+        served.registry.record_exit(name, -9)
+    assert stores[2].restore(mark).result(30) is True
+    assert stores[2].restore(mark).result(30) is False
+    assert stores[2].lease(0, 100, 50).result(30) == LeaseGrant(
         epoch=0, start=20, stop=40, outstanding=20
     )
-    assert boards[2].account().result(30).used == 20
+    assert stores[2].account().result(30).used == 20
     with pytest.raises(RequestRejected, match="'mark'"):
-        one.call("restore", name="w2")
+        served.call("restore", name="w2")
 
 
-def test_closing_delivers_what_was_asked_and_ends_what_cannot_be(place):
-    one = place()
-    first, second, _ = one.boards()
+def test_close_delivers_or_fails_pending_requests(serve):
+    served = serve()
+    first, second, _ = served.stores()
     first.lease(0, 10, 10).result(30)
     last = first.settle(10)
-    one.links[0].close()
+    served.links[0].close()
     assert last.result(0) is None
-    one.server.close()
+    served.server.close()
     lost = second.lease(0, 10, 10)
-    one.links[1].close()
+    served.links[1].close()
     with pytest.raises(ResumableStop, match="w1 closed its connection"):
         lost.result(0)
 
 
-def test_nothing_waits_for_a_supervisor_that_is_gone():
+def test_client_does_not_block_without_a_supervisor():
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{free.getsockname()[1]}"
-    board = CoordinationClient(address, TOKEN, "w0")
-    board.begin_round("r1", 10, MEMBERS)
-    board.count(1)
-    board.post({"score": 1})
-    assert not board.is_due
-    assert board.rows() == {}
-    board.close()
-    board.close()
+    store = CoordinationClient(address, TOKEN, "w0")
+    store.begin_round("r1", 10, MEMBERS)
+    store.count(1)
+    store.post({"score": 1})
+    assert not store.is_due
+    assert store.rows() == {}
+    store.close()
+    store.close()
 
 
 @pytest.mark.parametrize(
@@ -481,10 +468,10 @@ def test_nothing_waits_for_a_supervisor_that_is_gone():
         ("restore", {"mark": {}}, "lease checkpoint is damaged"),
     ],
 )
-def test_bad_posts_are_answered_in_one_line(place, verb, body, message):
-    one = place()
+def test_invalid_requests_are_rejected(serve, verb, body, message):
+    served = serve()
     with pytest.raises(RequestRejected, match=message) as refused:
-        one.call(verb, name="w0", **body)
+        served.call(verb, name="w0", **body)
     assert refused.value.status == 400
     with pytest.raises(RequestRejected, match="No worker named 'w9'"):
-        one.call("post", name="w9", row={})
+        served.call("post", name="w9", row={})

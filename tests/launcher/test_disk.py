@@ -1,4 +1,4 @@
-"""``shoal run`` on a disk that is full or cannot be written: one line, and training goes on."""
+"""Full or unwritable disks are reported once and do not stop training."""
 
 import io
 import json
@@ -26,10 +26,7 @@ def fill_the_disk(pid, size=10):
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (size, resource.RLIM_INFINITY))
 
 
-# ---- rows ----------------------------------------------------------------------------------------
-
-
-def test_rows_wait_until_there_is_room(tmp_path):
+def test_rows_are_buffered_until_writable(tmp_path):
     lines = []
     (tmp_path / "in-the-way").write_text("")
     journal = BufferedJournal(tmp_path / "in-the-way" / "events.jsonl", lines.append)
@@ -47,7 +44,7 @@ def test_rows_wait_until_there_is_room(tmp_path):
     assert len(lines) == 1
 
 
-def test_only_so_many_rows_wait(tmp_path):
+def test_buffer_is_bounded(tmp_path):
     (tmp_path / "in-the-way").write_text("")
     lines = []
     journal = BufferedJournal(tmp_path / "in-the-way" / "rows.jsonl", lines.append, max_rows=2)
@@ -58,19 +55,19 @@ def test_only_so_many_rows_wait(tmp_path):
     assert "5 rows of rows.jsonl could not be written" in lines[-1]
 
 
-def test_the_summary_knows_the_events_that_could_not_be_written(tmp_path):
+def test_summary_includes_unwritten_events(tmp_path):
     document = build_summary(tmp_path, 0, [{"kind": "respawn", "worker": "w0", "time": 1.0}])
     assert document["respawns"] == 1
 
 
-def test_a_document_that_cannot_be_written_leaves_no_part_of_itself(tmp_path):
+def test_failed_json_write_leaves_no_temporary_file(tmp_path):
     (tmp_path / "summary.json").mkdir()
     with pytest.raises(OSError):
         write_json(tmp_path / "summary.json", {"a": 1})
     assert [path.name for path in tmp_path.iterdir()] == ["summary.json"]
 
 
-def test_a_screen_that_is_gone_is_no_reason_to_end():
+def test_display_ignores_a_broken_pipe():
     class Gone(io.StringIO):
         def write(self, text):
             super().write(text)
@@ -79,9 +76,6 @@ def test_a_screen_that_is_gone_is_no_reason_to_end():
     stream = Gone()
     LiveDisplay(stream).print("a line")
     assert stream.getvalue() == "a line"
-
-
-# ---- the run directory at the start --------------------------------------------------------------
 
 
 def in_one_line(capsys, *arguments):
@@ -93,7 +87,7 @@ def in_one_line(capsys, *arguments):
 
 
 @pytest.mark.parametrize("place", ["train.py", "train.py/run", "events", "x" * 300])
-def test_a_run_directory_that_cannot_be_used_is_refused(tmp_path, capsys, place):
+def test_unusable_run_directory_is_rejected(tmp_path, capsys, place):
     train = tmp_path / "train.py"
     train.write_text("")
     (tmp_path / "events" / "events.jsonl").mkdir(parents=True)
@@ -104,7 +98,7 @@ def test_a_run_directory_that_cannot_be_used_is_refused(tmp_path, capsys, place)
     assert [p for p in sorted(tmp_path.rglob("*")) if p.name[0] != "."] == before
 
 
-def test_a_full_disk_at_the_start_is_refused(tmp_path):
+def test_full_disk_at_the_start_is_refused(tmp_path):
     (tmp_path / "train.py").write_text("")
     code = PRELUDE + (
         "import resource\n"
@@ -118,7 +112,7 @@ def test_a_full_disk_at_the_start_is_refused(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
 
 
-def test_a_directory_is_tried_without_a_trace(tmp_path):
+def test_writability_check_leaves_nothing(tmp_path):
     rundir.check_writable(tmp_path / "a" / "b", "--out")
     rundir.check_writable(tmp_path, "--out")
     assert list(tmp_path.iterdir()) == []
@@ -128,7 +122,7 @@ def test_a_directory_is_tried_without_a_trace(tmp_path):
             rundir.check_writable(tmp_path / place, "--out")
 
 
-def test_other_verbs_end_in_one_line_too(tmp_path, capsys, monkeypatch):
+def test_other_subcommands_report_disk_errors_in_one_line(tmp_path, capsys, monkeypatch):
     train = tmp_path / "train.py"
     train.write_text("")
     long = "x" * 300
@@ -145,11 +139,8 @@ def test_other_verbs_end_in_one_line_too(tmp_path, capsys, monkeypatch):
     assert (status, error) == (1, "shoal run: somewhere: No space left on device\n")
 
 
-# ---- while it runs -------------------------------------------------------------------------------
-
-
 @pytest.mark.processes
-def test_a_disk_that_fills_up_does_not_stop_the_training(run, tmp_path):
+def test_disk_that_fills_up_does_not_stop_the_training(run, tmp_path):
     prints = WORKER + (
         "def work(step):\n"
         "    report(step)\n"
@@ -182,7 +173,7 @@ def test_a_disk_that_fills_up_does_not_stop_the_training(run, tmp_path):
 
 
 @pytest.mark.processes
-def test_a_worker_whose_log_cannot_be_opened_works_without(run, tmp_path):
+def test_worker_runs_without_its_log(run, tmp_path):
     one = run(TRAIN, "--workers", "2")
     one.until_at_work("w0", "w1")
     (one.run_dir / "logs").rename(one.run_dir / "logs-of-before")
@@ -198,7 +189,7 @@ def test_a_worker_whose_log_cannot_be_opened_works_without(run, tmp_path):
 
 
 @pytest.mark.processes
-def test_a_worker_that_cannot_be_started_is_tried_again_later(run, tmp_path):
+def test_failed_spawn_is_retried(run, tmp_path):
     one = run(TRAIN, "--workers", "2")
     one.until_at_work("w0", "w1")
     # No process may be started any more.
@@ -215,7 +206,7 @@ def test_a_worker_that_cannot_be_started_is_tried_again_later(run, tmp_path):
 
 
 @pytest.mark.processes
-def test_nobody_reads_what_the_run_prints(tmp_path):
+def test_closed_stdout_does_not_fail_the_run(tmp_path):
     (tmp_path / "train.py").write_text(TRAIN)
     (tmp_path / "finish").touch()
     code = PRELUDE + "from shoal.cli import main; sys.exit(main())"
@@ -236,27 +227,25 @@ def test_nobody_reads_what_the_run_prints(tmp_path):
 
 
 @pytest.mark.processes
-def test_another_machine_whose_directory_cannot_be_used_is_refused(run, tmp_path):
+def test_agent_rejects_an_unusable_directory(run, tmp_path):
     one = run(TRAIN, "--workers", "1")
     one.until_at_work("w0")
     (tmp_path / "in-the-way").write_text("")
-    far = run(
+    remote = run(
         *(TRAIN, "--join", find_control(str(one.run_dir))[0]),
         *("--token-file", str(one.run_dir / "control.json")),
         run_dir=tmp_path / "in-the-way" / "far",
     )
-    assert far.wait() == 2
-    assert "--run-dir" in far.err and len(far.err.splitlines()) == 1
+    assert remote.wait() == 2
+    assert "--run-dir" in remote.err and len(remote.err.splitlines()) == 1
     assert one.events("worker_joined") == []
     one.process.send_signal(signal.SIGTERM)
     assert one.wait() == 75
 
 
 @pytest.mark.processes
-def test_an_interrupt_while_the_page_is_written_leaves_the_run_as_it_ended(
-    tmp_path, monkeypatch, capsys
-):
-    """The run has stopped in order by then, and its page takes some seconds more."""
+def test_interrupted_report_keeps_the_exit_code(tmp_path, monkeypatch, capsys):
+    """The report is written after the run has already ended."""
 
     def interrupted(_run_dir):
         raise KeyboardInterrupt

@@ -1,4 +1,4 @@
-"""What a person sees: event lines, progress lines, the live table."""
+"""Event lines, progress lines and the live table."""
 
 import io
 
@@ -39,10 +39,10 @@ def a_view(progress=None, now=0.0, samples=500):
         loss=1.25,
     )
     w1 = member("w1", step=49, samples=samples - 20, commits=49, workers=2, phase="exchange")
-    return (progress or RunStatusTracker()).view([w0, w1], now)
+    return (progress or RunStatusTracker()).update([w0, w1], now)
 
 
-def test_a_membership_event_is_one_line_with_everything():
+def test_membership_event_line():
     row = {
         "kind": "join",
         "time": 1.0,
@@ -65,13 +65,13 @@ def test_a_membership_event_is_one_line_with_everything():
     assert "· lr 0.1 · 0.12 s" in event_line(down)
 
 
-def test_other_events_show_what_they_hold():
+def test_generic_event_line():
     row = {"kind": "worker_exited", "time": 1.0, "worker": "w1", "code": -9, "signal": None}
     assert event_line(row) == "[worker_exited] worker w1 · code -9"
     assert event_line({"kind": "fleet_lost", "time": 1.0}) == "[fleet_lost]"
 
 
-def test_progress_is_measured_over_the_last_seconds():
+def test_throughput_uses_a_sliding_window():
     progress = RunStatusTracker()
     assert a_view(progress, 0.0, 500).rate is None
     view = a_view(progress, 5.0, 1000)
@@ -86,7 +86,7 @@ def test_progress_is_measured_over_the_last_seconds():
     assert view.rate == 200.0
 
 
-def test_nothing_is_made_up_before_the_first_report():
+def test_status_before_the_first_report():
     view = RunStatusTracker().update(
         [WorkerRecord(name="w0", index=0, host="", started_at=0.0)], 0.0
     )
@@ -97,7 +97,7 @@ def test_workers_are_the_members_of_the_last_committed_step():
     reports = [
         member("w0", step=50, samples=1000, commits=50, workers=2, phase="compute"),
         member("w1", step=50, samples=1000, commits=50, workers=2, phase="compute"),
-        # Let in, its state on its way; at the door; still importing.
+        # Receiving state, connected, and still importing.
         member("w2", step=0, samples=0, commits=-1, workers=1, phase="quorum"),
         member("w3"),
         WorkerRecord(name="w4", index=0, host="", started_at=0.0),
@@ -116,7 +116,7 @@ def test_workers_are_the_members_of_the_last_committed_step():
     assert progress_line(RunStatusTracker().update(reports, 0.0)).endswith("· workers 3")
 
 
-def test_a_terminal_gets_a_live_table_with_lines_above():
+def test_terminal_gets_a_live_table_with_lines_above():
     stream = Terminal()
     with LiveDisplay(stream) as display:
         display.update("", lambda: live_table(a_view(), "shoal run train.py"))

@@ -126,9 +126,9 @@ fleet.save(here / f"saved-{{name}}")
     ("sync", "options"),
     [
         pytest.param("shoal.sync.AllReduce()", (), id="all-reduce"),
-        pytest.param("shoal.sync.Leader(period=2)", (), id="periodic"),
-        pytest.param("shoal.sync.Leader(period=2, trigger='background')", (), id="async"),
-        pytest.param("shoal.sync.Leader(period=2)", ("--groups", "2"), id="groups"),
+        pytest.param("shoal.sync.Leader(sync_every=2)", (), id="periodic"),
+        pytest.param("shoal.sync.Leader(sync_every=2), trigger='background'", (), id="async"),
+        pytest.param("shoal.sync.Leader(sync_every=2)", ("--groups", "2"), id="groups"),
     ],
 )
 def test_break_completes_the_run_and_resume_continues_it(run, tmp_path, sync, options):

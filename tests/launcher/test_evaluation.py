@@ -1,4 +1,4 @@
-"""``shoal run``: a run that is stopped or killed in an evaluation makes it once it is resumed."""
+"""An interrupted evaluation is repeated on resume."""
 
 import json
 import os
@@ -65,8 +65,8 @@ for epoch in fleet.epochs(50):
 """
 
 
-def test_an_evaluation_on_the_primary_alone_ends_with_one_line(tmp_path):
-    """As is usual with other tools; Gloo would abort the process."""
+def test_evaluating_only_on_the_primary_is_a_usage_error(tmp_path):
+    """DDP scripts often do this, and Gloo would abort the process."""
     one = Run(tmp_path, ON_ONE_WORKER, "--workers", "2")
     try:
         assert one.wait(120.0) == 2, one.out + one.err
@@ -76,7 +76,7 @@ def test_an_evaluation_on_the_primary_alone_ends_with_one_line(tmp_path):
 
 
 @pytest.mark.parametrize("how", ["stopped", pytest.param("killed", marks=pytest.mark.nightly)])
-def test_an_evaluation_is_not_lost(tmp_path, how):
+def test_interrupted_evaluation_is_repeated(tmp_path, how):
     runs = [Run(tmp_path, TRAIN, "--workers", "2")]
     try:
         one = runs[0]

@@ -1,4 +1,4 @@
-"""``--group-by machine``: all workers of a machine are in one group, and the start waits for machines."""
+"""``--group-by machine`` keeps each machine's workers in one group."""
 
 import re
 
@@ -35,7 +35,7 @@ def train(registry, *names):
         registry.record_progress(name, {"commits": 3}, 0.0)
 
 
-def test_a_machine_is_never_in_two_groups():
+def test_machine_is_never_in_two_groups():
     registry = fleet()
     assert groups_of(registry) == {"w0": 0, "w1": 0, "x2": 1, "x3": 1}
     registry.record_exit("w0", -9)
@@ -47,7 +47,7 @@ def test_a_machine_is_never_in_two_groups():
     assert [m.group for m in registry.active() if m.host == "farther"] == [0, 0, 0]
 
 
-def test_a_machine_that_comes_back_has_its_group_again_unless_another_one_took_it():
+def test_returning_machine_gets_its_group_if_still_empty():
     registry = fleet(groups=3)
     for name in ("w0", "w1", "x2", "x3"):
         registry.record_exit(name, -9)
@@ -56,7 +56,7 @@ def test_a_machine_that_comes_back_has_its_group_again_unless_another_one_took_i
     assert registry.add().group == 2
 
 
-def test_the_start_waits_for_a_machine_in_each_group_but_not_for_ever():
+def test_start_waits_for_all_groups_until_the_timeout():
     clock = Clock()
     registry = WorkerRegistry(start=2, groups=2, by_machine=True, gather_seconds=60.0, clock=clock)
     assert [registry.add().group, registry.add().group] == [0, 0]
@@ -73,7 +73,7 @@ def test_the_start_waits_for_a_machine_in_each_group_but_not_for_ever():
     assert alone.wait_ready("w0", 0.0)
 
 
-def test_a_machine_that_joins_late_begins_together_and_a_lost_one_holds_nobody_up():
+def test_late_machine_gets_its_own_barrier():
     clock = Clock()
     registry = WorkerRegistry(start=1, groups=2, by_machine=True, gather_seconds=60.0, clock=clock)
     registry.add()
@@ -93,7 +93,7 @@ def test_a_machine_that_joins_late_begins_together_and_a_lost_one_holds_nobody_u
     assert registry.wait_ready("w3", 0.0)
 
 
-def test_there_may_be_more_groups_than_workers_here(tmp_path):
+def test_groups_may_outnumber_local_workers(tmp_path):
     (tmp_path / "train.py").write_text("")
     place = {"train_script": tmp_path / "train.py", "run_dir": tmp_path / "run"}
     assert LaunchConfig(**place, start=2, groups=3, group_by="machine").groups == 3
@@ -110,7 +110,7 @@ def test_there_may_be_more_groups_than_workers_here(tmp_path):
         (["--groups", "2", "--group-by", "machine", "--workers", "1:4"], "use --workers 4"),
     ],
 )
-def test_what_cannot_be_is_refused_in_one_line(tmp_path, capsys, options, message):
+def test_invalid_options_are_rejected(tmp_path, capsys, options, message):
     (tmp_path / "train.py").write_text("")
     place = ["--run-dir", str(tmp_path / "run"), *options]
     assert main(["run", *place, str(tmp_path / "train.py")]) == 2

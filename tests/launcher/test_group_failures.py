@@ -1,4 +1,4 @@
-"""What a diverged worker means in a run with groups: its group begins again as long as another one trains."""
+"""A diverged group is restarted while another group is training."""
 
 import pytest
 
@@ -11,18 +11,18 @@ from shoal.launcher.worker_main import DIVERGED
 WORDS = "loss = not finite at step 20"
 
 
-class Rows:
-    """Takes the rows of events; every worker's log ends with the same words."""
+class FakeOutputs:
+    """Records events. Every worker's log ends with the same line."""
 
     def __init__(self, directory):
         self.rows, self.left_out = [], []
         self._log = directory / "log"
         self._log.write_text(WORDS)
 
-    def log(self, name):
+    def log_path(self, name):
         return self._log
 
-    def ended(self, name, *, last_is_shown):
+    def flush_log(self, name, *, last_is_shown):
         self.left_out += [name] * last_is_shown
 
     def record(self, kind, **fields):
@@ -30,7 +30,7 @@ class Rows:
 
 
 class Scene:
-    """Four workers that have trained, and what decides over their ends."""
+    """Four trained workers and their exit handler."""
 
     def __init__(self, directory, groups=2, hosts=("", "", "", ""), **more):
         train_script = directory / "train.py"
@@ -43,18 +43,18 @@ class Scene:
         )
         for host in hosts:
             self.train(self.registry.add(host).name)
-        self.out, self.end = Rows(directory), RunShutdown()
-        self.aftermath = ExitHandler(settings, self.registry, self.out, self.end)
+        self.out, self.end = FakeOutputs(directory), RunShutdown()
+        self.exits = ExitHandler(settings, self.registry, self.out, self.end)
 
     def train(self, name, commits=20):
         self.registry.record_progress(name, {"commits": commits}, 0.0)
 
     def diverge(self, *names, now=0.0):
         for name in names:
-            self.aftermath.on_local_exit(self.registry.record_exit(name, DIVERGED), DIVERGED, now)
+            self.exits.on_local_exit(self.registry.record_exit(name, DIVERGED), DIVERGED, now)
 
 
-def test_a_group_that_diverged_is_replaced_while_another_one_trains(tmp_path):
+def test_group_that_diverged_is_replaced_while_another_one_trains(tmp_path):
     scene = Scene(tmp_path)
     scene.diverge("w1", "w3")
     assert scene.end.exit_code is None
@@ -63,7 +63,7 @@ def test_a_group_that_diverged_is_replaced_while_another_one_trains(tmp_path):
     assert [scene.registry.add().group, scene.registry.add().group] == [1, 1]
 
 
-def test_the_last_group_that_diverges_ends_the_run_and_so_does_one_without_others(tmp_path):
+def test_divergence_of_the_last_group_fails_the_run(tmp_path):
     scene = Scene(tmp_path)
     scene.diverge("w1", "w0", "w3")
     assert scene.end.exit_code is None
@@ -75,23 +75,23 @@ def test_the_last_group_that_diverges_ends_the_run_and_so_does_one_without_other
     assert (alone.end.exit_code, alone.end.message) == (1, WORDS)
 
 
-def test_a_run_that_fails_has_one_line_whatever_else_its_workers_end_with(tmp_path):
-    """One that had still to join is asked to leave, and says so in its log alone."""
+def test_failed_run_prints_one_error(tmp_path):
+    """A joiner that is asked to leave reports it only in its own log."""
     scene = Scene(tmp_path, groups=None)
     for name, code in (("w1", USER_ERROR), ("w2", USER_ERROR), ("w0", RESUMABLE)):
-        scene.aftermath.on_local_exit(scene.registry.record_exit(name, code), code, 0.0)
+        scene.exits.on_local_exit(scene.registry.record_exit(name, code), code, 0.0)
     assert (scene.end.exit_code, scene.end.message) == (2, WORDS)
     assert scene.out.left_out == ["w1", "w2", "w0"]
 
 
-def test_a_group_that_diverges_counts_once_however_many_workers_it_has(tmp_path):
+def test_group_divergence_counts_as_one_failure(tmp_path):
     scene = Scene(tmp_path, max_restarts=1)
     scene.diverge("w1", "w3")
     assert [kind for kind, _ in scene.out.rows] == ["worker_exited", "respawn"] * 2
 
 
-def test_a_group_that_diverges_again_and_again_is_given_up(tmp_path):
-    """However far the others have come meanwhile: unlike a lost machine, it may be the script's fault."""
+def test_repeated_divergence_exhausts_restarts(tmp_path):
+    """Progress of other groups does not excuse it, because it may be a script bug."""
     scene = Scene(tmp_path, minimum=2, max_restarts=2)
     scene.diverge("w1", "w3")
     for commits in (30, 40):
@@ -110,26 +110,26 @@ def test_a_group_that_diverges_again_and_again_is_given_up(tmp_path):
 
 
 @pytest.mark.parametrize(("groups", "code"), [(2, None), (None, 1)])
-def test_workers_of_another_machine_diverge(tmp_path, groups, code):
+def test_remote_divergence(tmp_path, groups, code):
     scene = Scene(tmp_path, groups=groups, hosts=("far",) * 4)
     member = scene.registry.record_exit("x1", DIVERGED)
     assert scene.registry.another_group_trains(member) is (groups is not None)
-    scene.aftermath.on_remote_exit(member, alone=True)
+    scene.exits.on_remote_exit(member, alone=True)
     assert scene.end.exit_code == code
 
 
 @pytest.mark.parametrize("how", ["killed", "hung"])
-def test_the_last_checkpoint_and_the_model_are_not_lost_silently(tmp_path, how):
-    """The fleet's first worker writes them when the others have ended; there memory may run out."""
+def test_killed_final_writer_fails_the_run(tmp_path, how):
+    """The primary writes the final outputs last and may run out of memory doing so."""
     scene = Scene(tmp_path, groups=None)
-    scene.aftermath.on_finish("w0")
+    scene.exits.on_finish("w0")
     scene.registry.finished = True
     for name, code in (("w1", 0), ("w2", -9), ("w3", 0)):
-        scene.aftermath.on_local_exit(scene.registry.record_exit(name, code), code, 0.0)
+        scene.exits.on_local_exit(scene.registry.record_exit(name, code), code, 0.0)
     assert scene.end.exit_code is None, "w2 had nothing left to do for the others"
     if how == "hung":
-        scene.aftermath.on_hang(scene.registry.get("w0"))
-    scene.aftermath.on_local_exit(scene.registry.record_exit("w0", -9), -9, 0.0)
+        scene.exits.on_hang(scene.registry.get("w0"))
+    scene.exits.on_local_exit(scene.registry.record_exit("w0", -9), -9, 0.0)
     assert scene.end.exit_code == 1
     assert scene.end.message.startswith(
         f"w0 {'was killed' if how == 'killed' else how} after the training"

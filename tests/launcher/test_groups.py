@@ -1,4 +1,4 @@
-"""Groups: who is in which, who hears what, and what is refused; the pure part, and links to an endpoint."""
+"""Group assignment, barriers, rebalancing and reporting."""
 
 import re
 import threading
@@ -21,7 +21,7 @@ TOKEN = "a token"
 
 
 def fleet(start=4, groups=2, **more):
-    """A roster with as many workers as it begins with, all of which have trained."""
+    """Return a registry of trained workers."""
     registry = WorkerRegistry(start=start, groups=groups, **more)
     for _ in range(start):
         train(registry, registry.add())
@@ -37,7 +37,7 @@ def groups_of(registry):
     return {m.name: m.group for m in registry.alive()}
 
 
-def test_workers_are_dealt_to_the_smallest_group_and_replacements_too():
+def test_new_workers_go_to_the_smallest_group():
     registry = fleet()
     assert groups_of(registry) == {"w0": 0, "w1": 1, "w2": 0, "w3": 1}
     registry.record_exit("w1", -9)
@@ -47,7 +47,7 @@ def test_workers_are_dealt_to_the_smallest_group_and_replacements_too():
     assert [m.group for m in registry.admit(3, "far")] == [0, 1, 0]
 
 
-def test_without_groups_nobody_has_one():
+def test_run_without_groups():
     registry = WorkerRegistry(start=2, coordinator="http://c")
     member = registry.add()
     assert member.group is None
@@ -60,7 +60,7 @@ def test_without_groups_nobody_has_one():
     assert registry.pop_emptied_groups() == []
 
 
-def test_each_group_has_a_barrier_of_its_own():
+def test_each_group_has_its_own_barrier():
     registry = WorkerRegistry(start=4, groups=2)
     for _ in range(4):
         registry.add()
@@ -72,7 +72,7 @@ def test_each_group_has_a_barrier_of_its_own():
     assert registry.wait_ready("w1", 0.0)  # nobody else is wanted there
 
 
-def test_a_group_whose_state_is_lost_gathers_anew_and_the_others_go_on():
+def test_lost_group_resets_only_its_own_barrier():
     registry = fleet()
     for name in ("w0", "w1", "w2", "w3"):
         registry.wait_ready(name, 0.0)
@@ -92,7 +92,7 @@ def test_a_group_whose_state_is_lost_gathers_anew_and_the_others_go_on():
     assert registry.pop_fleet_lost()  # w4 and w5 have nothing
 
 
-def test_leases_begin_anew_only_when_all_groups_are_lost():
+def test_leases_reset_only_when_all_groups_are_lost():
     registry = fleet(2)
     registry.store.leases.lease("w0", epoch=0, samples=10, count=5)
     registry.record_exit("w0", -9)
@@ -101,7 +101,7 @@ def test_leases_begin_anew_only_when_all_groups_are_lost():
     assert registry.store.leases.is_fresh
 
 
-def test_knocks_and_training_are_heard_within_the_group():
+def test_join_requests_and_trained_are_per_group():
     registry = WorkerRegistry(start=4, groups=2)
     for _ in range(4):
         registry.add()
@@ -131,7 +131,7 @@ def test_shrinking_keeps_the_groups_even():
     assert [m.name for m in registry.active()] == ["w0", "w1", "x5", "x6"]
 
 
-def test_a_much_larger_group_gives_one_up_and_only_when_nobody_is_on_the_way():
+def test_rebalancing_waits_for_a_stable_fleet():
     registry = fleet()
     assert registry.rebalance() is None
     registry.record_exit("w1", -9)
@@ -150,7 +150,7 @@ def test_a_much_larger_group_gives_one_up_and_only_when_nobody_is_on_the_way():
     assert registry.sizes() == [1, 1]
 
 
-def test_a_worker_of_another_machine_moves_when_the_group_has_no_other():
+def test_rebalancing_prefers_local_workers():
     registry = fleet(2)
     registry.admit(2, "far")
     assert groups_of(registry) == {"w0": 0, "w1": 1, "x2": 0, "x3": 1}
@@ -158,17 +158,17 @@ def test_a_worker_of_another_machine_moves_when_the_group_has_no_other():
     registry.record_exit("x3", -9)
     registry.grow(-1)
     assert registry.rebalance()[0].name == "w0"
-    far = WorkerRegistry(start=0, groups=2)
-    far.admit(4, "far")
+    remote = WorkerRegistry(start=0, groups=2)
+    remote.admit(4, "far")
     for name in ("x0", "x2"):
-        far.record_exit(name, -9)
-    member, large, small = far.rebalance()
+        remote.record_exit(name, -9)
+    member, large, small = remote.rebalance()
     assert (member.name, large, small) == ("x3", 1, 0)
-    far.finished = True
-    assert far.rebalance() is None
+    remote.finished = True
+    assert remote.rebalance() is None
 
 
-def test_sizes_count_who_stays():
+def test_sizes_count_active_workers():
     members = [
         WorkerRecord(name=f"w{i}", index=i, host="", started_at=0.0, group=i % 3) for i in range(5)
     ]
@@ -176,10 +176,7 @@ def test_sizes_count_who_stays():
     assert group_sizes(members, 3) == [1, 1, 1]
 
 
-# ---- over the endpoint -----------------------------------------------------------------------------
-
-
-def test_links_know_their_group_and_its_coordinator():
+def test_clients_know_their_group_and_coordinator():
     registry = WorkerRegistry(start=2, groups=2, coordinator="http://f")
     registry.group_coordinators = ["http://g0", "http://g1"]
     server = ControlServer("127.0.0.1", 0, TOKEN, ControlHandlers(registry, dict, dict))
@@ -217,9 +214,6 @@ def test_links_know_their_group_and_its_coordinator():
         server.close()
 
 
-# ---- settings, screen, summary ---------------------------------------------------------------------
-
-
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -234,7 +228,7 @@ def test_links_know_their_group_and_its_coordinator():
         (["--groups", "2", "--join", "127.0.0.1:1"], "Omit --groups"),
     ],
 )
-def test_groups_that_cannot_be_are_refused_in_one_line(tmp_path, capsys, options, message):
+def test_invalid_options_are_rejected(tmp_path, capsys, options, message):
     (tmp_path / "train.py").write_text("")
     place = ["--run-dir", str(tmp_path / "run"), "--workers", "4"]
     assert main(["run", *place, *options, str(tmp_path / "train.py")]) == 2
@@ -278,7 +272,7 @@ def test_groups_are_shown():
     assert event_line(row).startswith("[kill] step 7 · ")
 
 
-def test_the_summary_tells_groups_apart(tmp_path):
+def test_summary_per_group(tmp_path):
     def write(path, *rows):
         with Journal(path) as journal:
             for row in rows:

@@ -1,4 +1,4 @@
-"""``shoal run --groups`` with real processes that only report; see test_groups_supervised for real training."""
+"""``shoal run --groups`` with real processes that report progress without training."""
 
 import json
 
@@ -28,7 +28,7 @@ def script(tmp_path, text):
 KILL_GROUP_1 = "[[event]]\nat_step=5\nkill=1\nname='w1'\n[[event]]\nat_step=20\nkill=1\nname='w3'"
 
 
-def test_a_killed_worker_is_replaced_in_its_group_and_each_group_has_a_coordinator(run):
+def test_killed_worker_is_replaced_in_its_group_and_each_group_has_a_coordinator(run):
     told = WORKER + (
         "import urllib.request\n"
         "page = urllib.request.urlopen(link.coordinator, timeout=5).status\n"
@@ -57,16 +57,16 @@ def test_a_killed_worker_is_replaced_in_its_group_and_each_group_has_a_coordinat
     assert "[worker_started] worker w4 · pid" in one.out and "· group 1" in one.out
 
 
-def test_a_group_may_be_empty_and_the_next_one_to_come_fills_it(run, tmp_path):
+def test_next_worker_fills_an_empty_group(run, tmp_path):
     options = ["--groups", "2", "--workers", "4", "--script", script(tmp_path, KILL_GROUP_1)]
     one = run(TRAIN, *options)
     (empty,) = one.until_events("group_empty", 1)
     assert (empty["group"], empty["workers"]) == (1, [2, 0])
     assert codes(one) == {"w1": (-9, "script"), "w3": (-9, "script")}
     assert one.control("status")["group_sizes"] == [2, 0]
-    # Two from "another machine": one after the other goes to the group that is smaller then.
+    # Each of two remote workers goes to the group that is smaller at that time.
     address, token = find_control(str(one.run_dir))
-    far = run(
+    remote = run(
         TRAIN,
         *("--join", address, "--workers", "2"),
         run_dir=tmp_path / "far",
@@ -74,16 +74,16 @@ def test_a_group_may_be_empty_and_the_next_one_to_come_fills_it(run, tmp_path):
     )
     one.until_at_work("x4", "x5")
     assert groups(one) == {"w0": 0, "w1": 1, "w2": 0, "w3": 1, "x4": 1, "x5": 1}
-    assert "worker x4" in far.out and "group 1" in far.out
+    assert "worker x4" in remote.out and "group 1" in remote.out
     assert one.events("rebalance") == []
     one.finish()
     assert one.wait() == 0
-    assert far.wait() == 0
+    assert remote.wait() == 0
     summary = json.loads((one.run_dir / "summary.json").read_text())
     assert [group["times_empty"] for group in summary["groups"]] == [0, 1]
 
 
-def test_groups_are_evened_out_when_asked(run, tmp_path):
+def test_rebalance_leave(run, tmp_path):
     options = ["--groups", "2", "--workers", "1:4", "--rebalance", "leave"]
     one = run(TRAIN, *options, "--script", script(tmp_path, KILL_GROUP_1))
     (moved,) = one.until_events("rebalance", 1)
@@ -97,11 +97,11 @@ def test_groups_are_evened_out_when_asked(run, tmp_path):
     assert one.events("respawn") == []
 
 
-def test_a_worker_of_another_machine_starts_anew_in_the_smaller_group(run, tmp_path):
+def test_remote_worker_restarts_in_the_smaller_group(run, tmp_path):
     one = run(TRAIN, "--groups", "2", "--workers", "2", "--rebalance", "leave")
     one.until_at_work("w0", "w1")
     address, token = find_control(str(one.run_dir))
-    far = run(
+    remote = run(
         TRAIN,
         *("--join", address, "--workers", "2"),
         run_dir=tmp_path / "far",
@@ -126,4 +126,4 @@ def test_a_worker_of_another_machine_starts_anew_in_the_smaller_group(run, tmp_p
     one.until_at_work("x8")
     assert groups(one)["x8"] == 1
     one.finish()
-    assert [each.wait() for each in (one, far, again)] == [0, 0, 0]
+    assert [each.wait() for each in (one, remote, again)] == [0, 0, 0]

@@ -1,4 +1,4 @@
-"""``shoal run``: who is on its way and not needed any more is turned back before it begins."""
+"""Workers that become unnecessary while starting exit without training."""
 
 import json
 import signal
@@ -10,8 +10,8 @@ from tests.launcher.supervised import WORKER, until
 
 pytestmark = pytest.mark.processes
 
-# Said hello, let in by nobody: asks for its place until it is told to leave.
-AT_THE_DOOR = WORKER + (
+# Workers other than w0 wait to join until they are asked to leave.
+WAITS_TO_JOIN = WORKER + (
     "if link.name != 'w0':\n"
     "    (here / f'{link.name}-waits').touch()\n"
     "    while not link.leave_requested(): time.sleep(0.01)\n"
@@ -21,7 +21,7 @@ AT_THE_DOOR = WORKER + (
 )
 
 
-# Each worker waits before its hello, and says when it stands at the barrier.
+# Each worker waits for a file before it connects.
 STEPWISE = WORKER.replace(
     "link = connect()",
     "name = os.environ['SHOAL_WORKER']\n"
@@ -36,11 +36,11 @@ def ends(one):
 
 
 def at_barrier(one, name):
-    """Whether the worker has come so far that the supervisor knows it, by its own process."""
+    """Return whether the worker has reached the start barrier."""
     return any(m["name"] == name and m.get("at_barrier") for m in one.control("status")["members"])
 
 
-def test_workers_that_are_not_needed_any_more_end_before_they_begin(run, tmp_path):
+def test_shrinking_dismisses_starting_workers(run, tmp_path):
     one = run(STEPWISE + "\ntrain()\n", "--workers", "3")
     for name in ("w0", "w1", "w2"):
         until((tmp_path / f"{name}-started").exists, f"start of {name}")
@@ -61,7 +61,7 @@ def test_workers_that_are_not_needed_any_more_end_before_they_begin(run, tmp_pat
     assert one.err == ""
 
 
-def test_who_gives_up_waiting_because_it_is_not_needed_ends_well(run, tmp_path):
+def test_dismissed_worker_exits_0(run, tmp_path):
     waits = WORKER + (
         "from shoal.errors import ResumableStop\n"
         "if link.name != 'w0':\n"
@@ -85,11 +85,11 @@ def test_who_gives_up_waiting_because_it_is_not_needed_ends_well(run, tmp_path):
     assert ends(one)["w2"] == (75, "stopped")
 
 
-def test_a_worker_elsewhere_that_is_not_needed_any_more_ends_before_it_begins(run, tmp_path):
+def test_shrinking_dismisses_a_starting_remote_worker(run, tmp_path):
     one = run(STEPWISE + "\ntrain()\n", "--workers", "1")
     (tmp_path / "w0-hello").touch()
     one.until_at_work("w0")
-    far = run(
+    remote = run(
         *(STEPWISE + "\ntrain()\n", "--join", find_control(str(one.run_dir))[0]),
         *("--token-file", str(one.run_dir / "control.json")),
         run_dir=tmp_path / "far",
@@ -97,25 +97,25 @@ def test_a_worker_elsewhere_that_is_not_needed_any_more_ends_before_it_begins(ru
     until((tmp_path / "x1-started").exists, "start of x1")
     one.control("resize", workers=1)
     until(lambda: ends(one) == {"x1": (-signal.SIGTERM, "elsewhere")}, "the end of x1")
-    assert far.wait() == 0
+    assert remote.wait() == 0
     one.finish()
     assert one.wait() == 0
 
 
-def test_the_end_of_a_run_turns_newcomers_back_here_and_elsewhere(run, tmp_path):
-    one = run(AT_THE_DOOR, "--workers", "1")
+def test_finish_dismisses_local_and_remote_workers(run, tmp_path):
+    one = run(WAITS_TO_JOIN, "--workers", "1")
     one.until_at_work("w0")
     one.control("resize", workers=2)
     until((tmp_path / "w1-waits").exists, "w1 on its way")
-    far = run(
-        *(AT_THE_DOOR, "--join", find_control(str(one.run_dir))[0]),
+    remote = run(
+        *(WAITS_TO_JOIN, "--join", find_control(str(one.run_dir))[0]),
         *("--token-file", str(one.run_dir / "control.json")),
         run_dir=tmp_path / "far",
     )
     until((tmp_path / "x2-waits").exists, "x2 on its way")
     one.finish()
     assert one.wait() == 0, one.out + one.err
-    assert far.wait() == 0, far.out + far.err
+    assert remote.wait() == 0, remote.out + remote.err
     assert (tmp_path / "w1-turned-back").exists() and (tmp_path / "x2-turned-back").exists()
     exits = {row["worker"]: row for row in one.events("worker_exited")}
     assert exits["w0"]["code"] == 0 and exits["w0"]["reason"] == "finished"

@@ -1,4 +1,4 @@
-"""``shoal run`` with real processes: resizing, scripts, hangs, drains, notices, other machines."""
+"""Resizing, event scripts, hangs, drains, preemption notices and remote machines."""
 
 import json
 import os
@@ -48,7 +48,7 @@ def test_resize_grows_and_shrinks_the_newest_first(run, capsys):
     assert "not running" in capsys.readouterr().err
 
 
-def test_a_script_plays_joins_kills_and_leaves_without_replacements(run, tmp_path):
+def test_script_plays_joins_kills_and_leaves_without_replacements(run, tmp_path):
     events = """
     [[event]]
     at_step = 5
@@ -70,7 +70,7 @@ def test_a_script_plays_joins_kills_and_leaves_without_replacements(run, tmp_pat
     assert set(one.pids()) == {"w0", "w1", "w2"}
 
 
-def test_a_scripted_leave_is_orderly(run, tmp_path):
+def test_scripted_leave_is_graceful(run, tmp_path):
     one = run(
         TRAIN, "--workers", "2", "--script", script(tmp_path, "[[event]]\nat_step=5\nleave=1")
     )
@@ -79,7 +79,7 @@ def test_a_scripted_leave_is_orderly(run, tmp_path):
     assert one.wait() == 0
 
 
-def test_a_script_outside_the_range_of_workers_is_refused(tmp_path, capsys):
+def test_script_outside_the_range_of_workers_is_refused(tmp_path, capsys):
     (tmp_path / "train.py").write_text("")
     events = script(tmp_path, "[[event]]\nat_step=5\njoin=2")
     given = ["--workers", "1:2", "--script", events, "--run-dir", str(tmp_path / "run")]
@@ -88,7 +88,7 @@ def test_a_script_outside_the_range_of_workers_is_refused(tmp_path, capsys):
     assert not (tmp_path / "run").exists()
 
 
-def test_the_coordinator_is_restarted_on_its_port(run, tmp_path):
+def test_coordinator_is_restarted_on_its_port(run, tmp_path):
     told = WORKER + (
         "import urllib.request\n"
         "def work(step):\n"
@@ -110,7 +110,7 @@ def test_the_coordinator_is_restarted_on_its_port(run, tmp_path):
     assert one.wait() == 0
 
 
-def test_a_hung_worker_is_killed_and_replaced_and_its_victim_is_not(run, tmp_path):
+def test_hung_worker_is_replaced_and_its_waiting_peer_survives(run, tmp_path):
     waits = WORKER + (
         "def work(step):\n"
         "    report(step, 'exchange' if link.name == 'w0' and step > 5 else 'compute')\n"
@@ -131,7 +131,7 @@ def test_a_hung_worker_is_killed_and_replaced_and_its_victim_is_not(run, tmp_pat
     assert [row["worker"] for row in one.events("hang")] == ["w1"]
 
 
-def test_a_worker_stuck_in_its_own_step_is_killed(run):
+def test_worker_stuck_in_its_own_step_is_killed(run):
     stuck = WORKER + (
         "def work(step):\n"
         "    report(step)\n"
@@ -148,7 +148,7 @@ def test_a_worker_stuck_in_its_own_step_is_killed(run):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_stop_signal_drains_and_exits_75(run, number):
+def test_stop_signal_drains_and_exits_75(run, number):
     one = run(TRAIN, "--workers", "2")
     one.until_at_work("w0", "w1")
     one.process.send_signal(number)
@@ -158,7 +158,7 @@ def test_a_stop_signal_drains_and_exits_75(run, number):
     assert (summary["resumable"], summary["exit_code"]) == (True, 75)
 
 
-def test_a_second_interrupt_kills_at_once(run):
+def test_second_interrupt_kills_at_once(run):
     deaf = WORKER + "def leave(): pass\ntrain()\n"
     one = run(deaf)
     one.until_at_work("w0")
@@ -172,8 +172,8 @@ def test_a_second_interrupt_kills_at_once(run):
 
 
 @pytest.mark.parametrize(("deaf", "status"), [("w0 w1", 1), ("w1", 75)])
-def test_who_does_not_leave_in_time_is_killed(run, deaf, status):
-    """When nobody has left in order, nobody has written a checkpoint: that is no orderly stop."""
+def test_worker_is_killed_after_the_drain_timeout(run, deaf, status):
+    """Without a graceful leave there is no final checkpoint, so the exit code is not 75."""
     stays = WORKER + (
         "orderly = leave\n"
         f"def leave():\n    if link.name not in {deaf!r}.split(): orderly()\n"
@@ -187,14 +187,14 @@ def test_who_does_not_leave_in_time_is_killed(run, deaf, status):
     assert codes(one)["w0"] == ((75, "stopped") if status == 75 else (-9, "drain"))
 
 
-def test_workers_that_have_not_begun_are_ended_at_once(run):
+def test_drain_terminates_unconnected_workers(run):
     one = run("import time\nprint('loading', flush=True)\ntime.sleep(600)\n")
     until(lambda: "loading" in one.out, "the start")
     one.process.send_signal(signal.SIGTERM)
     assert one.wait(20.0) == 75
 
 
-def test_a_notice_empties_the_machine_or_takes_those_it_names(run, tmp_path):
+def test_notice_stops_all_or_the_named_workers(run, tmp_path):
     notice = tmp_path / "notice"
     one = run(TRAIN, "--workers", "3", environment={"SHOAL_NOTICE_FILE": str(notice)})
     one.until_at_work("w0", "w1", "w2")
@@ -208,7 +208,7 @@ def test_a_notice_empties_the_machine_or_takes_those_it_names(run, tmp_path):
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
-def test_a_signal_to_one_worker_lets_it_leave(run, number):
+def test_signal_to_one_worker_lets_it_leave(run, number):
     one = run(TRAIN, "--workers", "2")
     one.until_at_work("w0", "w1")
     os.kill(one.pids()["w0"], number)
@@ -218,11 +218,11 @@ def test_a_signal_to_one_worker_lets_it_leave(run, number):
     assert set(one.pids()) == {"w0", "w1"}  # it is not replaced
 
 
-def test_another_machine_adds_workers_and_replaces_its_own(run, tmp_path):
+def test_agent_adds_and_replaces_workers(run, tmp_path):
     one = run(TRAIN, "--workers", "1:3")
     one.until_at_work("w0")
     address, token = find_control(str(one.run_dir))
-    # The fleet began with 3, which is all it takes.
+    # The fleet is already at its maximum of 3.
     full = run(
         TRAIN, "--join", address, run_dir=tmp_path / "far", environment={"SHOAL_TOKEN": token}
     )
@@ -231,7 +231,7 @@ def test_another_machine_adds_workers_and_replaces_its_own(run, tmp_path):
     assert main(["resize", str(one.run_dir), "1"]) == 0
     until(lambda: len(codes(one)) == 2, "two leaves")
     token_file = str(one.run_dir / "control.json")
-    far = run(
+    remote = run(
         *(TRAIN, "--workers", "2", "--join", address, "--token-file", token_file),
         run_dir=tmp_path / "far",
     )
@@ -243,38 +243,38 @@ def test_another_machine_adds_workers_and_replaces_its_own(run, tmp_path):
     one.until_at_work("x3", "x5")
     assert codes(one)["x4"] == (-9, "elsewhere")
     assert [row["worker"] for row in one.events("worker_joined")] == ["x3", "x4", "x5"]
-    far.process.send_signal(signal.SIGTERM)  # that machine goes away
-    assert far.wait() == 0
+    remote.process.send_signal(signal.SIGTERM)  # that machine goes away
+    assert remote.wait() == 0
     assert one.control("status")["workers"] == 1
-    assert (far.run_dir / "logs" / "x5.log").exists()
-    assert not (far.run_dir / "events.jsonl").exists()
+    assert (remote.run_dir / "logs" / "x5.log").exists()
+    assert not (remote.run_dir / "events.jsonl").exists()
     one.finish()
     assert one.wait() == 0
 
 
-def test_a_script_that_changes_while_it_runs_is_warned_of(run, tmp_path):
+def test_edited_script_causes_a_warning(run, tmp_path):
     one = run(TRAIN, "--workers", "1")
     one.until_at_work("w0")
     address, token = find_control(str(one.run_dir))
-    far = run(
+    remote = run(
         TRAIN, "--join", address, run_dir=tmp_path / "far", environment={"SHOAL_TOKEN": token}
     )
     one.until_at_work("x1")
     (one.directory / "train.py").write_text(TRAIN + "# edited\n")
     (row,) = one.until_events("script_changed", 1)
     assert row["sha256_at_start"] == one.events("start")[0]["script_sha256"][:16] != row["sha256"]
-    until(lambda: "[script_changed] train.py has changed since the start" in far.out, "far, too")
+    until(lambda: "[script_changed] train.py has changed since the start" in remote.out, "far, too")
     stop(one.pids()["w0"])
     one.until_at_work("w2")
     one.finish()
-    assert (one.wait(), far.wait()) == (0, 0)
+    assert (one.wait(), remote.wait()) == (0, 0)
     assert len(one.events("script_changed")) == 1
     shown = [line for line in one.out.splitlines() if "run different code" in line]
     assert len(shown) == 1 and shown[0].startswith("[script_changed] train.py has changed since")
 
 
-def test_workers_of_another_machine_diverge_too(run, tmp_path):
-    """The first machine has given its own worker back: what is left there stops the run."""
+def test_remote_divergence_fails_the_run(run, tmp_path):
+    """Only remote workers remain, so their divergence must stop the run."""
     diverges = WORKER + (
         "from shoal.errors import DivergedError\n"
         "def work(step):\n"
@@ -288,7 +288,7 @@ def test_workers_of_another_machine_diverge_too(run, tmp_path):
     one = run(diverges, "--workers", "1")
     one.until_at_work("w0")
     address, token = find_control(str(one.run_dir))
-    far = run(
+    remote = run(
         *(diverges, "--workers", "2", "--join", address),
         run_dir=tmp_path / "far",
         environment={"SHOAL_TOKEN": token},
@@ -298,7 +298,7 @@ def test_workers_of_another_machine_diverge_too(run, tmp_path):
     until(lambda: codes(one).get("w0") == (0, "left"), "the leave of w0")
     (tmp_path / "nan").touch()
     assert one.wait() == 1
-    assert far.wait() == 1
+    assert remote.wait() == 1
     assert re.fullmatch(r"x[12] on .* hit a non-finite loss.*\n", one.err)
     assert codes(one) == {"w0": (0, "left"), "x1": (65, "diverged"), "x2": (65, "diverged")}
 
@@ -331,7 +331,7 @@ def test_joining_fails_in_one_line(closed_address, tmp_path, capsys, monkeypatch
     assert "non-ASCII" in capsys.readouterr().err
 
 
-def test_a_machine_that_joins_takes_no_checkpoints_of_another_run(tmp_path, capsys, monkeypatch):
+def test_agent_rejects_unrelated_checkpoints(tmp_path, capsys, monkeypatch):
     (tmp_path / "train.py").write_text("")
     (tmp_path / "far" / "checkpoints" / "step-000000000007").mkdir(parents=True)
     monkeypatch.setenv("SHOAL_TOKEN", "x")
@@ -348,25 +348,25 @@ def test_a_machine_that_joins_takes_no_checkpoints_of_another_run(tmp_path, caps
     assert not registry.members()
 
 
-def test_machines_of_one_job_start_in_any_order_with_one_secret(run, tmp_path):
+def test_agent_may_start_before_the_supervisor(run, tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     secret = {"SHOAL_TOKEN": "0123456789abcdef"}
     there = {"run_dir": tmp_path / "far", "environment": secret}
-    far = run(TRAIN, "--join", f"127.0.0.1:{port}", **there)
-    until(lambda: f"for 127.0.0.1:{port}" in far.out, "its waiting")
+    remote = run(TRAIN, "--join", f"127.0.0.1:{port}", **there)
+    until(lambda: f"for 127.0.0.1:{port}" in remote.out, "its waiting")
     one = run(TRAIN, "--port", str(port), environment=secret)
     one.until_at_work("w0", "x1")
     assert json.loads((one.run_dir / "control.json").read_text())["token"] == secret["SHOAL_TOKEN"]
     one.finish()
-    assert (one.wait(), far.wait()) == (0, 0)
+    assert (one.wait(), remote.wait()) == (0, 0)
 
 
 @pytest.mark.parametrize(
     ("token", "message"),
     [("short", "has 5 characters"), ("0123456789 abcdef", "whitespace")],
 )
-def test_a_secret_that_cannot_be_one_is_refused(tmp_path, capsys, monkeypatch, token, message):
+def test_invalid_token_is_rejected(tmp_path, capsys, monkeypatch, token, message):
     (tmp_path / "train.py").write_text("")
     monkeypatch.setenv("SHOAL_TOKEN", token)
     assert main(["run", "--run-dir", str(tmp_path / "run"), str(tmp_path / "train.py")]) == 2
@@ -374,33 +374,33 @@ def test_a_secret_that_cannot_be_one_is_refused(tmp_path, capsys, monkeypatch, t
     assert not (tmp_path / "run").exists()
 
 
-def test_a_finished_run_does_not_wait_for_a_machine_that_is_gone(run, tmp_path):
+def test_finished_run_does_not_wait_for_a_machine_that_is_gone(run, tmp_path):
     one = run(TRAIN, "--workers", "1")
     one.until_at_work("w0")
     address, token = find_control(str(one.run_dir))
     secret = {"SHOAL_TOKEN": token}
-    far = run(TRAIN, "--join", address, run_dir=tmp_path / "far", environment=secret)
+    remote = run(TRAIN, "--join", address, run_dir=tmp_path / "far", environment=secret)
     one.until_at_work("x1")
     pid = {m["name"]: m["pid"] for m in one.control("status")["members"]}["x1"]
-    far.process.kill()
+    remote.process.kill()
     until(lambda: not is_running(pid), "end of x1", 10.0)
     one.finish()
-    assert one.wait(50.0) == 0  # by silence alone it would be given up after two minutes
+    assert one.wait(50.0) == 0  # the normal silence timeout is two minutes
     assert codes(one)["x1"] == (-9, "lost")
 
 
-def test_a_killed_joiner_leaves_no_orphans(run, tmp_path):
+def test_killed_agent_leaves_no_orphans(run, tmp_path):
     one = run(TRAIN, "--workers", "1", "--hang-seconds", "2")
     one.until_at_work("w0")
     address, token = find_control(str(one.run_dir))
-    far = run(
+    remote = run(
         TRAIN, "--join", address, run_dir=tmp_path / "far", environment={"SHOAL_TOKEN": token}
     )
     one.until_at_work("x1")
     pid = {m["name"]: m["pid"] for m in one.control("status")["members"]}["x1"]
-    far.process.kill()
+    remote.process.kill()
     until(lambda: not is_running(pid), "end of x1", 10.0)
-    # Nobody tells of its end: its silence does.
+    # The exit is detected by silence.
     until(lambda: codes(one).get("x1") == (-9, "lost"), "x1 given up")
     one.finish()
     assert one.wait() == 0

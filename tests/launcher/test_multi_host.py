@@ -1,7 +1,4 @@
-"""``shoal run`` on three hosts: network namespaces with an address, loopback and shared memory of their own.
-
-As in :mod:`test_supervisor_real_run`, each weight ends as the number of times its sample was trained.
-"""
+"""``shoal run`` across three network namespaces. Each weight counts how often its sample was trained."""
 
 import json
 import os
@@ -28,7 +25,7 @@ here, name = Path(__file__).parent, os.environ["SHOAL_WORKER"]
 class Counter(nn.Module):
     def __init__(self):
         super().__init__()
-        # Everybody but who starts the run begins with wrong weights: they have to be given the state.
+        # All workers except w0 start with wrong weights, so they must receive the state.
         self.weight = nn.Parameter(torch.full(({SAMPLES},), 1000.0 * (name != "w0"), dtype=torch.float64))
 
     def forward(self, numbers):
@@ -78,7 +75,7 @@ class Host:
         ip("-n", self._switch, "link", "set", self._port, state)
 
     def firewall(self, what, address):
-        """Let nothing through to an address but what the supervisor listens on, or ("del") everything."""
+        """Add or delete a rule that blocks all ports of an address except the supervisor's."""
         ports = ("ipproto", "tcp", "dport", "7002-65534")
         ip("-n", self.name, "rule", what, "pref", "5", *ports, "to", address, "blackhole")
 
@@ -116,7 +113,7 @@ def run(hosts, tmp_path):
         one.close()
 
 
-def test_hosts_join_are_shut_out_cut_off_and_come_back(hosts, run, tmp_path):
+def test_training_survives_firewalls_and_partitions(hosts, run, tmp_path):
     first, second, third = hosts
     ports = ("--port", CONTROL, "--coordinator-port", COORDINATOR)
     one = run(first, "--bind", first.address, *ports, "--checkpoint-every", "1")
@@ -135,23 +132,23 @@ def test_hosts_join_are_shut_out_cut_off_and_come_back(hosts, run, tmp_path):
 
         until(now, f"{count} workers; {one.events()} {one.err}", 120.0)
 
-    # Of two that do not reach each other the newer one goes: that is not to be the first worker.
+    # Of two workers that cannot connect, the newer one is evicted.
     one.until_events("describe", 1)
-    # Whoever is shut out by a firewall is told so, and the others do not wait for it.
+    # A worker behind a firewall gets an error and does not block the others.
     third.firewall("add", first.address)
     shut_out = join(third)
     assert shut_out.wait(120.0) == 2
     assert re.search("x1 cannot reach w0 at 198.18.0.1.*firewalls", shut_out.out), shut_out.out
     third.firewall("del", first.address)
-    near, far = join(second), join(third)
+    near, remote = join(second), join(third)
     until_workers(3)
-    # A cut cable closes no connection. The others go on, and whoever was behind it comes back by itself.
+    # A partition closes no connections. The others continue, and the cut-off worker rejoins.
     third.cable("down")
     until_workers(2)
     third.cable("up")
     until_workers(3)
     one.finish()
-    assert [each.wait(120.0) for each in (one, near, far)] == [0, 0, 0], one.out + one.err
+    assert [each.wait(120.0) for each in (one, near, remote)] == [0, 0, 0], one.out + one.err
     for name in ("w0", "x2", "x3"):
         assert json.loads((tmp_path / f"end-{name}").read_text()) == [float(EPOCHS)] * SAMPLES
     summary = json.loads((one.run_dir / "summary.json").read_text())

@@ -1,4 +1,4 @@
-"""``shoal run`` with real processes: starting, ending, losing and replacing workers."""
+"""Starting, stopping and replacing real worker processes."""
 
 import io
 import json
@@ -22,7 +22,7 @@ from tests.launcher.supervised import PRELUDE, TRAIN, WORKER, is_running, stop, 
 pytestmark = pytest.mark.processes
 
 
-def test_a_run_from_its_barrier_to_its_files(run, tmp_path):
+def test_complete_run(run, tmp_path):
     late = WORKER.replace(
         "link = connect()",
         "while os.environ['SHOAL_WORKER'] == 'w1' and not (here / 'go').exists(): time.sleep(0.01)\n"
@@ -54,7 +54,7 @@ def test_a_run_from_its_barrier_to_its_files(run, tmp_path):
     assert one.err == ""
 
 
-def test_what_killed_workers_leave_in_shared_memory_is_removed(run):
+def test_killed_workers_shared_memory_is_freed(run):
     publishes = WORKER + (
         "from shoal.transfer.leftovers import FOLDER, new_name\n"
         "path = FOLDER / new_name(os.environ['SHOAL_TOKEN'])\n"
@@ -75,7 +75,7 @@ def test_what_killed_workers_leave_in_shared_memory_is_removed(run):
     assert not [row["path"] for row in one.events("note") if Path(row["path"]).exists()]
 
 
-def test_what_workers_of_a_killed_supervisor_leave_there_is_removed_too():
+def test_shared_memory_is_freed_after_the_supervisor_is_killed():
     publishes = (
         "import time; from shoal.transfer.leftovers import FOLDER, new_name\n"
         "path = FOLDER / new_name('a token'); path.write_bytes(b'weights')\n"
@@ -97,7 +97,7 @@ def test_what_workers_of_a_killed_supervisor_leave_there_is_removed_too():
     assert not path.exists()
 
 
-def test_a_killed_supervisor_leaves_no_orphans(run, tmp_path):
+def test_killed_supervisor_leaves_no_orphans(run, tmp_path):
     parent = WORKER + (
         "import multiprocessing\n"
         "child = multiprocessing.get_context('fork').Process(target=time.sleep, args=(600,))\n"
@@ -114,14 +114,14 @@ def test_a_killed_supervisor_leaves_no_orphans(run, tmp_path):
     assert all(is_running(pid) for pid in pids)
     one.process.kill()
     until(lambda: not any(is_running(pid) for pid in pids), "end of all that was started", 10.0)
-    # Nothing stands in the way of going on.
+    # The run can be resumed.
     again = run(TRAIN, "--workers", "1", "--resume")
     again.until_at_work("w2")
     again.finish()
     assert again.wait() == 0
 
 
-def test_a_killed_worker_takes_its_children_along_and_is_replaced(run, tmp_path):
+def test_killed_worker_is_replaced_and_its_children_die(run, tmp_path):
     parent = WORKER + (
         "import subprocess\n"
         "child = subprocess.Popen(['sleep', '600'])\n"
@@ -136,7 +136,7 @@ def test_a_killed_worker_takes_its_children_along_and_is_replaced(run, tmp_path)
     assert not is_running(child)
     assert [row["worker"] for row in one.events("respawn")] == ["w1"]
     assert one.events("through")[-1]["trained"]  # w0 is alive: w2 has to wait for its state
-    # Now everybody at once: the new ones begin together, without a peer to heal from.
+    # After all are killed, the replacements start together without a peer to heal from.
     for name in ("w0", "w2"):
         stop(one.pids()[name])
     one.until_at_work("w3", "w4")
@@ -149,7 +149,7 @@ def test_a_killed_worker_takes_its_children_along_and_is_replaced(run, tmp_path)
     assert summary["workers"] == {"w0": -9, "w1": -9, "w2": -9, "w3": 0, "w4": 0}
 
 
-def test_a_broken_script_ends_with_one_traceback(run):
+def test_broken_script_ends_with_one_traceback(run):
     one = run("def broken():\n    raise KeyError('nothing here')\n\nbroken()\n", "--workers", "3")
     assert one.wait() == 1
     assert one.err.count("Traceback") == 1
@@ -160,7 +160,7 @@ def test_a_broken_script_ends_with_one_traceback(run):
     assert json.loads((one.run_dir / "summary.json").read_text())["exit_code"] == 1
 
 
-def test_the_end_of_a_worker_looks_at_nothing_again(tmp_path):
+def test_worker_skips_final_garbage_collection(tmp_path):
     script = tmp_path / "train.py"
     script.write_text("import atexit, gc\natexit.register(lambda: print(gc.get_freeze_count()))\n")
     done = subprocess.run(
@@ -199,7 +199,7 @@ assert pickle.loads(pickle.dumps(Log)) is Log
 """
 
 
-def test_what_a_script_leaves_open_is_written(tmp_path):
+def test_open_files_are_flushed_at_exit(tmp_path):
     """As after ``python train.py``: functions of the script refer to its files."""
     (tmp_path / "train.py").write_text(LEFT_OPEN)
     subprocess.run(
@@ -212,7 +212,7 @@ def test_what_a_script_leaves_open_is_written(tmp_path):
     assert found == {"plain": "text", "raw": "bytes", "rows": "last", "kept": "cycle"}
 
 
-def test_a_worker_that_dies_again_and_again_is_given_up(run):
+def test_repeated_failures_exhaust_restarts(run):
     again = WORKER + "if link.name != 'w0':\n    os.abort()\ntrain()\n"
     one = run(again, "--workers", "2", "--max-restarts", "2")
     one.until_events("note", 1)
@@ -223,7 +223,7 @@ def test_a_worker_that_dies_again_and_again_is_given_up(run):
     assert json.loads((one.run_dir / "summary.json").read_text())["workers"]["w0"] == 0
 
 
-def test_a_survivor_that_crashes_is_counted(run):
+def test_survivor_that_crashes_is_counted(run):
     crash = WORKER + (
         "def work(step):\n"
         "    report(step)\n"
@@ -239,7 +239,7 @@ def test_a_survivor_that_crashes_is_counted(run):
     assert (summary["respawns"], summary["restarts_of_survivors"]) == (1, 1)
 
 
-def test_a_mistake_in_the_script_ends_the_run_when_it_comes_again(run):
+def test_repeated_script_error_fails_the_run(run):
     wrong = WORKER + (
         "def work(step):\n    report(step)\n    if step == 20:\n        {}['missing']\ntrain()\n"
     )
@@ -250,7 +250,7 @@ def test_a_mistake_in_the_script_ends_the_run_when_it_comes_again(run):
     assert [row["error"] for row in ends] == ["KeyError: 'missing'"] * 2
 
 
-def test_a_script_runs_as_if_by_python_itself(run, tmp_path):
+def test_script_runs_as_main(run, tmp_path):
     (tmp_path / "beside.py").write_text("value = 7\n")
     one = run(
         "import beside, multiprocessing, sys\n"
@@ -282,7 +282,7 @@ def test_below_the_minimum_and_out_of_restarts_the_run_stops_resumable(run):
     }
 
 
-def test_a_newcomer_that_does_not_fit_or_waits_in_vain_does_not_end_the_run(run):
+def test_rejected_or_timed_out_joiner_does_not_stop_the_run(run):
     newcomers = WORKER + (
         "from shoal.errors import ResumableStop, UsageError\n"
         "if link.name == 'w1':\n    raise UsageError('another model')\n"
@@ -304,7 +304,7 @@ def test_a_newcomer_that_does_not_fit_or_waits_in_vain_does_not_end_the_run(run)
     assert summary["restarts_of_survivors"] == 0
 
 
-def test_every_worker_has_a_place_of_its_own_on_the_machine(run):
+def test_local_ranks_are_unique(run):
     placed = WORKER + ("link.event({'kind': 'note', 'place': os.environ['LOCAL_RANK']})\ntrain()\n")
     one = run(placed, "--workers", "3", environment={"LOCAL_RANK": "7"})
     one.until_at_work("w0", "w1", "w2")
@@ -320,7 +320,7 @@ def test_every_worker_has_a_place_of_its_own_on_the_machine(run):
     }
 
 
-def test_a_users_mistake_is_one_line_and_leaves_nothing(run):
+def test_usage_error_is_one_line_and_leaves_nothing(run):
     mistake = PRELUDE + (
         "from shoal.errors import UsageError\nraise UsageError('batch_size = 3; not this one')\n"
     )
@@ -330,7 +330,7 @@ def test_a_users_mistake_is_one_line_and_leaves_nothing(run):
     assert not one.run_dir.exists()
 
 
-def test_a_mistake_at_resume_leaves_the_run_as_it_was(run, tmp_path):
+def test_usage_error_at_resume_leaves_the_run_unchanged(run, tmp_path):
     one = run(TRAIN)
     one.until_at_work("w0")
     one.finish()
@@ -343,7 +343,7 @@ def test_a_mistake_at_resume_leaves_the_run_as_it_was(run, tmp_path):
     assert after == before
 
 
-def test_a_diverged_run_stops_all_workers_with_one_line(run):
+def test_diverged_run_stops_all_workers_with_one_line(run):
     diverged = WORKER + (
         "from shoal.errors import DivergedError\n"
         "def leave(): pass\n"
@@ -363,14 +363,14 @@ def test_a_diverged_run_stops_all_workers_with_one_line(run):
     assert ends == {"w0": "diverged", "w1": "diverged"}
 
 
-def test_a_line_that_looks_like_ours_does_not_make_a_failure_a_divergence(run):
+def test_log_text_does_not_turn_a_crash_into_divergence(run):
     looks = WORKER + "print('shoal: all is well', flush=True)\nsys.exit(1)\n"
     one = run(looks, "--workers", "1", "--max-restarts", "0")
     assert one.wait() == 1
     assert [row["reason"] for row in one.events("worker_exited")] == ["crash"]
 
 
-def test_a_failure_after_the_end_of_training_is_a_failure(run):
+def test_failure_after_the_end_of_training_is_a_failure(run):
     after = TRAIN + "if link.name == 'w1':\n    raise OSError('cannot save')\n"
     one = run(after, "--workers", "2")
     one.until_at_work("w0", "w1")
@@ -380,7 +380,7 @@ def test_a_failure_after_the_end_of_training_is_a_failure(run):
     assert one.events("respawn") == []
 
 
-def test_resuming_goes_on_under_new_names(run, tmp_path):
+def test_resume_uses_new_worker_names(run, tmp_path):
     seen = WORKER + (
         "link.event({'kind': 'note', 'resume': os.environ.get('SHOAL_RESUME')})\ntrain()\n"
     )
@@ -400,7 +400,7 @@ def test_resuming_goes_on_under_new_names(run, tmp_path):
     assert summary["workers"] == {"w0": 75, "w1": 75, "w2": 0}
 
 
-def test_a_worker_of_other_versions_is_refused(run):
+def test_worker_of_other_versions_is_refused(run):
     other = WORKER.replace(
         "link = connect()",
         "import shoal.control.supervisor_client as module\n"
@@ -415,14 +415,14 @@ def test_a_worker_of_other_versions_is_refused(run):
     assert not one.run_dir.exists()
 
 
-def test_a_worker_with_another_token_is_refused(run):
+def test_worker_with_another_token_is_refused(run):
     other = WORKER.replace("link = connect()", "os.environ['SHOAL_TOKEN'] = 'x'\nlink = connect()")
     one = run(other)
     assert one.wait() == 2
     assert "token does not match" in one.err
 
 
-def test_what_is_in_use_is_refused_and_nothing_is_written(run, tmp_path):
+def test_busy_port_or_directory_is_rejected(run, tmp_path):
     from shoal.launcher.supervisor import Supervisor
 
     one = run(TRAIN)
@@ -443,7 +443,7 @@ def test_what_is_in_use_is_refused_and_nothing_is_written(run, tmp_path):
                     io.StringIO(),
                 )
             assert not free.exists()
-    # The refused ones disturbed nobody.
+    # The rejected launches did not affect the run.
     assert one.control("status")["workers"] == 1
     with pytest.raises(RequestRejected, match="no verb 'destroy'"):
         one.control("destroy")

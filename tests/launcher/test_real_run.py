@@ -1,8 +1,6 @@
-"""``shoal run`` with workers that really train: joins, leaves, kills, hangs, a drain and a resume.
+"""Real training through joins, leaves, kills, hangs, a drain and a resume.
 
-The model has one weight per sample and the loss of a batch is minus the sum of its samples' weights; a
-step's units add up to 1 and the learning rate is 1, so each weight ends as the number of times its sample
-was trained. Exactly-once is read from there, and from the summary.
+Each weight counts how often its sample was trained.
 """
 
 import json
@@ -31,7 +29,7 @@ here, name, epochs = Path(__file__).parent, os.environ["SHOAL_WORKER"], {epochs}
 class Counter(nn.Module):
     def __init__(self):
         super().__init__()
-        # Everybody but who starts the run begins with wrong weights: they have to be given the state.
+        # All workers except w0 start with wrong weights, so they must receive the state.
         self.weight = nn.Parameter(torch.full(({samples},), 1000.0 * (name != "w0"), dtype=torch.float64))
 
     def forward(self, numbers):
@@ -68,7 +66,7 @@ def codes(one):
 
 
 def finished(one, epochs, *names):
-    """The run's summary, once it is certain that each sample was trained once an epoch."""
+    """Check that each sample was trained once per epoch and return the summary."""
     assert one.wait(120.0) == 0, one.out + one.err
     for name in names:
         weights = json.loads((one.directory / f"end-{name}").read_text())
@@ -81,7 +79,7 @@ def finished(one, epochs, *names):
     return summary
 
 
-def test_resize_another_machine_a_notice_a_drain_and_a_resume(run, tmp_path, capsys):
+def test_resize_join_notice_drain_and_resume(run, tmp_path, capsys):
     slow = "def body():\n    time.sleep(0.0 if (here / 'hurry').exists() else 0.1)\n"
     train = script(100, slow)
     notice = tmp_path / "notice"
@@ -90,7 +88,7 @@ def test_resize_another_machine_a_notice_a_drain_and_a_resume(run, tmp_path, cap
     # Two more at once: one here, one from "another machine".
     assert main(["resize", str(one.run_dir), "3"]) == 0
     address, token = find_control(str(one.run_dir))
-    far = run(
+    remote = run(
         train,
         *("--join", address, "--json"),
         run_dir=tmp_path / "far",
@@ -98,11 +96,11 @@ def test_resize_another_machine_a_notice_a_drain_and_a_resume(run, tmp_path, cap
     )
     one.until_at_work("w0", "w1", "w2", "x3")
     until(lambda: any(e["workers_after"] == 4 for e in one.events("join")), "all four together")
-    # The newest leaves first, and has nothing left to do there.
+    # The newest worker leaves first, so its agent exits.
     assert main(["resize", str(one.run_dir), "3"]) == 0
     assert "workers 4 → 3" in capsys.readouterr().out
-    assert far.wait() == 0
-    assert json.loads(far.out) == {"joined": address, "workers": {"x3": 0}, "exit_code": 0}
+    assert remote.wait() == 0
+    assert json.loads(remote.out) == {"joined": address, "workers": {"x3": 0}, "exit_code": 0}
     assert codes(one) == {"x3": (0, "elsewhere")}
     # A spot notice for one of the others.
     (tmp_path / "draft").write_text("w2")
@@ -111,11 +109,11 @@ def test_resize_another_machine_a_notice_a_drain_and_a_resume(run, tmp_path, cap
     one.process.send_signal(signal.SIGTERM)
     assert one.wait() == 75
     assert {codes(one)[name][1] for name in ("w0", "w1")} == {"stopped"}
-    # It spoke last, so that everything was written here; what it did is known here all the same.
+    # The remote worker was never primary, but its metrics were forwarded.
     rows = read(one.run_dir / "metrics" / "x3.jsonl")
-    assert rows == read(far.run_dir / "metrics" / "x3.jsonl")
+    assert rows == read(remote.run_dir / "metrics" / "x3.jsonl")
     assert {row["rank"] for row in rows} <= {2, 3}
-    assert not (far.run_dir / "checkpoints").exists()
+    assert not (remote.run_dir / "checkpoints").exists()
     # One of the two may hear of the drain a step before the other, which then makes that step alone.
     rows = [row for name in ("w0", "w1") for row in read(one.run_dir / "metrics" / f"{name}.jsonl")]
     steps = max(row["step"] for row in rows)
@@ -129,7 +127,7 @@ def test_resize_another_machine_a_notice_a_drain_and_a_resume(run, tmp_path, cap
     assert (tmp_path / "model.safetensors").exists()
 
 
-def test_a_script_of_joins_leaves_kills_and_a_coordinators_crash(run, tmp_path):
+def test_scripted_events(run, tmp_path):
     # Slow until all three are there, so that the marks below are certain to come after that. The samples
     # are read one by one and ahead, in a process that each change of the membership surprises.
     more = (
@@ -171,9 +169,9 @@ def test_a_script_of_joins_leaves_kills_and_a_coordinators_crash(run, tmp_path):
     assert summary["respawns"] == 0
 
 
-@pytest.mark.nightly  # each of these cases has a short test in test_supervisor_policies.py or _changes.py
-def test_only_who_hangs_is_killed(run, tmp_path):
-    """Not its victim, nor who is busy between epochs, nor who waits below the least number of workers.
+@pytest.mark.nightly  # each case also has a faster test
+def test_only_the_hung_worker_is_killed(run, tmp_path):
+    """Workers that wait for a peer or for the minimum size, or run user code, survive.
 
     For that the first replacement takes longer to come than a hang is allowed to last.
     """
@@ -204,7 +202,7 @@ def test_only_who_hangs_is_killed(run, tmp_path):
     }
 
 
-def test_who_waits_to_be_let_in_and_is_not_needed_any_more_never_joins(run):
+def test_dismissed_worker_never_joins(run):
     more = (
         "def between(epoch):\n"
         "    while epoch == 1 and not (here / 'on').exists():\n"
@@ -216,7 +214,7 @@ def test_who_waits_to_be_let_in_and_is_not_needed_any_more_never_joins(run):
         try:
             (w0,) = one.control("status")["members"]
         except (UsageError, OSError, ValueError):
-            return False  # not up yet
+            return False  # not listening yet
         return (w0.get("phase"), w0.get("epoch")) == ("user", 2)
 
     until(is_between, "w0 between two epochs")

@@ -1,4 +1,4 @@
-"""What counts as trained: the chain behind the newest state, and what it covers."""
+"""Step lineage, sample coverage and the run summary."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -29,11 +29,11 @@ def test_rows_of_several_workers_count_once():
     assert sample_coverage(committed_rows(rows + rows), 16) == (16, 0, 0)
 
 
-def test_a_branch_that_was_overwritten_does_not_count():
+def test_branch_that_was_overwritten_does_not_count():
     rows = [
         row("a", None, 1, 0, 8),
         row("lost", "a", 2, 8, 16, time=5.0),
-        row("b", "a", 2, 8, 12, time=6.0),  # the survivors' own way from a on
+        row("b", "a", 2, 8, 12, time=6.0),  # the survivors' branch from a
         row("c", "b", 3, 12, 16, time=7.0),
     ]
     assert ids(rows) == ["a", "b", "c"]
@@ -49,7 +49,7 @@ def test_commits_without_a_row_do_not_break_the_chain():
     assert ids([row("a", None, 1, 0, 8), row("b", "a", 5, 8, 16)]) == ["a", "b"]
 
 
-def test_steps_that_no_checkpoint_held_are_forgotten_after_a_new_start():
+def test_restart_discards_steps_after_the_checkpoint():
     rows = [
         row("a", None, 1, 0, 8, 1.0),
         row("b", "a", 2, 8, 16, 2.0),
@@ -61,13 +61,13 @@ def test_steps_that_no_checkpoint_held_are_forgotten_after_a_new_start():
     assert ids(rows, since=9.0) == ["a", "b", "c"]  # nothing trained since: all as it was
 
 
-def test_no_rows_are_no_history():
+def test_empty_lineage():
     assert committed_rows([]) == []
     assert sample_coverage([], None) == (0, 0, 0)
     assert sample_coverage([], 10) == (0, 0, 10)
 
 
-def test_a_cycle_ends():
+def test_cyclic_lineage_terminates():
     assert ids([row("a", "b", 1, 0, 8), row("b", "a", 2, 8, 16)]) == ["a", "b"]
 
 
@@ -88,7 +88,7 @@ def test_coverage_agrees_with_counting_each_position(spans):
     assert sample_coverage(chain, 100) == (used, sum(counts) - used, 100 - used)
 
 
-def test_a_summary_is_made_of_the_files_alone(tmp_path):
+def test_summary_from_files(tmp_path):
     run = tmp_path / "r1"
     with Journal(run / "events.jsonl") as events:
         events.append({"kind": "start", "time": 100.0})
@@ -119,6 +119,6 @@ def test_a_summary_is_made_of_the_files_alone(tmp_path):
     assert (summary["resumable"], summary["exit_code"]) == (True, 75)
 
 
-def test_a_run_without_any_files_has_a_summary_too(tmp_path):
+def test_summary_of_an_empty_directory(tmp_path):
     summary = build_summary(tmp_path, 1)
     assert (summary["steps"], summary["samples_expected"], summary["events"]) == (0, None, [])

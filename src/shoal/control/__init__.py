@@ -1,0 +1,1 @@
+"""The protocol between workers and the launcher. Imports no torch."""

@@ -27,6 +27,11 @@ from shoal.doctor.run_config import Config, get_section
 
 CONNECT_SECONDS = 2.0
 
+TORCHFT_SERIES = "0.2"
+KEPT_CHECKPOINTS = 4
+CLOCK_SLACK_SECONDS = 5.0
+EARLIEST_CLOCK = 1_735_689_600.0  # 1 January 2025, before shoal's first release
+
 
 @dataclass(frozen=True, kw_only=True)
 class Machine:
@@ -161,12 +166,6 @@ def _is_alive(pid: object) -> bool | None:
     except PermissionError:
         return True
     return True
-
-
-TORCHFT_SERIES = "0.2"
-KEPT_CHECKPOINTS = 4
-CLOCK_SLACK_SECONDS = 5.0
-EARLIEST_CLOCK = 1_735_689_600.0  # 1 January 2025, before shoal's first release
 
 
 def machine_checks(machine: Machine, *, workers: int = 1, device: str = "") -> list[Check]:

@@ -24,6 +24,8 @@ from shoal.fleet.batch_policy import (
 )
 from shoal.scaling import RULES, At, by_name, check_range
 
+MIN_NORM_SAMPLES = 8
+
 
 @dataclass(frozen=True, kw_only=True)
 class Outlook:
@@ -121,9 +123,6 @@ def _load_policy(config: Config) -> BatchPolicy:
         f"run.json has batch_policy = {dict(policy)}. Expected proportional, or constant "
         "or capped with samples. Check whether another version of shoal wrote this run."
     )
-
-
-MIN_NORM_SAMPLES = 8
 
 
 def config_checks(config: Config, machine: Machine) -> list[Check]:

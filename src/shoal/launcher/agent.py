@@ -29,6 +29,12 @@ from shoal.launcher.worker_main import DIVERGED
 ROWS_PER_POST = 500  # about 300 kB
 MAX_READ_BYTES = 1 << 20
 
+TICK_SECONDS = 0.2
+POLL_SECONDS = 1.0
+# After this much silence, the supervisor and its lighthouses are presumed dead.
+SUPERVISOR_TIMEOUT_SECONDS = 60.0
+RETRY_SECONDS = 0.5
+
 
 class MetricsForwarder:
     """Sends new rows of ``metrics/NAME.jsonl`` to the supervisor, once each and in order.
@@ -60,13 +66,6 @@ class MetricsForwarder:
         except FileNotFoundError:
             return b""
         return new[: new.rfind(b"\n") + 1]
-
-
-TICK_SECONDS = 0.2
-POLL_SECONDS = 1.0
-# After this much silence, the supervisor and its lighthouses are presumed dead.
-SUPERVISOR_TIMEOUT_SECONDS = 60.0
-RETRY_SECONDS = 0.5
 
 
 class NodeAgent:

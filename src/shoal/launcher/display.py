@@ -18,6 +18,12 @@ if TYPE_CHECKING:
 RATE_SECONDS = 10.0
 Row = Mapping[str, object]
 
+TRACEBACK = "Traceback (most recent call last):"
+SHOAL_PREFIX = "shoal: "
+# Upper bound on the time from a worker's fatal error to its exit. Warnings can be delayed this
+# long.
+HELD_SECONDS = 15.0
+
 
 @dataclass(frozen=True, kw_only=True)
 class RunStatus:
@@ -199,13 +205,6 @@ def _format_value(value: object) -> str:
 def _optional_number(row: Row, key: str) -> float | None:
     value = row.get(key)
     return value if isinstance(value, int | float) and not isinstance(value, bool) else None
-
-
-TRACEBACK = "Traceback (most recent call last):"
-SHOAL_PREFIX = "shoal: "
-# Upper bound on the time from a worker's fatal error to its exit. Warnings can be delayed this
-# long.
-HELD_SECONDS = 15.0
 
 
 class LogFollower:

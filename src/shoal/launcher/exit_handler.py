@@ -25,6 +25,9 @@ from shoal.launcher.restart_policy import (
 )
 from shoal.launcher.worker_main import DIVERGED
 
+# How long the remaining workers get to exit after the run has failed.
+FAILURE_DRAIN_SECONDS = 10.0
+
 
 class RunShutdown:
     """The exit code, final message and kill deadline of a run.
@@ -84,10 +87,6 @@ class RunShutdown:
         return self._forced_exit_code
 
 
-# How long the remaining workers get to exit after the run has failed.
-FAILURE_DRAIN_SECONDS = 10.0
-
-
 class ExitHandler:
     """Logs each worker's exit and then schedules a restart, shrinks the fleet or stops the run."""
 
@@ -98,15 +97,11 @@ class ExitHandler:
         outputs: RunOutputs,
         shutdown: RunShutdown,
     ) -> None:
-        self._config, self._registry, self._outputs, self._shutdown = (
-            config,
-            registry,
-            outputs,
-            shutdown,
-        )
+        self._config, self._registry = config, registry
+        self._outputs, self._shutdown = outputs, shutdown
         self._survivors = SurvivorFailureTracker()
-        self._replacements = RestartPolicy(config.max_restarts, config.restart_window_seconds)
-        self._mistakes = RepeatedErrorDetector()
+        self._policy = RestartPolicy(config.max_restarts, config.restart_window_seconds)
+        self._repeated_errors = RepeatedErrorDetector()
         self._restart_times: list[float] = []
         self._max_commits = -1.0
         # Per group: the newest worker index and the restart time at its last divergence.
@@ -251,19 +246,19 @@ class ExitHandler:
     def _is_repeated_error(self, member: WorkerRecord, error: str) -> bool:
         samples = max(get_number(m.row, "samples", 0) for m in self._registry.members())
         step = get_number(member.row, "global_batch", 1)
-        return self._mistakes.is_repeated(error, samples=samples, step=step)
+        return self._repeated_errors.is_repeated(error, samples=samples, step=step)
 
     def _schedule_restart(
         self, member: WorkerRecord, decision: ExitDecision, now: float
     ) -> float | None:
         if decision.reason != "diverged":
-            return self._replacements.schedule_restart(
+            return self._policy.schedule_restart(
                 now, took_part=member.commits > 0, fleet_commits=self._max_commits
             )
         newest, due = self._diverged.get(member.group, (-1, None))
         if member.index > newest:  # count a group's divergence once
             # Divergence can recur however far other groups advance, so it always counts.
-            due = self._replacements.schedule_restart(
+            due = self._policy.schedule_restart(
                 now, took_part=False, fleet_commits=self._max_commits
             )
             newest = max(m.index for m in self._registry.members())
@@ -280,7 +275,7 @@ class ExitHandler:
         is_hopeless: bool = False,
     ) -> None:
         registry, config = self._registry, self._config
-        give_up = is_hopeless or self._replacements.is_script_broken(
+        give_up = is_hopeless or self._policy.is_script_broken(
             by_exception=decision.is_crash, ever_committed=registry.ever_committed
         )
         self._max_commits = max([self._max_commits, *(m.commits for m in registry.members())])

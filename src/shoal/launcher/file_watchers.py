@@ -5,6 +5,9 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
+POLL_SECONDS = 1.0
+_Stamp = tuple[int, int, int]
+
 
 class PreemptionNoticeFile:
     """A file whose creation or modification asks workers to leave.
@@ -30,10 +33,6 @@ class PreemptionNoticeFile:
             return None
         self._seen = stamp
         return names
-
-
-POLL_SECONDS = 1.0
-_Stamp = tuple[int, int, int]
 
 
 class ScriptChangeWatcher:

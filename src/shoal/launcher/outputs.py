@@ -21,6 +21,8 @@ from shoal.launcher.rundir import log_file, remove_created
 # These events are too long or too frequent to print.
 SILENT_KINDS = ("describe", "round", "account", "rounds")
 
+MAX_BUFFERED_ROWS = 10_000
+
 
 class RunOutputs:
     """The only writer of ``events.jsonl``, ``run.json`` and ``summary.json``.
@@ -142,9 +144,6 @@ class RunOutputs:
             os.truncate(self._journal.path, self._journal_start)
         for log in self._logs.values():
             log.unlink(missing_ok=True)
-
-
-MAX_BUFFERED_ROWS = 10_000
 
 
 class BufferedJournal:

@@ -24,6 +24,8 @@ from shoal.transfer.leftovers import sweep
 
 HERE = Path(__file__).parent
 
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
 
 class ChildProcess:
     """A child that leads its own process group."""
@@ -143,9 +145,6 @@ def last_traceback(log: Path) -> str:
     if start >= 0:
         return text[start:].rstrip()
     return "\n".join(text.rstrip().splitlines()[-10:])
-
-
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class SignalQueue:

@@ -15,6 +15,11 @@ from shoal.errors import UsageError
 from shoal.launcher import grouping
 from shoal.launcher.coordination_store import CoordinationStore
 
+Rows = list[tuple[str, dict[str, object]]]
+# A remote worker that is silent for this long is presumed dead.
+REMOTE_SILENCE_SECONDS = 5.0
+NO_LIMIT = 1_000_000
+
 
 @dataclass(kw_only=True)
 class WorkerRecord:
@@ -94,9 +99,6 @@ class StartBarrier:
         return self._closed_at is None
 
 
-Rows = list[tuple[str, dict[str, object]]]
-
-
 class RowInbox:
     """A thread-safe queue of ``(worker name, row)`` that ignores retransmitted rows."""
 
@@ -122,11 +124,6 @@ class RowInbox:
         with self._lock:
             rows, self._rows = self._rows, []
             return rows
-
-
-# A remote worker that is silent for this long is presumed dead.
-REMOTE_SILENCE_SECONDS = 5.0
-NO_LIMIT = 1_000_000
 
 
 class WorkerRegistry:

@@ -16,6 +16,14 @@ MAX_STARTUP_EXCEPTIONS = 3
 MIN_PROGRESS_STEPS = 10
 _TRANSIENT_ERRORS = (OSError, MemoryError)
 
+SUCCESS, FAILURE, USER_ERROR = 0, 1, 2
+# The shell's convention for a command ended by Ctrl-C.
+INTERRUPTED = 128 + signal.SIGINT
+# Any other signal was sent from outside the process.
+_CRASH_SIGNALS = frozenset(
+    {signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP}
+)
+
 
 class RestartPolicy:
     """Limits restarts within a sliding window, with exponential backoff.
@@ -85,15 +93,6 @@ class RepeatedErrorDetector:
         before = self._seen.get(error)
         self._seen[error] = samples
         return before is not None and samples <= before + MIN_PROGRESS_STEPS * step
-
-
-SUCCESS, FAILURE, USER_ERROR = 0, 1, 2
-# The shell's convention for a command ended by Ctrl-C.
-INTERRUPTED = 128 + signal.SIGINT
-# Any other signal was sent from outside the process.
-_CRASH_SIGNALS = frozenset(
-    {signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP}
-)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -19,6 +19,9 @@ RUNS = Path("runs")
 CONTROL_FILE = "control.json"
 LOCK_FILE = ".supervisor.lock"
 
+TOKEN_VARIABLE = "SHOAL_TOKEN"
+MIN_TOKEN_LENGTH = 16
+
 
 def default_dir(train_script: Path, runs: Path = RUNS) -> Path:
     """Return ``runs/NAME-N`` with the first unused N."""
@@ -183,10 +186,6 @@ def find_control(run: str) -> tuple[str, str]:
         ) from None
     except (OSError, ValueError, KeyError) as error:
         raise UsageError(f"{run_dir / CONTROL_FILE}: cannot be read: {error}") from None
-
-
-TOKEN_VARIABLE = "SHOAL_TOKEN"
-MIN_TOKEN_LENGTH = 16
 
 
 def new_token() -> str:

@@ -1,0 +1,65 @@
+"""Launch options and the worker environment."""
+
+import pytest
+
+from shoal.control.event_script import parse
+from shoal.errors import UsageError
+from shoal.launcher.config import LaunchConfig, parse_workers
+from shoal.launcher.registry import NO_LIMIT
+from shoal.launcher.worker_group import threads_per_worker, worker_environment
+
+
+def test_parse_workers():
+    assert parse_workers("3") == (3, 1, NO_LIMIT)
+    assert parse_workers("1:4") == (4, 1, 4)
+    assert parse_workers("2:2") == (2, 2, 2)
+    for text in ("0", "0:4", "-1", "", "a", "1:", ":4", "1:2:3", "1.5"):
+        with pytest.raises(UsageError, match="--workers"):
+            parse_workers(text)
+    with pytest.raises(UsageError, match="Did you mean --workers 1:4"):
+        parse_workers("4:1")
+
+
+def settings(tmp_path, **fields):
+    train = tmp_path / "train.py"
+    train.write_text("")
+    return LaunchConfig(**{"train_script": train, "run_dir": tmp_path / "run", **fields})
+
+
+def test_invalid_config_is_rejected(tmp_path):
+    for fields, message in (
+        ({"train_script": tmp_path / "none.py"}, "no such file"),
+        ({"hang_seconds": 0.0}, "--hang-seconds 0.* default of 60"),
+        ({"checkpoint_seconds": float("nan")}, "--checkpoint-every nan .* default of 60"),
+        ({"patience_seconds": -1.0}, "--patience -1 .* default of 300"),
+        ({"port": 70000}, "--port 70000 .* 1 to 65535, or 0"),
+        ({"coordinator_port": -1}, "--coordinator-port -1"),
+        ({"max_restarts": -1}, "--max-restarts -1 .* default of 10"),
+        ({"bind": "10.0.0..1"}, "--bind 10.0.0..1 .* address"),
+    ):
+        with pytest.raises(UsageError, match=message):
+            settings(tmp_path, **fields)
+    with pytest.raises(UsageError, match="--advertise"):
+        _ = settings(tmp_path, bind="0.0.0.0").reachable
+    assert settings(tmp_path, bind="0.0.0.0", advertise="10.0.0.5").reachable == "10.0.0.5"
+
+
+def test_worker_environment(tmp_path, monkeypatch):
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    monkeypatch.setattr("shoal.launcher.worker_group.available_cpus", lambda: 8)
+    join = parse("[[event]]\nat_step = 1\njoin = 2")
+    given = settings(tmp_path, start=2, events=join, resume=True, checkpoint_seconds=5.0)
+    environment = worker_environment(given, "w7", 1, "127.0.0.1:5", "secret")
+    assert environment["LOCAL_RANK"] == "1"
+    assert environment["OMP_NUM_THREADS"] == "2"
+    assert environment["SHOAL_CONTROL"] == "127.0.0.1:5"
+    assert environment["SHOAL_TOKEN"] == "secret"
+    assert environment["SHOAL_WORKER"] == "w7"
+    assert environment["SHOAL_RESUME"] == "1"
+    assert environment["SHOAL_CHECKPOINT_SECONDS"] == "5.0"
+    assert threads_per_worker(settings(tmp_path, start=100)) == 1
+    monkeypatch.setenv("OMP_NUM_THREADS", "3")
+    monkeypatch.setenv("SHOAL_RESUME", "1")
+    environment = worker_environment(settings(tmp_path), "w7", 0, "127.0.0.1:5", "secret")
+    assert environment["OMP_NUM_THREADS"] == "3"
+    assert "SHOAL_RESUME" not in environment

@@ -1,0 +1,177 @@
+"""Restart limits and the classification of worker exits."""
+
+import signal
+
+import pytest
+
+from shoal.launcher.exit_handler import RunShutdown
+from shoal.launcher.registry import WorkerRecord
+from shoal.launcher.restart_policy import (
+    RepeatedErrorDetector,
+    RestartPolicy,
+    SurvivorFailureTracker,
+    classify_exit,
+)
+from shoal.launcher.worker_main import DIVERGED
+
+
+def member(**fields):
+    return WorkerRecord(**{"name": "w0", "index": 0, "host": "", "started_at": 0.0, **fields})
+
+
+def test_backoff_doubles_until_the_limit():
+    policy = RestartPolicy(max_restarts=5, window_seconds=300.0)
+    due = [policy.schedule_restart(0.0, took_part=False, fleet_commits=-1) for _ in range(6)]
+    assert due == [0.0, 0.5, 1.0, 2.0, 4.0, None]
+
+
+def test_backoff_is_capped_and_old_failures_expire():
+    policy = RestartPolicy(max_restarts=20, window_seconds=300.0)
+    waits = [policy.schedule_restart(0.0, took_part=False, fleet_commits=-1) for _ in range(15)]
+    assert max(waits) == 30.0
+    assert policy.schedule_restart(301.0, took_part=False, fleet_commits=-1) == 301.0
+
+
+def test_failures_with_progress_restart_immediately():
+    policy = RestartPolicy(max_restarts=2, window_seconds=300.0)
+    for step in range(50):
+        assert policy.schedule_restart(float(step), took_part=True, fleet_commits=step) == float(
+            step
+        )
+    # The same step again and again is no progress: a sample that kills every worker.
+    due = [policy.schedule_restart(60.0, took_part=True, fleet_commits=49) for _ in range(3)]
+    assert due == [60.0, 60.5, None]
+
+
+def test_max_restarts_0_never_replaces():
+    policy = RestartPolicy(max_restarts=0, window_seconds=300.0)
+    assert policy.schedule_restart(0.0, took_part=True, fleet_commits=5) is None
+
+
+def test_repeated_startup_exceptions_mean_a_broken_script():
+    policy = RestartPolicy(max_restarts=10, window_seconds=300.0)
+    tries = [policy.is_script_broken(by_exception=True, ever_committed=False) for _ in range(3)]
+    assert tries == [False, False, True]
+    assert not policy.is_script_broken(by_exception=True, ever_committed=True)
+
+
+def test_repeated_error_without_progress_is_detected():
+    mistakes = RepeatedErrorDetector()
+    assert not mistakes.is_repeated("KeyError: 'a'", samples=400, step=16)
+    assert not mistakes.is_repeated("KeyError: 'b'", samples=400, step=16)
+    assert mistakes.is_repeated("KeyError: 'a'", samples=416, step=16)
+    # The fleet has come further: a broken sample now and then ends nobody else.
+    assert not mistakes.is_repeated("KeyError: 'a'", samples=4000, step=16)
+    assert mistakes.is_repeated("KeyError: 'a'", samples=3900, step=16)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        "FileNotFoundError: [Errno 2] No such file or directory: '/mnt/data'",
+        "ConnectionResetError: [Errno 104]",
+        "MemoryError",
+        "torch.distributed.DistBackendError: NCCL error",
+        "shoal.errors.ExchangeFailed: w1 was lost",
+        "Killed",
+        "",
+    ],
+)
+def test_transient_errors_are_not_script_bugs(error):
+    mistakes = RepeatedErrorDetector()
+    assert not any(mistakes.is_repeated(error, samples=0, step=16) for _ in range(3))
+
+
+@pytest.mark.parametrize(
+    ("fields", "code", "stopping", "reason", "replace", "stop_code"),
+    [
+        ({}, 0, False, "finished", False, None),
+        ({"leave_requested_at": 1.0}, 0, False, "left", False, None),
+        ({"leave_requested_at": 1.0}, 75, False, "left", False, None),
+        ({}, 1, False, "crash", True, None),
+        ({}, DIVERGED, False, "diverged", False, 1),
+        ({}, 2, False, "user-error", False, 2),
+        ({}, 2, True, "user-error", False, 2),
+        ({}, 75, False, "resumable", False, 75),
+        ({}, -signal.SIGKILL, False, "killed", True, None),
+        ({"leave_requested_at": 1.0}, -signal.SIGKILL, False, "killed", False, None),
+        ({}, -signal.SIGSEGV, False, "crash", True, None),
+        ({"killed": "script"}, -signal.SIGKILL, False, "script", False, None),
+        ({"killed": "hang"}, -signal.SIGKILL, False, "hang", True, None),
+        ({"killed": "hang"}, -signal.SIGKILL, True, "hang", False, None),
+        ({"killed": "drain"}, -signal.SIGKILL, True, "drain", False, None),
+        ({"leave_requested_at": 1.0}, 75, True, "stopped", False, None),
+        ({"leave_requested_at": 1.0}, 1, True, "crash", False, None),
+        # All workers diverge together, and the first exit stops the run.
+        ({"leave_requested_at": 1.0}, DIVERGED, True, "diverged", False, 1),
+    ],
+)
+def test_classify_exit(fields, code, stopping, reason, replace, stop_code):
+    ending = classify_exit(member(**fields), code, stopping=stopping, others_train=False)
+    assert (ending.reason, ending.replace, ending.stop_code) == (reason, replace, stop_code)
+
+
+@pytest.mark.parametrize(
+    ("commits", "code", "replace", "stop_code"),
+    [
+        (-1, 75, True, None),  # timed out waiting to join
+        (-1, 2, False, None),  # its own mistake: other versions, another model
+        (5, 75, False, 75),
+        (5, 2, False, 2),
+        (-1, DIVERGED, False, 1),
+    ],
+)
+def test_newcomer_does_not_end_a_healthy_run(commits, code, replace, stop_code):
+    ending = classify_exit(
+        member(row={"commits": commits}), code, stopping=False, others_train=True
+    )
+    assert (ending.replace, ending.stop_code) == (replace, stop_code)
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason", "counts"),
+    [
+        ({"code": 1}, "crash", True),
+        ({"code": -signal.SIGSEGV}, "crash", True),
+        ({"code": 75}, "resumable", True),
+        ({"code": 1, "row": {"commits": -1}}, "crash", False),
+        ({"code": -9}, "killed", False),
+        ({"code": -9, "killed": "script"}, "script", False),
+        ({"code": -9, "killed": "hang"}, "hang", False),
+        ({"code": -9, "killed": "hang", "is_victim": True}, "hang", True),
+        ({"code": 2}, "user-error", False),
+        ({"code": DIVERGED}, "diverged", False),
+        ({"code": 0, "leave_requested_at": 1.0}, "left", False),
+        ({"code": 1, "leave_requested_at": 1.0}, "crash", False),
+        ({"code": 1, "host": "far"}, "elsewhere", True),
+        ({"code": 75, "host": "far"}, "elsewhere", True),
+        ({"code": 0, "host": "far"}, "elsewhere", False),
+        ({"code": -9, "host": "far"}, "elsewhere", False),
+        ({"code": -signal.SIGABRT, "host": "far"}, "elsewhere", True),
+        ({"code": -9, "host": "far"}, "lost", False),
+    ],
+)
+def test_survivor_failures(fields, reason, counts):
+    assert (
+        SurvivorFailureTracker().counts(member(**{"row": {"commits": 5}, **fields}), reason)
+        is counts
+    )
+
+
+def test_divergence_during_a_drain_fails_the_run():
+    end = RunShutdown()
+    end.begin(75, 60.0)
+    assert end.fail(1, "the loss is nan", already_stopping=True)
+    assert not end.fail(1, "the same again", already_stopping=True)
+    assert (end.final_exit_code([member(leave_requested_at=1.0, code=DIVERGED)]), end.message) == (
+        1,
+        "the loss is nan",
+    )
+
+
+def test_only_the_first_kill_in_a_stall_is_a_hang():
+    survivors = SurvivorFailureTracker()
+    assert [survivors.record_hang(commits) for commits in (7, 7, 7, 9, 9)] == [
+        *(False, True, True),
+        *(False, True),
+    ]

@@ -1,0 +1,70 @@
+"""Naming, locking and finding run directories."""
+
+import pytest
+
+from shoal._support.journal import Journal
+from shoal.errors import UsageError
+from shoal.launcher.rundir import (
+    RunLock,
+    check_fresh,
+    check_joined,
+    default_dir,
+    find_control,
+    is_shared,
+    latest_dir,
+)
+
+
+def test_run_directories_are_numbered(tmp_path):
+    train = tmp_path / "train.py"
+    assert default_dir(train, tmp_path / "runs").name == "train-1"
+    with pytest.raises(UsageError, match="no run of train"):
+        latest_dir(train, tmp_path / "runs")
+    for name in ("train-1", "train-2", "train-10", "train-old"):
+        (tmp_path / "runs" / name).mkdir(parents=True)
+    assert default_dir(train, tmp_path / "runs").name == "train-3"
+    assert latest_dir(train, tmp_path / "runs").name == "train-10"
+
+
+def test_run_lock_is_exclusive(tmp_path):
+    lock = RunLock(tmp_path / "run")
+    with pytest.raises(UsageError, match="in use by another supervisor"):
+        RunLock(tmp_path / "run")
+    lock.release()
+    RunLock(tmp_path / "run").release()
+
+
+def test_existing_run_requires_resume(tmp_path):
+    assert check_fresh(tmp_path, resume=False) == 0
+    with pytest.raises(UsageError, match="no run to resume"):
+        check_fresh(tmp_path, resume=True)
+    with Journal(tmp_path / "events.jsonl") as events:
+        events.append({"kind": "worker_started", "worker": "w3"})
+        events.append({"kind": "worker_started", "worker": "w9"})
+        events.append({"kind": "worker_joined", "worker": "x12"})
+    with pytest.raises(UsageError, match="already contains a run"):
+        check_fresh(tmp_path, resume=False)
+    assert check_fresh(tmp_path, resume=True) == 13
+
+
+def test_joining_rejects_unrelated_checkpoints(tmp_path):
+    check_joined(tmp_path / "none")
+    assert not is_shared(tmp_path, "t")
+    (tmp_path / "control.json").write_text('{"host": "h", "port": 5, "token": "t"}')
+    assert is_shared(tmp_path, "t")
+    assert not is_shared(tmp_path, "another")
+    (tmp_path / "checkpoints" / "step-000000000001").mkdir(parents=True)
+    with pytest.raises(UsageError, match="contains checkpoints of another run"):
+        check_joined(tmp_path)
+
+
+def test_find_control(tmp_path):
+    with pytest.raises(UsageError, match="no such run directory"):
+        find_control(str(tmp_path / "none"))
+    with pytest.raises(UsageError, match="not running"):
+        find_control(str(tmp_path))
+    (tmp_path / "control.json").write_text("{")
+    with pytest.raises(UsageError, match="cannot be read"):
+        find_control(str(tmp_path))
+    (tmp_path / "control.json").write_text('{"host": "h", "port": 5, "token": "t"}')
+    assert find_control(str(tmp_path)) == ("h:5", "t")

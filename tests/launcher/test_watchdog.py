@@ -1,0 +1,135 @@
+"""Hang detection, on a simulated clock."""
+
+import pytest
+
+from shoal.launcher.registry import WorkerRecord
+from shoal.launcher.watchdog import HangWatchdog
+
+
+def member(**fields):
+    return WorkerRecord(**{"name": "w0", "index": 0, "host": "", "started_at": 0.0, **fields})
+
+
+def record_report(worker, now, phase="compute", seconds=0.0, step=5):
+    worker.reported_at, worker.row = now, {"phase": phase, "step": step}
+    worker.phase_started_at = now - seconds
+
+
+def phases(watchdog, workers, now):
+    return [(hang.name, hang.phase) for hang in watchdog.find_hung(workers, now)]
+
+
+def test_hung_worker_is_found_but_not_its_waiting_peer():
+    watchdog = HangWatchdog(10.0, 100.0)
+    culprit, victim = member(connected_at=0.0), member(name="w1", connected_at=0.0)
+    record_report(culprit, 0.0, step=4)
+    assert phases(watchdog, [culprit], 0.0) == []
+    for now in range(0, 12):
+        record_report(culprit, float(now), seconds=float(now))
+        record_report(victim, float(now), phase="exchange", seconds=float(now))
+        assert phases(watchdog, [culprit, victim], float(now)) == (
+            [("w0", "compute")] if now > 10 else []
+        )
+
+
+def test_suspended_worker_is_found_by_silence():
+    watchdog = HangWatchdog(10.0, 100.0)
+    stopped, victim = member(connected_at=0.0), member(name="w1", connected_at=0.0)
+    record_report(stopped, 0.0, phase="exchange")
+    for now in range(0, 12):
+        record_report(victim, float(now), phase="exchange", seconds=float(now))
+        assert phases(watchdog, [stopped, victim], float(now)) == (
+            [("w0", "silent")] if now > 10 else []
+        )
+
+
+def test_limit_adapts_to_slow_steps():
+    watchdog = HangWatchdog(10.0, 100.0)
+    slow = member(connected_at=0.0)
+    now = 0.0
+    for step in range(1, 4):  # steps of 9 seconds
+        for age in range(9):
+            record_report(slow, now, seconds=float(age), step=step)
+            assert phases(watchdog, [slow], now) == []
+            now += 1.0
+    for age in range(40):  # then one of 40: five times the longest seen is allowed
+        record_report(slow, now, seconds=float(age), step=4)
+        assert phases(watchdog, [slow], now) == []
+        now += 1.0
+    record_report(slow, now, seconds=41.0, step=4)
+    assert phases(watchdog, [slow], now) == [("w0", "compute")]
+
+
+@pytest.mark.parametrize("step", [0, 500], ids=["fresh", "resumed"])
+def test_first_step_and_user_code_get_a_longer_limit(step):
+    watchdog = HangWatchdog(10.0, 1000.0)
+    first, own = member(connected_at=0.0), member(name="w1", connected_at=0.0)
+    for phase, at_step in [("quorum", 0), ("compute", step), ("exchange", step)]:
+        record_report(first, 0.0, phase=phase, step=at_step)
+        assert phases(watchdog, [first], 0.0) == []
+    for now in range(0, 102):
+        record_report(first, float(now), seconds=float(now), step=step)
+        record_report(own, float(now), phase="user", seconds=float(now), step=5)
+        expected = [("w0", "compute"), ("w1", "user")] if now > 100 else []
+        assert phases(watchdog, [first, own], float(now)) == expected
+
+
+def test_user_code_has_no_limit_after_training():
+    watchdog = HangWatchdog(10.0, 1000.0)
+    tests, stuck = member(connected_at=0.0), member(name="w1", connected_at=0.0)
+    record_report(stuck, 0.0, phase="user")
+    for now in range(0, 300):
+        record_report(tests, float(now), phase="user", seconds=float(now))
+        found = [hang.name for hang in watchdog.find_hung([tests, stuck], float(now), is_over=True)]
+        assert found == (["w1"] if now > 10 else []), "w1 says nothing at all any more"
+
+
+@pytest.mark.parametrize("phase", ["quorum", "busy"])
+def test_unlimited_phases(phase):
+    watchdog = HangWatchdog(2.0, 20.0)
+    waits = member(connected_at=0.0)
+    for now in range(0, 300):
+        record_report(waits, float(now), phase=phase, seconds=float(now))
+        assert phases(watchdog, [waits], float(now)) == []
+
+
+def test_evaluation_limit_adapts_to_the_first_evaluation():
+    watchdog = HangWatchdog(10.0, 1000.0)
+    worker = member(connected_at=0.0)
+    now = 0.0
+    for age in range(0, 99):  # one chunk takes ten times what a step may take
+        record_report(worker, now, phase="evaluate", seconds=float(age))
+        assert phases(watchdog, [worker], now) == []
+        now += 1.0
+    record_report(worker, now, phase="compute", seconds=0.0)
+    assert phases(watchdog, [worker], now) == []
+    for age in range(0, 600, 4):
+        now += 4.0
+        record_report(worker, now, phase="evaluate", seconds=float(age))
+        expected = [("w0", "evaluate")] if age > 5 * 98 else []
+        assert phases(watchdog, [worker], now) == expected
+
+
+def test_supervisor_suspension_is_not_a_worker_hang():
+    watchdog = HangWatchdog(10.0, 100.0)
+    worker = member(connected_at=0.0)
+    record_report(worker, 0.0)
+    assert phases(watchdog, [worker], 0.0) == []
+    assert phases(watchdog, [worker], 500.0) == []  # the machine slept
+    record_report(worker, 501.0)
+    for now in range(501, 512):
+        assert phases(watchdog, [worker], float(now)) == []
+    assert phases(watchdog, [worker], 512.0) == [("w0", "silent")]
+
+
+def test_silence_is_ignored_before_connect_and_after_disconnect():
+    watchdog = HangWatchdog(10.0, 100.0)
+    at_work, done, dead = (
+        member(connected_at=1.0),
+        member(closed=True, reported_at=0.0),
+        member(exited_at=1.0, reported_at=0.0),
+    )
+    stuck = member(name="w9")
+    for now in range(0, 102, 3):
+        found = phases(watchdog, [at_work, done, dead, stuck], float(now))
+        assert found == ([("w9", "start")] if now > 100 else [])
