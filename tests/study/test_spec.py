@@ -259,14 +259,14 @@ def test_valid_extensions() -> None:
 
 
 BAD = [
-    ('name = "small"', 'nmae = "small"', Unknown key .*nmae.*Did you mean name"),
-    ("repeats = 2", "repaets = 2", Unknown key .*repaets.*Did you mean repeats"),
-    ("seed = 7", "batch_size = 7", Unknown key .*batch_size.*Did you mean global_batches"),
-    ("trials = 5", "trails = 5", Unknown key .*budget.trails.*Did you mean trials"),
-    ("ratio = 1.1", "ration = 1.1", Unknown key .*grid.ration.*Did you mean ratio"),
-    ("value = 0.2", "valeu = 0.2", rUnknown key .*goals\[0\].valeu.*Did you mean value"),
-    ("[curves.sgd.space]", "[curves.sgd.spaec]", Unknown key .*curves.sgd.spaec"),
-    ('{ scale = "log", min = 1e-3', '{ scale = "log", mim = 1e-3', Unknown key .*space.lr.mim"),
+    ('name = "small"', 'nmae = "small"', r"Unknown key .*nmae.*Did you mean name"),
+    ("repeats = 2", "repaets = 2", r"Unknown key .*repaets.*Did you mean repeats"),
+    ("seed = 7", "batch_size = 7", r"Unknown key .*batch_size.*Did you mean global_batches"),
+    ("trials = 5", "trails = 5", r"Unknown key .*budget.trails.*Did you mean trials"),
+    ("ratio = 1.1", "ration = 1.1", r"Unknown key .*grid.ration.*Did you mean ratio"),
+    ("value = 0.2", "valeu = 0.2", r"Unknown key .*goals\[0\].valeu.*Did you mean value"),
+    ("[curves.sgd.space]", "[curves.sgd.spaec]", r"Unknown key .*curves.sgd.spaec"),
+    ('{ scale = "log", min = 1e-3', '{ scale = "log", mim = 1e-3', r"Unknown key .*space.lr.mim"),
     ('{ scale = "log", min', '{ scale = "logg", min', "scale 'logg'.*Did you mean log?"),
     ('{ scale = "log", min', '{ scal = "log", min', r"Missing .*lr.scale"),
     ('name = "small"', "", "Missing required key 'name'"),
