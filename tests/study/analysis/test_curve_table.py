@@ -232,3 +232,8 @@ def test_settings_come_from_the_spec():
         replace(settings, goals=())
     with pytest.raises(UsageError, match="train_samples must be at least 1"):
         replace(settings, train_samples=0)
+
+
+def test_csv_escapes_formulas_in_curve_names():
+    key = SearchKey(curve="=1+1", global_batch=8, repeat=-1)
+    assert as_csv([key]).splitlines()[1] == "'=1+1,8,-1"
