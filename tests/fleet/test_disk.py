@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
+import pickle
 import subprocess
 import sys
+from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
@@ -108,3 +110,30 @@ def test_it_ends_a_script_with_one_line(tmp_path: Path) -> None:
         "shoal: SHOAL_CHECKPOINT_SECONDS = 'abc'; it is a time in seconds > 0; set it to a number, "
         "or unset it"
     ]
+
+
+def test_a_write_that_fails_inside_dcp_is_reported_and_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*args: Any, **kwargs: Any) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr("torch.distributed.checkpoint.FileSystemWriter.finish", fail)
+    run = train(run_dir=tmp_path, checkpoint_seconds=1e-9, epochs=1)
+    assert run.fleet.samples_seen == 100 and not list((tmp_path / "checkpoints").iterdir())
+    events = [e for e in journal.read(tmp_path / "events.jsonl") if "checkpoint" in e["kind"]]
+    assert {event["kind"] for event in events} == {"checkpoint_failed"}
+    assert "No space left" in events[0]["error"]
+
+
+def test_checkpoint_metadata_with_a_foreign_type_is_not_loaded(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = Checkpointer(tmp_path, every_seconds=60)
+    store.write(lambda: {"step": 1}, 1, wait=True)
+    store.write(lambda: {"step": 2}, 2, wait=True)
+    newest = max(tmp_path.iterdir())
+    (newest / ".metadata").write_bytes(pickle.dumps(Fraction(1, 2)))
+    (newest / "manifest.json").write_text('{"files": {}}')
+    assert store.load_newest() == {"step": 1}
+    assert "unexpected fractions.Fraction" in caplog.text

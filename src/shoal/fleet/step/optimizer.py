@@ -34,7 +34,7 @@ class ManagedOptimizer:
         self._indices = {p: i for i, p in enumerate(parameters)}
         self.initial_groups = len(optimizer.param_groups)
         self._base_lrs, self._expected_lrs = self._current_lrs(), self._current_lrs()
-        self._stepping = False
+        self._stepping = self._needs_strides = False
         self._hook = optimizer.register_step_pre_hook(self._reject_direct_step)
         self._add_param_group = optimizer.add_param_group
         vars(optimizer)["add_param_group"] = self._add_param_group_once
@@ -70,6 +70,8 @@ class ManagedOptimizer:
                 f"The learning rate is {current}, but shoal had set {self._expected_lrs}. Remove "
                 "the code that changes it, and pass schedule= or scaling= to shoal.init."
             )
+        if self._needs_strides:
+            self._restore_strides()
         if momentum_factor != 1.0:
             for state in self._optimizer.state.values():
                 if (buffer := state.get("momentum_buffer")) is not None:
@@ -113,17 +115,22 @@ class ManagedOptimizer:
             optimizer.load_state_dict({**saved, "state": _unpack_sparse(saved["state"])})
         finally:
             optimizer.param_groups.extend(newer)
-        for parameter in self._parameters:
-            state = optimizer.state.get(parameter, {})
-            for key, value in state.items():
-                if isinstance(value, Tensor):
-                    state[key] = match_strides(value, parameter)
         self._expected_lrs = self._current_lrs()
+        self._needs_strides = True
 
     def close(self) -> None:
         """Remove everything that was installed on the optimizer."""
         self._hook.remove()
         vars(self._optimizer).pop("add_param_group", None)
+
+    def _restore_strides(self) -> None:
+        """Undo the contiguous layout of a loaded state, once the model's memory format is final."""
+        self._needs_strides = False
+        for parameter in self._parameters:
+            state = self._optimizer.state.get(parameter, {})
+            for key, value in state.items():
+                if isinstance(value, Tensor):
+                    state[key] = match_strides(value, parameter)
 
     def _add_param_group_once(self, param_group: dict[str, Any]) -> None:
         # A retried step, a joiner or a resumed run can reach the user's call with the group in place.
