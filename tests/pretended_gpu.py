@@ -1,11 +1,8 @@
-"""A GPU that is not there: tensors keep their values, and the rules about devices hold.
+"""Simulate a CUDA device on the CPU, to check device placement.
 
-What was put on ``cuda`` lies on the processor all the same, and is remembered as being on the GPU by its
-storage. An operation that mixes it with tensors of the processor, numpy's view of it, and a copy to the
-processor that is not waited for are refused, as torch refuses them or CUDA leaves them undefined.
-
-Not seen: streams, autocast, what only a kernel of CUDA does, and functions of torch that are written in
-Python and make tensors themselves.
+Each storage is tagged with a device. Mixing devices, calling ``numpy()`` on a GPU tensor and
+non-blocking copies to the CPU all raise. Streams, autocast, CUDA kernels and tensors created inside
+Python functions of torch are not simulated.
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ from torch.utils._pytree import tree_leaves
 _aten = torch.ops.aten
 GPU, CPU = torch.device("cuda", 0), torch.device("cpu")
 _MOVES = {_aten.copy_.default, _aten._foreach_copy_.default, _aten.set_.source_Tensor}
-# Their indices may lie on the processor.
+# These accept CPU indices.
 _INDEXED = {
     _aten.index.Tensor: (0,),
     _aten.index_put_.default: (0, 2),
@@ -35,8 +32,8 @@ _INDEXED = {
 }
 
 
-class _Places:
-    """Where storages are; nothing is known of those that torch's own code has made from nothing."""
+class _StorageDevices:
+    """Maps storages to devices. Storages that torch creates internally are unknown."""
 
     def __init__(self) -> None:
         self._known: dict[int, tuple[StorageWeakRef, torch.device]] = {}
@@ -55,31 +52,31 @@ class _Places:
         self._known[storage._cdata] = StorageWeakRef(storage), device
 
 
-class _Operations(TorchDispatchMode):
-    """Refuses operations over two devices; results are where the operands are."""
+class _DeviceCheckMode(TorchDispatchMode):
+    """Rejects operations that mix devices, and tags results with their operands' device."""
 
-    def __init__(self, places: _Places) -> None:
+    def __init__(self, devices: _StorageDevices) -> None:
         super().__init__()
-        self._places = places
+        self._devices = devices
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         judged = [args[i] for i in _INDEXED[func]] if func in _INDEXED else [args, kwargs]
         tensors = [leaf for leaf in tree_leaves(judged) if isinstance(leaf, Tensor)]
-        is_on_gpu = any(self._places.of(t) == GPU for t in tensors)
+        is_on_gpu = any(self._devices.of(t) == GPU for t in tensors)
         if is_on_gpu and func not in _MOVES:
             written = _written(func, args, kwargs)
-            stray = [t for t in tensors if self._places.of(t) == CPU and (t.dim() or t in written)]
+            stray = [t for t in tensors if self._devices.of(t) == CPU and (t.dim() or t in written)]
             if stray:
                 raise RuntimeError(
                     f"Expected all tensors to be on the same device, but found at least two devices, "
                     f"cuda:0 and cpu! ({func}, {[tuple(t.shape) for t in stray]})"
                 )
         found = func(*args, **kwargs)
-        device = GPU if is_on_gpu else CPU if any(map(self._places.of, tensors)) else None
+        device = GPU if is_on_gpu else CPU if any(map(self._devices.of, tensors)) else None
         for tensor in tree_leaves(found):
-            if isinstance(tensor, Tensor) and device and self._places.of(tensor) is None:
-                self._places.put(tensor, device)
+            if isinstance(tensor, Tensor) and device and self._devices.of(tensor) is None:
+                self._devices.put(tensor, device)
         return found
 
 
@@ -89,7 +86,7 @@ class _Identity(list[Tensor]):
 
 
 def _written(func: Any, args: Any, kwargs: Mapping[str, Any]) -> _Identity:
-    """The operands that an operation writes to."""
+    """Return the operands that an operation writes to."""
     named = zip(func._schema.arguments, args, strict=False)
     given = [value for about, value in named if about.alias_info and about.alias_info.is_write]
     given += [
@@ -98,18 +95,18 @@ def _written(func: Any, args: Any, kwargs: Mapping[str, Any]) -> _Identity:
     return _Identity(leaf for leaf in tree_leaves(given) if isinstance(leaf, Tensor))
 
 
-class _Calls(TorchFunctionMode):
-    """Answers questions about devices, and takes them out of what torch is asked to do."""
+class _DeviceQueryMode(TorchFunctionMode):
+    """Answers device queries and strips device arguments from torch calls."""
 
-    def __init__(self, places: _Places) -> None:
+    def __init__(self, devices: _StorageDevices) -> None:
         super().__init__()
-        self._places = places
+        self._devices = devices
         self._makes = _device_constructors()
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = dict(kwargs or {})
         if args and isinstance(args[0], Tensor):
-            place = self._places.of(args[0]) or CPU
+            place = self._devices.of(args[0]) or CPU
             if func == Tensor.device.__get__:
                 return place
             if func == Tensor.is_cuda.__get__:
@@ -125,21 +122,21 @@ class _Calls(TorchFunctionMode):
                 return args[0].clone()
             if func is Tensor.__deepcopy__:
                 found = func(*args, **kwargs)
-                self._places.put(found, place)
+                self._devices.put(found, place)
                 return found
         wanted = kwargs.pop("device", None)
         found = func(*args, **kwargs)
         if isinstance(found, Tensor) and (wanted is not None or func in self._makes):
-            self._places.put(found, _device(wanted))
+            self._devices.put(found, _device(wanted))
         return found
 
     def _moved(self, func: Any, place: torch.device, args: Any, kwargs: dict[str, Any]) -> Tensor:
-        """``Tensor.to`` and its kin."""
+        """Simulate ``Tensor.to``, ``cpu`` and ``cuda``."""
         tensor, *rest = args
         if func is not Tensor.to:
             rest, kwargs = [CPU if func is Tensor.cpu else GPU], {}
         if rest and isinstance(rest[0], Tensor):
-            rest[:1] = [self._places.of(rest[0]) or CPU, rest[0].dtype]
+            rest[:1] = [self._devices.of(rest[0]) or CPU, rest[0].dtype]
         names = ["device", "dtype", "non_blocking", "copy"]
         given = dict(
             zip(names[bool(rest) and isinstance(rest[0], torch.dtype) :], rest, strict=False)
@@ -148,15 +145,15 @@ class _Calls(TorchFunctionMode):
         wanted = given.pop("device", None)
         target = place if wanted is None else _device(wanted)
         is_waited_for = not given.pop("non_blocking", False)
-        assert is_waited_for or target == GPU, "nobody knows when a copy to the processor is there"
+        assert is_waited_for or target == GPU, "a non-blocking copy to the CPU may be unfinished"
         given = {name: value for name, value in given.items() if value is not None}
         found = Tensor.to(tensor, CPU, **given | {"copy": given.get("copy") or target != place})
-        self._places.put(found, target)
+        self._devices.put(found, target)
         return found
 
 
 class _Stream:
-    """Everything is done by the time that it is asked for."""
+    """A stream whose work is always complete."""
 
     def synchronize(self) -> None: ...
 
@@ -169,23 +166,23 @@ def _device(wanted: Any) -> torch.device:
 
 
 class Pretence:
-    """What threads of one process share of it; the one that began it is within it."""
+    """The simulated device, shared by the threads of a process."""
 
     def __init__(self) -> None:
-        self._places = _Places()
+        self._devices = _StorageDevices()
 
     @contextmanager
     def in_thread(self) -> Iterator[None]:
-        """Within it the rules hold in this thread too."""
-        with _Operations(self._places), _Calls(self._places):
+        """Enable the simulation in the current thread."""
+        with _DeviceCheckMode(self._devices), _DeviceQueryMode(self._devices):
             yield
 
     def on_cpu(self, make: Any) -> Any:
-        """What makes tensors without asking torch for them."""
+        """Wrap a factory that bypasses torch function modes, so its results are tagged as CPU."""
 
         def made(*args: Any, **kwargs: Any) -> Tensor:
             found = make(*args, **kwargs)
-            self._places.put(found, CPU)
+            self._devices.put(found, CPU)
             return found
 
         return made
@@ -193,8 +190,8 @@ class Pretence:
 
 @contextmanager
 def pretended_gpu() -> Iterator[Pretence]:
-    """Within it there is one, as far as torch is asked from Python."""
-    pretence = Pretence()
+    """Make one simulated GPU available in this context."""
+    gpu = Pretence()
     there = {
         "is_available": lambda: True,
         "is_bf16_supported": lambda *_: True,
@@ -211,8 +208,8 @@ def pretended_gpu() -> Iterator[Pretence]:
         for name, answer in there.items():
             stack.enter_context(mock.patch.object(torch.cuda, name, answer))
         for name in ("from_numpy", "frombuffer"):
-            made = pretence.on_cpu(getattr(torch, name))
+            made = gpu.on_cpu(getattr(torch, name))
             stack.enter_context(mock.patch.object(torch, name, made))
         stack.enter_context(mock.patch.object(torch.accelerator, "is_available", lambda: True))
-        stack.enter_context(pretence.in_thread())
-        yield pretence
+        stack.enter_context(gpu.in_thread())
+        yield gpu

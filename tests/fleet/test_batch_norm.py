@@ -1,4 +1,4 @@
-"""BatchNorm on a fleet: per worker, of a ghost size, and synchronised."""
+"""BatchNorm statistics per worker, per ghost batch and synchronized."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.fleet.small_fleet import Run, classes, classifier, plain, same_bits, 
 
 
 class Crossed(nn.Module):
-    """Calls its BatchNorm layers in another order than it registers them, the first on the input."""
+    """Calls its BatchNorm layers out of registration order, starting on the input."""
 
     def __init__(self, seed: int = 0) -> None:
         super().__init__()
@@ -61,7 +61,7 @@ def test_statistics_are_equal_on_all_workers(mode: str, workers: int) -> None:
 @pytest.mark.parametrize("make", [seeded, Crossed])
 @pytest.mark.parametrize("workers", [1, 2, 3, 4])
 def test_sync_equals_one_big_batch(make: Any, workers: int) -> None:
-    """Weights (so gradients) and running statistics, on uneven shares."""
+    """Compares weights and running statistics, with uneven shares."""
     shifted, y = classes(70)
     shifted = shifted * 3 + 40
     settings: dict[str, Any] = {"data": (shifted, y), "epochs": 3}
@@ -79,8 +79,8 @@ def test_sync_equals_one_big_batch(make: Any, workers: int) -> None:
 
 
 @pytest.mark.parametrize("make", [seeded, Crossed])
-def test_sync_with_fewer_micro_batches_on_some(make: Any) -> None:
-    """10 samples in micro-batches of 3 on 3 workers: [3+3, 3, 1]; a round is what runs at once."""
+def test_sync_with_uneven_micro_batch_counts(make: Any) -> None:
+    """Three workers get micro-batches of [3, 3], [3] and [1] samples."""
     settings: dict[str, Any] = {
         "batch_norm": "sync",
         "batch_policy": "constant:10",
@@ -94,16 +94,14 @@ def test_sync_with_fewer_micro_batches_on_some(make: Any) -> None:
     assert runs[0].scores[-1]["loss"] < runs[0].scores[0]["loss"] * 1.2
 
 
-def test_sync_with_empty_shares() -> None:
-    """4 workers, one micro-batch a step: three go through the reductions without samples."""
+def test_sync_with_idle_workers() -> None:
     runs = on_threads(4, batch_norm="sync", batch_policy="constant:8", local_batch=8)
     assert all(same_bits(run.model, runs[0].model) for run in runs)
     big = Run(plain(model=seeded(0)), None, None)  # type: ignore[arg-type]
     torch.testing.assert_close(runs[0].weights(), big.weights(), rtol=1e-5, atol=1e-5)
 
 
-def test_sync_joiner_knows_the_order_of_the_layers() -> None:
-    """A joiner whose first step has no samples for it follows the others through their layers."""
+def test_sync_with_a_joiner_that_starts_idle() -> None:
     steps: list[int] = []
 
     def worker(world: Any) -> nn.Module:
@@ -134,8 +132,8 @@ def test_sync_survives_a_failure_inside_the_forward_pass() -> None:
     assert len(runs) == 3 and all(same_bits(run.model, runs[0].model) for run in runs)
 
 
-def test_sync_with_a_loss_that_is_not_finite_on_one_worker() -> None:
-    """The others wait in backward for this worker's part; the step ends for all alike."""
+def test_sync_with_a_nonfinite_loss_on_one_worker() -> None:
+    """Peers wait for this worker's backward, and all must stop at the same step."""
     x, y = classes(40)
 
     def worker(world: Any) -> int:
@@ -153,8 +151,7 @@ def test_sync_with_a_loss_that_is_not_finite_on_one_worker() -> None:
     assert run_workers(3, worker) == [2, 2, 2]
 
 
-def test_break_with_sync_does_not_strand_the_others() -> None:
-    """One worker breaks between two micro-batches, or after its forward pass; the others go on."""
+def test_sync_continues_after_a_worker_breaks_mid_step() -> None:
     for after_forward in (False, True):
 
         def worker(world: Any, after_forward: bool = after_forward) -> int:
@@ -187,8 +184,7 @@ def test_sync_is_refused_in_a_virtual_world() -> None:
 
 
 @pytest.mark.parametrize("mode", ["worker", "ghost:2", "sync"])
-def test_a_share_of_one_sample_is_defined(mode: str) -> None:
-    """21 samples, batches of 4 on one worker: the last one is a single sample."""
+def test_a_single_sample_batch_trains(mode: str) -> None:
     run = on_threads(1, batch_norm=mode, data=classes(21), local_batch=4, epochs=3)[0]
     assert run.weights().isfinite().all()
 
@@ -212,8 +208,7 @@ def test_one_sample_uses_and_keeps_the_running_statistics() -> None:
         assert torch.equal(before, after)
 
 
-def test_ghost_batches_are_normalised_apart() -> None:
-    """ghost:4 on a batch of 8 is what two forward passes of 4 give."""
+def test_ghost_batches_are_normalized_separately() -> None:
     x, _ = classes(8)
     model = nn.Sequential(nn.BatchNorm1d(6))
     twin = copy.deepcopy(model)
@@ -227,15 +222,14 @@ def test_ghost_batches_are_normalised_apart() -> None:
     fleet.close()
 
 
-def test_a_ghost_rest_of_one_joins_its_neighbour() -> None:
+def test_a_leftover_sample_joins_the_previous_ghost_batch() -> None:
     x, _ = classes(5)
     model = nn.Sequential(nn.BatchNorm1d(6))
     with shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), batch_norm="ghost:2"):
         assert model(x).isfinite().all()
 
 
-def test_running_statistics_do_not_depend_on_the_cut() -> None:
-    """Cut into micro-batches or not, by one or three workers: the sample-weighted mean movement."""
+def test_running_statistics_take_the_weighted_mean_update() -> None:
     x, y = classes(24)
     settings: dict[str, Any] = {
         "data": (x, y),
@@ -272,8 +266,7 @@ def test_momentum_of_the_layer_is_respected(momentum: float | None) -> None:
             torch.testing.assert_close(ours, theirs, rtol=1e-4, atol=1e-5)
 
 
-def test_forward_beside_a_step_moves_nothing_for_the_fleet() -> None:
-    """Train-mode passes outside the loop leave the fleet's statistics alone, synchronised or not."""
+def test_a_forward_pass_between_steps_keeps_replicas_equal() -> None:
 
     def worker(world: Any) -> nn.Module:
         model = seeded(world.number)
@@ -293,7 +286,7 @@ def test_forward_beside_a_step_moves_nothing_for_the_fleet() -> None:
     assert isinstance(a, nn.Module) and isinstance(b, nn.Module) and same_bits(a, b)
 
 
-def test_instance_norm_statistics_belong_to_the_fleet() -> None:
+def test_instance_norm_statistics_are_synchronized() -> None:
     def make(seed: int) -> nn.Sequential:
         torch.manual_seed(seed)
         return nn.Sequential(

@@ -1,4 +1,4 @@
-"""Buffers that are no BatchNorm statistics: equal on all workers after each step, as rank 0 has them."""
+"""After each step, all workers have rank 0's buffers."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ def life(
 
 @pytest.mark.parametrize("workers", [2, 3])
 @pytest.mark.parametrize("policy", ["proportional", "constant:4"])
-def test_all_workers_hold_what_the_first_one_has_counted(workers: int, policy: str) -> None:
-    """Evaluation does not count; a worker without samples follows."""
+def test_all_workers_take_the_buffers_of_rank_zero(workers: int, policy: str) -> None:
+    """Covers idle workers, and evaluation, which must not change buffers."""
     results: list[Any] = run_workers(workers, lambda world: life(world, policy=policy))
     assert len({state for state, _, _ in results}) == 1
     buffers = results[0][1]
@@ -88,15 +88,14 @@ def test_all_workers_hold_what_the_first_one_has_counted(workers: int, policy: s
 
 @pytest.mark.parametrize("policy", ["proportional", "constant:12"])
 @pytest.mark.parametrize("workers", [1, 2, 3])
-def test_virtual_workers_are_like_real_ones(workers: int, policy: str) -> None:
-    """Each of them begins a step with what was agreed, and the first one's values count."""
+def test_virtual_workers_match_real_ones(workers: int, policy: str) -> None:
     _, virtual, _ = life(VirtualWorld(workers), policy=policy)
     real: list[Any] = run_workers(workers, lambda world: life(world, policy=policy))
     for name in ("calls", "odd", "replaced", "mean"):
         torch.testing.assert_close(virtual[name], real[0][1][name], rtol=1e-5, atol=1e-6)
 
 
-def test_nothing_is_added_to_a_model_without_them() -> None:
+def test_a_model_without_buffers_needs_no_header_slots() -> None:
     run = train(model=classifier(norm=True), close=False)
     assert run.fleet._session.executor.buffers.slots == 0
     run.fleet.close()
@@ -132,7 +131,7 @@ class Constant(nn.Module):
         return self.inner(x)
 
 
-def test_a_buffer_that_does_not_change_does_not_travel() -> None:
+def test_a_constant_buffer_is_not_sent() -> None:
     plain = shapes(lambda seed: classifier(seed=seed))
     constant = shapes(Constant)
     assert [kind for _, kind in plain] == [kind for _, kind in constant]
@@ -159,7 +158,7 @@ def test_equal_under_joins_kills_and_failures(
         assert all(torch.equal(ended[0][1][name], other[1][name]) for other in ended)
 
 
-def test_a_step_that_is_not_committed_is_not_counted() -> None:
+def test_an_aborted_step_rolls_buffers_back() -> None:
     script = [VirtualEvent(kind="kill", at_step=2), VirtualEvent(kind="join", at_step=4)]
     _, buffers, trace = life(VirtualWorld(3, script), policy="constant:12")
     # Six micro-batches a step: rank 0 of three has two of them, of two three; step 2 is tried twice.
@@ -167,7 +166,7 @@ def test_a_step_that_is_not_committed_is_not_counted() -> None:
     assert len(trace) == 6
 
 
-def test_a_checkpoint_holds_them(tmp_path: Path) -> None:
+def test_checkpoints_include_buffers(tmp_path: Path) -> None:
     whole = life(VirtualWorld(2))
     model = Counting()
     fleet = shoal.init(
@@ -186,8 +185,7 @@ def test_a_checkpoint_holds_them(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("who", [0, 1])
-def test_what_the_loop_itself_changes_is_kept_or_made_good(who: int) -> None:
-    """By one worker alone, between two steps: it counts where it is the first rank's, else it goes."""
+def test_edits_between_steps_count_only_on_rank_zero(who: int) -> None:
 
     def worker(world: Any) -> list[float]:
         model = nn.Linear(6, 3)
@@ -208,7 +206,7 @@ def test_what_the_loop_itself_changes_is_kept_or_made_good(who: int) -> None:
     assert run_workers(2, worker) == [expected] * 2
 
 
-def test_a_buffer_that_changes_its_shape_is_left_alone_aloud(
+def test_a_reshaped_buffer_is_skipped_with_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Growing(nn.Module):

@@ -1,4 +1,4 @@
-"""Checkpoints: whole or not there, of any number of workers, off the step path."""
+"""Writing checkpoints, resuming from them, and saving the model."""
 
 from __future__ import annotations
 
@@ -58,8 +58,7 @@ def test_round_trip(tmp_path: Path) -> None:
     assert not list((tmp_path / "c").glob(".*"))
 
 
-def test_training_is_not_held_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """write() returns when the state is copied; a second one waits its turn without blocking."""
+def test_writing_does_not_block_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     go, save = threading.Event(), module._save
 
     def slow(*args: Any) -> None:
@@ -76,7 +75,7 @@ def test_training_is_not_held_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert store.newest_step() == 1
 
 
-def test_cadence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoint_interval(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = [100.0]
     monkeypatch.setattr(module.time, "monotonic", lambda: now[0])
     store = Checkpointer(tmp_path, every_seconds=10)
@@ -90,7 +89,7 @@ def test_cadence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert written == [10, 20, 30] and [event["step"] for event in events] == written
 
 
-def test_only_the_last_three_are_kept_and_left_overs_go(tmp_path: Path) -> None:
+def test_old_and_partial_checkpoints_are_pruned(tmp_path: Path) -> None:
     (tmp_path / ".step-000000000001.99.part").mkdir()
     store = Checkpointer(tmp_path, every_seconds=60)
     for step in (2, 3, 4, 5):
@@ -139,7 +138,7 @@ def damage(path: Path, how: str) -> None:
 
 
 @pytest.mark.parametrize("how", damages)
-def test_a_damaged_checkpoint_is_passed_over_aloud(
+def test_a_damaged_checkpoint_is_skipped_with_a_warning(
     tmp_path: Path, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = Checkpointer(tmp_path, every_seconds=60)
@@ -172,7 +171,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> Path:
     place=st.floats(0, 1, exclude_max=True),
     name=st.sampled_from([".metadata", "data", "state.json", "manifest.json"]),
 )
-def test_cut_at_any_byte_falls_back(
+def test_truncation_at_any_byte_falls_back(
     written: Path, tmp_path_factory: pytest.TempPathFactory, place: float, name: str
 ) -> None:
     path = tmp_path_factory.mktemp("cut") / "c"
@@ -189,7 +188,7 @@ STAGES = ["split", "save", "manifest", "rename"]
 
 
 @pytest.mark.parametrize("stage", STAGES)
-def test_a_kill_while_writing_leaves_the_one_before(
+def test_a_kill_while_writing_keeps_the_previous_checkpoint(
     tmp_path: Path, stage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Kill(BaseException):
@@ -221,7 +220,7 @@ def test_a_kill_while_writing_leaves_the_one_before(
 @pytest.mark.parametrize("workers", [1, 2, 5])
 @pytest.mark.parametrize("stop", [1, 4, 9])
 def test_resume_with_another_number_of_workers(tmp_path: Path, workers: int, stop: int) -> None:
-    """What remains is exactly what was not drawn, read from the weights."""
+    """The weights show that exactly the remaining samples are trained."""
     first = count(
         VirtualWorld(3), samples=50, epochs=2, local_batch=4, run_dir=tmp_path, until=stop
     )
@@ -240,8 +239,8 @@ def test_resume_with_another_number_of_workers(tmp_path: Path, workers: int, sto
     assert (tmp_path / "model.safetensors").exists()
 
 
-def test_a_resumed_run_is_the_same_run(tmp_path: Path) -> None:
-    """In the middle of a ramp, with momentum, BatchNorm and dropout: bit for bit."""
+def test_a_resume_is_bit_exact(tmp_path: Path) -> None:
+    """Resumes during a ramp, with momentum, BatchNorm and dropout."""
 
     def go(**more: Any) -> Run:
         return train(
@@ -277,8 +276,7 @@ def test_threads_resume_from_one_checkpoint(tmp_path: Path) -> None:
     assert a == b == 200 and x == y
 
 
-def test_an_evaluation_cut_by_a_checkpoint_starts_again(tmp_path: Path) -> None:
-    """State saved in the middle of an evaluation must not leak its parts into a later one."""
+def test_an_interrupted_evaluation_restarts(tmp_path: Path) -> None:
     run = train(run_dir=tmp_path, until=5, close=False)
     run.fleet._replica.evaluation.cursor = 4
     run.fleet._replica.evaluation.parts = [b'{"mean": [100.0, 1.0]}']
@@ -294,10 +292,9 @@ def test_an_evaluation_cut_by_a_checkpoint_starts_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("keep_lr", [True, False])
-def test_only_an_explicit_wish_changes_a_runs_learning_rate(
+def test_keep_lr_decides_the_resumed_learning_rate(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, keep_lr: bool
 ) -> None:
-    """As a run that has diverged is told to go on; whoever comes later is given it too."""
     train(optimizer="sgd", run_dir=tmp_path, until=4)
     model = classifier()
     slower = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -358,8 +355,7 @@ def test_resuming_another_run_says_what_differs(
     assert digest(Checkpointer(tmp_path / "checkpoints", every_seconds=60).load_newest()) == kept
 
 
-def test_resuming_on_other_values_of_the_same_length(tmp_path: Path) -> None:
-    """An error, within an epoch as between two; the same values to rounding are the same."""
+def test_resume_rejects_different_data_of_the_same_length(tmp_path: Path) -> None:
     x, y = classes()
     train(run_dir=tmp_path / "a", until=3)
     train(run_dir=tmp_path / "b", epochs=1)
@@ -370,7 +366,7 @@ def test_resuming_on_other_values_of_the_same_length(tmp_path: Path) -> None:
         assert nearly.fleet.samples_seen == 200
 
 
-def test_resuming_on_other_samples_of_a_map_style_set(tmp_path: Path) -> None:
+def test_resume_rejects_a_different_map_style_dataset(tmp_path: Path) -> None:
     x, y = classes()
     train(run_dir=tmp_path, until=3, data=list(zip(x, y, strict=True)))
     with pytest.raises(shoal.UsageError, match=r"dataset = other values .* at step 3; "):
@@ -380,7 +376,7 @@ def test_resuming_on_other_samples_of_a_map_style_set(tmp_path: Path) -> None:
 
 
 class Noisy:
-    """Draws its noise from a generator that nobody else knows, or from torch's own."""
+    """Adds noise from a private generator or from torch's global one."""
 
     def __init__(self, generator: torch.Generator | None) -> None:
         self.generator, self.reads = generator, 0
@@ -393,7 +389,7 @@ class Noisy:
         return classes()[0][index] + torch.randn(6, generator=self.generator), index % 3
 
 
-def test_a_set_that_cannot_be_compared_is_said_to_be_so(
+def test_resume_warns_if_the_dataset_cannot_be_fingerprinted(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     train(run_dir=tmp_path, until=3, data=Noisy(torch.Generator()))
@@ -402,8 +398,7 @@ def test_a_set_that_cannot_be_compared_is_said_to_be_so(
     assert capsys.readouterr().err.count("dataset = cannot be compared") == 1
 
 
-def test_a_mark_is_read_where_the_run_reads() -> None:
-    """With loader processes nothing is read, and so no file opened, before they are forked."""
+def test_fingerprinting_opens_no_file_before_loaders_fork() -> None:
     here, elsewhere = Noisy(None), Noisy(None)
     assert fingerprint_dataset(here) == fingerprint_dataset(elsewhere, num_workers=2) != []
     assert (here.reads, elsewhere.reads) == (8, 0)
@@ -411,8 +406,7 @@ def test_a_mark_is_read_where_the_run_reads() -> None:
     assert fingerprint_dataset(pictures)[:6] == [0.0, 0.0, 1.0, 1.0, 2.0, 0.0]
 
 
-def test_no_worker_goes_on_with_other_values(tmp_path: Path) -> None:
-    """Those that take the checkpoint's state from a peer refuse as the one that read it."""
+def test_every_worker_rejects_different_data(tmp_path: Path) -> None:
     x, y = classes()
     train(run_dir=tmp_path, epochs=1)
     refused: list[str] = []
@@ -427,10 +421,10 @@ def test_no_worker_goes_on_with_other_values(tmp_path: Path) -> None:
     assert len(refused) == 3 and len(set(refused)) == 1
 
 
-def test_resuming_a_run_whose_epochs_have_sets_of_their_own(
+def test_resume_with_a_dataset_per_epoch(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The next epoch's set may have other values again; within an epoch it may not."""
+    """The data may change between epochs, but not within one."""
     x, y = classes()
     model = classifier()
     fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), run_dir=tmp_path)
@@ -457,8 +451,8 @@ class Harder:
         return classes()[0][index] * (1 + self.epoch), index % 3
 
 
-def test_resuming_a_set_whose_samples_change_with_the_epoch(tmp_path: Path) -> None:
-    """13 steps an epoch: the run stops within its second one, whose samples are the same after it."""
+def test_resume_with_a_curriculum_dataset(tmp_path: Path) -> None:
+    """An epoch has 13 steps, and the run stops during the second epoch."""
     for until in (16, 100):
         model, data = classifier(), Harder()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -473,8 +467,7 @@ def test_resuming_a_set_whose_samples_change_with_the_epoch(tmp_path: Path) -> N
     assert fleet.samples_seen == 300
 
 
-def test_loader_processes_keep_the_set_as_they_found_it(tmp_path: Path) -> None:
-    """So its mark is read once, however long the run."""
+def test_a_dataset_in_loader_processes_is_fingerprinted_once(tmp_path: Path) -> None:
     data, model = Harder(), classifier()
     with shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1)) as fleet:
         for data.epoch in fleet.epochs(2):
@@ -483,7 +476,7 @@ def test_loader_processes_keep_the_set_as_they_found_it(tmp_path: Path) -> None:
     assert fleet._progress.fingerprint and not fleet._progress.sets_differ
 
 
-def test_a_resume_passes_over_a_truncated_checkpoint(
+def test_resume_skips_a_truncated_checkpoint(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     train(run_dir=tmp_path, until=3)
@@ -519,7 +512,7 @@ def test_a_world_that_has_too_few_workers_leaves_a_checkpoint(tmp_path: Path) ->
     assert steps(tmp_path) == [4]
 
 
-def test_save_writes_the_model_whole(tmp_path: Path) -> None:
+def test_save_writes_the_complete_model(tmp_path: Path) -> None:
     compiled = torch.compile(classifier(norm=True), backend="eager")
     run = train(model=compiled, epochs=1, close=False)
     run.fleet.save(tmp_path / "sub" / "model.safetensors")
@@ -554,7 +547,7 @@ def test_tied_weights_are_saved_under_each_name(tmp_path: Path) -> None:
     assert torch.equal(loaded["a.weight"], loaded["b.weight"])
 
 
-def test_the_final_model_spares_a_file_of_the_scripts_own(tmp_path: Path) -> None:
+def test_the_final_model_does_not_overwrite_a_user_file(tmp_path: Path) -> None:
     model = classifier()
     path = tmp_path / "model.safetensors"
     write_weights(model, path)
@@ -567,7 +560,7 @@ def test_the_final_model_spares_a_file_of_the_scripts_own(tmp_path: Path) -> Non
     assert torch.equal(load_file(path)["0.weight"], other.state_dict()["0.weight"])
 
 
-def test_a_final_model_that_cannot_be_written_ends_nothing(
+def test_failing_to_write_the_final_model_only_warns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def full(*_: object) -> None:

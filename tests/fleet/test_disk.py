@@ -1,4 +1,4 @@
-"""A disk that fills up, what killed writers leave on it, and settings from the environment."""
+"""Full disks, partial checkpoints and the checkpoint interval setting."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.fleet.small_fleet import classifier, same_bits, train
 
 @pytest.fixture
 def full_disk(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Call it: from then on the files whose names end as given take no more bytes."""
+    """Return a function that makes writes fail for files with the given suffixes."""
 
     def fill(*endings: str) -> None:
         write = os.write
@@ -39,7 +39,7 @@ def full_disk(monkeypatch: pytest.MonkeyPatch) -> Any:
 @pytest.mark.parametrize(
     ("file", "name"), [("w0.jsonl", "metrics of w0"), ("events.jsonl", "events of w0")]
 )
-def test_a_full_disk_does_not_stop_training_and_says_so_once(
+def test_a_full_disk_warns_once_and_training_continues(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], full_disk: Any, file: str, name: str
 ) -> None:
     full_disk(file)
@@ -53,7 +53,7 @@ def test_a_full_disk_does_not_stop_training_and_says_so_once(
 
 
 def leftovers(run: Path, step: int) -> Path:
-    """What a process that was killed while it wrote has left."""
+    """Create the partial checkpoint of a killed writer."""
     part = run / "checkpoints" / f".step-{step:012d}.999999.part"
     part.mkdir(parents=True)
     (part / "__0_0.distcp").write_bytes(b"half a checkpoint")
@@ -79,7 +79,7 @@ def test_half_written_parts_do_not_outlive_a_resumed_run(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("value", ["abc", "", "0", "-1", "nan"])
-def test_a_cadence_from_the_environment_that_is_no_time(
+def test_an_invalid_interval_in_the_environment_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, value: str
 ) -> None:
     monkeypatch.setenv("SHOAL_CHECKPOINT_SECONDS", value)
@@ -91,7 +91,7 @@ def test_a_cadence_from_the_environment_that_is_no_time(
     assert train(model=classifier(), checkpoint_seconds=5, epochs=1).fleet.samples_seen == 100
 
 
-def test_it_ends_a_script_with_one_line(tmp_path: Path) -> None:
+def test_an_invalid_interval_exits_with_one_line(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(
         "import torch, shoal\n"

@@ -1,4 +1,4 @@
-"""Faults found by reading and by trying, each with the case that showed it."""
+"""Edge cases of accumulation, resuming and joining."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Branches(nn.Module):
         return (out + self.b if x[0] > 0 else out).sum()
 
 
-def test_zero_grad_left_in_the_loop_keeps_what_other_micro_batches_gave() -> None:
+def test_zero_grad_between_micro_batches_keeps_accumulated_gradients() -> None:
     def run(zeroes: bool) -> Branches:
         model = Branches()
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
@@ -50,7 +50,7 @@ def test_zero_grad_left_in_the_loop_keeps_what_other_micro_batches_gave() -> Non
     assert torch.equal(expected.b, found.b) and torch.equal(expected.a, found.a)
 
 
-def test_one_worker_alone_is_the_primary_before_the_first_step() -> None:
+def test_exactly_one_worker_is_primary_before_the_first_step() -> None:
     def body(world: Any) -> bool:
         model = classifier()
         fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), world=world)
@@ -86,7 +86,7 @@ def test_a_damaged_checkpoint_is_replaced_when_its_step_comes_again(tmp_path: Pa
     assert largest.stat().st_size == whole
 
 
-def test_files_that_are_no_checkpoints_do_not_matter(tmp_path: Path) -> None:
+def test_unrelated_files_in_the_checkpoint_directory_are_ignored(tmp_path: Path) -> None:
     (tmp_path / "checkpoints" / "step-of-mine").mkdir(parents=True)
     train(epochs=1, run_dir=tmp_path)
 
@@ -112,7 +112,7 @@ def test_a_mistake_before_the_first_step_leaves_no_file(tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
 
 
-def test_leaving_the_tested_range_is_said_once(capfd: pytest.CaptureFixture[str]) -> None:
+def test_an_untested_batch_size_warns_once(capfd: pytest.CaptureFixture[str]) -> None:
     train(epochs=1, local_batch=50, scaling=shoal.scaling.Dynamic(reference_batch=1))
     said = capfd.readouterr().err
     assert said.count("shoal: ") == 1 and "50" in said
@@ -162,7 +162,7 @@ def test_weights_of_many_tokens_are_counted_exactly() -> None:
         ({"epochs": 7}, "epochs"),
     ],
 )
-def test_a_newcomer_with_another_script_is_refused_by_name(
+def test_a_joiner_with_different_settings_is_rejected(
     change: dict[str, Any], named: str
 ) -> None:
     def fleet_of(frozen: bool = False, **settings: Any) -> shoal.Fleet:

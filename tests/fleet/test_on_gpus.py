@@ -1,4 +1,4 @@
-"""Fleets whose tensors lie on a GPU, as far as that shows without one: :mod:`pretended_gpu`."""
+"""Device placement, checked on a simulated GPU."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.pretended_gpu import CPU, GPU, pretended_gpu
 
 
 class Counting(nn.Module):
-    """It counts its forward passes in a buffer."""
+    """Counts its forward passes in a buffer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -35,7 +35,7 @@ class Counting(nn.Module):
         return self.body(x)
 
 
-def test_the_pretence_refuses_what_torch_refuses() -> None:
+def test_the_simulated_gpu_rejects_mixed_devices() -> None:
     with pretended_gpu():
         there, here = torch.ones(3, device="cuda"), torch.ones(3)
         assert there.device == GPU and (2 * there).is_cuda and (there + torch.tensor(1.0)).is_cuda
@@ -50,7 +50,7 @@ def test_the_pretence_refuses_what_torch_refuses() -> None:
                 mixed()
         with pytest.raises(TypeError, match="numpy"):
             there.numpy()
-        with pytest.raises(AssertionError, match="nobody knows"):
+        with pytest.raises(AssertionError, match="non-blocking"):
             there.to("cpu", non_blocking=True)
 
 
@@ -66,7 +66,7 @@ def test_the_pretence_refuses_what_torch_refuses() -> None:
     ],
     ids=str,
 )
-def test_one_worker_computes_the_same_there(settings: dict[str, Any]) -> None:
+def test_one_worker_matches_the_cpu(settings: dict[str, Any]) -> None:
     def run(device: str) -> Run:
         return train(model=Counting(), device=device, evaluate=True, **settings)
 
@@ -79,8 +79,8 @@ def test_one_worker_computes_the_same_there(settings: dict[str, Any]) -> None:
     assert there.scores == here.scores
 
 
-def test_workers_exchange_what_lies_there() -> None:
-    """Idle ones too, and those whose layers are normalised together."""
+def test_workers_reduce_gpu_tensors() -> None:
+    """Covers idle workers and synchronized BatchNorm."""
     with pretended_gpu() as pretence:
 
         def worker(world: Any) -> Run:
@@ -105,8 +105,7 @@ def test_workers_exchange_what_lies_there() -> None:
 
 
 @pytest.mark.parametrize("sync", [None, Lookahead(sync_every=3, momentum_policy="interpolate")])
-def test_a_run_resumes_there(tmp_path: Path, sync: Any) -> None:
-    """What a checkpoint holds comes back to where the optimizer and the rule look for it."""
+def test_resume_restores_state_to_the_gpu(tmp_path: Path, sync: Any) -> None:
 
     def run(epochs: int, directory: Path, **more: Any) -> nn.Module:
         torch.manual_seed(0)
@@ -131,7 +130,7 @@ def test_a_run_resumes_there(tmp_path: Path, sync: Any) -> None:
     assert same_bits(whole, resumed)
 
 
-def test_a_snapshot_takes_no_memory_there() -> None:
+def test_a_snapshot_uses_no_gpu_memory() -> None:
     with pretended_gpu():
         fleet = train(model=classifier(norm=True), device="cuda", close=False).fleet
         tree: Any = fleet._replica.snapshot()
@@ -141,23 +140,22 @@ def test_a_snapshot_takes_no_memory_there() -> None:
 
 
 class Tokens(UserDict[str, Tensor]):
-    """A batch of a class of its own, as tokenizers give them."""
+    """A custom batch class, like a tokenizer's output."""
 
     def to(self, device: torch.device) -> Tokens:
         return Tokens({name: value.to(device) for name, value in self.items()})
 
 
-def test_batches_of_other_classes_move_as_they_say() -> None:
+def test_custom_batches_move_with_their_to_method() -> None:
     sequences = pack_sequence([torch.ones(3), torch.ones(2)])
     with pretended_gpu():
         packed, tokens = to_device([sequences, Tokens(ids=torch.ones(2))], GPU)
-        # Their lengths stay on the processor, where torch looks for them.
+        # Their lengths stay on the CPU, where torch looks for them.
         assert packed.data.is_cuda and not packed.batch_sizes.is_cuda
         assert isinstance(tokens, Tokens) and tokens["ids"].is_cuda
 
 
-def test_a_server_variable_that_is_handed_over_lies_in_the_hosts_memory() -> None:
-    """There the server's threads add to it, and this worker too."""
+def test_a_transferred_server_variable_stays_on_the_host() -> None:
     with pretended_gpu():
         there = torch.ones(1, 3, device="cuda")
         seat = ServerSeat(value=there)

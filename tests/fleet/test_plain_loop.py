@@ -1,4 +1,4 @@
-"""One worker is the plain loop, bit for bit."""
+"""One worker matches the plain PyTorch loop bit for bit."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ def test_equals_plain_loop(kind: str, norm: bool, clip: float | None) -> None:
     assert same_bits(ours.model, theirs)
 
 
-def test_another_seed_is_another_order() -> None:
+def test_the_seed_sets_the_sample_order() -> None:
     assert same_bits(train(seed=5).model, plain(model=classifier(), seed=5))
     assert not same_bits(train(seed=5).model, train(seed=6).model)
 
 
 class Branches(nn.Module):
-    """Uses one of two branches, by the batch; a third one never."""
+    """Picks one of two branches per batch, and never uses the third."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -143,8 +143,7 @@ def test_gradients_are_views_of_the_buckets() -> None:
     run.fleet.close()
 
 
-def test_small_parameters_travel_with_a_large_neighbour() -> None:
-    """A bias between two weights larger than a bucket does not cost an exchange of its own."""
+def test_small_parameters_share_a_bucket_with_large_ones() -> None:
     layers = nn.Sequential(nn.Linear(32, 40), nn.Linear(40, 50), nn.Linear(50, 3))
     sync = shoal.sync.AllReduce(bucket_bytes=1024)
     with shoal.init(layers, torch.optim.SGD(layers.parameters(), lr=0.1), sync=sync) as fleet:
@@ -153,7 +152,7 @@ def test_small_parameters_travel_with_a_large_neighbour() -> None:
     assert sizes == [[3, 150, 50, 2000], [40, 1280]]
 
 
-def test_a_copy_of_the_model_trains_by_itself() -> None:
+def test_a_copy_of_the_model_trains_independently() -> None:
     import copy
 
     run = train(model=classifier(norm=True), epochs=1, close=False)
@@ -198,8 +197,7 @@ def test_bf16_keeps_parameters_and_outputs_in_float32() -> None:
     assert run.scores[-1]["loss"] < run.scores[0]["loss"]
 
 
-def test_a_weight_of_other_units_gives_the_mean_over_them() -> None:
-    """Tokens, say: the fleet's gradient is that of one mean over all units of the step."""
+def test_token_weights_give_the_mean_over_tokens() -> None:
     x, y = classes(40)
     units = torch.arange(40) % 5 + 1
 

@@ -1,4 +1,4 @@
-"""The same step whoever computes it: virtual and threaded workers, uneven and empty shares."""
+"""A step gives the same result however its samples are split between workers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.fleet.small_fleet import OPTIMIZERS, Run, classes, classifier, plain,
 
 
 def on_threads(workers: int, script: ThreadScript | None = None, **settings: Any) -> list[Run]:
-    """Train on so many threads, each with a model of its own seed: the first one's weights count."""
+    """Train on threads whose models start from different seeds."""
     make = settings.pop("make", classifier)
 
     def worker(world: Any) -> Run:
@@ -75,8 +75,8 @@ def dropping(seed: int) -> nn.Sequential:
 
 
 @pytest.mark.parametrize("kind", ["heavy_ball", "adamw"])
-def test_deterministic_is_the_same_bits(kind: str) -> None:
-    """Dropout, BatchNorm and clipping among it, for 1 to 4 workers, virtual and threaded."""
+def test_deterministic_mode_is_bit_exact(kind: str) -> None:
+    """Covers dropout, BatchNorm and clipping on 1 to 4 virtual and threaded workers."""
     settings: dict[str, Any] = {
         "batch_policy": "constant:16",
         "local_batch": 4,
@@ -93,7 +93,7 @@ def test_deterministic_is_the_same_bits(kind: str) -> None:
         assert same_bits(one.model, on_threads(workers, make=dropping, **settings)[0].model)
 
 
-def test_deterministic_under_a_script() -> None:
+def test_deterministic_mode_through_membership_changes() -> None:
     settings: dict[str, Any] = {
         "batch_policy": "constant:12",
         "local_batch": 3,
@@ -108,7 +108,7 @@ def test_deterministic_under_a_script() -> None:
     assert same_bits(moved.model, train(model=dropping(0), **settings).model)
 
 
-def test_without_it_rounding_is_all_that_differs() -> None:
+def test_default_mode_differs_only_by_rounding() -> None:
     settings: dict[str, Any] = {"batch_policy": "constant:16", "local_batch": 4}
     one = train(model=dropping(0), **settings)
     for workers in (2, 3, 4):
@@ -117,7 +117,7 @@ def test_without_it_rounding_is_all_that_differs() -> None:
 
 
 def test_accumulation_equals_one_pass() -> None:
-    """Micro 8, global 64 on one worker: 8 backward passes, one step, the lr does not move."""
+    """Eight micro-batches of 8 make one step of 64 at the same learning rate."""
     calls: list[int] = []
 
     def loss(m: nn.Module, batch: Any) -> torch.Tensor:
@@ -176,7 +176,7 @@ class Branch(nn.Module):
 
 @pytest.mark.parametrize("kind", ["heavy_ball", "adamw"])
 def test_parameters_that_only_some_workers_use(kind: str) -> None:
-    """A parameter is updated if any worker used it, with all weights, and else left alone on all."""
+    """A parameter is updated on all workers if any worker used it."""
     settings: dict[str, Any] = {"batch_policy": "constant:8", "local_batch": 2, "optimizer": kind}
     one = Run(plain(model=Branch(), batch=8, optimizer=kind), None, None)  # type: ignore[arg-type]
     for workers in (2, 3):
@@ -187,8 +187,7 @@ def test_parameters_that_only_some_workers_use(kind: str) -> None:
 
 @pytest.mark.parametrize("norm", [False, True])
 @pytest.mark.parametrize("deterministic", [False, True])
-def test_empty_shares_neither_hang_nor_spoil(norm: bool, deterministic: bool) -> None:
-    """5 workers, a global batch of two micro-batches, clipped: three workers never see a sample."""
+def test_idle_workers_stay_equal_under_clipping(norm: bool, deterministic: bool) -> None:
 
     def make(seed: int) -> nn.Sequential:
         return classifier(norm=norm, seed=seed)
@@ -249,7 +248,7 @@ def test_ramp_values() -> None:
 
 
 class Recording:
-    """Wraps AdaScale to keep what it was told."""
+    """Wraps AdaScale to record its noise measurements."""
 
     def __init__(self, rule: Any) -> None:
         self._rule, self.told = rule, []
@@ -264,8 +263,7 @@ class Recording:
 
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("clip", [None, 1e-3])
-def test_noise_is_that_of_the_micro_batches(workers: int, clip: float | None) -> None:
-    """Pieces and squares agree with gradients computed one by one, clipping notwithstanding."""
+def test_gradient_noise_is_measured_per_micro_batch_before_clipping(workers: int, clip: float | None) -> None:
     x, y = classes(30)
     rule = Recording(shoal.scaling.AdaScale(reference_batch=10))
     settings: dict[str, Any] = {

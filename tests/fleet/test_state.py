@@ -1,4 +1,4 @@
-"""What a joining worker receives, a checkpoint holds, and a copy does not share."""
+"""Taking snapshots of a replica and restoring them."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def new(rule: Any, *, seed: int, kind: str = "heavy_ball", **settings: Any) -> R
 
 
 def go_on(run: Run, until: int) -> None:
-    """Train to the step ``until`` without saying goodbye."""
+    """Train to the step ``until`` without leaving the fleet."""
     for _ in run.fleet.epochs(4):
         for x, y in run.fleet.batches(classes(60), local_batch=8, micro_batch=4):
             run.fleet.backward(F.cross_entropy(run.model(x), y))
@@ -78,8 +78,8 @@ def go_on(run: Run, until: int) -> None:
     [(rule, kind) for rule in RULES for kind in ("heavy_ball", "adamw") if kind in rule.optimizers],
     ids=lambda value: getattr(value, "name", value),
 )
-def test_a_restored_replica_goes_on_bit_for_bit(rule: Any, kind: str) -> None:
-    """In the middle of a ramp, of an epoch and of momentum; registered objects come along."""
+def test_a_restored_replica_continues_bit_exactly(rule: Any, kind: str) -> None:
+    """Restores during a ramp and an epoch, with momentum and registered objects."""
 
     def script() -> VirtualWorld:
         return VirtualWorld(1, [VirtualEvent(kind="join", workers=2, at_step=5)])
@@ -123,8 +123,7 @@ def test_a_snapshot_is_a_copy() -> None:
     run.fleet.close()
 
 
-def test_registering_after_the_state_has_come() -> None:
-    """A joiner that is healed first and registers later gets its object's state then."""
+def test_an_object_registered_after_a_restore_gets_its_state() -> None:
     run = new(shoal.scaling.Unscaled(), seed=0)
     meter = Meter()
     meter.values["best"] = 0.9
@@ -140,7 +139,7 @@ def test_registering_after_the_state_has_come() -> None:
     late.fleet.close()
 
 
-def test_register_refuses_what_it_cannot_carry() -> None:
+def test_register_rejects_invalid_objects() -> None:
     run = new(shoal.scaling.Unscaled(), seed=0)
     run.fleet.register("meter", Meter())
     with pytest.raises(shoal.UsageError, match="name is taken"):
@@ -163,8 +162,7 @@ class Kind(enum.StrEnum):
     FIRST = "first"
 
 
-def test_numbers_of_other_types_travel_as_plain_ones() -> None:
-    """A learning rate from numpy.logspace must not end whoever gives its state to a joiner."""
+def test_numpy_scalars_and_enums_become_plain_values() -> None:
     model = classifier()
     rates = np.logspace(-3, -1, 3)
     optimizer = torch.optim.SGD(model.parameters(), lr=rates[1], momentum=np.float32(0.5))
@@ -184,7 +182,7 @@ def test_numbers_of_other_types_travel_as_plain_ones() -> None:
     ({"pairs": {(1, 2): 1}}, r"pairs.* the key \(1, 2\)"),
     ({"graph": torch.eye(2).to_sparse()}, "graph.* layout torch.sparse_coo"),
 ])  # fmt: skip
-def test_what_no_joiner_could_be_given_is_refused_at_once(state: Any, named: str) -> None:
+def test_register_rejects_unserializable_state(state: Any, named: str) -> None:
     run = new(shoal.scaling.Unscaled(), seed=0)
     odd = Meter()
     odd.values = state
@@ -276,7 +274,7 @@ def test_another_format_is_refused() -> None:
     run.fleet.close()
 
 
-def test_the_runs_base_rate_outlives_another_one_in_the_script(
+def test_a_joiner_takes_the_base_lr_of_the_run(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     run = train(optimizer="sgd", epochs=1, close=False)
@@ -323,7 +321,7 @@ def test_one_line_per_membership_change(capsys: pytest.CaptureFixture[str]) -> N
     assert "workers 1 -> 4" in lines[0] and "lr 0.05 -> 0.2, ramp ends at step 10" in lines[0]
 
 
-def test_a_clock_that_is_put_back_shortens_no_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recorded_gaps_ignore_wall_clock_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     hours = itertools.count(start=1_000_000, step=-1)
     monkeypatch.setattr("shoal.fleet.recorder.time.time", lambda: 3600.0 * next(hours))
     world = VirtualWorld(1, [VirtualEvent(kind="join", at_step=2)])
@@ -345,8 +343,7 @@ def test_one_worker_of_many_reports_a_change() -> None:
     assert [(row["kind"], row["names"]) for row in rows] == [("leave", ["t0"])]
 
 
-def test_an_attempt_that_fails_leaves_no_trace_in_the_rule() -> None:
-    """The first step fails and a worker joins before it is made: no ramp from two workers to three."""
+def test_a_failed_first_step_does_not_start_a_ramp() -> None:
     rule = shoal.scaling.Dynamic(reference_batch=4)
     script = ThreadScript(failures={0: {0, 1}}, joins={2: 1})
 

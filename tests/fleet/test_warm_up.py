@@ -1,4 +1,4 @@
-"""The step before the first one leaves no trace."""
+"""The warm-up step has no side effects."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import torch
 from shoal.fleet.step.device import warm_up
 
 
-def test_it_touches_neither_generators_nor_gradient_mode() -> None:
+def test_warm_up_preserves_the_generators_and_gradient_mode() -> None:
     before = torch.get_rng_state()
     with torch.no_grad():
         warm_up(torch.device("cpu"))

@@ -1,7 +1,4 @@
-"""What only a GPU can show. This project has none: whoever has one runs ``make test-gpu``, and is the first.
-
-Everything here is compared with the processor, or with a run in which nothing went wrong.
-"""
+"""Tests that need real GPUs: run ``make test-gpu``. They have not been run yet."""
 
 from __future__ import annotations
 
@@ -52,7 +49,7 @@ EXACT = {"deterministic": True, "enabled": True, "allow_tf32": False}
 
 
 @pytest.mark.parametrize("optimizer", ["nesterov", "adamw"])
-def test_one_worker_trains_as_on_the_processor(optimizer: str) -> None:
+def test_one_worker_matches_the_cpu(optimizer: str) -> None:
     def run(device: str) -> dict[str, torch.Tensor]:
         found = train(
             model=classifier(norm=True), optimizer=optimizer, device=device, evaluate=True, clip=1.0
@@ -70,7 +67,7 @@ def test_bfloat16_trains() -> None:
     assert run.model[0].weight.dtype == torch.float32
 
 
-def test_dropout_follows_from_the_seed_and_a_resumed_run_is_the_same(tmp_path: Path) -> None:
+def test_dropout_is_seeded_and_resumes_exactly(tmp_path: Path) -> None:
     def run(directory: Path, *, stops: bool = False, resume: bool = False) -> nn.Module:
         torch.manual_seed(0)
         model = classifier(norm=True, dropout=0.5)
@@ -114,7 +111,7 @@ for _ in fleet.epochs(int(sys.argv[1])):
 
 
 def run_fleet(directory: Path, workers: int, epochs: int, *options: str) -> dict[str, torch.Tensor]:
-    """The weights that ``shoal run`` leaves."""
+    """Return the final weights of a ``shoal run``."""
     from safetensors.torch import load_file
 
     directory.mkdir()
@@ -127,15 +124,15 @@ def run_fleet(directory: Path, workers: int, epochs: int, *options: str) -> dict
 
 
 @needs_two
-def test_two_workers_train_what_one_does(tmp_path: Path) -> None:
+def test_two_workers_match_one(tmp_path: Path) -> None:
     one, two = (run_fleet(tmp_path / str(n), n, 1) for n in (1, 2))
     difference, where = largest_difference(two, one)
     assert difference < 1e-3, where
 
 
 @needs_two
-def test_a_killed_worker_is_replaced_while_the_other_trains_on(tmp_path: Path) -> None:
-    """NCCL's communicator is ended and made anew in the process that is left."""
+def test_a_killed_worker_is_replaced(tmp_path: Path) -> None:
+    """The survivor aborts its NCCL communicator and creates a new one."""
     script = tmp_path / "events.toml"
     script.write_text('[[event]]\nat_step = 40\nkill = 1\nname = "w1"\n')
     weights = run_fleet(tmp_path / "fleet", 2, 8, "--script", str(script))
@@ -146,7 +143,7 @@ def test_a_killed_worker_is_replaced_while_the_other_trains_on(tmp_path: Path) -
 
 
 def train_there(directory: str, slot: int, rules: list[SyncRule[Any]], result: str) -> None:
-    """The body of a worker's process; the one that joins takes the GPU of the one that has left, if need be."""
+    """Run one worker. A joiner may reuse the GPU of the worker that left."""
     train_in_turn(directory, slot, rules, result, f"{DEVICE}:{slot}")
 
 
@@ -162,7 +159,7 @@ def test_workers_join_and_leave_under_rules_whose_replicas_differ(tmp_path: Path
 
 
 def train_fixed(rank: int, port: int) -> list[float]:
-    """What a process of torchrun does."""
+    """Run one torchrun worker."""
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2")
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
     run = train(model=classifier(norm=True, seed=rank), evaluate=True)
@@ -170,7 +167,7 @@ def train_fixed(rank: int, port: int) -> list[float]:
 
 
 @needs_two
-def test_a_fleet_of_fixed_size_has_one_model(tmp_path: Path) -> None:
+def test_torchrun_replicas_are_equal(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with Herd(tmp_path) as herd:
@@ -200,7 +197,7 @@ def test_stacks_in_cuda_graphs_train_as_the_plain_loop_does(
 
 
 class Plainly:
-    """Does steps as they are, without a graph."""
+    """Runs steps eagerly."""
 
     def run(self, work: Any) -> None:
         work()
@@ -209,7 +206,7 @@ class Plainly:
         return work
 
 
-def test_a_graph_gives_the_bits_of_the_steps_it_recorded() -> None:
+def test_a_cuda_graph_replays_bit_exactly() -> None:
     device = torch.device(DEVICE, 0)
     with exact_arithmetic(device):
         task = Task(workload=workload(mlp), curve=curve("adamw"), global_batch=8, device=device)
@@ -224,8 +221,7 @@ def test_a_graph_gives_the_bits_of_the_steps_it_recorded() -> None:
         assert all(torch.equal(value, recorded[number][name]) for name, value in tensors.items())
 
 
-def test_a_study_is_trained_there(tmp_path: Path) -> None:
-    """Stopped in the middle and gone on with, too."""
+def test_a_study_trains_and_resumes_on_the_gpu(tmp_path: Path) -> None:
     toml = Path(__file__).parents[2] / "examples" / "study_quick.toml"
     command = ["study", "run", str(toml), "--out", str(tmp_path / "study"), "--device", DEVICE]
     with subprocess.Popen([*SHOAL, *command]) as first:

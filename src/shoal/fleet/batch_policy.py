@@ -1,9 +1,4 @@
-"""Batch policies: how the global batch follows the number of workers.
-
-The choice is the user's, because it decides what is optimised: ``proportional`` is Dynamic SGD's own
-(the batch follows the workers and the learning rate follows the batch), ``constant`` keeps every step
-the same whoever computes it, ``capped`` grows to a limit and stays there.
-"""
+"""Batch policies: how the global batch depends on the number of workers."""
 
 from __future__ import annotations
 
@@ -14,7 +9,7 @@ from shoal.errors import UsageError
 
 
 class BatchPolicy(Protocol):
-    """Maps (samples per worker, workers) to the nominal samples per optimizer step."""
+    """Chooses the number of samples per optimizer step."""
 
     @property
     def name(self) -> str:
@@ -22,27 +17,27 @@ class BatchPolicy(Protocol):
         ...
 
     def global_batch(self, local_batch: int, workers: int) -> int:
-        """Samples per step, >= 1, for ``workers`` >= 1 of ``local_batch`` >= 1 samples each."""
+        """Return the samples per step, at least 1."""
         ...
 
 
 @dataclass(frozen=True)
 class Proportional:
-    """The global batch is ``local_batch`` x workers (Dynamic SGD)."""
+    """The global batch is ``local_batch * workers``, as in Dynamic SGD."""
 
     name: str = "proportional"
 
     def global_batch(self, local_batch: int, workers: int) -> int:
-        """``local_batch * workers`` samples."""
+        """Return ``local_batch * workers``."""
         return local_batch * workers
 
 
 @dataclass(frozen=True)
 class Constant:
-    """The global batch stays at ``samples``; its micro-batches are dealt to whoever is there.
+    """The global batch stays at ``samples``, and the workers share its micro-batches.
 
-    ``local_batch`` then bounds the samples of one forward pass (unless ``micro_batch`` is given). With
-    fewer micro-batches than workers some of these have no share, which is said when it happens.
+    ``local_batch`` then limits the samples per forward pass, unless ``micro_batch`` is given. With
+    fewer micro-batches than workers, some workers are idle and shoal warns.
     """
 
     samples: int
@@ -52,13 +47,13 @@ class Constant:
         _check_samples("Constant(samples)", self.samples)
 
     def global_batch(self, local_batch: int, workers: int) -> int:
-        """``samples``, whatever the number of workers."""
+        """Return ``samples``."""
         return self.samples
 
 
 @dataclass(frozen=True)
 class Capped:
-    """Proportional up to ``samples``, constant beyond."""
+    """The global batch is proportional to the workers, up to ``samples``."""
 
     samples: int
     name: str = "capped"
@@ -67,22 +62,22 @@ class Capped:
         _check_samples("Capped(samples)", self.samples)
 
     def global_batch(self, local_batch: int, workers: int) -> int:
-        """The smaller of ``local_batch * workers`` and ``samples``."""
+        """Return ``min(local_batch * workers, samples)``."""
         return min(local_batch * workers, self.samples)
 
 
 def _check_samples(what: str, samples: int) -> None:
     if samples < 1:
         raise UsageError(
-            f"{what} = {samples}; a global batch has at least 1 sample; pass a positive integer"
+            f"{what} must be a positive integer, got {samples}."
         )
 
 
 def batch_policy(policy: BatchPolicy | str) -> BatchPolicy:
-    """A policy from its name: ``"proportional"``, ``"constant:256"`` or ``"capped:1024"``.
+    """Parse ``"proportional"``, ``"constant:N"`` or ``"capped:N"``, or pass a policy through.
 
     Raises:
-        UsageError: another name, or a missing or non-positive number of samples.
+        UsageError: The name is unknown, or N is not a positive integer.
     """
     if not isinstance(policy, str):
         return policy
@@ -90,31 +85,31 @@ def batch_policy(policy: BatchPolicy | str) -> BatchPolicy:
     if name == "proportional" and not number:
         return Proportional()
     if name in ("constant", "capped"):
-        if not number.isdigit():
+        if not number.isdecimal():
             raise UsageError(
-                f"batch_policy = {policy!r}; {name} needs its global batch in samples; "
-                f'write "{name}:256" or shoal.{name.capitalize()}(256)'
+                f"Invalid batch_policy {policy!r}: {name} needs its global batch in samples. "
+                f'Write "{name}:256" or shoal.{name.capitalize()}(256).'
             )
         return Constant(int(number)) if name == "constant" else Capped(int(number))
     raise UsageError(
-        f"batch_policy = {policy!r}; known are proportional, constant:N and capped:N (N in samples)"
+        f"Unknown batch_policy {policy!r}. Use 'proportional', 'constant:N' or 'capped:N'."
     )
 
 
 def idle_workers(global_batch: int, micro_batch: int, workers: int) -> int:
-    """How many of ``workers`` have no share of a step, because it has fewer micro-batches than that."""
+    """Count the workers that get no micro-batch in a full step."""
     return max(0, workers - -(-global_batch // micro_batch))
 
 
 def micro_batch_for_all(global_batch: int, workers: int) -> int:
-    """The largest micro-batch that leaves nobody idle; 0 if there are more workers than samples."""
+    """Return the largest micro-batch that leaves no worker idle, or 0 if there is none."""
     if workers == 1:
         return global_batch
     return (global_batch - 1) // (workers - 1)
 
 
 def idle_remedy(global_batch: int, workers: int) -> str:
-    """What gives all ``workers`` a share of a step."""
+    """Suggest how to give every worker a share of a step."""
     micro = micro_batch_for_all(global_batch, workers)
     if micro == 0:
         return (

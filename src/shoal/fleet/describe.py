@@ -1,4 +1,4 @@
-"""What a run is made of, in plain values: for ``run.json``, the doctor and the report."""
+"""Describe a run in plain values for ``run.json``, the doctor and the report."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from shoal.transfer.serialization import copy_to_host
 def learning_rate(
     rule: Rule[Any], schedule: Schedule, total_samples: int | None
 ) -> LearningRate[Any]:
-    """Rule and schedule together, the schedule as long as the run unless it says otherwise.
+    """Combine a scaling rule with a schedule, whose length defaults to the run's.
 
     Raises:
-        UsageError: the schedule needs a length and the loop does not use ``fleet.epochs``.
+        UsageError: The schedule needs a length and the loop does not use ``fleet.epochs``.
     """
     resolved = schedule if total_samples is None else schedule.resolve(total_samples)
     resolved(0.0)
@@ -32,7 +32,7 @@ def learning_rate(
 
 
 def installed(package: str) -> str | None:
-    """Version of an installed package, None if it is not there."""
+    """Return a package's version, or None if it is not installed."""
     try:
         return version(package)
     except PackageNotFoundError:
@@ -40,41 +40,41 @@ def installed(package: str) -> str | None:
 
 
 def describe(
-    stepper: StepExecutor,
-    cut: Batching,
+    executor: StepExecutor,
+    batching: Batching,
     last: CommittedStep,
     progress: TrainingProgress,
     settings: Mapping[str, Any],
 ) -> dict[str, Any]:
-    """The configuration and present standing of a run as a JSON-able dict."""
-    group = stepper.optimizer.param_groups[0]
-    rule: Any = stepper.rule
-    hyper = {f.name: getattr(rule, f.name) for f in dataclasses.fields(rule)}
-    state = stepper.rule_state
+    """Return a run's configuration and progress as a JSON-serializable dict."""
+    group = executor.optimizer.param_groups[0]
+    rule: Any = executor.rule
+    rule_settings = {f.name: getattr(rule, f.name) for f in dataclasses.fields(rule)}
+    state = executor.rule_state
     described = {
         "model": {
-            "name": type(stepper.model).__name__,
-            "parameters": sum(p.numel() for p in stepper.model.parameters()),
-            "batch_norm_layers": len(stepper.norm.layers),
+            "name": type(executor.model).__name__,
+            "parameters": sum(p.numel() for p in executor.model.parameters()),
+            "batch_norm_layers": len(executor.norm.layers),
         },
         "optimizer": {
-            "kind": optimizer_kind(stepper.optimizer),
-            "lr": list(stepper.base_lrs),
+            "kind": optimizer_kind(executor.optimizer),
+            "lr": list(executor.base_lrs),
             "momentum": group.get("momentum", 0.0),
             "weight_decay": group.get("weight_decay", 0.0),
         },
         "scaling": {
-            **hyper,
+            **rule_settings,
             "name": rule.name,
             "reference_batch": rule.reference_batch,
             "state": None if state is None else rule.to_dict(state),
         },
-        "batch_policy": {"name": cut.policy.name, "samples": getattr(cut.policy, "samples", None)},
-        "local_batch": cut.local_batch,
-        "micro_batch": cut.micro_batch,
+        "batch_policy": {"name": batching.policy.name, "samples": getattr(batching.policy, "samples", None)},
+        "local_batch": batching.local_batch,
+        "micro_batch": batching.micro_batch,
         "global_batch": last.plan.nominal,
         "workers": last.plan.membership.workers,
-        "samples": cut.samples,
+        "samples": batching.samples,
         "seed": progress.seed,
         "step": progress.step,
         "samples_seen": progress.cursor,
@@ -89,4 +89,4 @@ def describe(
         },
         **settings,
     }
-    return copy_to_host(described, "of the run's description")
+    return copy_to_host(described, "description")

@@ -1,4 +1,4 @@
-"""All-gather of bytes, built on the one collective every world has."""
+"""All-gather bytes using all-reduce, the one collective that every world has."""
 
 from __future__ import annotations
 
@@ -12,19 +12,16 @@ from shoal.distributed.base import Membership, World
 def all_gather_bytes(
     world: World, membership: Membership, mine: Sequence[bytes], device: torch.device
 ) -> tuple[list[bytes], torch.Tensor]:
-    """Give every worker the bytes of all ranks.
+    """Gather one payload from each rank.
 
     Args:
-        world: the world whose exchange this is; its flags travel along.
-        membership: who takes part.
-        mine: one payload for each rank this process plays, in the order of ``membership.ranks``.
-        device: where the collectives run.
+        mine: The payload of each rank in ``membership.ranks``.
 
     Returns:
         The payloads in rank order, and the world's summed flags for ``world.settle``.
 
     Raises:
-        ExchangeFailed: a peer was lost.
+        ExchangeFailed: A peer was lost.
     """
     workers, slots = membership.workers, world.flag_slots
     flags = torch.zeros(slots)

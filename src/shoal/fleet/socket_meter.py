@@ -1,4 +1,4 @@
-"""What a worker's sockets have sent, as the kernel counted it, for measurements."""
+"""Measure the bytes that a worker sends, using the kernel's socket counters."""
 
 from __future__ import annotations
 
@@ -17,12 +17,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class SentBytes:
-    """Bytes that one worker has handed to the network; TCP's own headers are not among them.
+    """The bytes that one worker has sent, excluding TCP headers.
 
-    Args:
-        group: on the connections of its groups: gradients, means, messages.
-        weights: on the connections of its weights' server and of its fetches: weights, and the requests
-            and descriptions around them.
+    Attributes:
+        group: Bytes on process-group connections: gradients, means and messages.
+        weights: Bytes sent by the weight server and its client, including requests and manifests.
     """
 
     group: int
@@ -30,21 +29,16 @@ class SentBytes:
 
     @property
     def total(self) -> int:
-        """Both together."""
+        """The sum of both counts."""
         return self.group + self.weights
 
 
 class SocketMeter:
-    """Counts what a worker under ``shoal run`` sends to the other workers.
+    """Counts the bytes that a worker under ``shoal run`` sends to its peers.
 
-    A group's connections end when a worker comes or goes. What they had sent since the last
-    :meth:`look` is then lost to the meter: look often, after every round say; it takes about a
-    tenth of a millisecond. Not counted: the state that a newcomer is given, and what is said to the
-    coordinator and the supervisor.
-
-    Args:
-        world: the worker's. Alone, and in a fleet of fixed size, nothing is counted.
-        rounds: its sync rule; None under all-reduce.
+    A membership change closes connections, and loses what they sent since the last :meth:`look`.
+    Call it often; it takes about 0.1 ms. State sent to joiners and traffic to the coordinator and
+    the supervisor are not counted. Single-process and torchrun runs count nothing.
     """
 
     def __init__(self, world: World, rounds: Rounds | None) -> None:
@@ -53,18 +47,18 @@ class SocketMeter:
 
     @classmethod
     def of(cls, fleet: Any) -> SocketMeter:
-        """The meter of a worker's fleet."""
+        """Create a meter for ``fleet``."""
         return cls(fleet._world, fleet._rounds)
 
     def look(self) -> SentBytes:
-        """Ask the kernel; what was sent so far."""
+        """Read the counters and return the bytes sent so far."""
         self._count(getattr(self._world, "connections", frozenset()))
         weights = 0 if self._rounds is None else self._rounds.carrier.socket_sent_bytes
         return SentBytes(group=sum(self._seen.values()), weights=weights)
 
     @property
     def payload_bytes(self) -> int:
-        """What all workers had to send by the rule's own record; 0 under all-reduce, which keeps none."""
+        """The payload of all workers according to the sync rule, or 0 under all-reduce."""
         return 0 if self._rounds is None else self._rounds.traffic.total_bytes()
 
     def _count(self, identities: frozenset[str]) -> None:

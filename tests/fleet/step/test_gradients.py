@@ -203,7 +203,7 @@ torch.save(COMBINED.train(local_batch=4, {options}), os.environ["SHOAL_WORKER"] 
 @pytest.mark.parametrize(
     ("options", "flags"),
     [
-        ("sync=PostLocalSGD(sync_every=2, warmup_steps=2)", []),
+        ("sync=LocalSGD(sync_every=2, warmup_steps=2)", []),
         ("sync=LocalSGD(sync_every=2)", ["--groups", "2"]),
     ],
     ids=["periodic", "groups"],

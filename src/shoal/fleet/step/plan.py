@@ -1,4 +1,4 @@
-"""Who does what in a step: a pure function of the cursor, the membership and the batch policy."""
+"""Assign the samples of a step to workers, as a pure function of the cursor and the membership."""
 
 from __future__ import annotations
 
@@ -14,16 +14,15 @@ from shoal.fleet.batch_policy import BatchPolicy
 
 @dataclass(frozen=True)
 class StepPlan:
-    """Who does what in one step; the same on every worker but for ``pieces``.
+    """The assignment of one step. Only ``pieces`` and ``shares`` differ between workers.
 
-    Args:
-        membership: who takes part.
-        start, stop: the step's samples as positions of the cursor.
-        nominal: the nominal global batch in samples.
-        pieces: this process's micro-batches as (start, stop) positions, in order.
-        shares: how many of them belong to each of the ranks that this process plays.
-        rounds: the largest number of micro-batches any worker has.
-        someone_idle: whether some worker has no samples in this step.
+    Attributes:
+        start, stop: The step's samples, as cursor positions.
+        nominal: The global batch in samples. The last step of an epoch may have fewer.
+        pieces: This process's micro-batches, as (start, stop) positions.
+        shares: How many of them belong to each rank that this process runs.
+        rounds: The largest number of micro-batches on any worker.
+        someone_idle: Whether some worker has no samples.
     """
 
     membership: Membership
@@ -38,13 +37,12 @@ class StepPlan:
 
 @dataclass(frozen=True, kw_only=True)
 class Batching:
-    """How the present epoch is cut.
+    """The batch sizes of an epoch.
 
-    Args:
-        policy: how the global batch follows the workers.
-        samples: length of the training set, >= 1.
-        local_batch: samples per worker per step, >= 1.
-        micro_batch: samples per forward pass, 1 to ``local_batch``.
+    Attributes:
+        samples: The length of the training set.
+        local_batch: Samples per worker per step.
+        micro_batch: Samples per forward pass, at most ``local_batch``.
     """
 
     policy: BatchPolicy
@@ -53,10 +51,10 @@ class Batching:
     micro_batch: int
 
     def plan(self, cursor: int, membership: Membership) -> StepPlan:
-        """The step that begins at ``cursor``."""
+        """Plan the step that starts at ``cursor``."""
         nominal = self.policy.global_batch(self.local_batch, membership.workers)
         span = step_span(cursor, self.samples, nominal)
-        dealt = _dealt(len(span), self.micro_batch, membership.workers)
+        assigned = _cached_shares(len(span), self.micro_batch, membership.workers)
         return StepPlan(
             membership=membership,
             start=span.start,
@@ -65,15 +63,15 @@ class Batching:
             pieces=tuple(
                 (span.start + m.start, span.start + m.stop)
                 for rank in membership.ranks
-                for m in dealt[rank]
+                for m in assigned[rank]
             ),
-            shares=tuple(len(dealt[rank]) for rank in membership.ranks),
-            rounds=max(len(pieces) for pieces in dealt),
-            someone_idle=any(not pieces for pieces in dealt),
+            shares=tuple(len(assigned[rank]) for rank in membership.ranks),
+            rounds=max(len(pieces) for pieces in assigned),
+            someone_idle=any(not pieces for pieces in assigned),
         )
 
     def upcoming(self, plan: StepPlan, index: int) -> Iterator[tuple[int, int]]:
-        """What this process draws after piece ``index`` of ``plan`` if the membership stays."""
+        """Yield this process's micro-batches after number ``index``, assuming the same membership."""
         yield from plan.pieces[index + 1 :]
         end = epoch_end(plan.start, self.samples)
         while plan.stop < end:
@@ -81,5 +79,5 @@ class Batching:
             yield from plan.pieces
 
 
-# Most steps of a run are cut alike.
-_dealt = lru_cache(maxsize=16)(shares)
+# Most steps of a run have the same sizes.
+_cached_shares = lru_cache(maxsize=16)(shares)
