@@ -165,7 +165,7 @@ def _device(wanted: Any) -> torch.device:
     return GPU if torch.device("cpu" if wanted is None else wanted).type == "cuda" else CPU
 
 
-class Pretence:
+class SimulatedGpu:
     """The simulated device, shared by the threads of a process."""
 
     def __init__(self) -> None:
@@ -189,9 +189,9 @@ class Pretence:
 
 
 @contextmanager
-def pretended_gpu() -> Iterator[Pretence]:
+def pretended_gpu() -> Iterator[SimulatedGpu]:
     """Make one simulated GPU available in this context."""
-    gpu = Pretence()
+    gpu = SimulatedGpu()
     there = {
         "is_available": lambda: True,
         "is_bf16_supported": lambda *_: True,

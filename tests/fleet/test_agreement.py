@@ -106,10 +106,10 @@ def test_whether_somebody_is_idle_does_not_depend_on_who_asks(
     cut = Batching(policy=Constant(batch), samples=37, local_batch=5, micro_batch=micro)
     names = tuple(f"w{i}" for i in range(workers))
     plans = [cut.plan(cursor, Membership(names, (rank,), "t")) for rank in range(workers)]
-    common = {(p.start, p.stop, p.nominal, p.rounds, p.someone_idle) for p in plans}
+    common = {(p.start, p.stop, p.global_batch, p.has_idle_workers) for p in plans}
     assert len(common) == 1
-    assert plans[0].someone_idle == any(not p.pieces for p in plans)
-    assert plans[0].pieces, "the first rank has samples in every step"
+    assert plans[0].has_idle_workers == any(not p.micro_batches for p in plans)
+    assert plans[0].micro_batches, "the first rank has samples in every step"
 
 
 @pytest.mark.parametrize("failing", [{0}, {1}, {2}, {1, 2}])

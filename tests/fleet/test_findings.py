@@ -162,9 +162,7 @@ def test_weights_of_many_tokens_are_counted_exactly() -> None:
         ({"epochs": 7}, "epochs"),
     ],
 )
-def test_a_joiner_with_different_settings_is_rejected(
-    change: dict[str, Any], named: str
-) -> None:
+def test_a_joiner_with_different_settings_is_rejected(change: dict[str, Any], named: str) -> None:
     def fleet_of(frozen: bool = False, **settings: Any) -> shoal.Fleet:
         model = classifier()
         if frozen:

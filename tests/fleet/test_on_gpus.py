@@ -81,10 +81,10 @@ def test_one_worker_matches_the_cpu(settings: dict[str, Any]) -> None:
 
 def test_workers_reduce_gpu_tensors() -> None:
     """Covers idle workers and synchronized BatchNorm."""
-    with pretended_gpu() as pretence:
+    with pretended_gpu() as gpu:
 
         def worker(world: Any) -> Run:
-            with pretence.in_thread():
+            with gpu.in_thread():
                 run = train(
                     world,
                     model=Counting(),

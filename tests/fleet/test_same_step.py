@@ -263,7 +263,9 @@ class Recording:
 
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("clip", [None, 1e-3])
-def test_gradient_noise_is_measured_per_micro_batch_before_clipping(workers: int, clip: float | None) -> None:
+def test_gradient_noise_is_measured_per_micro_batch_before_clipping(
+    workers: int, clip: float | None
+) -> None:
     x, y = classes(30)
     rule = Recording(shoal.scaling.AdaScale(reference_batch=10))
     settings: dict[str, Any] = {

@@ -68,9 +68,7 @@ class Capped:
 
 def _check_samples(what: str, samples: int) -> None:
     if samples < 1:
-        raise UsageError(
-            f"{what} must be a positive integer, got {samples}."
-        )
+        raise UsageError(f"{what} must be a positive integer, got {samples}.")
 
 
 def batch_policy(policy: BatchPolicy | str) -> BatchPolicy:

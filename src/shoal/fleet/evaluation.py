@@ -82,7 +82,7 @@ class Evaluator:
     def _call(self, function: BatchFunction, start: int, stop: int) -> Any:
         session = self._session
         session.report("evaluate")
-        with session.executor.buffers.kept():
+        with session.executor.buffers.preserved():
             result = function(
                 self._model, to_device(self._draws.fetch(start, stop), session.device)
             )
@@ -119,11 +119,11 @@ def run_rounds(
     replica, state = session.replica, session.replica.evaluation
     try:
         membership = strategy.begin("evaluate")
-        if replica.expected == "evaluate":
+        if replica.expected_kind == "evaluate":
             session.epochs.follow_peers()
         calls, state.cursor, state.parts = state.calls, 0, []
         absent: set[str] = set()  # members that are not in this call
-        while state.calls == calls and replica.expected not in ("train", "end"):
+        while state.calls == calls and replica.expected_kind not in ("train", "end"):
             session.in_collective = True
             names = [name for name in membership.names if name not in absent]
             own = [message(names.index(membership.names[rank])) for rank in membership.ranks]

@@ -440,7 +440,7 @@ class Fleet:
             loss_fn,
             local_batch=check_count("local_batch", local_batch),
             device=self._session.device,
-            kept=self._session.executor.buffers.kept,
+            kept=self._session.executor.buffers.preserved,
         )
 
     # State

@@ -90,7 +90,7 @@ class TrainingLoop:
         while (plan := strategy.next_step()) is not None:
             session.epochs.follow_cursor()
             session.report("compute", plan)
-            if plan.pieces:
+            if plan.micro_batches:
                 self.step, session.in_step = TrainingStep(strategy, plan), True
                 return self.step
             strategy.run_idle_step()

@@ -64,7 +64,7 @@ class RunRecorder:
         if total_samples is not None:
             status["total_samples"] = total_samples
         if plan is not None:
-            status["global_batch"] = plan.nominal
+            status["global_batch"] = plan.global_batch
         if last is not None:
             status |= {"lr": last.lr, "lr_target": last.lr_target, "loss": last.loss}
         self._status = status
@@ -100,18 +100,18 @@ class RunRecorder:
     def check_idle(self, plan: StepPlan, micro_batch: int) -> None:
         """Warn once for each number of workers at which a full step leaves some without samples."""
         workers = plan.membership.workers
-        is_full = plan.stop - plan.start == plan.nominal
-        if not plan.someone_idle or not is_full or workers in self._checked_workers:
+        is_full = plan.stop - plan.start == plan.global_batch
+        if not plan.has_idle_workers or not is_full or workers in self._checked_workers:
             return
         self._checked_workers.add(workers)
         if 0 in plan.membership.ranks:
             _log.warning(
                 "%d of %d workers get no samples with a global batch of %d and micro-batches of %d: %s.",
-                idle_workers(plan.nominal, micro_batch, workers),
+                idle_workers(plan.global_batch, micro_batch, workers),
                 workers,
-                plan.nominal,
+                plan.global_batch,
                 micro_batch,
-                idle_remedy(plan.nominal, workers),
+                idle_remedy(plan.global_batch, workers),
             )
 
     def record_step(
@@ -124,7 +124,7 @@ class RunRecorder:
         """
         plan, membership = step.plan, step.plan.membership
         common = {
-            "global_batch": plan.nominal,
+            "global_batch": plan.global_batch,
             "lr": step.lr,
             "lr_target": step.lr_target,
             "ramp_end_step": step.ramp_end,

@@ -53,13 +53,13 @@ class Replica:
 
     def __init__(
         self,
-        stepper: StepExecutor,
+        executor: StepExecutor,
         *,
         progress: TrainingProgress,
         evaluation: EvaluationState,
         checkpoints: CheckpointSource | None,
     ) -> None:
-        self.stepper = stepper
+        self.executor = executor
         self.progress = progress
         self.evaluation = evaluation
         self.resumed_from = -1
@@ -72,9 +72,9 @@ class Replica:
         self._registered: dict[str, Stateful] = {}
         self._unclaimed: dict[str, Any] = {}
         self._seed = progress.seed
-        self._coming = ""
-        self._learned: tuple[str, str] = ("", "")
-        self._model = unwrap_compiled(stepper.model)
+        self._announced_kind = ""
+        self._healed_for: tuple[str, str] = ("", "")
+        self._model = unwrap_compiled(executor.model)
         self._initially_trainable = self._trainable()
         self._initially_nonfinite: list[str] = []
         self._is_training = False
@@ -84,25 +84,25 @@ class Replica:
     @contextmanager
     def announcing(self, kind: str) -> Iterator[None]:
         """Label the snapshots taken in this context with the ``kind`` of the next collective."""
-        self._coming = kind
+        self._announced_kind = kind
         try:
             yield
         finally:
-            self._coming = ""
+            self._announced_kind = ""
 
     @property
-    def coming(self) -> str:
+    def announced_kind(self) -> str:
         """The kind of collective being announced, or ``""``."""
-        return self._coming
+        return self._announced_kind
 
     @property
-    def expected(self) -> str:
+    def expected_kind(self) -> str:
         """The kind of collective that this worker was just healed for, or ``""``."""
-        kind, lineage = self._learned
+        kind, lineage = self._healed_for
         return kind if lineage == self.progress.lineage else ""
 
     def forget_expected(self) -> None:
-        self._learned = ("", "")
+        self._healed_for = ("", "")
 
     @property
     def is_resumed(self) -> bool:
@@ -141,14 +141,14 @@ class Replica:
     def bootstrap(self) -> None:
         """Start the run from the newest checkpoint, or else from this worker's weights."""
         if self._checkpoints is not None and self._checkpoints.newest_step() >= 0:
-            self._take_over(self._checkpoints.load_newest(), from_peer=False)
+            self._load(self._checkpoints.load_newest(), from_peer=False)
             self.resumed_from = self._fleet_resumed_at = self.progress.step
             self.progress.resume()
             self.forget_expected()
             return
-        self.stepper.reducer.reset_layout()
-        self.stepper.norm.mark()
-        self.stepper.buffers.mark()
+        self.executor.reducer.reset_layout()
+        self.executor.norm.save_baseline()
+        self.executor.buffers.save_baseline()
         self.progress.commits = 0
         self.progress.lineage = uuid.uuid4().hex[:16]
 
@@ -157,13 +157,13 @@ class Replica:
 
         A GPU may have no room for a copy, and the threads that write or send it do not use streams.
         """
-        rule, state = self.stepper.rule, self.stepper.rule_state
+        rule, state = self.executor.rule, self.executor.rule_state
         extra = {name: obj.state_dict() for name, obj in self._registered.items()}
         model = self._model.state_dict()
-        optimizer = self.stepper.managed_optimizer
+        optimizer = self.executor.managed_optimizer
         tree = {
             "format": FORMAT,
-            "coming": self._coming,
+            "coming": self._announced_kind,
             "resumed": self.is_resumed,
             "progress": self.progress.state_dict(),
             "evaluation": self.evaluation.state_dict(),
@@ -173,11 +173,11 @@ class Replica:
             "initially_nonfinite": self._initially_nonfinite,
             "initially_trainable": self._initially_trainable,
             "trainable": self._trainable(),
-            "bucket_layout": self.stepper.reducer.layout,
-            "optimizer_kind": _describe_optimizer(self.stepper.optimizer),
+            "bucket_layout": self.executor.reducer.layout,
+            "optimizer_kind": _describe_optimizer(self.executor.optimizer),
             "optimizer": optimizer.state_dict(),
             "added_groups": optimizer.added_groups(),
-            "base_lrs": list(self.stepper.base_lrs),
+            "base_lrs": list(self.executor.base_lrs),
             "rule": {
                 "name": rule.name,
                 "settings": _rule_settings(rule),
@@ -201,7 +201,7 @@ class Replica:
         Raises:
             UsageError: It has another model, optimizer, seed, scaling rule or setting.
         """
-        self._take_over(tree, from_peer=True)
+        self._load(tree, from_peer=True)
 
     def _user_objects(self) -> dict[str, Stateful]:
         return {
@@ -213,27 +213,27 @@ class Replica:
         """Whether the user's loop is known to change anything in :meth:`loop_state`."""
         is_changed = self._trainable() != self._initially_trainable
         return bool(
-            is_changed or self._user_objects() or self.stepper.managed_optimizer.added_groups()
+            is_changed or self._user_objects() or self.executor.managed_optimizer.added_groups()
         )
 
     def loop_state(self, *, with_weights: bool) -> dict[str, Any]:
         """Copy what the user's loop can change, for a worker whose replica may differ from this one."""
-        managed = self.stepper.managed_optimizer
+        managed = self.executor.managed_optimizer
         optimizer = managed.state_dict()
         state = {
             "extra": {name: obj.state_dict() for name, obj in self._user_objects().items()},
             "trainable": self._trainable(),
-            "optimizer_kind": _describe_optimizer(self.stepper.optimizer),
+            "optimizer_kind": _describe_optimizer(self.executor.optimizer),
             "optimizer": optimizer if with_weights else {"param_groups": optimizer["param_groups"]},
             "added_groups": managed.added_groups(),
-            "base_lrs": self.stepper.base_lrs,
+            "base_lrs": self.executor.base_lrs,
             "parameters": list(self._model.parameters()) if with_weights else [],
         }
         return copy_to_host(state)
 
     @torch.no_grad()
     def load_loop_state(self, state: dict[str, Any]) -> None:
-        managed = self.stepper.managed_optimizer
+        managed = self.executor.managed_optimizer
         optimizer = managed.state_dict() | state["optimizer"]
         managed.load_state_dict(optimizer, self._find_missing_groups(state))
         managed.base_lrs[: len(state["base_lrs"])] = state["base_lrs"]
@@ -273,9 +273,9 @@ class Replica:
             _check_same_settings(own, self._peers_batching)
         self._batching, self._peers_batching = own, None
 
-    def _take_over(self, tree: dict[str, Tree], *, from_peer: bool) -> None:
+    def _load(self, tree: dict[str, Tree], *, from_peer: bool) -> None:
         state: Any = tree
-        executor, progress = self.stepper, self.progress
+        executor, progress = self.executor, self.progress
         self._check_run(state)
         self._check_model(state["model"])
         if from_peer:
@@ -303,15 +303,15 @@ class Replica:
         self._initially_nonfinite = sorted(
             {*self._initially_nonfinite, *state.get("initially_nonfinite", ())}
         )
-        executor.norm.mark()
-        executor.buffers.mark()
+        executor.norm.save_baseline()
+        executor.buffers.save_baseline()
         rule_state = state["rule"]["state"]
         executor.rule_state = None if rule_state is None else executor.rule.from_dict(rule_state)
         # Batch sizes may change between epochs, but within one all workers must agree.
         mid_epoch = progress.samples is not None and progress.cursor % progress.samples != 0
         self._batching = state["batching"] if from_peer else None
         self._peers_batching = self._batching if mid_epoch else None
-        self._learned = (str(state.get("coming", "")), progress.lineage)
+        self._healed_for = (str(state.get("coming", "")), progress.lineage)
         self._fleet_resumed_at = progress.step if state.get("resumed") else -1
         self.evaluation.load_state_dict(state["evaluation"])
         self._unclaimed = dict(state["extra"])
@@ -320,7 +320,7 @@ class Replica:
                 obj.load_state_dict(self._unclaimed.pop(name))
 
     def _check_run(self, state: Mapping[str, Any]) -> None:
-        progress, rule = TrainingProgress(), self.stepper.rule
+        progress, rule = TrainingProgress(), self.executor.rule
         progress.load_state_dict(state["progress"])
         _check_unchanged("seed", self._seed, progress.seed)
         _check_unchanged("scaling rule", rule.name, state["rule"]["name"])
@@ -334,7 +334,7 @@ class Replica:
 
     def _find_missing_groups(self, state: Mapping[str, Any]) -> list[list[int]]:
         """Check the optimizer, and return the groups that the run has added and this worker has not."""
-        optimizer, managed = self.stepper.optimizer, self.stepper.managed_optimizer
+        optimizer, managed = self.executor.optimizer, self.executor.managed_optimizer
         count = len(state["optimizer"]["param_groups"])
         sizes = [len(group["params"]) for group in optimizer.param_groups]
         missing = state.get("added_groups", [])[len(sizes) - count :] if len(sizes) < count else []
@@ -344,7 +344,7 @@ class Replica:
         return missing
 
     def _adopt_base_lrs(self, saved: list[float], known_groups: int, *, from_peer: bool) -> None:
-        base_lrs = self.stepper.base_lrs
+        base_lrs = self.executor.base_lrs
         base_lrs[known_groups : len(saved)] = saved[known_groups:]
         own = base_lrs[: len(saved)]
         if own == saved:
@@ -358,11 +358,11 @@ class Replica:
             logger.warning("The base lr changes from %s to %s at step %d.", saved, own, step)
 
     def _trainable(self) -> list[int]:
-        return [i for i, p in enumerate(self.stepper.reducer.parameters) if p.requires_grad]
+        return [i for i, p in enumerate(self.executor.reducer.parameters) if p.requires_grad]
 
     def _set_trainable(self, indices: list[int]) -> None:
         trainable = set(indices)
-        for i, parameter in enumerate(self.stepper.reducer.parameters):
+        for i, parameter in enumerate(self.executor.reducer.parameters):
             parameter.requires_grad_(i in trainable)
 
     def _resume_trainable(self, state: Mapping[str, Any]) -> None:

@@ -109,7 +109,7 @@ class WorkerSession:
 
     Every collective starts with :meth:`begin`, which names its kind: ``train``, ``evaluate``,
     ``deliver``, ``catch_up``, ``end``, or ``open`` if that is not known yet. A worker that is healed
-    there learns its peers' kind (``replica.expected``) and follows them.
+    there learns its peers' kind (``replica.expected_kind``) and follows them.
 
     Attributes:
         in_collective: a collective has started and not ended. If an exception unwinds the user's
@@ -132,7 +132,7 @@ class WorkerSession:
     ) -> None:
         self.replica, self.world, self.device = replica, world, device
         self.recorder, self.checkpoints, self.settings = recorder, checkpoints, settings
-        self.progress, self.executor = replica.progress, replica.stepper
+        self.progress, self.executor = replica.progress, replica.executor
         self.lifecycle = Lifecycle.ACTIVE
         self.membership: Membership | None = None
         self.epochs = EpochTracker(self.progress)
@@ -277,9 +277,9 @@ class WorkerSession:
         if self.max_steps is not None:
             # Schedules count samples, so the total follows the global batch.
             remaining = max(1, self.max_steps - self.progress.step)
-            total = plan.start + remaining * plan.nominal
+            total = plan.start + remaining * plan.global_batch
             self._set_total_samples(min(total, self.max_samples or total))
-        self.executor.open(plan)
+        self.executor.begin(plan)
 
     def record_step(self, step: CommittedStep, *, samples: int | None = None) -> None:
         """Write a committed step's metrics, and the run's configuration when it is new."""

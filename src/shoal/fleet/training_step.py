@@ -54,7 +54,7 @@ class TrainingStep:
         self.state = StepState.ACCUMULATING
 
     def __len__(self) -> int:
-        return len(self._plan.pieces)
+        return len(self._plan.micro_batches)
 
     @property
     def sync_gradients(self) -> bool:
@@ -74,7 +74,7 @@ class TrainingStep:
             upcoming = partial(self._strategy.upcoming, plan, index)
             try:
                 batch = to_device(
-                    session.source.fetch(*plan.pieces[index], upcoming), session.device
+                    session.source.fetch(*plan.micro_batches[index], upcoming), session.device
                 )
             except Exception as error:
                 if session.is_alone:
@@ -89,7 +89,7 @@ class TrainingStep:
 
     def _seed(self, index: int) -> None:
         progress, device = self._session.progress, self._session.device
-        position = self._strategy.global_position(self._plan.pieces[index][0])
+        position = self._strategy.global_position(self._plan.micro_batches[index][0])
         seed = sample_seed(progress.seed, progress.epoch, position, MICRO_BATCH_STREAM)
         # torch.manual_seed also queues a call for every accelerator, at 100 times the cost.
         torch.default_generator.manual_seed(seed)
@@ -113,7 +113,7 @@ class TrainingStep:
             )
         if reduction not in ("mean", "sum"):
             raise UsageError(f'reduction must be "mean" or "sum", got {reduction!r}.')
-        start, stop = self._plan.pieces[index]
+        start, stop = self._plan.micro_batches[index]
         units = float(stop - start if weight is None else weight)
         if not 0 <= units < math.inf:
             raise UsageError(
@@ -122,7 +122,7 @@ class TrainingStep:
             )
         is_last = index == len(self) - 1
         self.state = StepState.FAILED
-        self._session.executor.add(
+        self._session.executor.backward(
             loss, samples=stop - start, weight=units, summed=reduction == "sum", last=is_last
         )
         self.state = StepState.REDUCED if is_last else StepState.ACCUMULATING

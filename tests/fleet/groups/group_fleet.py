@@ -196,8 +196,8 @@ def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None)
         rounds.append(
             {
                 "step": loop.progress.step,
-                "before": before[: len(loop.replica.stepper.model.weight)].tolist(),
-                "after": loop.rounds.flat.flat[: len(loop.replica.stepper.model.weight)].tolist(),
+                "before": before[: len(loop.replica.executor.model.weight)].tolist(),
+                "after": loop.rounds.flat.flat[: len(loop.replica.executor.model.weight)].tolist(),
                 "kinds": [row["kind"] for row in result.get("events", ())],
                 "leader": [r.get("leader") for r in result.get("events", ())][:1],
                 "groups": list(result.get("groups", ())),
@@ -214,7 +214,7 @@ def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None)
 
     def watched_lose() -> None:
         lose()
-        weights = loop.replica.stepper.model.weight.tolist()
+        weights = loop.replica.executor.model.weight.tolist()
         rounds.append({"step": loop.progress.step, "lost": True, "after": weights})
 
     loop.rounds.lose_round = watched_lose

@@ -259,12 +259,12 @@ def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
         return answered
 
     fakes: Any = SimpleNamespace(lease=lease), accounts, SimpleNamespace(clock=clock)
-    board, here, stepper = fakes
+    board, here, executor = fakes
     own = BoardAccounts(
         board,
         "w0",
         here,
-        stepper,
+        executor,
         TrainingProgress(samples=samples),
         RunRecorder(SingleWorld(), name="w0", run_dir=None, owns_events=False),
         period=16,

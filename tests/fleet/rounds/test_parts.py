@@ -336,16 +336,15 @@ def plan(start: int, stop: int) -> StepPlan:
         membership=alone,
         start=start,
         stop=stop,
-        nominal=stop - start,
-        pieces=((start, stop),),
+        global_batch=stop - start,
+        micro_batches=((start, stop),),
         shares=(1,),
-        rounds=1,
-        someone_idle=False,
+        has_idle_workers=False,
     )
 
 
 @pytest.fixture
-def stepper():
+def executor():
     torch.manual_seed(0)
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
@@ -356,44 +355,44 @@ def stepper():
     made.close()
 
 
-def one_step(stepper: LocalStepExecutor, scale: float) -> Any:
-    stepper.open(plan(0, 4))
-    stepper.add(
-        stepper.model(torch.ones(4, 2)).mean() * scale,
+def one_step(executor: LocalStepExecutor, scale: float) -> Any:
+    executor.begin(plan(0, 4))
+    executor.backward(
+        executor.model(torch.ones(4, 2)).mean() * scale,
         samples=4,
         weight=4.0,
         summed=False,
         last=True,
     )
-    return stepper.finish()
+    return executor.finish()
 
 
 def test_a_loss_that_is_not_finite_is_counted_and_changes_nothing(
-    stepper: LocalStepExecutor,
+    executor: LocalStepExecutor,
 ) -> None:
-    stepper.clock.met("t", 8)
-    before = stepper.model.weight.detach().clone()
-    done = one_step(stepper, math.nan)
+    executor.clock.restart("t", 8)
+    before = executor.model.weight.detach().clone()
+    done = one_step(executor, math.nan)
     assert done is not None and math.isnan(done.loss) and done.lr == 0.5
-    assert torch.equal(stepper.model.weight, before)
-    assert (stepper.clock.step, stepper.clock.since) == (1, 8)
-    good = one_step(stepper, 1.0)
+    assert torch.equal(executor.model.weight, before)
+    assert (executor.clock.step, executor.clock.since) == (1, 8)
+    good = one_step(executor, 1.0)
     assert good is not None and math.isfinite(good.loss)
-    assert torch.equal(stepper.model.weight, before - 0.5)
-    assert stepper.clock.step == 2
+    assert torch.equal(executor.model.weight, before - 0.5)
+    assert executor.clock.step == 2
 
 
 def test_local_progress_extrapolates_until_the_next_sync() -> None:
     progress = TrainingProgress(commits=0, samples=20, cursor=4)
     clock = LocalProgress(progress)
-    clock.met("t", 8)
+    clock.restart("t", 8)
     assert clock.cursor == 4
     for _ in range(3):
         clock.commit(token="t")
     # No worker is taken to have trained past the end of the epoch.
     assert (clock.cursor, clock.step, progress.cursor) == (20, 3, 4)
     rows = {clock.row}
-    clock.met("u", 8)
+    clock.restart("u", 8)
     assert clock.since == 0
     clock.commit(token="u")
     assert clock.row not in rows
@@ -401,16 +400,16 @@ def test_local_progress_extrapolates_until_the_next_sync() -> None:
 
 def test_slow_worker_follows_the_global_sample_count() -> None:
     clock = LocalProgress(TrainingProgress(commits=0, samples=1000, cursor=100))
-    clock.met("t", 8)
-    clock.heard(100)
+    clock.restart("t", 8)
+    clock.correct(100)
     for _ in range(2):
         clock.commit(token="t")
     assert clock.cursor == 116
-    clock.heard(164)
+    clock.correct(164)
     assert clock.cursor == 164
     clock.commit(token="t")
     assert clock.cursor == 164 + 32, "at the others' pace"
-    clock.heard(180)
+    clock.correct(180)
     assert clock.cursor == 196, "it never goes back"
     clock.commit(token="t")
     assert clock.cursor == 196 + 27

@@ -64,8 +64,8 @@ def led(**settings: Any) -> Crew:
 def test_output_model_includes_the_leaders_buffers(which: Which, whose: float) -> None:
 
     def deliver(worker: Worker, exchange: FleetExchange) -> dict[str, torch.Tensor]:
-        stepper: Any = SimpleNamespace(model=worker.model)
-        served = serve(which, worker.rounds, exchange, stepper, step=1).model
+        executor: Any = SimpleNamespace(model=worker.model)
+        served = serve(which, worker.rounds, exchange, executor, step=1).model
         assert isinstance(served, Coded) and served.numbers == {whose}
         return dict(served.state_dict())
 

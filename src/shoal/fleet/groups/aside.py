@@ -17,7 +17,7 @@ from shoal.sync.policies import AuxiliaryState
 class HeldWeights(FlatWeights):
     """Reads the model's weights, but stages writes."""
 
-    is_given = False
+    allows_in_place = False
 
     def __init__(self, flat: FlatWeights) -> None:
         self.parameters, self._indices = flat.parameters, flat._indices

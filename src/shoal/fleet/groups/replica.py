@@ -83,11 +83,11 @@ class GroupReplica(Replica):
             "evaluation": self.evaluation.state_dict(),
             "coming": "",
         }
-        self._take_over({**tree, **own}, from_peer=True)
+        self._load({**tree, **own}, from_peer=True)
         return self.progress.cursor
 
     def relearn(self, lineage: str) -> None:
         """What the coming exchange is for stays known after a round of the groups, begun at ``lineage``."""
-        kind, learned_at = self._learned
+        kind, learned_at = self._healed_for
         if learned_at == lineage:
-            self._learned = (kind, self.progress.lineage)
+            self._healed_for = (kind, self.progress.lineage)

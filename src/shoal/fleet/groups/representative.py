@@ -323,17 +323,17 @@ class Delegate:
     def _served(self, own: GroupRounds, exchange: FleetExchange, step: int) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for which in common(own.rule):
-            model = serve(which, own, exchange, self._replica.stepper, step).model  # type: ignore[arg-type]
+            model = serve(which, own, exchange, self._replica.executor, step).model  # type: ignore[arg-type]
             found[which] = dict(unwrap_compiled(model).state_dict())
         exchange.confirm()
         return found
 
     def _as_newcomer(self, tree: dict[str, Any], seat: Seat, *, unknown: bool) -> GroupRounds:
-        stepper, flat = self._replica.stepper, self._rounds.flat
+        executor, flat = self._replica.executor, self._rounds.flat
         found = self._rounds.aside(
-            flat=SnapshotWeights(tree, stepper.model, flat, unknown=unknown),
+            flat=SnapshotWeights(tree, executor.model, flat, unknown=unknown),
             beside=SnapshotAuxiliaryView(
-                tree, stepper.model, flat, stepper.optimizer, stepper.buffers
+                tree, executor.model, flat, executor.optimizer, executor.buffers
             ),
             world=seat.world,
             carrier=seat.carrier,

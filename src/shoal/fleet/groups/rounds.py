@@ -53,7 +53,7 @@ class GroupRounds(Rounds):
         """Load another group's rule state, without its per-worker values."""
         super().load_state_dict(values)
         self._count_from(values["traffic"])
-        self.score.told = inf
+        self.score.reported = inf
 
     @property
     def is_due(self) -> bool:

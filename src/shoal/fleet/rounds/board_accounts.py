@@ -65,7 +65,7 @@ class BoardAccounts:
         board: LeaseBoard,
         name: str,
         accounts: Accounts,
-        stepper: LocalStepExecutor,
+        executor: LocalStepExecutor,
         progress: TrainingProgress,
         recorder: RunRecorder,
         *,
@@ -74,7 +74,7 @@ class BoardAccounts:
         patience_seconds: float,
     ) -> None:
         self._board, self._name = board, name
-        self._accounts, self._stepper = accounts, stepper
+        self._accounts, self._executor = accounts, executor
         self._progress, self._recorder = progress, recorder
         self._period, self._again = period, lost == "again"
         self._patience = patience_seconds
@@ -122,7 +122,7 @@ class BoardAccounts:
         if self._counting is not None and self._counting.done():
             counting, self._counting = self._counting, None
             if counting.exception() is None:
-                self._stepper.clock.heard(counting.result().drawn)
+                self._executor.clock.correct(counting.result().drawn)
 
     def use(self, outlived: Callable[[int], int]) -> None:
         """Commit the samples whose updates would survive this worker's failure, without blocking."""
@@ -167,7 +167,7 @@ class BoardAccounts:
     def met(self, stay: Sequence[str], *, token: str, nominal: int) -> None:
         """Adopt the membership and global batch of a completed sync point."""
         self.stay, self._accounts.nominal, self._counting = stay, nominal, None
-        self._stepper.clock.met(token, nominal)
+        self._executor.clock.restart(token, nominal)
 
     def look_ahead(self, cut: Batching) -> None:
         """Request the next lease when at most one period of the current one remains."""
@@ -186,7 +186,7 @@ class BoardAccounts:
         got, self._coming = answer(self._coming, self._patience), None
         size = self._size_here(cut)
         self._last = (got.epoch, max(got.stop, self._last[1] if self._last[0] == got.epoch else 0))
-        self._stepper.own_batch = size
+        self._executor.effective_batch = size
         if got.epoch != self._progress.epoch:
             spans = []
         else:

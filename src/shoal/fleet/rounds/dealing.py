@@ -23,11 +23,10 @@ def step_of(lease: Lease, membership: Membership, *, start: int, nominal: int) -
         membership=membership,
         start=start,
         stop=start + span_length(pieces),
-        nominal=nominal,
-        pieces=pieces,
+        global_batch=nominal,
+        micro_batches=pieces,
         shares=(len(pieces),),
-        rounds=len(pieces),
-        someone_idle=False,
+        has_idle_workers=False,
     )
 
 

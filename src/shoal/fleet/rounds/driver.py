@@ -142,7 +142,7 @@ class Rounds:
         """Return this worker's metadata for a sync point."""
         exchanges_momentum = self.rule.momentum_policy == "interpolate"
         return {
-            "score": self.score.tell(self._state, shards=self.shards),
+            "score": self.score.report(self._state, shards=self.shards),
             "buffers": self.beside.buffer_names() if exchanges_momentum else [],
             "since": self.since,
             "lr": self.score.signals.lr,
@@ -196,7 +196,7 @@ class Rounds:
             ExchangeFailed: A peer failed.
             DivergedError: No worker can lead, or the round produced non-finite weights.
         """
-        signals = self.score.judged()
+        signals = self.score.round_signals()
         signals = replace(
             signals, lr=exchange.common_lr(signals.lr), gives_x=self._gives_x(exchange)
         )
@@ -241,7 +241,7 @@ class Rounds:
     def late_round(self, exchange: LateExchange) -> tuple[Event, ...]:
         """Run an asynchronous round against a downloaded snapshot, without restarting the period."""
         # The snapshot has fully arrived, so the round can work in place.
-        signals = replace(self.score.judged(), gives_x=self.flat.is_given)
+        signals = replace(self.score.round_signals(), gives_x=self.flat.allows_in_place)
         outcome = self.rule.exchange_round(self._state, self.flat.x, exchange, signals)
         carried = None
         if outcome.pulls:
@@ -314,11 +314,11 @@ class Rounds:
         self.seat.load_state_dict(values["server"])
         self.beside.load_state_dict(values["slow"])
         self._place()
-        self.score.forget()
+        self.score.reset()
 
     def own_score(self) -> float:
         """Return this worker's score for choosing the output model."""
-        return self.score.for_delivery(shards=self.shards)
+        return self.score.for_output_model(shards=self.shards)
 
     def _place(self) -> None:
         """Move loaded tensors from the CPU to the weights' device where needed."""
@@ -339,7 +339,7 @@ class Rounds:
         travels = self.beside.carried().statistics and self.rule.statistics_policy != "own"
         told = [note.get("score") for note in exchange.meeting.notes.values()]
         is_known = all(isinstance(score, int | float) and score != inf for score in told)
-        return self.flat.is_given and is_known and not travels and not self.sends_momentum
+        return self.flat.allows_in_place and is_known and not travels and not self.sends_momentum
 
     def _attempt(
         self, exchange: FleetExchange, signals: Signals

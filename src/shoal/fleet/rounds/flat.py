@@ -45,7 +45,7 @@ class FlatWeights:
         UsageError: No parameter is trainable, or they differ in device or dtype.
     """
 
-    is_given = True
+    allows_in_place = True
     """Whether a round may overwrite :attr:`x` in place instead of calling :meth:`write`."""
     _copied: Sequence[tuple[Tensor, Tensor]] = ()
 
@@ -150,7 +150,11 @@ class FlatWeights:
                 self._aliased.append((parameter, view))
             else:
                 copied.append((parameter, view))
-        self._copied, self._copied_at, self.is_given = copied, self._flat._version, not copied
+        self._copied, self._copied_at, self.allows_in_place = (
+            copied,
+            self._flat._version,
+            not copied,
+        )
 
 
 def copy_for_evaluation(model: nn.Module) -> nn.Module:
@@ -211,7 +215,7 @@ class AuxiliaryStateView:
                 _reset_nonfinite_scales(state, group)
         for name, value in _named_statistics(self._norm.layers):
             value.copy_(carried.statistics[name][0])
-        self._norm.mark()
+        self._norm.save_baseline()
         if self._buffers is not None:
             self._buffers.load_bytes({name: row[0] for name, row in carried.statistics.items()})
         self._slow = carried.slow_momentum

@@ -86,7 +86,7 @@ def common(rule: SyncRule[Any]) -> tuple[Which, ...]:
 
 @torch.no_grad()
 def serve(
-    which: Which, rounds: Rounds, exchange: FleetExchange, stepper: LocalStepExecutor, step: int
+    which: Which, rounds: Rounds, exchange: FleetExchange, executor: LocalStepExecutor, step: int
 ) -> Served:
     """The fleet's model ``which``, on every worker; training state stays as it is.
 
@@ -101,7 +101,7 @@ def serve(
     if which == "leader":
         led = lead(rounds, exchange, step=step)
         assert led.statistics is not None, "they travel with the weights"
-        model = rounds.flat.copy_model(stepper.model, led.row)
+        model = rounds.flat.copy_model(executor.model, led.row)
         put_statistics(model, led.statistics)
     else:
         if which == "center":
@@ -112,11 +112,11 @@ def serve(
         # Only statistics that are finite enter: not everybody knows whether somebody's are not.
         pull = Pull(toward="mean", fraction=1.0, rows=(0,), is_repairing=True)
         statistics = merge_statistics("mean", rounds.beside.carried().statistics, pull, exchange)
-        model = rounds.flat.copy_model(stepper.model, row[0])
+        model = rounds.flat.copy_model(executor.model, row[0])
         put_statistics(model, {**statistics, **_first_buffers(statistics, exchange)})
     if rounds.rule.statistics_policy == "recompute" and rounds.beside.has_norm:
         assert rounds.score.probe is not None, "refused before the first round"
-        rounds.score.probe.measure_norm(model)
+        rounds.score.probe.recompute_statistics(model)
     return Served(which=which, step=step, model=model)
 
 
@@ -143,7 +143,7 @@ class Delivery:
     Args:
         rounds: the sync rule in this process.
         meetings: of this worker.
-        stepper: has its model.
+        executor: has its model.
         progress: the fleet's.
     """
 
@@ -151,11 +151,11 @@ class Delivery:
         self,
         rounds: Rounds,
         meetings: Meetings,
-        stepper: LocalStepExecutor,
+        executor: LocalStepExecutor,
         progress: TrainingProgress,
     ) -> None:
         self._rounds, self._meetings = rounds, meetings
-        self._stepper, self._progress = stepper, progress
+        self._executor, self._progress = executor, progress
         self.served: dict[str, Served] = {}
         self._last: Served | None = None
 
@@ -167,7 +167,7 @@ class Delivery:
         """One of them as of the present step; this worker's own model if it has not been delivered since."""
         served = self.served.get(which)
         is_present = served is not None and served.step == self._progress.step
-        return served.model if served is not None and is_present else self._stepper.model
+        return served.model if served is not None and is_present else self._executor.model
 
     def deliver_all(self) -> bool:
         """All of them, in the last meeting, which stays open; False: the others are elsewhere."""
@@ -178,7 +178,7 @@ class Delivery:
         """Some of them, in a meeting; none if nothing was trained."""
         step = self._progress.step
         for which in wanted if step else ():
-            self._last = serve(which, self._rounds, exchange, self._stepper, step)
+            self._last = serve(which, self._rounds, exchange, self._executor, step)
             self.served[which] = self._last
         exchange.confirm()
         return True
@@ -218,5 +218,5 @@ class Delivery:
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """The inverse of :meth:`state_dict`."""
-        self._last = stored(values["which"], values["step"], values["model"], self._stepper.model)
+        self._last = stored(values["which"], values["step"], values["model"], self._executor.model)
         self.served[self._last.which] = self._last

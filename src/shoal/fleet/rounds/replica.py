@@ -23,15 +23,17 @@ class RoundReplica(Replica):
     def snapshot(self) -> dict[str, Tree]:
         """A copy of the whole state, at a meeting."""
         tree = super().snapshot()
-        rounds, model = self.rounds, self.stepper.model
+        rounds, model = self.rounds, self.executor.model
         if rounds.led is None:
             return tree
         weights = SnapshotWeights(tree, model, rounds.flat, unknown=False)
         # In the background the next leaders' weights are received into the same memory.
         weights.write(rounds.led.row.clone().unsqueeze(0))
         weights.store()
-        stepper = self.stepper
-        beside = SnapshotAuxiliaryView(tree, model, rounds.flat, stepper.optimizer, stepper.buffers)
+        executor = self.executor
+        beside = SnapshotAuxiliaryView(
+            tree, model, rounds.flat, executor.optimizer, executor.buffers
+        )
         beside.take(rounds.led.carried(beside.carried()))
         # What the leader's model put there is where that lies.
         return tree if rounds.flat.flat.device.type == "cpu" else copy_to_host(tree)

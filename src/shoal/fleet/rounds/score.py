@@ -34,7 +34,7 @@ class WorkerScore:
 
     Attributes:
         probe: The scorer for the user's probe set, if there is one.
-        told: The score reported at the last sync point, if any.
+        reported: The score reported at the last sync point, if any.
         signals: The signals of the last step.
         losses: The losses of the last steps that had samples.
     """
@@ -44,7 +44,7 @@ class WorkerScore:
     ) -> None:
         self._rule, self._flat, self._auxiliary = rule, flat, auxiliary
         self.probe: ProbeScorer | None = None
-        self.told: float | None = None
+        self.reported: float | None = None
         self.signals = Signals()
         self.losses: deque[float] = deque(maxlen=WINDOW)
         # Caches whether the weights are finite.
@@ -66,32 +66,32 @@ class WorkerScore:
         """Invalidate the cached finiteness check."""
         self._is_finite = None
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Drop the history after loading another worker's weights."""
         self.weights_changed()
         self.losses.clear()
         self.signals = Signals()
 
-    def tell(self, state: Any, *, shards: str) -> float | None:
+    def report(self, state: Any, *, shards: str) -> float | None:
         """Compute the score to report, or None if the rule uses none or has no ``state`` yet."""
         self.weights_changed()
-        self.told = None if state is None else self._by_rule(state, shards)
-        return self.told
+        self.reported = None if state is None else self._by_rule(state, shards)
+        return self.reported
 
-    def judged(self) -> Signals:
+    def round_signals(self) -> Signals:
         """Return the signals for a round, including the probe's score."""
         signals = replace(self.signals, sound=self._is_finite)
         if self.probe is None:
             return signals
-        scores = None if self.told is None else torch.tensor([self.told])
+        scores = None if self.reported is None else torch.tensor([self.reported])
         return replace(signals, scores=scores, judge=self.probe.judge)
 
-    def for_delivery(self, *, shards: str) -> float:
+    def for_output_model(self, *, shards: str) -> float:
         """Return the score by which the output model is chosen."""
         if not bool(self._finite().all()):
             return inf
-        if self.told is not None:
-            return self.told
+        if self.reported is not None:
+            return self.reported
         if self.probe is not None and shards == "fixed":
             return self.probe.score()
         return window_score(list(self.losses)) if self.losses else UNKNOWN
@@ -174,7 +174,7 @@ class ProbeScorer:
         return [self._loss_of(row) for row in rows]
 
     @torch.no_grad()
-    def measure_norm(self, model: nn.Module) -> None:
+    def recompute_statistics(self, model: nn.Module) -> None:
         """Recompute a model's BatchNorm statistics on the probe set."""
         found = recompute_statistics(model, self._batches(), self._loss_fn)
         for name, value in found.items():
@@ -190,7 +190,7 @@ class ProbeScorer:
             if not layers_with_statistics(self._model):
                 return self.score()
             copied = copy_for_evaluation(self._model)
-            self.measure_norm(copied)
+            self.recompute_statistics(copied)
             return self._mean(copied)
         finally:
             if saved is not None:

@@ -94,7 +94,7 @@ class RunningStatistics:
         self._update: Tensor | None = None
         self._counted: Tensor | None = None
         self._in_step = False
-        self.mark()
+        self.save_baseline()
 
     def watch_loads(self, overrides: MethodOverrides) -> None:
         """Keep statistics that are loaded or reset during a step from counting as an update."""
@@ -108,7 +108,7 @@ class RunningStatistics:
             overrides.add(layer, "_load_from_state_dict", rebase)
             overrides.add(layer, "reset_running_stats", rebase)
 
-    def mark(self) -> None:
+    def save_baseline(self) -> None:
         """Record that all workers have the current values."""
         self._save_base()
         self._agreed = self._values.base.clone()
@@ -210,7 +210,7 @@ class ModelBuffers:
             if name + BYTES in values:
                 put_bytes(buffer, values[name + BYTES])
 
-    def mark(self) -> None:
+    def save_baseline(self) -> None:
         """Record that all workers have the current values."""
         self.begin()
         self._edited.clear()
@@ -248,7 +248,7 @@ class ModelBuffers:
         _copy_changed(self._current(), self._base)
 
     @contextmanager
-    def kept(self) -> Iterator[None]:
+    def preserved(self) -> Iterator[None]:
         """Undo any change to the buffers, running statistics included, on exit."""
         statistics = [b for layer in self._norm.layers for b in layer.buffers(recurse=False)]
         saved = [buffer.clone() for buffer in self._current() + statistics]

@@ -61,12 +61,12 @@ class CommittedStep:
 
 
 class StepExecutor:
-    """Runs the steps of one replica: :meth:`open`, :meth:`add` per micro-batch, then :meth:`finish`.
+    """Runs the steps of one replica: :meth:`begin`, :meth:`backward` per micro-batch, then :meth:`finish`.
 
     Attributes:
         launched: Whether this worker has sent its contribution to the current step.
-        signals: Numbers that the strategy may set after :meth:`open`, to be summed over workers.
-        defers_world_flags: Set after :meth:`open` to keep planned membership changes out of a step.
+        signals: Numbers that the strategy may set after :meth:`begin`, to be summed over workers.
+        defers_world_flags: Set after :meth:`begin` to keep planned membership changes out of a step.
         on_wait: Called with True before a forward or backward pass waits for peers, and with False
             afterwards.
     """
@@ -151,13 +151,13 @@ class StepExecutor:
         named = enumerate(unwrap_compiled(self.model).named_parameters())
         self._unsynchronized = {i: name for i, (name, p) in named if p not in allowed}
 
-    def open(self, plan: StepPlan) -> None:
+    def begin(self, plan: StepPlan) -> None:
         """Start a step."""
         self._plan = plan
         self._at = At(
             step=self.progress.step,
             samples=self.progress.cursor,
-            global_batch=plan.nominal,
+            global_batch=plan.global_batch,
             momentum=self.managed_optimizer.momentum,
             epoch_samples=self.progress.samples or 1,
         )
@@ -169,7 +169,9 @@ class StepExecutor:
         self.reducer.begin(self._flags_start + self._flag_slots, overlap=overlap)
         self._exact = ExactGradients(self.reducer, self.norm.size) if self._deterministic else None
         # A step that is a single forward pass keeps torch's running statistics bit for bit.
-        is_single = plan.membership.workers == len(plan.pieces) == 1 and not self._deterministic
+        is_single = (
+            plan.membership.workers == len(plan.micro_batches) == 1 and not self._deterministic
+        )
         self._averages_statistics = bool(self.norm.size) and not is_single
         if self.norm.size:
             self.norm.begin()
@@ -185,7 +187,9 @@ class StepExecutor:
         self._unedited: list[Tensor | None] | None = None
         self.launched = False
 
-    def add(self, loss: Tensor, *, samples: int, weight: float, summed: bool, last: bool) -> None:
+    def backward(
+        self, loss: Tensor, *, samples: int, weight: float, summed: bool, last: bool
+    ) -> None:
         """Run backward for one micro-batch. After the ``last``, ``p.grad`` is the global gradient.
 
         Args:
@@ -223,23 +227,23 @@ class StepExecutor:
         if self._exact is not None:
             sums[_NONFINITE] += not self._exact.add_micro_batch(update)
         if last:
-            self.launch(void=False)
-            self.conclude()
+            self.launch(abort=False)
+            self.wait()
         else:
             self.reducer.seal()
 
-    def launch(self, *, void: bool) -> None:
-        """Send the rest of this worker's contribution. With ``void``, all workers abort the step."""
+    def launch(self, *, abort: bool) -> None:
+        """Send the rest of this worker's contribution. With ``abort``, all workers abort the step."""
         self.launched = True
         if self._norm_sync is not None:
             self._norm_sync.end()
-        self._local_sums[_ABORTED] = float(void)
+        self._local_sums[_ABORTED] = float(abort)
         header = self.reducer.header
         changed = self.buffers.changed() if self.buffers.slots else ()
         self.reducer.write_header([*self._local_sums, *self.signals, *self.reducer.usage, *changed])
         if self._averages_statistics:
             self.norm.write(header[self._norm_start : self._flags_start])
-        if self._flag_slots and (void or not self.defers_world_flags):
+        if self._flag_slots and (abort or not self.defers_world_flags):
             slots = header[self._flags_start :]
             flags = slots if header.device.type == "cpu" else torch.zeros(self._flag_slots)
             self.world.write_flags(flags)
@@ -249,7 +253,7 @@ class StepExecutor:
             self._exact.send()
         self.reducer.send_rest()
 
-    def conclude(self) -> bool:
+    def wait(self) -> bool:
         """Wait for the exchange, once, and return whether the gradients are the global mean."""
         if self._reduced is None:
             self._reduced = self._reduce()
@@ -257,7 +261,7 @@ class StepExecutor:
 
     def clip(self, max_norm: float, norm_type: float) -> Tensor | None:
         """Clip the global gradient and return its norm, or None if the step will not commit."""
-        if not self.conclude():
+        if not self.wait():
             return None
         parameters = [p for p in self.reducer.parameters if p.grad is not None]
         values = [_values(p.grad) for p in parameters if p.grad is not None]
@@ -271,7 +275,7 @@ class StepExecutor:
         Raises:
             DivergedError: Some worker's loss was not finite. All workers raise it.
         """
-        can_commit = self.conclude() and self._broadcast_changes()
+        can_commit = self.wait() and self._broadcast_changes()
         sums = self._sums
         self.world.settle(None if sums is None else torch.tensor(sums[self._flags_start :]))
         if can_commit:
@@ -286,9 +290,9 @@ class StepExecutor:
             )
         return None
 
-    def leave_void(self) -> None:
+    def abort_with_peers(self) -> None:
         """Abort the step on all workers, exchanging only the world's flags."""
-        self.launch(void=True)
+        self.launch(abort=True)
         try:
             self.reducer.wait()
             self._sums = self.reducer.header.tolist()
@@ -297,7 +301,7 @@ class StepExecutor:
             self.world.settle(None)
         self._roll_back()
 
-    def forget(self) -> None:
+    def abort_locally(self) -> None:
         """Abort a step that no other worker takes part in."""
         self.world.settle(None)
         self._roll_back()
@@ -342,7 +346,7 @@ class StepExecutor:
             # The scaling rule needs the gradient before any clipping.
             self._mean_square = _squared_norm(reducer.gradients())
         reducer.publish(self._usage)
-        if plan.someone_idle and self._has_peers and 0 in plan.membership.ranks:
+        if plan.has_idle_workers and self._has_peers and 0 in plan.membership.ranks:
             self._unedited = reducer.clone_gradients()
         return True
 
@@ -374,7 +378,7 @@ class StepExecutor:
         assert self._plan is not None and self._sums is not None
         is_source, all_reduce = 0 in self._plan.membership.ranks, self.world.all_reduce
         try:
-            if self._plan.someone_idle and self._has_peers:
+            if self._plan.has_idle_workers and self._has_peers:
                 self.reducer.broadcast_edits(self._unedited)
             if self._averages_statistics and self._sums[self._flags_start - 1]:
                 self.norm.broadcast_base(all_reduce, is_source=is_source)

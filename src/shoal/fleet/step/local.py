@@ -63,11 +63,11 @@ class LocalProgress:
         self._progress.step += 1
         self._progress.row = extend_lineage(self._progress.row, self.token, self._progress.step)
 
-    def met(self, token: str, nominal: int) -> None:
+    def restart(self, token: str, nominal: int) -> None:
         """Restart the estimate after a sync point."""
         self.since, self.token, self.nominal, self._steps = 0, token, nominal, 0
 
-    def heard(self, drawn: int) -> None:
+    def correct(self, drawn: int) -> None:
         """Correct the estimate with the total samples ``drawn``, without ever moving it back."""
         since = drawn - self._progress.cursor
         if since > 0 and self._steps:
@@ -82,7 +82,7 @@ class LocalStepExecutor(StepExecutor):
     Attributes:
         reduce: If set, exchanges the gradients, given the step's loss and weight. It returns False
             to abort the step.
-        own_batch: The samples behind a full update: this worker's, or with ``reduce`` all workers'.
+        effective_batch: The samples behind a full update: this worker's, or with ``reduce`` all workers'.
     """
 
     _steps_with_peers = False
@@ -106,21 +106,16 @@ class LocalStepExecutor(StepExecutor):
         )
         self.clock = clock
         self.reduce: Callable[[float, float], bool] | None = None
-        self.own_batch = 1
+        self.effective_batch = 1
 
-    @property
-    def present_plan(self) -> StepPlan | None:
-        """The plan of the current step."""
-        return self._plan
-
-    def open(self, plan: StepPlan) -> None:
-        """Start a step whose scaling rule sees ``own_batch`` as the batch size."""
-        super().open(plan)
-        self._at = replace(self._at, global_batch=self.own_batch)
+    def begin(self, plan: StepPlan) -> None:
+        """Start a step whose scaling rule sees ``effective_batch`` as the batch size."""
+        super().begin(plan)
+        self._at = replace(self._at, global_batch=self.effective_batch)
 
     def finish(self) -> CommittedStep | None:
         """Commit or skip the step. Return None if its gradient exchange was aborted."""
-        can_commit = self.conclude()
+        can_commit = self.wait()
         self.world.settle(torch.zeros(0))
         if can_commit:
             return self._commit()

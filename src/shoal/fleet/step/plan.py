@@ -14,25 +14,23 @@ from shoal.fleet.batch_policy import BatchPolicy
 
 @dataclass(frozen=True)
 class StepPlan:
-    """The assignment of one step. Only ``pieces`` and ``shares`` differ between workers.
+    """The assignment of one step. Only ``micro_batches`` and ``shares`` differ between workers.
 
     Attributes:
         start, stop: The step's samples, as cursor positions.
-        nominal: The global batch in samples. The last step of an epoch may have fewer.
-        pieces: This process's micro-batches, as (start, stop) positions.
+        global_batch: The global batch in samples. The last step of an epoch may have fewer.
+        micro_batches: This process's micro-batches, as (start, stop) positions.
         shares: How many of them belong to each rank that this process runs.
-        rounds: The largest number of micro-batches on any worker.
-        someone_idle: Whether some worker has no samples.
+        has_idle_workers: Whether some worker has no samples.
     """
 
     membership: Membership
     start: int
     stop: int
-    nominal: int
-    pieces: tuple[tuple[int, int], ...]
+    global_batch: int
+    micro_batches: tuple[tuple[int, int], ...]
     shares: tuple[int, ...]
-    rounds: int
-    someone_idle: bool
+    has_idle_workers: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,31 +50,30 @@ class Batching:
 
     def plan(self, cursor: int, membership: Membership) -> StepPlan:
         """Plan the step that starts at ``cursor``."""
-        nominal = self.policy.global_batch(self.local_batch, membership.workers)
-        span = step_span(cursor, self.samples, nominal)
+        global_batch = self.policy.global_batch(self.local_batch, membership.workers)
+        span = step_span(cursor, self.samples, global_batch)
         assigned = _cached_shares(len(span), self.micro_batch, membership.workers)
         return StepPlan(
             membership=membership,
             start=span.start,
             stop=span.stop,
-            nominal=nominal,
-            pieces=tuple(
+            global_batch=global_batch,
+            micro_batches=tuple(
                 (span.start + m.start, span.start + m.stop)
                 for rank in membership.ranks
                 for m in assigned[rank]
             ),
             shares=tuple(len(assigned[rank]) for rank in membership.ranks),
-            rounds=max(len(pieces) for pieces in assigned),
-            someone_idle=any(not pieces for pieces in assigned),
+            has_idle_workers=any(not micro_batches for micro_batches in assigned),
         )
 
     def upcoming(self, plan: StepPlan, index: int) -> Iterator[tuple[int, int]]:
         """Yield this process's micro-batches after number ``index``, assuming the same membership."""
-        yield from plan.pieces[index + 1 :]
+        yield from plan.micro_batches[index + 1 :]
         end = epoch_end(plan.start, self.samples)
         while plan.stop < end:
             plan = self.plan(plan.stop, plan.membership)
-            yield from plan.pieces
+            yield from plan.micro_batches
 
 
 # Most steps of a run have the same sizes.

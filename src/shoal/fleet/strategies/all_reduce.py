@@ -95,7 +95,7 @@ class AllReduceStrategy(SyncStrategy):
         if self.is_epoch_over or progress.stopped:
             return None
         self.begin("train")
-        expected = session.replica.expected
+        expected = session.replica.expected_kind
         if expected == "train":
             self._epoch = progress.epoch  # healed after an absence, possibly in a later epoch
         if expected in ("train", "evaluate"):
@@ -105,7 +105,7 @@ class AllReduceStrategy(SyncStrategy):
         if self.is_epoch_over or progress.stopped:
             return None
         plan = self._open_step()
-        session.recorder.check_range(session.executor.rule, plan.nominal)
+        session.recorder.check_range(session.executor.rule, plan.global_batch)
         session.recorder.check_idle(plan, self._batching.micro_batch)
         return plan
 
@@ -115,7 +115,7 @@ class AllReduceStrategy(SyncStrategy):
         session.open_step(plan)
         if not session.is_alone:
             # A planned leave waits for the catch-up: this may be the only worker with samples.
-            self.progress.catch_up_due = executor.defers_world_flags = plan.someone_idle
+            self.progress.catch_up_due = executor.defers_world_flags = plan.has_idle_workers
             if consistency.is_checksum_step(self.progress.step):
                 executor.signals[_CHECKSUM:] = consistency.checksum_signals(executor.model)
         return plan
@@ -148,7 +148,7 @@ class AllReduceStrategy(SyncStrategy):
 
     def run_idle_step(self) -> None:
         self.session.enter_collective()
-        self.session.executor.launch(void=False)
+        self.session.executor.launch(abort=False)
         self._is_stale = True
         self.commit_step()
 
@@ -159,10 +159,10 @@ class AllReduceStrategy(SyncStrategy):
     def abort_step(self) -> None:
         session = self.session
         if session.is_alone:
-            session.executor.forget()
+            session.executor.abort_locally()
             return
         session.enter_collective()
-        session.executor.leave_void()
+        session.executor.abort_with_peers()
         session.in_collective = False
         self._read_signals()
 
@@ -225,6 +225,8 @@ class AllReduceStrategy(SyncStrategy):
         """Run one more collective, which heals a worker that alone saw the last step fail."""
         while True:
             self.begin("end")
-            is_past = self.session.replica.expected == "evaluate"  # healed by peers that went on
+            is_past = (
+                self.session.replica.expected_kind == "evaluate"
+            )  # healed by peers that went on
             if self.session.is_alone or is_past or self._barrier():
                 return

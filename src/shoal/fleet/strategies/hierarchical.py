@@ -321,7 +321,7 @@ class HierarchicalStrategy(AllReduceStrategy):
                 for name, value in auxiliary["slow_momentum"].items()
             }
             rounds.beside.take(AuxiliaryState(**{**auxiliary, "slow_momentum": slow}))
-        self.session.executor.norm.mark()
+        self.session.executor.norm.save_baseline()
 
     def _load_other_group(self, tree: dict[str, Any], *, is_blank: bool) -> None:
         group = self._link.group

@@ -61,7 +61,7 @@ class LocalStepStrategy(SyncStrategy):
             self.world,
             self.progress,
             begin=self.begin,
-            expected=lambda: session.replica.expected,
+            expected=lambda: session.replica.expected_kind,
             opening=lambda: None,
             exchanging=session.enter_collective,
             gathered=self._on_quorum,
@@ -87,7 +87,7 @@ class LocalStepStrategy(SyncStrategy):
 
     def state_dict(self) -> dict[str, Any]:
         # A worker that missed the exchange of an output model still takes part in evaluating it.
-        evaluating = self.session.replica.coming == "evaluate"
+        evaluating = self.session.replica.announced_kind == "evaluate"
         return {
             "rounds": self.rounds.state_dict(),
             "round_workers": self._runner.workers,
@@ -116,7 +116,7 @@ class LocalStepStrategy(SyncStrategy):
             return self.session.begin(kind)
         while True:
             membership = self.session.begin(kind, lambda: self._rendezvous(kind))
-            if self.session.replica.expected != "catch_up":
+            if self.session.replica.expected_kind != "catch_up":
                 return membership
             # Healed by peers that are in a catch-up. They give it up and come to a sync point.
             self.world.settle(None)
@@ -273,7 +273,7 @@ class LocalStepStrategy(SyncStrategy):
         assert session.source is not None
         session.source.use_fixed_shards(self.accounts.part_count)
         self.rounds.before_step()
-        session.recorder.check_range(self.executor.rule, self.executor.own_batch)
+        session.recorder.check_range(self.executor.rule, self.executor.effective_batch)
         return self._open_step(lease)
 
     def _open_step(self, lease: Lease) -> StepPlan:
@@ -306,10 +306,10 @@ class LocalStepStrategy(SyncStrategy):
         executor, last = self.executor, self.session.last_step
         self._is_stale = True
         if executor.reduce is not None:
-            executor.launch(void=False)
+            executor.launch(abort=False)
             self.commit_step()
             return
-        executor.forget()
+        executor.abort_locally()
         executor.clock.commit(token="")
         self._count_step(lr=last.lr if last else executor.base_lrs[0], loss=0.0, samples=0)
 
@@ -332,7 +332,7 @@ class LocalStepStrategy(SyncStrategy):
         return self.executor.reduce is None or not self.executor.launched
 
     def abort_step(self) -> None:
-        self.executor.forget()
+        self.executor.abort_locally()
 
     def end_step(self, *, checkpoint: bool) -> None:
         self._catch_up()
@@ -359,7 +359,7 @@ class LocalStepStrategy(SyncStrategy):
             return self.executor.model
         if session.in_step:
             return self._model_between_steps(wanted)
-        is_past = session.replica.expected in ("train", "evaluate", "end")
+        is_past = session.replica.expected_kind in ("train", "evaluate", "end")
         if not (session.is_detached or is_past):
             self._exchange_output(wanted)
         return self.outputs.at_present(wanted)

@@ -72,8 +72,10 @@ class PeriodicStrategy(LocalStepStrategy):
 
         lease_steps = self._trigger.lease_steps(self.rounds, DEFAULT_PERIOD_STEPS)
         local_batch = accounts.deal(self._batching, steps=lease_steps)
-        self.executor.clock.met(membership.token, accounts.nominal)
-        self.executor.own_batch = accounts.nominal if self.rounds.reduces else max(1, local_batch)
+        self.executor.clock.restart(membership.token, accounts.nominal)
+        self.executor.effective_batch = (
+            accounts.nominal if self.rounds.reduces else max(1, local_batch)
+        )
         self._runner.begin_period()
         self._trigger.begin(self.rounds, progress.lineage, sync_point)
 
