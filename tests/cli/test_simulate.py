@@ -64,6 +64,7 @@ def recipe(tmp_path):
     return path
 
 
+@pytest.mark.slow
 def test_command_writes_a_self_contained_page(recipe, tmp_path):
     out = tmp_path / "out"
     status, said, log = invoke([str(recipe), "--out", str(out)])
@@ -99,12 +100,14 @@ def test_json_output_is_labeled_as_simulated(recipe, tmp_path):
     assert written["runs"] == document["runs"]
 
 
+@pytest.mark.slow
 def test_the_default_directory_is_named_after_the_recipe(recipe, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert invoke([str(recipe)])[0] == 0
     assert (tmp_path / "simulations" / "small" / "report.html").is_file()
 
 
+@pytest.mark.slow
 def test_a_single_run_is_drawn_with_all_its_models(tmp_path):
     path = tmp_path / "one.toml"
     path.write_text(SMALL[: SMALL.index("[[runs]]")])
@@ -133,9 +136,9 @@ BAD = [
     ),
     ({"workers": "four"}, "workers must be an integer"),
     ({"worker": 4}, "Did you mean workers?"),
-    ({"rule": {"name": "lead"}}, "there is no such rule"),
-    ({"rule": {"name": "leader", "sync": 4}}, "no such setting"),
-    ({"rule": {"name": "leader", "pull": 1.5}}, "pull = 1.5"),
+    ({"rule": {"name": "lead"}}, "'lead'"),
+    ({"rule": {"name": "leader", "sync": 4}}, "no setting 'sync'"),
+    ({"rule": {"name": "leader", "pull": 1.5}}, "got 1.5"),
     ({"rule": "leader"}, "must be a table"),
     ({"optimizer": {"name": "lars"}}, "'lars'"),
     ({"optimizer": {"rate": 0.1}}, "optimizer.rate"),
@@ -150,7 +153,7 @@ BAD = [
     ({"target": {"metric": "accuracy"}}, "target.value"),
     ({"runs": []}, "runs is empty"),
     ({"runs": [{"name": "a"}, {"name": "a"}]}, "Two runs"),
-    ({"groups": 2}, "groups = 2 with 3 workers"),
+    ({"groups": 2}, "2 groups"),
 ]
 
 

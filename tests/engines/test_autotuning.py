@@ -140,6 +140,12 @@ def test_refusals_carry_their_reason(model, reason: str) -> None:
     assert "\n" not in verdict.reason and len(verdict.reason) <= 200
 
 
+@pytest.fixture(autouse=True)
+def unlimited_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a slow machine from changing which engines are tried."""
+    monkeypatch.setattr("shoal.engines.autotuning.MIN_BUDGET_SECONDS", float("inf"))
+
+
 def test_refused_models_fall_back_to_the_plain_loop() -> None:
     choice = autotune(task(Branching))
     assert choice.candidate == EngineConfig(engine="pool")
@@ -228,7 +234,7 @@ def test_sizes_that_change_results_are_excluded(monkeypatch: pytest.MonkeyPatch,
     def wrong(self: LayersProgram, call: StackedStep) -> None:
         right(self, call)
         if call.rows == 3:
-            call.block.parameters[row] += 1e-7
+            call.stack.parameters[row] += 1e-7
 
     monkeypatch.setattr(LayersProgram, "step", wrong)
     verdict = verify_engine(task(mlp), EngineConfig(engine="layers", slots=5))
@@ -240,11 +246,11 @@ def test_row_dependent_results_are_rejected(monkeypatch: pytest.MonkeyPatch) -> 
 
     def wrong(self: LayersProgram, call: StackedStep) -> None:
         right(self, call)
-        call.block.parameters[1] *= 1 + 1e-6
+        call.stack.parameters[1] *= 1 + 1e-6
 
     monkeypatch.setattr(LayersProgram, "step", wrong)
     verdict = verify_engine(task(mlp), EngineConfig(engine="layers", slots=5))
-    assert verdict == EngineRejection("a trial's bits depend on its row")
+    assert verdict == EngineRejection("a trial's result depends on its row")
 
 
 def test_probe_trials_are_initialized_from_their_seeds() -> None:

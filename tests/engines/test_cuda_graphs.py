@@ -36,6 +36,7 @@ def recorded(name: Any, tape: Tape | None = None) -> Any:
 
 @pytest.mark.parametrize("engine", STACKS)
 @pytest.mark.parametrize("kind", OPTIMIZERS)
+@pytest.mark.slow
 def test_captured_engine_conformance(engine: str, kind: OptimizerName) -> None:
     """Covers reused rows, varying row counts, several stacks and per-trial schedules."""
     task = Task(

@@ -134,6 +134,7 @@ def test_engine_conformance(engine: str, kind: OptimizerName) -> None:
 
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("kind", ("nesterov", "adamw"))
+@pytest.mark.slow
 def test_large_rows_with_per_trial_schedules(engine: str, kind: OptimizerName) -> None:
     task = Task(workload=workload(wide_mlp), curve=curve(kind, decays=True), global_batch=3)
     suite.check_engine(ENGINES[engine], task, trials=3)
@@ -143,6 +144,7 @@ def test_large_rows_with_per_trial_schedules(engine: str, kind: OptimizerName) -
 
 
 @pytest.mark.parametrize("engine", ("pool", "vmap"))
+@pytest.mark.slow
 def test_buffers_that_a_forward_pass_changes(engine: str) -> None:
     task = Task(
         workload=workload(norm_net, inputs=(1, 6, 6)), curve=curve("heavy_ball"), global_batch=4
@@ -162,6 +164,7 @@ def test_buffers_that_a_forward_pass_changes(engine: str) -> None:
         ("layers-sizes", wide_image_net, 5),
     ],
 )
+@pytest.mark.slow
 def test_images(engine: str, model, batch: int) -> None:
     side = 8 if model is image_net else 6
     task = Task(
@@ -198,6 +201,7 @@ def test_custom_loss(engine: str) -> None:
     suite.check_engine(ENGINES[engine], task, trials=3)
 
 
+@pytest.mark.slow
 def test_single_sample_and_full_batch() -> None:
     for batch in (1, 40):
         task = Task(workload=workload(mlp), curve=curve("nesterov"), global_batch=batch)

@@ -19,7 +19,7 @@ import pytest
 from shoal.report import write_run_report
 from shoal.report.figures import PANELS
 
-pytestmark = pytest.mark.browser
+pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
 FLAGS = (
     "--headless",

@@ -56,6 +56,7 @@ def test_an_unknown_panel_is_refused(make_run) -> None:
         panel(run, "lose")
 
 
+@pytest.mark.slow
 def test_no_pyplot_and_no_matplotlib_before_it_is_needed(make_run) -> None:
     made = make_run(total=640, script=((0.0, "", ("w0",), 0.0),))
     code = (

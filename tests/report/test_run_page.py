@@ -83,6 +83,7 @@ def test_the_page_is_well_formed_and_self_contained(make_run) -> None:
     assert inner <= set(page.ids)
 
 
+@pytest.mark.slow
 def test_all_panels_appear_in_both_layouts(make_run) -> None:
     made = make_run()
     _, page = read_page(made.directory)
@@ -97,6 +98,7 @@ def test_all_panels_appear_in_both_layouts(make_run) -> None:
                 )
 
 
+@pytest.mark.slow
 def test_headline_matches_the_data(make_run) -> None:
     made = make_run()
     _, page = read_page(made.directory)
@@ -121,6 +123,7 @@ def test_headline_reports_repeated_and_missed_samples(make_run) -> None:
     assert "12 samples repeated and 3 missed" in summarize_run(load_run(made.directory))
 
 
+@pytest.mark.slow
 def test_event_table_matches_the_data(make_run) -> None:
     made = make_run()
     text, page = read_page(made.directory)
@@ -136,6 +139,7 @@ def test_event_table_matches_the_data(make_run) -> None:
     assert text.count('class="kind kill"') == text.count('class="kind leave"') == 1
 
 
+@pytest.mark.slow
 def test_baselines_sample_counts_and_configuration_are_shown(make_run) -> None:
     made = make_run()
     _, page = read_page(made.directory)
@@ -146,6 +150,7 @@ def test_baselines_sample_counts_and_configuration_are_shown(make_run) -> None:
         assert word in page.texts["configuration"]
 
 
+@pytest.mark.slow
 def test_the_embedded_table_is_the_committed_steps(make_run) -> None:
     made = make_run()
     _, page = read_page(made.directory)
@@ -156,6 +161,7 @@ def test_the_embedded_table_is_the_committed_steps(make_run) -> None:
     assert [int(row["workers"]) for row in rows] == [len(row["workers"]) for row in made.steps]
 
 
+@pytest.mark.slow
 def test_unfinished_run_is_labeled(make_run) -> None:
     made = make_run(total=2_000, script=ALONE, summary=False)
     (made.directory / "control.json").write_text("{}")
@@ -166,6 +172,7 @@ def test_unfinished_run_is_labeled(make_run) -> None:
 
 
 @pytest.mark.parametrize("broken", [lambda step: math.nan, lambda step: 1.0 if step < 9 else None])
+@pytest.mark.slow
 def test_nonfinite_losses_are_marked(make_run, broken) -> None:
     made = make_run(losses=broken)
     text, page = read_page(made.directory)
@@ -181,6 +188,7 @@ def test_a_run_without_a_step_has_a_page(tmp_path: Path) -> None:
     assert "The membership did not change." in text
 
 
+@pytest.mark.slow
 def test_a_single_step_has_a_page(make_run) -> None:
     made = make_run(total=64, script=ALONE, evaluate=False)
     _, page = read_page(made.directory)
@@ -189,6 +197,7 @@ def test_a_single_step_has_a_page(make_run) -> None:
     assert "no evaluations" in page.texts["wide-panel-scores"]
 
 
+@pytest.mark.slow
 def test_minor_and_malformed_events_do_not_break_the_page(make_run) -> None:
     made = make_run(total=4_000, script=ALONE)
     with (made.directory / "events.jsonl").open("a") as stream:
@@ -208,6 +217,7 @@ def test_minor_and_malformed_events_do_not_break_the_page(make_run) -> None:
     assert any(name.startswith("wide-event-") for name in page.ids)
 
 
+@pytest.mark.slow
 def test_a_long_run_stays_small(make_run) -> None:
     made = make_run(total=42_000, local_batch=2, script=ALONE, evaluate=False)
     assert len(made.steps) == 21_000
@@ -216,6 +226,7 @@ def test_a_long_run_stays_small(make_run) -> None:
     assert len(text) < 2_500_000
 
 
+@pytest.mark.slow
 def test_writing_twice_replaces_the_page_and_leaves_nothing_else(make_run) -> None:
     made = make_run(total=2_000, script=ALONE)
     before = {path.name for path in made.directory.iterdir()} | {"report.html"}
@@ -267,6 +278,7 @@ def verb(*arguments: str):
     return CliRunner().invoke(app, ["report", *arguments])
 
 
+@pytest.mark.slow
 def test_command_prints_the_report_path(make_run) -> None:
     made = make_run(total=2_000, script=ALONE)
     result = verb(str(made.directory))

@@ -39,7 +39,7 @@ from shoal.study.summary import check_reliability
 from shoal.trials.records import Budget, Goal
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
-pytestmark = pytest.mark.xdist_group("study_page")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("study_page")]
 
 TRUTHS = {
     "sgd": Truth(luck=0.2),

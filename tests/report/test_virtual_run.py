@@ -15,6 +15,8 @@ from shoal.report import write_run_report
 from shoal.report.run import load_run
 from shoal.report.text import summarize_run
 
+pytestmark = pytest.mark.slow
+
 SAMPLES = 400
 
 

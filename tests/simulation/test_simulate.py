@@ -364,9 +364,9 @@ def test_weights_that_are_not_finite_never_reach_the_server(rule):
     ("rule", "changes", "message"),
     [
         (AllReduce(), {"trigger": "total-count"}, "exchanges gradients in every step"),
-        (EASGD(synchronous=True), {"trigger": "background"}, "take all workers together"),
-        (SGP(), {"trigger": "background"}, "take all workers together"),
-        (LocalSGD(), {"trigger": "background"}, "only Leader, EAMSGD"),
+        (EASGD(synchronous=True), {"trigger": "background"}, "does not support"),
+        (SGP(), {"trigger": "background"}, "does not support"),
+        (LocalSGD(), {"trigger": "background"}, "Leader, EAMSGD"),
         (Leader(momentum_policy="interpolate"), {"trigger": "background"}, "snapshots hold"),
         (Leader(anchor=0.1), {"trigger": "background"}, "anchor.*0.1"),
     ],
@@ -381,7 +381,7 @@ def test_unsupported_trigger_is_rejected(rule, changes, message):
     [
         ({"workers": 0}, "workers.*0"),
         ({"trigger": "random"}, "'random'"),
-        ({"groups": 3}, "groups.*3"),
+        ({"groups": 3}, "3 groups"),
         ({"models": ("teacher",)}, "'teacher'"),
         ({"target": ("accuracy", 0.1)}, "'accuracy'"),
         ({"split": "test"}, "no test split"),
@@ -420,6 +420,7 @@ def test_result_is_json_and_labeled_as_simulated():
     assert json.loads(json.dumps(found, allow_nan=False)) == found
 
 
+@pytest.mark.slow
 def test_hundreds_of_workers_with_membership_changes():
     events = tuple(ClusterEvent(kind="kill", at_seconds=0.1 * w, worker=w) for w in range(1, 40, 2))
     found = run(

@@ -23,6 +23,8 @@ from shoal.testing.synthetic_archive import (
 )
 from shoal.trials.records import Goal, Outcome, SearchKey
 
+pytestmark = pytest.mark.slow
+
 ERROR = "val/classification_error"
 CNN = "mnist/simple_cnn_base"
 

@@ -112,6 +112,7 @@ class Killed(BaseException):
     """Simulates a kill, after which no cleanup may run."""
 
 
+@pytest.mark.slow
 def test_crash_at_any_file_operation_loses_nothing(tmp_path, monkeypatch):
     calls = 0
     last = 10**9
@@ -162,6 +163,7 @@ def test_crash_at_any_file_operation_loses_nothing(tmp_path, monkeypatch):
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_killed_compactions_lose_nothing(tmp_path):
     with StudyWriter(tmp_path / "rows" / "r.jsonl") as writer:
         for number in range(40):

@@ -148,6 +148,7 @@ def test_truncation_loses_at_most_the_last_line(tmp_path):
         assert repr(tail.rows()) == repr(rows[kept:])
 
 
+@pytest.mark.slow
 def test_truncated_study_keeps_complete_lines(tmp_path):
     write_study(tmp_path / "a")
     write_study(tmp_path / "b")
@@ -164,6 +165,7 @@ def test_truncated_study_keeps_complete_lines(tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_four_writers_and_a_reader_lose_no_row(tmp_path):
     writers = [start(tmp_path, number, EVALUATIONS) for number in range(4)]
     try:
@@ -187,6 +189,7 @@ def test_four_writers_and_a_reader_lose_no_row(tmp_path):
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_a_killed_writer_loses_nothing_it_had_written(tmp_path):
     killed, other = start(tmp_path, 0, 10**6), start(tmp_path, 1, EVALUATIONS)
     try:
