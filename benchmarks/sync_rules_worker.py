@@ -22,7 +22,7 @@ from benchmarks.own_network import loopback_bytes
 from benchmarks.step_worker import LAYERS, data, mlp
 from benchmarks.sync_launches import WORKERS
 from shoal import sync
-from shoal.fleet.rounds.http_transport import HttpCarrier
+from shoal.fleet.rounds.transport import HttpTransport
 from shoal.fleet.socket_meter import SocketMeter
 
 SIZE = "351k"
@@ -98,9 +98,9 @@ class Worker:
 
 def send_over_the_network(fleet: shoal.Fleet) -> None:
     """As between machines: the workers of this one would read a leader's weights in shared memory."""
-    carrier = fleet._rounds.carrier if fleet._rounds is not None else None
-    if isinstance(carrier, HttpCarrier):
-        carrier.server.lender = None
+    transport = fleet._rounds.transport if fleet._rounds is not None else None
+    if isinstance(transport, HttpTransport):
+        transport.server.lender = None
 
 
 def be_quiet(name: str, out: Path, moment: str) -> None:

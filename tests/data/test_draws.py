@@ -163,12 +163,12 @@ def test_invalid_spans_are_rejected(span: tuple[int, int]) -> None:
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"num_workers": -1}, "num_workers = -1"),
-        ({"prefetch": 0}, "prefetch = 0"),
+        ({"num_workers": -1}, "num_workers must"),
+        ({"prefetch": 0}, "prefetch must"),
         ({"seed": -1}, "seed must.*got -1"),
         (
             {"num_workers": 1, "multiprocessing_context": "thread"},
-            "multiprocessing_context = 'thread'",
+            "got 'thread'",
         ),
     ],
 )
@@ -178,7 +178,7 @@ def test_options_out_of_range_are_refused(options: dict, said: str) -> None:
 
 
 def test_settings_without_effect_warn() -> None:
-    with pytest.warns(UserWarning, match="num_workers = 2 has no effect on a data set of tensors"):
+    with pytest.warns(UserWarning, match="num_workers = 2 has no effect on a dataset of tensors"):
         Draws(torch.arange(10), seed=0, num_workers=2).fetch(0, 5)
     if not torch.accelerator.is_available():
         with pytest.warns(UserWarning, match="pin_memory = True has no effect"):

@@ -55,14 +55,14 @@ class Model(RuleBasedStateMachine):
     def draw(self, name, share):
         undrawn = len(self.held[name]) - self.drawn[name]
         self.drawn[name] += round(share * undrawn)
-        self.leases.drew(name, self.drawn[name])
-        self.leases.drew(name, self.settled[name])  # an older word changes nothing
+        self.leases.record_drawn(name, self.drawn[name])
+        self.leases.record_drawn(name, self.settled[name])  # an older word changes nothing
 
     @rule(name=st.sampled_from(NAMES), share=st.floats(0, 1))
     def settle(self, name, share):
         now = self.settled[name] + round(share * (self.drawn[name] - self.settled[name]))
-        self.leases.settle(name, now)
-        self.leases.settle(name, self.settled[name])
+        self.leases.commit(name, now)
+        self.leases.commit(name, self.settled[name])
         for where in self.held[name][self.settled[name] : now]:
             self.fate[where] = "used"
         self.used += now - self.settled[name]
@@ -70,7 +70,7 @@ class Model(RuleBasedStateMachine):
 
     @rule(name=st.sampled_from(NAMES))
     def end(self, name):
-        self.leases.end(name)
+        self.leases.release(name)
         for where in self.held[name][self.settled[name] : self.drawn[name]]:
             self.fate[where] = "discarded"
         for where in self.held[name][self.drawn[name] :]:
@@ -82,13 +82,13 @@ class Model(RuleBasedStateMachine):
     @rule(adopt=st.booleans())
     def a_checkpoint_keeps_what_is_used_and_frees_the_rest(self, adopt):
         restored = LeaseTable()
-        assert restored.restore(json.loads(json.dumps(self.leases.mark())))
-        account = restored.account()
+        assert restored.restore(json.loads(json.dumps(self.leases.state_dict())))
+        account = restored.counts()
         assert (account.used, account.discarded) == (self.used, self.discarded)
         assert account.pending == 0
         held = sum(len(self.held[name]) - self.settled[name] for name in NAMES)
-        assert account.returned == self.leases.account().returned + held
-        assert not restored.restore(self.leases.mark())  # the second is not heard
+        assert account.returned == self.leases.counts().returned + held
+        assert not restored.restore(self.leases.state_dict())  # the second is not heard
         if adopt:
             self.leases = restored
             for name in NAMES:
@@ -98,7 +98,7 @@ class Model(RuleBasedStateMachine):
 
     @invariant()
     def the_account_is_right(self):
-        account = self.leases.account()
+        account = self.leases.counts()
         pending = sum(self.drawn[name] - self.settled[name] for name in NAMES)
         assert account == SampleCounts(
             drawn=self.used + self.discarded + pending,
@@ -124,10 +124,10 @@ def test_retried_request_gets_the_same_grant():
 def test_again_policy_reissues_pending_samples():
     leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=20, count=8, again=True)
-    leases.settle("w0", 3)
-    leases.drew("w0", 6)
-    leases.end("w0")
-    assert leases.account() == SampleCounts(drawn=3, used=3, discarded=0, pending=0, returned=5)
+    leases.commit("w0", 3)
+    leases.record_drawn("w0", 6)
+    leases.release("w0")
+    assert leases.counts() == SampleCounts(drawn=3, used=3, discarded=0, pending=0, returned=5)
     again = leases.lease("w1", epoch=0, samples=20, count=20)
     assert (again.start, again.stop) == (3, 8)
 
@@ -136,14 +136,14 @@ def test_again_policy_reissues_pending_samples():
 def test_finished_epoch_stays_finished_despite_a_stale_lease_checkpoint(is_marked):
     leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=10, count=10)
-    leases.settle("w0", 7)
-    mark = leases.mark() if is_marked else {}
+    leases.commit("w0", 7)
+    mark = leases.state_dict() if is_marked else {}
     again = LeaseTable()
     assert again.restore(advance_checkpoint(mark, epoch=1, samples=10))
-    assert again.account().used == 10
+    assert again.counts().used == 10
     again.lease("w1", epoch=1, samples=10, count=10)
-    again.settle("w1", 10)
-    assert again.account().used == 20
+    again.commit("w1", 10)
+    assert again.counts().used == 20
 
 
 def test_leases_stop_at_the_end_of_the_epoch():
@@ -176,7 +176,7 @@ def test_drawing_beyond_the_lease_is_rejected():
     leases = LeaseTable()
     leases.lease("w0", epoch=0, samples=10, count=4)
     with pytest.raises(UsageError, match="draw 5 samples: w0 has leased 4 positions"):
-        leases.settle("w0", 5)
+        leases.commit("w0", 5)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import pack_sequence
 
 import shoal
-from shoal.fleet.rounds.parameter_server import ServerSeat
+from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.step.device import to_device
 from shoal.scaling import AdaScale
 from shoal.sync import Lookahead, PowerSGD
@@ -158,7 +158,7 @@ def test_custom_batches_move_with_their_to_method() -> None:
 def test_a_transferred_server_variable_stays_on_the_host() -> None:
     with pretended_gpu():
         there = torch.ones(1, 3, device="cuda")
-        seat = ServerSeat(value=there)
+        seat = ParameterServer(value=there)
         seat.inherit(VariableState(value=2 * there, visits=1), met=0)
         assert seat.add("somebody", 1, torch.ones(1, 3)) == 2
         assert seat.value is not None and seat.value.tolist() == [[3.0, 3.0, 3.0]]

@@ -131,8 +131,8 @@ def test_disconnect_releases_leases():
     store = CoordinationStore()
     with store.leases_of("w0") as leases:
         leases.lease("w0", epoch=0, samples=8, count=6, again=True)
-        leases.settle("w0", 2)
-        leases.drew("w0", 4)
+        leases.commit("w0", 2)
+        leases.record_drawn("w0", 4)
     store.record_disconnect("w0")
     with store.leases_of("w1") as leases:
         lease = leases.lease("w1", epoch=0, samples=8, count=8)

@@ -156,7 +156,7 @@ FAULTS: list[tuple[type[Sound], Callable[[Any], None], str]] = [
     ),
     (NotQuitePlain, suite.check_alone, "not plain SGD, first in step 2"),
     (TakesAnyState, suite.check_foreign_state, "accepted a state"),
-    (MovesOldWorkers, lambda rule: suite.check_joins(rule, 2), "a join moved workers"),
+    (MovesOldWorkers, lambda rule: suite.check_joins(rule, 2), "a join moved existing"),
     (KeepsCounting, lambda rule: suite.check_early_round(rule, 2), "since must be 0"),
     (SaysNothing, suite.check_declarations, "alone is empty"),
 ]

@@ -1,10 +1,8 @@
-"""The loader: a worker's micro-batches by position, read ahead in the background.
+"""Load micro-batches by position, with prefetching.
 
-A training loop asks for one span of positions at a time and says which it expects to ask for next.
-Loader processes read ahead along that expectation. When it turns out wrong, because the workers
-have changed or a step is drawn again, what was read for nothing is thrown away, what is still
-wanted is kept, and the processes go on. A batch depends on its positions alone, so reading ahead
-can never lose or repeat a sample.
+The training loop requests one span at a time and predicts the next ones, which loader processes prefetch.
+After a membership change or a retried step, batches that are no longer needed are dropped. A batch
+depends only on its positions, so prefetching cannot lose or repeat a sample.
 """
 
 from __future__ import annotations
@@ -26,7 +24,14 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from shoal.data.order import Order
-from shoal.data.reading import NOTHING, Failure, LoaderProcessSetup, RemoteReader, Span, SpanReader
+from shoal.data.reading import (
+    NOTHING,
+    LoaderFailure,
+    LoaderProcessSetup,
+    RemoteReader,
+    Span,
+    SpanReader,
+)
 from shoal.data.sources import Collate, source_of
 from shoal.errors import UsageError
 
@@ -34,38 +39,33 @@ Upcoming = Callable[[], Iterable[Span]]
 
 
 class Draws:
-    """The micro-batches of one data set, by position.
+    """The micro-batches of one dataset, addressed by position.
 
-    Position p of a run over n samples is the sample ``Order(n, seed, epoch=p // n)[p % n]``.
-    Tensors and arrays are gathered in the training process; other data sets are read sample by
-    sample, each sample from its own random state (see :func:`shoal.data.sample_generator`), in the
-    training process or in loader processes.
+    Position p is the sample ``Order(n, seed, epoch=p // n)[p % n]``. Tensors and arrays are gathered in
+    the training process. Other datasets are read sample by sample, each with its own random state; see
+    :func:`shoal.data.sample_generator`.
 
-    Loader processes are forked where the platform is Linux: nothing need be picklable and no
-    ``if __name__ == "__main__"`` is needed. They let go of the training process's internet sockets
-    and are ended by the kernel when it is killed; so a data set that talks to a server must connect
-    in the process that reads. One that keeps locks or threads of its own is better off with
-    ``multiprocessing_context="forkserver"``, where it must be picklable.
+    On Linux, loader processes are forked, so the dataset need not be picklable and the script needs no
+    ``__main__`` guard. They die with the training process and close its internet sockets, so a dataset
+    that uses a server must connect in the process that reads. For a dataset with locks or threads, use
+    ``"forkserver"``, which requires pickling.
 
     Args:
-        dataset: tensors, arrays, a tuple or dict of them, a ``TensorDataset``, a map-style
-            ``Dataset``, or anything with ``__getitem__`` and ``__len__``.
-        seed: of the run, 0 to 2**64 - 1.
-        n: the length the run began with; None for the present length.
-        shuffled: False to read in the data set's own order (evaluation).
-        num_workers: loader processes of this worker, as in PyTorch's DataLoader; 0 reads in the
-            training process.
-        collate: makes a batch of a list of samples; None for torch's ``default_collate``.
-        prefetch: micro-batches that each loader process reads ahead, >= 1.
-        pin_memory: put batches into page-locked memory, for copies to a GPU.
-        worker_init: called in each loader process with its number before it reads.
-        multiprocessing_context: ``"fork"``, ``"forkserver"`` or ``"spawn"``; None for the choice
-            above.
+        dataset: A map-style dataset, or tensors or arrays, optionally in a tuple or dict.
+        seed: The run's seed, in [0, 2**64).
+        n: The dataset's length when the run started. Defaults to its current length.
+        shuffled: If False, read in the dataset's own order.
+        num_workers: Number of loader processes, as in DataLoader.
+        collate: DataLoader's ``collate_fn``.
+        prefetch: Micro-batches prefetched per loader process, >= 1.
+        pin_memory: Return batches in page-locked memory.
+        worker_init: DataLoader's ``worker_init_fn``.
+        multiprocessing_context: ``"fork"``, ``"forkserver"`` or ``"spawn"``.
 
     Raises:
-        TypeError: a data set that cannot be read by index.
-        ValueError: a seed or a length out of range (``UsageError`` for no samples, a length other
-            than ``n``, or another number out of range).
+        TypeError: The dataset cannot be read by index.
+        ValueError: The seed or length is out of range.
+        UsageError: The dataset is empty, its length is not ``n``, or an option is invalid.
 
     Example:
         >>> draws = Draws(torch.arange(10), seed=0)
@@ -89,28 +89,29 @@ class Draws:
         multiprocessing_context: str | None = None,
     ) -> None:
         if num_workers < 0:
-            raise UsageError(f"num_workers = {num_workers}; use 0 or more loader processes")
+            raise UsageError(f"num_workers must be at least 0, got {num_workers}.")
         if prefetch < 1:
-            raise UsageError(f"prefetch = {prefetch}; a loader process reads at least 1 ahead")
+            raise UsageError(f"prefetch must be at least 1, got {prefetch}.")
         self._source = source_of(dataset, collate)
         self.n = len(self._source) if n is None else n
         self.check_length()
-        Order(n=self.n, seed=seed, epoch=0)  # refuses a length or seed out of range now, not later
+        # Validate the length and seed early.
+        Order(n=self.n, seed=seed, epoch=0)
         self._pins = _may_pin(pin_memory)
-        self._background: _Background | None = None
+        self._prefetcher: _Prefetcher | None = None
         reading = {"n": self.n, "seed": seed}
         self._reader = SpanReader(self._source, **reading, shuffled=shuffled, restores=True)
         self._readers = [self._reader]
         if num_workers and self._source.in_memory:
             warnings.warn(
-                f"num_workers = {num_workers} has no effect on a data set of tensors or arrays: a "
-                "batch is one gather, quicker than its way back from a loader process",
+                f"num_workers = {num_workers} has no effect on a dataset of tensors or arrays, which "
+                "is faster to read in the training process.",
                 stacklevel=2,
             )
         elif num_workers:
             remote = SpanReader(self._source, **reading, shuffled=shuffled, restores=False)
             self._readers.append(remote)
-            self._background = _Background(
+            self._prefetcher = _Prefetcher(
                 RemoteReader(remote),
                 processes=num_workers,
                 prefetch=prefetch,
@@ -121,59 +122,41 @@ class Draws:
         self._closed = False
 
     def fetch(self, start: int, stop: int, upcoming: Upcoming | None = None) -> object:
-        """The batch of the samples at positions start <= p < stop.
+        """Return a newly allocated batch of the samples at positions start <= p < stop.
 
-        Args:
-            start: first position, counted from the start of the run, >= 0.
-            stop: one past the last; > start and within the same epoch.
-            upcoming: called for the spans most likely asked for next, in order; only as many are
-                taken as are read ahead. None: nothing is read ahead.
-
-        Returns:
-            What the collate function makes of the samples; for tensors the same structure with a
-            batch dimension. New tensors that nobody else holds.
+        ``upcoming`` yields the spans to prefetch and is consumed lazily. Dataset errors propagate, with a
+        loader process's traceback as their cause.
 
         Raises:
-            ValueError: an empty span, one that crosses the end of an epoch, or a loader that is
-            closed. Exception: whatever the data set raises, its traceback in a loader process as
-            the cause.
+            ValueError: The span is empty or crosses an epoch boundary, or the loader is closed.
         """
         if self._closed:
-            raise ValueError("these draws are closed; make new ones to read on")
+            raise ValueError("Cannot fetch from a closed Draws. Create a new one.")
         self._check_span((start, stop))
-        if self._background is None:
+        if self._prefetcher is None:
             batch = self._reader.read((start, stop))
-            return _pinned(batch) if self._pins else batch
-        return self._background.fetch((start, stop), upcoming)
+            return _pin(batch) if self._pins else batch
+        return self._prefetcher.fetch((start, stop), upcoming)
 
     def divide(self, parts: int) -> None:
-        """Read by the order of a run whose workers each have their own part of the data.
-
-        Args:
-            parts: of the run; to be told before the first fetch. 0: there are none.
-        """
+        """Use ``parts`` fixed shards, or 0 for a shared order. Call this before the first fetch."""
         for reader in self._readers:
             reader.parts = parts
 
     def check_length(self) -> None:
-        """Make sure that the data set has the length the run began with.
-
-        Raises:
-            UsageError: it has another, so positions would mean other samples.
-        """
+        """Raise UsageError if the dataset's length has changed."""
         length = len(self._source)
         if length != self.n:
             raise UsageError(
-                f"the data set has {length} samples, but had {self.n} when the run began; it must "
-                "keep its length, or samples would be missed and repeated. Make the change between "
-                "runs"
+                f"The dataset has {length} samples, but had {self.n} when the run began. Continuing "
+                "would skip or repeat samples. Change the dataset only between runs."
             )
 
     def close(self) -> None:
-        """End the loader processes. Harmless when called twice."""
+        """Stop the loader processes. Safe to call twice."""
         self._closed = True
-        if self._background is not None:
-            self._background.close()
+        if self._prefetcher is not None:
+            self._prefetcher.close()
 
     def __enter__(self) -> Draws:
         return self
@@ -190,34 +173,28 @@ class Draws:
         start, stop = span
         if not 0 <= start < stop or (stop - 1) // self.n != start // self.n:
             raise ValueError(
-                f"positions [{start}, {stop}) of epochs of {self.n} samples; a span is not empty "
-                "and lies within one epoch"
+                f"Expected a non-empty span that lies within one epoch of {self.n} samples, got "
+                f"[{start}, {stop})."
             )
 
 
-class _Feed:
-    """What loader processes read next: the spans put here, or nothing when there are none.
-
-    It never ends, so that the loader processes never do, and every answer taken sends one more
-    request: the number under way stays the same.
-    """
+class _SpanSampler:
+    """An endless sampler that pads with no-op spans, which keeps the loader processes alive."""
 
     def __init__(self) -> None:
         self.todo: deque[Span] = deque()
-        self.under_way: deque[Span] = deque()
+        self.in_flight: deque[Span] = deque()
 
     def __iter__(self) -> Iterator[Span]:
         return self
 
     def __next__(self) -> Span:
         span = self.todo.popleft() if self.todo else NOTHING
-        self.under_way.append(span)
+        self.in_flight.append(span)
         return span
 
 
-class _Background:
-    """Loader processes and what they have read ahead."""
-
+class _Prefetcher:
     def __init__(
         self,
         reader: RemoteReader,
@@ -230,8 +207,8 @@ class _Background:
     ) -> None:
         if context not in multiprocessing.get_all_start_methods():
             raise UsageError(
-                f"multiprocessing_context = {context!r}; here it is one of "
-                f"{', '.join(multiprocessing.get_all_start_methods())}"
+                "multiprocessing_context must be one of "
+                f"{', '.join(multiprocessing.get_all_start_methods())}, got {context!r}."
             )
         self._reader = reader
         self._processes = processes
@@ -239,27 +216,29 @@ class _Background:
         self._pins = pins
         self._user_init = user_init
         self._context = context
-        self._feed = _Feed()
-        self._early: dict[Span, object] = {}
+        self._feed = _SpanSampler()
+        self._prefetched: dict[Span, object] = {}
         self._answers: Iterator[tuple[Span, object]] | None = None
         self._children: list[BaseProcess] = []
 
     def fetch(self, span: Span, upcoming: Upcoming | None) -> object:
         ahead = islice(upcoming(), self._processes * self._prefetch) if upcoming else ()
         wanted = dict.fromkeys((span, *ahead))
-        self._early = {s: batch for s, batch in self._early.items() if s in wanted}
-        under_way = set(self._feed.under_way)
-        self._feed.todo = deque(s for s in wanted if s not in under_way and s not in self._early)
+        self._prefetched = {s: batch for s, batch in self._prefetched.items() if s in wanted}
+        in_flight = set(self._feed.in_flight)
+        self._feed.todo = deque(
+            s for s in wanted if s not in in_flight and s not in self._prefetched
+        )
         if self._answers is None:
             self._start()
-        while span not in self._early:
+        while span not in self._prefetched:
             answered, batch = self._next_answer()
-            sent = self._feed.under_way.popleft()
+            sent = self._feed.in_flight.popleft()
             assert answered == sent, f"asked for {sent}, got {answered}"
             if answered in wanted:
-                self._early[answered] = batch
-        batch = self._early.pop(span)
-        if isinstance(batch, Failure):
+                self._prefetched[answered] = batch
+        batch = self._prefetched.pop(span)
+        if isinstance(batch, LoaderFailure):
             batch.reraise()
         return batch
 
@@ -269,19 +248,16 @@ class _Background:
             for child in self._children:
                 if not child.is_alive():
                     raise RuntimeError(
-                        f"loader process (pid {child.pid}) ended with {child.exitcode}; a negative "
-                        "number is a signal, -9 most often for want of memory. Fewer num_workers or "
-                        "a smaller prefetch take less"
+                        f"A loader process (pid {child.pid}) exited with code {child.exitcode}. Code -9 "
+                        "usually means that memory ran out. In that case, reduce num_workers or prefetch."
                     )
             return next(self._answers)
         except BaseException:
-            # A loader process is gone, or Ctrl-C came between: what is under way is unknown, so the
-            # next fetch starts afresh.
+            # After a crash or Ctrl-C the requests in flight are unknown, so restart on the next fetch.
             self.close()
             raise
 
     def _start(self) -> None:
-        """Start the loader processes, which at once begin to read what is to do."""
         on_main = threading.current_thread() is threading.main_thread()
         loader = DataLoader(
             cast("torch.utils.data.Dataset[tuple[Span, object]]", self._reader),
@@ -296,8 +272,7 @@ class _Background:
             generator=torch.Generator(),
             worker_init_fn=LoaderProcessSetup(
                 parent=os.getpid(),
-                # The kernel's promise is about the thread that forks, which only for the main
-                # thread means the process.
+                # The parent-death signal follows the forking thread, so only the main thread can use it.
                 dies_with_parent=self._context == "fork" and on_main,
                 inherits=self._context == "fork",
                 user=self._user_init,
@@ -305,16 +280,16 @@ class _Background:
         )
         before = set(multiprocessing.active_children())
         with warnings.catch_warnings():
-            # Python 3.12 on warns of a fork among threads. None of them is needed in the loader
-            # process, which runs the data set alone and ends without the interpreter's tidying up.
+            # Python 3.12+ warns about forking with threads. The loader needs none of them and exits
+            # without interpreter cleanup.
             warnings.filterwarnings("ignore", ".*multi-threaded.*fork", DeprecationWarning)
             self._answers = iter(loader)
         self._children = [p for p in multiprocessing.active_children() if p not in before]
 
     def close(self) -> None:
         answers, self._answers = self._answers, None
-        self._early.clear()
-        self._feed = _Feed()
+        self._prefetched.clear()
+        self._feed = _SpanSampler()
         if answers is None:
             return
         # Dropping the iterator would do, but only once the last traceback that holds it is gone.
@@ -329,7 +304,6 @@ class _Background:
 
 
 def _default_context() -> str:
-    """Fork on Linux, whatever Python's own default is; elsewhere Python's own."""
     return "fork" if sys.platform.startswith("linux") else multiprocessing.get_start_method()
 
 
@@ -340,26 +314,24 @@ def _unchanged(answer: object) -> object:
 def _may_pin(asked: bool) -> bool:
     if asked and not torch.accelerator.is_available():
         warnings.warn(
-            "pin_memory = True has no effect: page-locked memory is for copies to an accelerator, "
-            "and torch finds none",
+            "pin_memory = True has no effect, because no accelerator is available.",
             stacklevel=3,
         )
         return False
     return asked
 
 
-def _pinned(batch: object) -> object:
-    """The batch with its tensors in page-locked memory, its structure kept."""
+def _pin(batch: object) -> object:
     if isinstance(batch, Tensor):
         return batch.pin_memory() if batch.device.type == "cpu" else batch
     if isinstance(batch, Mapping):
         named = cast("Mapping[object, object]", batch)
-        return {name: _pinned(member) for name, member in named.items()}
+        return {name: _pin(member) for name, member in named.items()}
     if isinstance(batch, list):
-        return [_pinned(member) for member in cast("list[object]", batch)]
+        return [_pin(member) for member in cast("list[object]", batch)]
     if isinstance(batch, tuple):
         members = cast("tuple[object, ...]", batch)
         make = cast("Callable[[list[object]], object]", getattr(members, "_make", tuple))
-        return make([_pinned(member) for member in members])
+        return make([_pin(member) for member in members])
     own = getattr(batch, "pin_memory", None)
     return own() if callable(own) else batch

@@ -211,20 +211,20 @@ class LeaseTable:
         self._last_grant[name] = (request, grant)
         return grant
 
-    def drew(self, name: str, drawn: int) -> None:
+    def record_drawn(self, name: str, drawn: int) -> None:
         """Record how many positions the worker has drawn since its first lease."""
         self._allocator.record_drawn(name, drawn)
 
-    def settle(self, name: str, drawn: int) -> None:
+    def commit(self, name: str, drawn: int) -> None:
         """Count the worker's first ``drawn`` positions as used."""
         self._allocator.commit(name, drawn)
 
-    def end(self, name: str) -> None:
+    def release(self, name: str) -> None:
         """Release the leases of a worker that has exited."""
         self._last_grant.pop(name, None)
         self._allocator.release(name, lost=self._lost.pop(name, "discard"))
 
-    def account(self) -> SampleCounts:
+    def counts(self) -> SampleCounts:
         """Return the current totals."""
         allocator = self._allocator
         return SampleCounts(
@@ -235,7 +235,7 @@ class LeaseTable:
             returned=sum(span_length(self._offsets(e, allocator.free)) for e in self._epochs),
         )
 
-    def mark(self) -> dict[str, object]:
+    def state_dict(self) -> dict[str, object]:
         """Encode as JSON values, treating uncommitted positions as free.
 
         Each row of ``epochs`` is (epoch, samples, high-water mark, free spans below the mark).

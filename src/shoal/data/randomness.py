@@ -1,12 +1,8 @@
-"""Per-sample randomness: what a data set draws for a sample depends on (seed, epoch, index) alone.
+"""Make a sample's random augmentation depend only on (seed, epoch, index).
 
-Augmentation that draws from a worker's own generator gives another picture when another worker, or
-another loader process, happens to read the sample. Here every read starts from a state derived from
-the run's seed, the epoch and the sample's index, so it comes out the same whoever reads it and
-however often.
-
-A data set may draw from the global generators of torch (CPU), numpy and ``random``, which are set
-before each read, or from :func:`sample_generator`.
+The result is then the same on any worker or loader process, and on a retry. A dataset can use the global
+torch (CPU), NumPy and ``random`` generators, which are seeded before each read, or
+:func:`sample_generator`.
 """
 
 from __future__ import annotations
@@ -24,22 +20,12 @@ _reading: ContextVar[SampleRandomness | None] = ContextVar("shoal_reading", defa
 
 
 def sample_seed(seed: int, epoch: int, index: int, stream: int = 0) -> int:
-    """A 64-bit seed for one sample of one epoch.
+    """Hash the arguments into a 64-bit seed with BLAKE2b.
 
-    A keyed hash (BLAKE2b), so neighbouring samples, epochs and seeds have unrelated values.
-
-    Args:
-        seed: of the run, 0 to 2**64 - 1.
-        epoch: 0 to 2**64 - 1.
-        index: of the sample in the data set, 0 to 2**64 - 1.
-        stream: which of several independent seeds of the same sample, 0 to 2**64 - 1. 0 seeds the
-            global generators, k the k-th call of :func:`sample_generator` in a read.
-
-    Returns:
-        An integer in [0, 2**64).
+    Stream 0 seeds the global generators, and stream k seeds a read's k-th :func:`sample_generator`.
 
     Raises:
-        ValueError: an argument outside its range.
+        ValueError: An argument is outside [0, 2**64).
 
     Example:
         >>> sample_seed(0, 0, 1) == sample_seed(0, 0, 1)
@@ -51,46 +37,34 @@ def sample_seed(seed: int, epoch: int, index: int, stream: int = 0) -> int:
         material = struct.pack("<QQQQ", seed, epoch, index, stream)
     except struct.error as error:
         raise ValueError(
-            f"seed, epoch, index, stream = {seed}, {epoch}, {index}, {stream}; "
-            "each is an integer from 0 to 2**64 - 1"
+            f"seed, epoch, index and stream must be integers from 0 to 2**64 - 1, got {seed}, "
+            f"{epoch}, {index} and {stream}."
         ) from error
     digest = hashlib.blake2b(material, digest_size=8, person=b"shoal sample 1")
     return int.from_bytes(digest.digest(), "little")
 
 
 def sample_generator() -> torch.Generator:
-    """A fresh generator for the sample that is being read, to be called inside ``__getitem__``.
+    """Return a new CPU generator for the current sample. Call it inside ``__getitem__``.
 
-    Works in the training process and in loader processes alike. Each call within one read gives
-    another, independent generator, so that two transforms of a sample that both ask do not draw the
-    same numbers; the k-th call always gives the same one.
-
-    Returns:
-        A new CPU generator that nobody else holds.
+    Calls within one read return independent generators, and the k-th call is always seeded the same way.
 
     Raises:
-        RuntimeError: called outside of a read, or in a thread that the data set started itself.
+        RuntimeError: shoal is not reading a sample in this thread.
     """
     current = _reading.get()
     if current is None:
         raise RuntimeError(
-            "sample_generator() outside of a read; it works inside a data set's __getitem__ while "
-            "shoal reads a sample, in the thread that shoal called. Elsewhere use a "
-            "torch.Generator() of your own"
+            "Cannot call sample_generator() outside of a read. Call it in the dataset's "
+            "__getitem__, in the thread that shoal called, or create a torch.Generator()."
         )
     return current.generator()
 
 
 class SampleRandomness:
-    """A context in which samples of one epoch are read, each from its own random state.
+    """A context that seeds the global generators for each sample of an epoch.
 
-    On leaving it the global generators are put back to where they were on entering, so that reading
-    data leaves no trace in the training process's own randomness (dropout, say).
-
-    Args:
-        seed: of the run.
-        epoch: of the samples.
-        restores: whether to put the global generators back; a loader process has no need for it.
+    With ``restores``, it restores them on exit, so that loading data does not affect dropout.
 
     Example:
         >>> with SampleRandomness(0, 3) as randomness:
@@ -143,7 +117,7 @@ class SampleRandomness:
         random.seed(value)
 
     def generator(self) -> torch.Generator:
-        """What :func:`sample_generator` returns at this point of the read."""
+        """Return the current sample's next generator."""
         if self._index < 0:
             raise RuntimeError("no sample is being read yet; call at(index) first")
         self._calls += 1

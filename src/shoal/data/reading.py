@@ -17,8 +17,8 @@ import numpy as np
 from shoal._support.processes import die_with_parent, internet_sockets, release_descriptors
 from shoal.data.allocator import Span
 from shoal.data.order import Indices, Order
-from shoal.data.parts import PartedOrder
-from shoal.data.sources import Source
+from shoal.data.shards import ShardedOrder
+from shoal.data.sources import IndexedSource
 
 _WINDOW = 4096
 
@@ -38,7 +38,7 @@ class SpanReader:
     """
 
     def __init__(
-        self, source: Source, *, n: int, seed: int, shuffled: bool, restores: bool
+        self, source: IndexedSource, *, n: int, seed: int, shuffled: bool, restores: bool
     ) -> None:
         self._source = source
         self._n = n
@@ -68,9 +68,9 @@ class SpanReader:
             window = self._window = _Window(epoch, first, order.take(first, last))
         return window.samples[start - window.first : stop - window.first]
 
-    def _order(self, epoch: int) -> Order | PartedOrder:
+    def _order(self, epoch: int) -> Order | ShardedOrder:
         if self.parts:
-            return PartedOrder(n=self._n, seed=self._seed, epoch=epoch, parts=self.parts)
+            return ShardedOrder(n=self._n, seed=self._seed, epoch=epoch, parts=self.parts)
         return Order(n=self._n, seed=self._seed, epoch=epoch)
 
 
@@ -100,18 +100,18 @@ class RemoteReader:
         try:
             return span, self._reader.read(span)
         except Exception as error:
-            return span, Failure.of(error)
+            return span, LoaderFailure.of(error)
 
 
 @dataclass(frozen=True)
-class Failure:
+class LoaderFailure:
     """A loader process's exception, pickled if possible, with its formatted traceback."""
 
     error: bytes | None
     text: str
 
     @classmethod
-    def of(cls, error: Exception) -> Failure:
+    def of(cls, error: Exception) -> LoaderFailure:
         """Pack an exception that was just caught."""
         text = "".join(traceback.format_exception(error))
         try:

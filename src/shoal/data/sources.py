@@ -27,7 +27,7 @@ _Column: TypeAlias = Tensor | npt.NDArray[np.generic]
 _FEW = 4
 
 
-class Source(Protocol):
+class IndexedSource(Protocol):
     """A dataset that can be read in batches of indices."""
 
     def __len__(self) -> int:
@@ -54,7 +54,7 @@ class _Indexed(Protocol):
     def __getitem__(self, index: int, /) -> object: ...
 
 
-def source_of(dataset: object, collate: Collate | None = None) -> Source:
+def source_of(dataset: object, collate: Collate | None = None) -> IndexedSource:
     """Choose how to read a dataset.
 
     Columns can be a tensor, a numeric array, a tuple or dict of these, a ``TensorDataset``, or a
@@ -128,7 +128,7 @@ class _Selected:
 
     in_memory = True
 
-    def __init__(self, columns: Source, subset: Subset[object]) -> None:
+    def __init__(self, columns: IndexedSource, subset: Subset[object]) -> None:
         self._columns = columns
         self._subset = subset
         self._rows = np.asarray(subset.indices, dtype=np.int64)
@@ -177,7 +177,7 @@ def _tuple_maker(like: object) -> Callable[[Sequence[object]], object]:
     return cast("Callable[[Sequence[object]], object]", getattr(type(like), "_make", tuple))
 
 
-def _columns_of(dataset: object) -> Source | None:
+def _columns_of(dataset: object) -> IndexedSource | None:
     if type(dataset) is Subset:
         subset = cast("Subset[object]", dataset)
         inner = _columns_of(subset.dataset)

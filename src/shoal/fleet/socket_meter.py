@@ -6,13 +6,25 @@ import os
 import socket
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from shoal.transfer.sockets import own_sockets, socket_bytes
 
 if TYPE_CHECKING:
     from shoal.distributed.base import World
-    from shoal.fleet.rounds.driver import Rounds
+    from shoal.sync.traffic import TrafficLog
+
+
+class _CountingTransport(Protocol):
+    @property
+    def socket_sent_bytes(self) -> int: ...
+
+
+class _CountingDriver(Protocol):
+    traffic: TrafficLog
+
+    @property
+    def transport(self) -> _CountingTransport: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +53,7 @@ class SocketMeter:
     the supervisor are not counted. Single-process and torchrun runs count nothing.
     """
 
-    def __init__(self, world: World, rounds: Rounds | None) -> None:
+    def __init__(self, world: World, rounds: _CountingDriver | None) -> None:
         self._world, self._rounds = world, rounds
         self._seen: dict[str, int] = {}
 
@@ -53,7 +65,7 @@ class SocketMeter:
     def look(self) -> SentBytes:
         """Read the counters and return the bytes sent so far."""
         self._count(getattr(self._world, "connections", frozenset()))
-        weights = 0 if self._rounds is None else self._rounds.carrier.socket_sent_bytes
+        weights = 0 if self._rounds is None else self._rounds.transport.socket_sent_bytes
         return SentBytes(group=sum(self._seen.values()), weights=weights)
 
     @property

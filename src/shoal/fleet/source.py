@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from shoal.data.draws import Draws, Upcoming
 from shoal.errors import UsageError
 from shoal.fleet.fingerprint import fingerprint_dataset, fingerprints_match
-from shoal.fleet.groups.segment import Segment, SegmentDraws
+from shoal.fleet.groups.segment import GroupSegment, SegmentDraws
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.step.plan import Batching
 
@@ -34,7 +34,7 @@ class BatchSource(Protocol):
         """Return the batch at positions ``start`` to ``stop``. ``upcoming`` guides prefetching."""
         ...
 
-    def select_group(self, group: int, groups: int) -> Segment:
+    def select_group(self, group: int, groups: int) -> GroupSegment:
         """Read only one group's segment of every epoch."""
         ...
 
@@ -83,8 +83,8 @@ class DatasetSource:
         self._draws.check_length()
         return self._draws.fetch(start, stop, upcoming)
 
-    def select_group(self, group: int, groups: int) -> Segment:
-        segment = Segment(group=group, groups=groups, samples=self._reader.draws.n)
+    def select_group(self, group: int, groups: int) -> GroupSegment:
+        segment = GroupSegment(group=group, groups=groups, samples=self._reader.draws.n)
         self._draws = SegmentDraws(self._reader.draws, segment)
         self.batching = replace(self.batching, samples=segment.size)
         return segment

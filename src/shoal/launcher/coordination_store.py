@@ -128,7 +128,7 @@ class CoordinationStore:
         """Drop a worker's row and release its leases."""
         with self.lock:
             self._rows.pop(name, None)
-            self.leases.end(name)
+            self.leases.release(name)
 
     def record_exit(self, name: str) -> None:
         """Drop a worker's row and release its leases. Its steps still count toward the round."""
@@ -136,7 +136,7 @@ class CoordinationStore:
             self._exited.add(name)
             self._rows.pop(name, None)
             self._in_round.pop(name, None)
-            self.leases.end(name)
+            self.leases.release(name)
             self._drop_unused_rounds()
             self.lock.notify_all()
 

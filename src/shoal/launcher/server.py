@@ -69,7 +69,7 @@ class CoordinationHandlers:
     def _lease(self, body: ConfigTable) -> Reply:
         name, drawn = self._live_worker(body), body.require("drawn", int)
         with self._store.leases_of(name) as leases:
-            leases.drew(name, drawn)
+            leases.record_drawn(name, drawn)
             lease = leases.lease(
                 name,
                 epoch=body.require("epoch", int),
@@ -83,22 +83,22 @@ class CoordinationHandlers:
     def _drew(self, body: ConfigTable) -> Reply:
         name, drawn = self._live_worker(body), body.require("drawn", int)
         with self._store.leases_of(name) as leases:
-            leases.drew(name, drawn)
+            leases.record_drawn(name, drawn)
         return {}
 
     def _settle(self, body: ConfigTable) -> Reply:
         name, drawn = self._live_worker(body), body.require("drawn", int)
         with self._store.leases_of(name) as leases:
-            leases.settle(name, drawn)
+            leases.commit(name, drawn)
         return {}
 
     def _account(self) -> Reply:
         with self._store.lock:
-            return asdict(self._store.leases.account())
+            return asdict(self._store.leases.counts())
 
     def _mark(self) -> Reply:
         with self._store.lock:
-            return self._store.leases.mark()
+            return self._store.leases.state_dict()
 
     def _restore(self, body: ConfigTable) -> Reply:
         mark = body.require("mark", dict)

@@ -11,7 +11,7 @@ import numpy as np
 
 from shoal.data.allocator import LostPolicy, SampleAllocator, span_length
 from shoal.data.order import Indices, Order
-from shoal.data.parts import part_order
+from shoal.data.shards import shard_order
 from shoal.errors import UsageError
 
 ShardName = Literal["shared", "fixed"]
@@ -97,7 +97,7 @@ class ShardedSampler(SharedSampler):
         self._cursors[worker] += count
 
         def order(epoch: int) -> Order:
-            return part_order(size=size, seed=self._seed, worker=worker, epoch=epoch)
+            return shard_order(size=size, seed=self._seed, worker=worker, epoch=epoch)
 
         return shard + self._workers * _look_up(positions, size, order)
 

@@ -27,9 +27,8 @@ from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.http_transport import HttpCarrier
-from shoal.fleet.rounds.parameter_server import ServerSeat
-from shoal.fleet.rounds.transport import Carrier
+from shoal.fleet.rounds.parameter_server import ParameterServer
+from shoal.fleet.rounds.transport import BroadcastTransport, HttpTransport
 from shoal.sync.base import Exchange, Outcome, SyncRule
 from shoal.sync.stacked import Stacked
 from shoal.sync.traffic import TrafficLog
@@ -72,17 +71,17 @@ class Holder:
 
 
 class _Worker:
-    def __init__(self, world: ElasticWorld, carrier: Carrier) -> None:
-        self._world, self._carrier = world, carrier
+    def __init__(self, world: ElasticWorld, transport: BroadcastTransport) -> None:
+        self._world, self._transport = world, transport
         self._holder = Holder()
         world.attach(self._holder)
-        self._seat, self._traffic = ServerSeat(), TrafficLog(nodes={})
+        self._server_state, self._traffic = ParameterServer(), TrafficLog(nodes={})
 
     def begin(self) -> None:
         while True:
             try:
                 exchange = self._begin_sync(None)
-                exchange.has_talked = True
+                exchange.needs_confirmation = True
                 self._end_sync(exchange)
             except ExchangeFailed:
                 self._world.settle(None)
@@ -90,7 +89,7 @@ class _Worker:
             return
 
     def run(self, job: Job) -> dict[str, Any]:
-        self._seat, self._traffic = ServerSeat(), TrafficLog(nodes={})
+        self._server_state, self._traffic = ParameterServer(), TrafficLog(nodes={})
         exchange = self._begin_sync(None)
         task = job.task(exchange.workers)
         x = task.start(exchange.workers)[list(exchange.ranks)]
@@ -130,15 +129,15 @@ class _Worker:
     def _begin_sync(self, scores: Sequence[float] | None) -> FleetExchange:
         note: dict[str, object] = {
             "score": None if scores is None else float(scores[0]),
-            "visits": self._seat.visits if self._seat.value is not None else -1,
-            "weights": self._carrier.address,
+            "visits": self._server_state.visits if self._server_state.value is not None else -1,
+            "weights": self._transport.address,
         }
         meeting = self._world.meet(note)
         return FleetExchange(
             self._world,
             meeting,
-            carrier=self._carrier,
-            seat=self._seat,
+            transport=self._transport,
+            server_state=self._server_state,
             newcomers=frozenset(),
             wire="full",
             traffic=self._traffic,
@@ -190,14 +189,14 @@ def work(board: str, slot: int, workers: int, jobs: Sequence[Job], result: str) 
     link = BoardLink(board, slot=slot)
     timing = ElasticTimeouts(patience_seconds=60.0)
     world = ElasticWorld(link, timing=timing, min_workers=workers)
-    carrier = HttpCarrier(link.advertise, link.token, idle_seconds=timing.transfer_idle_seconds)
-    worker = _Worker(world, carrier)
+    transport = HttpTransport(link.advertise, link.token, idle_seconds=timing.transfer_idle_seconds)
+    worker = _Worker(world, transport)
     try:
         worker.begin()
         torch.save({job.key: worker.run(job) for job in jobs}, result)
     finally:
         world.close()
-        carrier.close()
+        transport.close()
 
 
 def check_in_processes(

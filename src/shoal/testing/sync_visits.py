@@ -20,11 +20,11 @@ from torch import Tensor, nn
 
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.http_transport import HttpCarrier
-from shoal.fleet.rounds.parameter_server_client import Visitor
+from shoal.fleet.rounds.parameter_server_client import ParameterServerClient
+from shoal.fleet.rounds.transport import HttpTransport
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.sync.asynchronous import AsyncExchange, sync_with_server
 from shoal.sync.base import SyncRule
@@ -59,8 +59,8 @@ class _EmptyStore:
 
 
 class _Worker:
-    def __init__(self, world: ElasticWorld, carrier: HttpCarrier) -> None:
-        self._world, self._carrier = world, carrier
+    def __init__(self, world: ElasticWorld, transport: HttpTransport) -> None:
+        self._world, self._transport = world, transport
         self._holder = Holder()
         world.attach(self._holder)
 
@@ -69,21 +69,21 @@ class _Worker:
         rank = int(name[1:])
         model = _Row(task.start(workers)[rank])
         flat, optimizer = FlatWeights(model), torch.optim.SGD(model.parameters(), lr=LR)
-        rounds = Rounds(
+        rounds = SyncDriver(
             job.rule,
             flat=flat,
-            beside=AuxiliaryStateView(flat, optimizer, RunningStatistics(model)),
+            auxiliary=AuxiliaryStateView(flat, optimizer, RunningStatistics(model)),
             world=self._world,
-            carrier=self._carrier,
+            transport=self._transport,
             wire="full",
         )
-        visitor = Visitor(
-            rounds, self._carrier, _EmptyStore(), name, self._world.secret, idle_seconds=10.0
+        client = ParameterServerClient(
+            rounds, self._transport, _EmptyStore(), name, self._world.secret, idle_seconds=10.0
         )
-        exchange = self._begin_sync(rounds, visitor)
-        rounds.settle_in(exchange, exchange.newcomers, is_new=True)
-        visitor.meet(exchange)
-        first = rounds.seat.value
+        exchange = self._begin_sync(rounds, client)
+        rounds.admit(exchange, exchange.newcomers, is_new=True)
+        client.meet(exchange)
+        first = rounds.server_state.value
         self._end_sync(exchange)
         rows: list[Tensor] = []
         visits: list[tuple[int, int]] = []
@@ -93,25 +93,25 @@ class _Worker:
             flat.write(at - task.gradients(at, (rank,), step) * LR)
             rounds.observe(lr=LR, loss=float(task.losses(at, (rank,))), samples=8)
             if rounds.is_due:
-                visitor.opportunity(exchange.meeting.membership.names)
-                visits.append((visitor.fetched_at, visitor.pushed_as))
+                client.run_round(exchange.sync_point.membership.names)
+                visits.append((client.fetched_at, client.pushed_as))
             else:
                 rounds.rest()
             rows.append(flat.flat.clone())
-        exchange = self._begin_sync(rounds, visitor)
-        visitor.meet(exchange)
-        center = visitor.center(exchange)
+        exchange = self._begin_sync(rounds, client)
+        client.meet(exchange)
+        center = client.center(exchange)
         self._end_sync(exchange)
         return {"x": torch.stack(rows), "visits": visits, "first": first, "center": center}
 
-    def _begin_sync(self, rounds: Rounds, visitor: Visitor) -> FleetExchange:
-        meeting = self._world.meet({**rounds.note(), **visitor.note()})
-        is_first = rounds.seat.value is None
+    def _begin_sync(self, rounds: SyncDriver, client: ParameterServerClient) -> FleetExchange:
+        meeting = self._world.meet({**rounds.metadata(), **client.metadata()})
+        is_first = rounds.server_state.value is None
         newcomers = frozenset(meeting.membership.names if is_first else ())
         return rounds.exchange(meeting, newcomers, str(self._holder.meetings))
 
     def _end_sync(self, exchange: FleetExchange) -> None:
-        exchange.has_talked = True
+        exchange.needs_confirmation = True
         exchange.confirm()
         self._holder.meetings += 1
         self._world.adjourn()
@@ -122,13 +122,13 @@ def work(board: str, slot: int, workers: int, jobs: Sequence[Job], result: str) 
     torch.set_num_threads(1)
     link = BoardLink(board, slot=slot)
     world = ElasticWorld(link, timing=ElasticTimeouts(patience_seconds=60.0), min_workers=workers)
-    carrier = HttpCarrier(link.advertise, link.token, idle_seconds=10.0)
-    worker = _Worker(world, carrier)
+    transport = HttpTransport(link.advertise, link.token, idle_seconds=10.0)
+    worker = _Worker(world, transport)
     try:
         torch.save({job.key: worker.run(job, workers) for job in jobs}, result)
     finally:
         world.close()
-        carrier.close()
+        transport.close()
 
 
 class _ServerHistory:

@@ -16,7 +16,7 @@ from torch import nn
 import shoal
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.fleet.groups.link import FleetLink
+from shoal.fleet.groups.link import InterGroupLink
 from shoal.testing import processes
 from shoal.testing.links import Board, BoardLink
 from shoal.transfer.serialization import state_hash
@@ -99,7 +99,7 @@ def train(
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     link = GroupBoardLink(boards, fleet_address, group=group, slot=slot, name=f"w{slot}")
     world = ElasticWorld(link, timing=ElasticTimeouts(patience_seconds=30.0))
-    # Whoever does not begin the run has wrong weights: it has to be given the state.
+    # Only the first worker starts with the right weights.
     model = Model(samples, 1.0 if (group, slot) == (0, 0) else 77.0, float(group != best))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     rule = sync or shoal.sync.Leader(sync_every=4, pull=0.25)
@@ -116,7 +116,7 @@ def train(
     rounds: list[dict[str, Any]] = []
     _watch(loop, rounds, die)
     numbers = torch.arange(samples)
-    FleetLink.announce = _tell_knock  # type: ignore[method-assign]
+    InterGroupLink.announce = _tell_knock  # type: ignore[method-assign]
     fleet.probe(numbers[:8], lambda m, x: (m(x) * len(x), len(x)))
     if getattr(rule, "score", "own") != "probe":
         loop.rounds.score.probe = None
@@ -162,7 +162,7 @@ def train(
     return result
 
 
-def _tell_knock(link: FleetLink) -> None:
+def _tell_knock(link: InterGroupLink) -> None:
     """Report that the group has requested its first inter-group sync."""
     processes.tell("knocks")
 
@@ -178,13 +178,13 @@ def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None)
     apply, start = loop._apply, loop._representative.start
     begun = 0
 
-    def watched_start(errand: str, lineage: str, standing: Any) -> Any:
+    def watched_start(operation: str, lineage: str, group_progress: Any) -> Any:
         nonlocal begun
-        begun += errand == "round"
-        if die == ("before", begun) and errand == "round":
+        begun += operation == "round"
+        if die == ("before", begun) and operation == "round":
             os.kill(os.getpid(), 9)
-        attempt = start(errand, lineage, standing)
-        if die == ("between", begun) and errand == "round":
+        attempt = start(operation, lineage, group_progress)
+        if die == ("between", begun) and operation == "round":
             while not attempt.wait(1.0):
                 pass
             os.kill(os.getpid(), 9)
@@ -210,14 +210,14 @@ def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None)
 
     loop._apply = watched_apply
     loop._representative.start = watched_start
-    lose = loop.rounds.lose_round
+    lose = loop.rounds.skip_round
 
     def watched_lose() -> None:
         lose()
         weights = loop.replica.executor.model.weight.tolist()
         rounds.append({"step": loop.progress.step, "lost": True, "after": weights})
 
-    loop.rounds.lose_round = watched_lose
+    loop.rounds.skip_round = watched_lose
 
 
 def _hold(boards: Sequence[str], fleet: shoal.Fleet, hold_at: int | None, seconds: float) -> None:

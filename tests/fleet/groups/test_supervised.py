@@ -27,7 +27,7 @@ here, name = Path(__file__).parent, os.environ["SHOAL_WORKER"]
 class Model(nn.Module):
     def __init__(self):
         super().__init__()
-        # Everybody but who begins the run has wrong weights: they have to be given the state.
+        # Only w0 starts with the right weights, so the others must receive its state.
         self.weight = nn.Parameter(torch.full(({SAMPLES},), 1.0 if name == "w0" else 1000.0))
 
     def forward(self, numbers):
@@ -153,4 +153,4 @@ def test_groups_need_a_sync_rule(run: Any) -> None:
     script = TRAIN.replace(", sync=rule)", ")")
     one = run(script, "--groups", "2", "--workers", "2")
     assert one.wait(60.0) == 2
-    assert "sync = AllReduce() in a run with groups" in one.out + one.err
+    assert "--groups needs a sync rule" in one.out + one.err

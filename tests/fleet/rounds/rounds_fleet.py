@@ -19,7 +19,7 @@ import shoal
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.rounds.http_transport import HttpCarrier
+from shoal.fleet.rounds.transport import HttpTransport
 from shoal.fleet.strategies import periodic
 from shoal.sync import SyncRule
 from shoal.testing import processes
@@ -35,40 +35,24 @@ HOLD_SECONDS = 30.0
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
-    """One fleet.
+    """One fleet's settings and scripted faults. Workers are identified by slot.
 
-    Args:
-        name: names it.
-        sync: its rule; None: all-reduce.
-        epochs, samples, local_batch: of it.
-        wide: numbers in the model's hidden layer.
-        settings: more arguments of ``shoal.init``.
-        branch_of: workers that use the model's second branch; None: the model has none.
-        is_told: workers tell of every step while it lasts.
-        enters: worker -> the step of w0 at which it enters; others are there from the start.
-        leaves: worker -> its own step at which it asks to leave, once all that enter have done so.
-        good: the worker with the smallest losses, if one is to be known beforehand.
-        poisoned: worker -> its own step after which its weights are not finite.
-        dies_in_transfer: the worker that dies when it has sent the first block of its weights, and
-            in which of its broadcasts.
-        lends: it dies when it has written them into shared memory instead, before others may read.
-        dies_in_sum: the worker that dies in an all-reduce, and in which of them.
-        misses_sum: the worker that alone sees an all-reduce fail, and which of them.
-        evaluates: after every epoch, all models.
-        is_probed: scores come from a common probe set.
-        lies: the worker whose loss is reported a thousand times too low.
-        shape_of: worker -> another width.
-        pause_seconds: that every step takes longer.
-        holds: worker -> its own step that takes longer, and by how many seconds.
-        patience_seconds: for which a worker waits for a fleet.
-        hold_seconds: the most added to a step of the run's second half until all have come and gone.
-        momentum: of the optimizer.
-        quits: worker -> its own step after which it breaks out of its loops, and evaluates.
-        stops_at: the step at which all do so, before they make it.
-        only: the one worker that evaluates between epochs, by mistake.
-        falls_silent: the worker whose loop raises an error that it catches, and that then does other things.
-        keeps_epoch: the epoch after whose steps all write a checkpoint, and stop.
-        join_seconds: for which the coordinator waits for a worker that lives and does not come.
+    Attributes:
+        wide: Hidden width; ``shape_of`` overrides it per worker.
+        branch_of: Workers that use the model's second branch. None omits the branch.
+        is_told: Report every step to the test.
+        enters: The step of w0 at which each late worker joins.
+        leaves, quits, poisoned: The step at which a worker asks to leave, breaks, or gets NaN weights.
+        good, lies: A worker whose loss is scaled down 1,000 times.
+        dies_in_transfer: (worker, broadcast number). With ``lends``, it dies writing shared memory.
+        dies_in_sum, misses_sum: (worker, all-reduce number) at which it dies, or alone sees a failure.
+        holds: A (step, seconds) delay per worker.
+        hold_seconds: Maximum delay per step in the second half, until all joins and leaves are done.
+        stops_at: The step at which all workers break.
+        only: The one worker that wrongly evaluates alone.
+        falls_silent: A worker that catches an error from its loop and stops calling the fleet.
+        keeps_epoch: The epoch after which all workers checkpoint and stop.
+        join_seconds: The lighthouse's join timeout.
     """
 
     name: str
@@ -237,7 +221,7 @@ class Life:
         for epoch in fleet.epochs(job.epochs):
             for x, y, rows in fleet.batches(data(job.samples), local_batch=job.local_batch):
                 if self.entered is None:
-                    self.entered, self.begun = self._flat(), self._beside()
+                    self.entered, self.begun = self._flat(), self._auxiliary()
                 self._pace()
                 if self.steps == job.stops_at:
                     break
@@ -271,7 +255,8 @@ class Life:
         if job.is_told:
             processes.tell(("step", step, rows.tolist()))
         if not fleet.step():
-            self.rows.pop()  # somebody was lost: dealt again
+            # A peer failed, so these samples are reissued.
+            self.rows.pop()
             return
         self.steps += 1
         if job.poisoned.get(self.slot) == self.steps:
@@ -300,7 +285,8 @@ class Life:
             return
         if self.slot == 0:
             for slot, at in job.enters.items():
-                if self.steps >= at:  # its heartbeats run: the next meeting waits for it
+                # Once it sends heartbeats, the next sync point waits for it.
+                if self.steps >= at:
                     _await(Path(f"{self.board}.here{slot}"))
         over = time.monotonic() + job.hold_seconds
         while time.monotonic() < over and not self._has_changed():
@@ -335,7 +321,7 @@ class Life:
             {**own, "rule": tree["rule"], "sync": tree["extra"]["shoal.sync"]["rounds"]}
         )
 
-    def _beside(self) -> dict[str, list[float]]:
+    def _auxiliary(self) -> dict[str, list[float]]:
         """BatchNorm's statistics, and the largest number in the optimizer's buffers."""
         norm: Any = self.model.body[1]
         held = self.fleet._session.executor.optimizer.state.values()
@@ -351,7 +337,7 @@ class Life:
         fleet, job = self.fleet, self.job
         loop: Any = fleet._strategy
         accounts = getattr(loop, "accounts", None)
-        pool = None if accounts is None else accounts._dealer.pool
+        pool = None if accounts is None else accounts._assigner.pool
         result: dict[str, Any] = {
             "how": how,
             "rows": self.rows,
@@ -360,7 +346,7 @@ class Life:
             "entered": None if self.entered is None else self.entered.tolist(),
             "final": self._flat().tolist() if job.wide < 100 else [],
             "begun": self.begun if job.wide < 100 else {},
-            "ended": self._beside() if job.wide < 100 else {},
+            "ended": self._auxiliary() if job.wide < 100 else {},
             "finite": bool(torch.isfinite(self._flat()).all()),
             "hash": state_hash(dict(self.model.state_dict())),
             "samples_seen": fleet.samples_seen,
@@ -438,9 +424,9 @@ def _die_lending(number: int) -> None:
 
 def _die_in_transfer(number: int) -> None:
     """SIGKILL as soon as the first bytes of this worker's broadcast of that number are out on the network."""
-    broadcast, calls = HttpCarrier.broadcast, 0
+    broadcast, calls = HttpTransport.broadcast, 0
 
-    def deadly(self: HttpCarrier, row: Any, line: Any, meeting: Any, key: str) -> Any:
+    def deadly(self: HttpTransport, row: Any, line: Any, meeting: Any, key: str) -> Any:
         nonlocal calls
         self.server.lender = None
         is_source = list(line).index(meeting.membership.ranks[0]) == 0
@@ -452,10 +438,10 @@ def _die_in_transfer(number: int) -> None:
             time.sleep(HOLD_SECONDS)
         return broadcast(self, row, line, meeting, key)
 
-    HttpCarrier.broadcast = deadly  # type: ignore[method-assign]
+    HttpTransport.broadcast = deadly  # type: ignore[method-assign]
 
 
-def _kill_after(carrier: HttpCarrier, before: int) -> None:
-    while carrier.sent_bytes == before:
+def _kill_after(transport: HttpTransport, before: int) -> None:
+    while transport.sent_bytes == before:
         time.sleep(0.0001)
     os.kill(os.getpid(), signal.SIGKILL)

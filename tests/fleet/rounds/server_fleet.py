@@ -12,8 +12,7 @@ import torch
 from torch import nn
 
 import shoal
-from tests.fleet.rounds import board_fleet
-from tests.fleet.rounds.board_fleet import Task, enter, pace
+from tests.fleet.rounds.supervised_fleet import Task, enter, pace
 from tests.launcher.supervised import until
 
 
@@ -73,10 +72,7 @@ def take_part(address: str, name: str, task: Task, directory: str) -> dict[str, 
         "steps": steps,
         "seen": fleet.samples_seen,
         "center": served["center"].model.counts.tolist() if "center" in served else [],
-        "visits": fleet._rounds.seat.visits,
+        "visits": fleet._rounds.server_state.visits,
     }
     fleet.close()
     return result
-
-
-__all__ = ["Counter", "board_fleet", "take_part"]

@@ -6,15 +6,16 @@ import pytest
 import torch
 
 from shoal.fleet.rounds.bf16_mean import bf16_mean
-from tests.fleet.rounds.rounds_room import Room, RoomWorld
+from tests.fleet.rounds.thread_fleet import ChannelWorld, ThreadChannels
 
 
 def mean_of(rows, weights, nodes):
-    room, ranks = Room(len(rows)), range(len(rows))
+    room, ranks = ThreadChannels(len(rows)), range(len(rows))
     node_of = [rank % nodes for rank in ranks]
     with ThreadPoolExecutor(len(rows)) as pool:
         first, *others = pool.map(
-            lambda rank: bf16_mean(RoomWorld(room, rank), rows[rank], rank, weights, node_of), ranks
+            lambda rank: bf16_mean(ChannelWorld(room, rank), rows[rank], rank, weights, node_of),
+            ranks,
         )
     assert all(torch.equal(first, other) for other in others)
     return first

@@ -109,9 +109,6 @@ def counted(results: Sequence[dict[str, Any]]) -> Counter[int]:
     return Counter(row for result in results for rows in result["rows"] for row in rows)
 
 
-# -- three workers from beginning to end ---------------------------------------------------------------
-
-
 STEADY: list[Job] = [
     Job(name="pull0", sync=leader(8, pull=0.0)),
     Job(name="independent", sync=Independent()),
@@ -157,7 +154,7 @@ def steady(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     """Every steady fleet's results and events; one launch for all of them."""
     directory = tmp_path_factory.mktemp("steady")
     kept: dict[str, Any] = {"run_dir": str(directory / "run")}
-    marked: dict[str, Any] = {"run_dir": str(directory / "marked")}
+    checkpointed_samples: dict[str, Any] = {"run_dir": str(directory / "marked")}
     ruined: dict[str, Any] = {"run_dir": str(directory / "ruined")}
     led: dict[str, Any] = {"sync": leader(5), "momentum": 0.9, "good": 1}
     jobs = [
@@ -165,8 +162,8 @@ def steady(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         *ODD,
         Job(name="kept", **led, settings=kept),
         Job(name="resumed", **led, epochs=3, settings={**kept, "resume": True}),
-        Job(name="marked", **led, settings=marked, keeps_epoch=0),
-        Job(name="from_mark", **led, settings={**marked, "resume": True}),
+        Job(name="marked", **led, settings=checkpointed_samples, keeps_epoch=0),
+        Job(name="from_mark", **led, settings={**checkpointed_samples, "resume": True}),
         Job(name="ruined", **led, settings=ruined, poisoned={0: 7, 1: 7, 2: 7}),
         Job(name="from_ruin", **led, settings={**ruined, "resume": True}),
         Job(
@@ -377,8 +374,8 @@ def test_samples_missing_from_a_checkpoint_count_as_discarded(
     steady: dict[str, Any],
 ) -> None:
     """The checkpoint is three steps newer than its leader snapshot."""
-    marked, resumed = steady["marked"][0], steady["from_mark"][0]
-    assert resumed[0]["entered"] == marked[1]["weights"][4]
+    checkpointed_samples, resumed = steady["marked"][0], steady["from_mark"][0]
+    assert resumed[0]["entered"] == checkpointed_samples[1]["weights"][4]
     assert counted(resumed) == dict.fromkeys(range(96), 1)
     for result in resumed:
         assert (result["used"], result["discarded"]) == (192 - 36, 36)
@@ -461,9 +458,6 @@ def test_evaluation_on_one_worker_only_is_an_error(steady: dict[str, Any]) -> No
     results, _ = steady["alone"]
     assert [result["how"] for result in results] == ["refused"] * WORKERS
     assert "w1 evaluates" in results[0]["error"] and "on all of them" in results[0]["error"]
-
-
-# -- coming and going ---------------------------------------------------------------------------------
 
 
 def test_worker_can_join_at_the_last_sync_point(tmp_path: Path) -> None:

@@ -43,17 +43,17 @@ def group_link(world: World) -> GroupLink | None:
     return link if getattr(link, "groups", 1) > 1 else None
 
 
-class FleetLink:
+class InterGroupLink:
     """Adapts a worker's link for the inter-group world. Each reconnection gets a new name.
 
     Attributes:
         closing: Set on disconnect, to interrupt any wait for other groups.
     """
 
-    def __init__(self, link: GroupLink, seat: int) -> None:
+    def __init__(self, link: GroupLink, connection: int) -> None:
         self._link = link
         self.closing = False
-        self.name = f"g{link.group:04d}.{link.name}.{seat}"
+        self.name = f"g{link.group:04d}.{link.name}.{connection}"
 
     @property
     def coordinator(self) -> str:

@@ -1,4 +1,4 @@
-"""A replica of a group: what its members share, and how it begins with another group's state."""
+"""The state that a group's members share, and how a group takes over another's."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from collections.abc import Callable
 from typing import Any
 
 from shoal.distributed.base import Tree
-from shoal.fleet.groups.segment import Segment
+from shoal.fleet.groups.segment import GroupSegment
 from shoal.fleet.replica import Replica
 
 GROUP_STATE = "shoal.groups"
 
 
 class GroupReplica(Replica):
-    """A replica whose group may have been empty while others trained.
+    """A replica whose group may join while other groups are already training.
 
     Attributes:
-        lock: held while a snapshot is taken, and by whoever puts other weights into the model for a while.
-        healed_at: the lineage of the state last taken over from another member.
-        fleet_trained: whether some group trains.
-        started: told that the group starts here, new or from a checkpoint.
+        lock: Keeps snapshots out while verification has other weights loaded in the model.
+        healed_at: The lineage of the state last loaded from another member.
+        fleet_trained: Returns whether any group has trained.
+        started: Called when this worker initializes the group.
     """
 
     fleet_trained: Callable[[], bool] = staticmethod(lambda: False)
@@ -32,7 +32,7 @@ class GroupReplica(Replica):
         self.healed_at = ""
 
     def bootstrap(self) -> None:
-        """Start the group here; what it wrote before it was lost is older than what the others have."""
+        """Initialize the group. Its checkpoint is stale, and ignored, if other groups are training."""
         held = self._checkpoints
         if self.fleet_trained():
             self._checkpoints = None
@@ -43,41 +43,31 @@ class GroupReplica(Replica):
         self.started()
 
     def snapshot(self) -> dict[str, Tree]:
-        """A copy of the whole state at the last commit point."""
+        """Copy the state at the last commit."""
         with self.lock:
             return super().snapshot()
 
     def restore(self, tree: dict[str, Tree]) -> None:
-        """Take over the state of another member of the group."""
+        """Load another member's state."""
         super().restore(tree)
         self.healed_at = self.progress.lineage
 
-    def adopt(self, tree: dict[str, Any], *, group: int, is_blank: bool) -> int:
-        """Take over another group's state.
+    def adopt(self, tree: dict[str, Any], *, group: int, is_new: bool) -> int:
+        """Load another group's snapshot and return this group's cursor.
 
-        Args:
-            tree: its snapshot.
-            group: this worker's.
-            is_blank: this group begins, as far in its part of the data as that one is in its own; if not,
-                it goes on where it is.
-
-        Returns:
-            Where the group is in its data.
-
-        Raises:
-            UsageError: as :meth:`restore`.
+        A new group starts at the same fraction of its segment. An existing group keeps its position.
         """
         progress, theirs = self.progress.state_dict(), tree["progress"]
-        if is_blank:
+        if is_new:
             progress |= {key: theirs[key] for key in ("seed", "step", "bodies", "row", "mark")}
             shared = tree["extra"][GROUP_STATE]
             if shared["samples"] is not None:
-                there = Segment(
+                there = GroupSegment(
                     group=shared["group"], groups=shared["groups"], samples=shared["samples"]
                 )
-                here = Segment(group=group, groups=shared["groups"], samples=shared["samples"])
+                here = GroupSegment(group=group, groups=shared["groups"], samples=shared["samples"])
                 progress["samples"] = here.size
-                progress["cursor"] = here.abreast(theirs["cursor"], there)
+                progress["cursor"] = here.match_progress(theirs["cursor"], there)
         own = {
             "progress": progress,
             "evaluation": self.evaluation.state_dict(),
@@ -86,8 +76,8 @@ class GroupReplica(Replica):
         self._load({**tree, **own}, from_peer=True)
         return self.progress.cursor
 
-    def relearn(self, lineage: str) -> None:
-        """What the coming exchange is for stays known after a round of the groups, begun at ``lineage``."""
+    def keep_expected(self, lineage: str) -> None:
+        """Keep the expected next operation across an inter-group sync that started at ``lineage``."""
         kind, learned_at = self._healed_for
         if learned_at == lineage:
             self._healed_for = (kind, self.progress.lineage)

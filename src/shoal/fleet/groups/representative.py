@@ -17,26 +17,26 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from shoal.distributed.base import Position, Tree
+from shoal.distributed.base import Meeting, Position, Tree
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
+from shoal.distributed.election import elect
+from shoal.distributed.single import SingleWorld
 from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
-from shoal.fleet.groups.agenda import Agenda, told
-from shoal.fleet.groups.aside import HeldBeside, HeldWeights
-from shoal.fleet.groups.link import FleetLink, GroupLink, group_number
+from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView, StagedWeights
+from shoal.fleet.groups.link import GroupLink, InterGroupLink, group_number
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
-from shoal.fleet.groups.rounds import GroupRounds
-from shoal.fleet.groups.sent import SeatMeter, SentToGroups
 from shoal.fleet.progress import extend_lineage
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
-from shoal.fleet.rounds.http_transport import HttpCarrier
-from shoal.fleet.rounds.output_model import common, serve
+from shoal.fleet.rounds.output_model import build_output_model, list_outputs
+from shoal.fleet.rounds.transport import BroadcastTransport, ChainTransport, HttpTransport
+from shoal.fleet.socket_meter import SocketMeter
 from shoal.fleet.weights import unwrap_compiled
 from shoal.sync.base import Event
 from shoal.transfer.serialization import encode
 
-Errand = Literal["entry", "round", "end"]
+InterGroupOp = Literal["entry", "round", "end"]
 
 START_SECONDS = 60.0
 """How long groups wait for each other before the first step."""
@@ -49,7 +49,7 @@ _RETRY_SECONDS = 0.1
 
 
 @dataclass(frozen=True, kw_only=True)
-class Standing:
+class GroupProgress:
     """A group's progress, identical on all its members.
 
     Attributes:
@@ -70,26 +70,26 @@ class Standing:
     history: str
 
     @property
-    def is_blank(self) -> bool:
+    def is_new(self) -> bool:
         """Whether the group is new and must copy another group's state."""
         return not self.entered and self.step == 0
 
 
-class FleetHolder:
+class GroupStateHolder:
     """Presents a whole group as one replica to the inter-group world."""
 
-    def __init__(self, replica: GroupReplica, *, mends: bool) -> None:
-        self._replica, self._mends = replica, mends
-        self.standing: Standing | None = None
+    def __init__(self, replica: GroupReplica, *, independent: bool) -> None:
+        self._replica, self._independent = replica, independent
+        self.group_progress: GroupProgress | None = None
         self.tree: dict[str, Any] | None = None
 
     def position(self) -> Position:
         """Return a position that is behind if the group is new or missed an update of shared state."""
-        at = self.standing
+        at = self.group_progress
         assert at is not None
-        if at.is_blank:
+        if at.is_new:
             return Position(-1, "")
-        return Position(0, "groups") if self._mends else Position(at.held, at.history)
+        return Position(0, "groups") if self._independent else Position(at.held, at.history)
 
     def bootstrap(self) -> None:
         """Do nothing, because the group has already initialized itself."""
@@ -103,34 +103,39 @@ class FleetHolder:
         self.tree = tree
 
 
-class Seat:
+class InterGroupConnection:
     """A representative's membership in the inter-group world, with its transport."""
 
     def __init__(
-        self, link: GroupLink, number: int, device: str, holder: FleetHolder, sent: SentToGroups
+        self,
+        link: GroupLink,
+        number: int,
+        device: str,
+        holder: GroupStateHolder,
+        sent: InterGroupTraffic,
     ) -> None:
-        self.link = FleetLink(link, number)
+        self.link = InterGroupLink(link, number)
         self.world = ElasticWorld(
             self.link, timing=ElasticTimeouts(patience_seconds=_PATIENCE_SECONDS), device=device
         )
         self.world.attach(holder)
-        self.carrier = HttpCarrier(
+        self.transport = HttpTransport(
             link.advertise, link.token, idle_seconds=self.world.timing.transfer_idle_seconds
         )
-        self.meter = SeatMeter(self.world, self.carrier, sent)
+        self.meter = ConnectionMeter(self.world, self.transport, sent)
 
     def close(self) -> None:
         """Disconnect permanently."""
         self.link.closing = True
         self.world.close()
-        self.carrier.close()
+        self.transport.close()
 
 
-class Attempt:
+class PendingOperation:
     """A running inter-group operation for the state ``lineage``. ``blob`` holds its result."""
 
-    def __init__(self, errand: Errand, lineage: str) -> None:
-        self.errand: Errand = errand
+    def __init__(self, operation: InterGroupOp, lineage: str) -> None:
+        self.operation: InterGroupOp = operation
         self.lineage = lineage
         self.blob: Tensor | None = None
         self._done = threading.Event()
@@ -142,53 +147,61 @@ class Attempt:
 
     def finish(self, result: dict[str, Any]) -> None:
         """Serialize and publish the result."""
-        self.blob = packed(result)
+        self.blob = serialize_result(result)
         self._done.set()
 
 
-def packed(tree: Mapping[str, Any]) -> Tensor:
+def serialize_result(tree: Mapping[str, Any]) -> Tensor:
     """Serialize a state tree into a byte tensor."""
     return torch.frombuffer(bytearray(b"".join(encode(tree).chunks())), dtype=torch.uint8)
 
 
-class Delegate:
+class GroupRepresentative:
     """Runs inter-group operations while this worker is rank 0 of its group."""
 
     def __init__(
         self,
         link: GroupLink,
-        rounds: GroupRounds,
+        rounds: GroupSyncDriver,
         replica: GroupReplica,
         device: str,
-        sent: SentToGroups,
+        sent: InterGroupTraffic,
     ) -> None:
         self.link, self._sent = link, sent
         self._rounds, self._replica, self._device = rounds, replica, device
-        self._holder = FleetHolder(replica, mends=rounds.rule.capabilities.recovers_nonfinite)
-        self._seat: Seat | None = None
-        self._seats = 0
+        self._holder = GroupStateHolder(
+            replica, independent=rounds.rule.capabilities.recovers_nonfinite
+        )
+        self._connection: InterGroupConnection | None = None
+        self._connections = 0
         self._regroup_until = -inf
         self._meetings = 0
-        self.present: Attempt | None = None
+        self.present: PendingOperation | None = None
 
-    def under_way(self, errand: Errand, lineage: str) -> Attempt | None:
+    def find_running(self, operation: InterGroupOp, lineage: str) -> PendingOperation | None:
         """Return the running operation, after cancelling one that belongs to an older state."""
         found = self.present
-        if found is not None and (found.errand, found.lineage) != (errand, lineage):
+        if found is not None and (found.operation, found.lineage) != (operation, lineage):
             self.close()
         return self.present
 
-    def start(self, errand: Errand, lineage: str, standing: Standing) -> Attempt:
+    def start(
+        self, operation: InterGroupOp, lineage: str, group_progress: GroupProgress
+    ) -> PendingOperation:
         """Start an operation in a thread, connecting first if needed."""
-        attempt = self.present = Attempt(errand, lineage)
-        if self._seat is None:
-            self._seats += 1
-            self._regroup_until = time.monotonic() + _REGROUP_SECONDS if errand == "end" else -inf
-            self._seat = Seat(self.link, self._seats, self._device, self._holder, self._sent)
-        self._holder.standing = standing
+        attempt = self.present = PendingOperation(operation, lineage)
+        if self._connection is None:
+            self._connections += 1
+            self._regroup_until = (
+                time.monotonic() + _REGROUP_SECONDS if operation == "end" else -inf
+            )
+            self._connection = InterGroupConnection(
+                self.link, self._connections, self._device, self._holder, self._sent
+            )
+        self._holder.group_progress = group_progress
         threading.Thread(
             target=self._run,
-            args=(attempt, self._seat, standing),
+            args=(attempt, self._connection, group_progress),
             name="shoal-groups",
             daemon=True,
         ).start()
@@ -200,15 +213,20 @@ class Delegate:
 
     def close(self) -> None:
         """Disconnect from the other groups. Safe to call twice."""
-        seat, self._seat, self.present = self._seat, None, None
-        if seat is not None:
-            seat.close()
+        connection, self._connection, self.present = self._connection, None, None
+        if connection is not None:
+            connection.close()
 
-    def _run(self, attempt: Attempt, seat: Seat, standing: Standing) -> None:
+    def _run(
+        self,
+        attempt: PendingOperation,
+        connection: InterGroupConnection,
+        group_progress: GroupProgress,
+    ) -> None:
         try:
-            result = self._attend(attempt.errand, seat, standing)
+            result = self._sync_until_done(attempt.operation, connection, group_progress)
         except Exception as error:
-            if seat.link.closing:
+            if connection.link.closing:
                 return
             # Pass the error on as the result, so that every member raises it.
             kind = "diverged" if isinstance(error, DivergedError) else "usage"
@@ -216,141 +234,153 @@ class Delegate:
                 kind = "other"
             text = str(error) if isinstance(error, ShoalError) else f"{error!r}"
             result = {"error": text, "kind": kind}
-        if not seat.link.closing:
+        if not connection.link.closing:
             attempt.finish(result)
 
-    def _attend(self, errand: Errand, seat: Seat, standing: Standing) -> dict[str, Any]:
+    def _sync_until_done(
+        self,
+        operation: InterGroupOp,
+        connection: InterGroupConnection,
+        group_progress: GroupProgress,
+    ) -> dict[str, Any]:
         begun = time.monotonic()
         while True:
             patient = time.monotonic() - begun < START_SECONDS
             try:
-                result = self._meet(errand, seat, standing, patient=patient)
+                result = self._try_sync(operation, connection, group_progress, patient=patient)
             except ExchangeFailed:
-                seat.world.settle(None)
+                connection.world.settle(None)
                 continue
             except ResumableStop:
-                if seat.link.closing:
+                if connection.link.closing:
                     raise
                 continue
-            seat.meter.look()
+            connection.meter.look()
             if result is not None:
                 return result
             time.sleep(_RETRY_SECONDS)
 
-    def _meet(
-        self, errand: Errand, seat: Seat, standing: Standing, *, patient: bool
+    def _try_sync(
+        self,
+        operation: InterGroupOp,
+        connection: InterGroupConnection,
+        group_progress: GroupProgress,
+        *,
+        patient: bool,
     ) -> dict[str, Any] | None:
         """Attend one sync point. None means retry."""
-        own = self._rounds.aside(
-            flat=HeldWeights(self._rounds.flat),
-            beside=HeldBeside(self._rounds.beside),
-            world=seat.world,
-            carrier=seat.carrier,
+        own = self._rounds.stage(
+            flat=StagedWeights(self._rounds.flat),
+            auxiliary=StagedAuxiliaryView(self._rounds.auxiliary),
+            world=connection.world,
+            transport=connection.transport,
         )
         self._holder.tree = None
         self._meetings += 1
         note = {
-            **own.note(),
+            **own.metadata(),
             "group": self.link.group,
-            "errand": errand,
-            "starting": not standing.entered,
-            "at": told(self._holder.position()),
-            "cursor": standing.cursor,
-            "ended": standing.ended,
-            "stopped": standing.stopped,
+            "errand": operation,
+            "starting": not group_progress.entered,
+            "at": encode_position(self._holder.position()),
+            "cursor": group_progress.cursor,
+            "ended": group_progress.ended,
+            "stopped": group_progress.stopped,
             "expected": max(1, sum(size > 0 for size in self.link.group_sizes)),
             "patient": patient,
             "regrouping": time.monotonic() < self._regroup_until,
             "meetings": self._meetings,
         }
-        if standing.is_blank and self._rounds.rule.capabilities.replaces_nonfinite:
+        if group_progress.is_new and self._rounds.rule.capabilities.replaces_nonfinite:
             note["score"] = inf
-        meeting = seat.world.meet(note)
-        agenda = Agenda(meeting)
-        if agenda.waits_for_more:
-            seat.world.adjourn()
+        sync_point = connection.world.meet(note)
+        plan = InterGroupPlan(sync_point)
+        if plan.waits_for_more:
+            connection.world.adjourn()
             return None
         tree = self._holder.tree
-        result = self._take_part(agenda, seat, standing, own, tree)
-        seat.world.adjourn()
-        if errand == "end" and not (agenda.has_round or agenda.is_last):
+        result = self._execute(plan, connection, group_progress, own, tree)
+        connection.world.adjourn()
+        if operation == "end" and not (plan.has_round or plan.is_last):
             return None
         return result
 
-    def _take_part(
+    def _execute(
         self,
-        agenda: Agenda,
-        seat: Seat,
-        standing: Standing,
-        own: GroupRounds,
+        plan: InterGroupPlan,
+        connection: InterGroupConnection,
+        group_progress: GroupProgress,
+        own: GroupSyncDriver,
         tree: dict[str, Any] | None,
     ) -> dict[str, Any]:
         rule = self._rounds.rule
-        replaces = rule.capabilities.replaces_nonfinite and agenda.has_round
+        replaces = rule.capabilities.replaces_nonfinite and plan.has_round
         if tree is not None:
-            own = self._as_newcomer(tree, seat, unknown=replaces)
-        newcomers = agenda.newcomers
-        exchange = own.exchange(agenda.meeting, frozenset() if replaces else newcomers, agenda.key)
-        own.settle_in(exchange, newcomers, is_new=tree is not None)
+            own = self._as_newcomer(tree, connection, unknown=replaces)
+        newcomers = plan.newcomers
+        exchange = own.exchange(plan.sync_point, frozenset() if replaces else newcomers, plan.key)
+        own.admit(exchange, newcomers, is_new=tree is not None)
         events: tuple[Event, ...] = ()
         served: dict[str, Any] = {}
         before = dict(own.traffic.payload_bytes)
         # Verification temporarily loads other weights into the model.
         with self._replica.lock if own.verifies else contextlib.nullcontext():
-            if agenda.has_round:
+            if plan.has_round:
                 events = own.round(exchange)
-            elif agenda.is_last and standing.step:
-                served = self._served(own, exchange, standing.step)
+            elif plan.is_last and group_progress.step:
+                served = self._served(own, exchange, group_progress.step)
         return {
             **self._outcome(own, tree),
-            "is_blank": standing.is_blank,
+            "is_blank": group_progress.is_new,
             "served": served,
-            "is_last": agenda.is_last,
-            "stopped": any(note["stopped"] for note in agenda.meeting.notes.values()),
-            "meeting": agenda.key,
-            "groups": agenda.groups,
-            "cursors": agenda.cursors,
-            "held": agenda.held + 1,
+            "is_last": plan.is_last,
+            "stopped": any(note["stopped"] for note in plan.sync_point.notes.values()),
+            "meeting": plan.key,
+            "groups": plan.groups,
+            "cursors": plan.cursors,
+            "held": plan.held + 1,
             "history": extend_lineage(
-                agenda.history, agenda.meeting.membership.token, agenda.held + 1
+                plan.history, plan.sync_point.membership.token, plan.held + 1
             ),
-            "events": [_event_row(event, agenda.meeting.membership.names) for event in events],
+            "events": [_event_row(event, plan.sync_point.membership.names) for event in events],
             "payload_by_link": {
                 link: size - before[link] for link, size in own.traffic.payload_bytes.items()
             },
         }
 
-    def _served(self, own: GroupRounds, exchange: FleetExchange, step: int) -> dict[str, Any]:
+    def _served(self, own: GroupSyncDriver, exchange: FleetExchange, step: int) -> dict[str, Any]:
         found: dict[str, Any] = {}
-        for which in common(own.rule):
-            model = serve(which, own, exchange, self._replica.executor, step).model  # type: ignore[arg-type]
+        for which in list_outputs(own.rule):
+            model = build_output_model(which, own, exchange, self._replica.executor, step).model  # type: ignore[arg-type]
             found[which] = dict(unwrap_compiled(model).state_dict())
         exchange.confirm()
         return found
 
-    def _as_newcomer(self, tree: dict[str, Any], seat: Seat, *, unknown: bool) -> GroupRounds:
+    def _as_newcomer(
+        self, tree: dict[str, Any], connection: InterGroupConnection, *, unknown: bool
+    ) -> GroupSyncDriver:
         executor, flat = self._replica.executor, self._rounds.flat
-        found = self._rounds.aside(
+        found = self._rounds.stage(
             flat=SnapshotWeights(tree, executor.model, flat, unknown=unknown),
-            beside=SnapshotAuxiliaryView(
+            auxiliary=SnapshotAuxiliaryView(
                 tree, executor.model, flat, executor.optimizer, executor.buffers
             ),
-            world=seat.world,
-            carrier=seat.carrier,
+            world=connection.world,
+            transport=connection.transport,
         )
-        found.begin_as(tree["extra"][GROUP_STATE]["rounds"])
+        found.load_other_group(tree["extra"][GROUP_STATE]["rounds"])
         return found
 
     @staticmethod
-    def _outcome(own: GroupRounds, tree: dict[str, Any] | None) -> dict[str, Any]:
-        flat, beside = own.flat, own.beside
+    def _outcome(own: GroupSyncDriver, tree: dict[str, Any] | None) -> dict[str, Any]:
+        flat, auxiliary = own.flat, own.auxiliary
         if tree is not None:
             assert isinstance(flat, SnapshotWeights)
             flat.store()
             tree["extra"][GROUP_STATE]["rounds"] = own.state_dict()
             return {"tree": tree}
-        assert isinstance(flat, HeldWeights) and isinstance(beside, HeldBeside)
-        after = beside.after
+        assert isinstance(flat, StagedWeights) and isinstance(auxiliary, StagedAuxiliaryView)
+        after = auxiliary.after
         carried = after and {
             "momentum": dict(after.momentum),
             "statistics": dict(after.statistics),
@@ -363,13 +393,105 @@ class Delegate:
         }
 
 
-def _event_row(event: Event, seats: Sequence[str]) -> dict[str, Any]:
+def _event_row(event: Event, connections: Sequence[str]) -> dict[str, Any]:
     """Serialize an event. The rule's "worker" is a group number, so name that group's representative."""
     row = {key: list(v) if isinstance(v, tuple) else v for key, v in event.values.items()}
-    for name in seats:
+    for name in connections:
         if event.values.get("worker") == group_number(name):
             row |= {
                 "group": group_number(name),
                 "worker": name.partition(".")[2].rpartition(".")[0],
             }
     return {"kind": event.kind, "step": event.step, **row}
+
+
+def encode_position(position: Position) -> list[object]:
+    """Encode a position for sync metadata."""
+    return [position.commits, position.lineage]
+
+
+class InterGroupPlan:
+    """What an inter-group sync will do. All representatives derive the same plan from the metadata."""
+
+    def __init__(self, sync_point: Meeting) -> None:
+        self.sync_point = sync_point
+        names, notes = sync_point.membership.names, sync_point.notes
+        self._notes: list[Any] = [notes[name] for name in names]
+        positions = {
+            name: Position(int(note["at"][0]), str(note["at"][1]))
+            for name, note in zip(names, self._notes, strict=True)
+        }
+        verdict = elect(positions)
+        self.newcomers = frozenset(verdict.sources)
+        first = positions[verdict.owner]
+        self.held, self.history = max(0, first.commits), first.lineage
+        self.groups = [group_number(name) for name in names]
+        self.cursors = {
+            group: int(note["cursor"]) for group, note in zip(self.groups, self._notes, strict=True)
+        }
+        self.has_round = any(
+            note["errand"] == "round"
+            for name, note in zip(names, self._notes, strict=True)
+            if name not in self.newcomers
+        )
+        self.is_last = not self.has_round and all(note["errand"] == "end" for note in self._notes)
+
+    @property
+    def waits_for_more(self) -> bool:
+        """Whether to retry because groups are missing at the start, or after an early stop."""
+        starting = all(note["starting"] for note in self._notes)
+        patient = all(note["patient"] for note in self._notes)
+        wanted = max(int(note["expected"]) for note in self._notes)
+        # Groups that stop early disconnect first, so the quorum does not wait for them.
+        regrouping = self.is_last and any(note.get("regrouping") for note in self._notes)
+        return ((starting and patient) or regrouping) and len(self._notes) < wanted
+
+    @property
+    def key(self) -> str:
+        """A unique name for this sync."""
+        count = sum(int(note["meetings"]) for note in self._notes)
+        return f"{self.sync_point.membership.token}.{count}"
+
+
+class InterGroupTraffic(ChainTransport):
+    """A placeholder transport that totals the bytes of all inter-group connections."""
+
+    def __init__(self) -> None:
+        super().__init__(SingleWorld())
+        self._socket_bytes = self._shared_bytes = 0
+
+    @property
+    def shared_bytes(self) -> int:
+        """Payload received through shared memory."""
+        return self._shared_bytes
+
+    @property
+    def socket_sent_bytes(self) -> int:
+        """Bytes sent for weights and sync points, as counted by the kernel."""
+        return self._socket_bytes
+
+    def add(self, *, sent: int, received: int, shared: int, socket: int) -> None:
+        """Add a connection's new bytes."""
+        self.sent_bytes += sent
+        self.received_bytes += received
+        self._shared_bytes += shared
+        self._socket_bytes += socket
+
+
+class ConnectionMeter:
+    """Reports one inter-group connection's bytes to the worker's totals."""
+
+    def __init__(
+        self, world: ElasticWorld, transport: BroadcastTransport, total: InterGroupTraffic
+    ) -> None:
+        self._sockets, self._transport, self._total = SocketMeter(world, None), transport, total
+        self._told = (0, 0, 0, 0)
+
+    def look(self) -> None:
+        """Add the bytes transferred since the last call."""
+        transport = self._transport
+        socket = transport.socket_sent_bytes + self._sockets.look().total
+        now = (transport.sent_bytes, transport.received_bytes, transport.shared_bytes, socket)
+        sent, received, shared, more = (a - b for a, b in zip(now, self._told, strict=True))
+        self._told = now
+        self._total.add(sent=sent, received=received, shared=shared, socket=more)

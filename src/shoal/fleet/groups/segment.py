@@ -1,4 +1,4 @@
-"""Which samples of an epoch are whose: each group has one contiguous part of the global order."""
+"""Give each group a contiguous segment of every epoch's order."""
 
 from __future__ import annotations
 
@@ -10,21 +10,14 @@ from shoal.errors import UsageError
 
 
 @dataclass(frozen=True, kw_only=True)
-class Segment:
-    """The part of every epoch's order that one group trains.
-
-    A group counts in positions of its own: ``size`` of them make an epoch.
-
-    Args:
-        group: 0 to ``groups`` - 1.
-        groups: of the run.
-        samples: length of the training set, at least ``groups``.
+class GroupSegment:
+    """One group's segment. The group counts its own positions, with ``size`` of them per epoch.
 
     Raises:
-        UsageError: fewer samples than groups.
+        UsageError: There are fewer samples than groups.
 
     Example:
-        >>> parts = [Segment(group=g, groups=3, samples=10) for g in range(3)]
+        >>> parts = [GroupSegment(group=g, groups=3, samples=10) for g in range(3)]
         >>> [(part.start, part.size) for part in parts]
         [(0, 3), (3, 3), (6, 4)]
         >>> parts[2].position(4 + 1)
@@ -38,8 +31,8 @@ class Segment:
     def __post_init__(self) -> None:
         if self.samples < self.groups:
             raise UsageError(
-                f"dataset = {self.samples} samples for {self.groups} groups; each group trains a part of "
-                "its own, of at least one sample; use fewer --groups"
+                f"The dataset has {self.samples} samples for {self.groups} groups, and each needs at "
+                "least one. Use fewer --groups."
             )
 
     @property
@@ -49,29 +42,24 @@ class Segment:
 
     @property
     def size(self) -> int:
-        """Its samples."""
+        """Number of samples in the segment."""
         return self.samples * (self.group + 1) // self.groups - self.start
 
     def position(self, own: int) -> int:
-        """The position in the run's global order of the group's position ``own``."""
+        """Convert one of the group's positions to a global position."""
         epoch, offset = divmod(own, self.size)
         return epoch * self.samples + self.start + offset
 
-    def abreast(self, cursor: int, other: Segment) -> int:
-        """Where this group is when it is as far as another group at its ``cursor``."""
+    def match_progress(self, cursor: int, other: GroupSegment) -> int:
+        """Convert another group's cursor to the same fraction of this segment."""
         epoch, offset = divmod(cursor, other.size)
         return epoch * self.size + offset * self.size // other.size
 
 
 class SegmentDraws(Draws):
-    """The draws of one group, by its own positions.
+    """A view of the training set that is addressed by one group's positions."""
 
-    Args:
-        draws: of the whole training set.
-        segment: the group's part.
-    """
-
-    def __init__(self, draws: Draws, segment: Segment) -> None:
+    def __init__(self, draws: Draws, segment: GroupSegment) -> None:
         self._whole, self._segment = draws, segment
         self.n = segment.size
 

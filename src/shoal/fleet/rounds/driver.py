@@ -7,8 +7,8 @@ hands out the leader's weights and statistics instead of its own.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import fields, replace
-from math import inf
+from dataclasses import dataclass, fields, replace
+from math import inf, isfinite, nan
 from typing import Any, Literal
 
 import torch
@@ -16,18 +16,15 @@ from torch import Tensor
 
 from shoal.distributed.base import Meeting, MeetingWorld
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.rounds.exchange import FleetExchange, check_shapes
+from shoal.fleet.rounds.exchange import FleetExchange, SnapshotExchange, check_shapes, worker_number
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.late import LateExchange
-from shoal.fleet.rounds.leading import Led, arrived, note_leader
-from shoal.fleet.rounds.names import worker_number
-from shoal.fleet.rounds.parameter_server import ServerSeat
+from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.rounds.score import WorkerScore
-from shoal.fleet.rounds.transport import Carrier, LeaderLost
+from shoal.fleet.rounds.transport import BroadcastTransport, LeaderLost
 from shoal.sync.asynchronous import sync_with_server
-from shoal.sync.base import Event, Exchange, Outcome, Signals, SyncRule
-from shoal.sync.policies import AuxiliaryState, apply_policies
-from shoal.sync.scoring import finite_rows
+from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
+from shoal.sync.policies import AuxiliaryState, apply_policies, merge_statistics
+from shoal.sync.scoring import accepts_leader, choose_leader, finite_rows
 from shoal.sync.stacked import Stacked, Wire
 from shoal.sync.states import BESIDE_WEIGHTS, reseat
 from shoal.sync.traffic import TrafficLog
@@ -35,7 +32,7 @@ from shoal.sync.traffic import TrafficLog
 _LEADERS_TRIED = 2
 
 
-class Rounds:
+class SyncDriver:
     """Holds a sync rule's state and applies its results to the weights, momentum and buffers."""
 
     def __init__(
@@ -43,27 +40,27 @@ class Rounds:
         rule: SyncRule[Any],
         *,
         flat: FlatWeights,
-        beside: AuxiliaryStateView,
+        auxiliary: AuxiliaryStateView,
         world: MeetingWorld,
-        carrier: Carrier,
+        transport: BroadcastTransport,
         wire: Wire,
     ) -> None:
-        self.rule, self.flat, self.carrier = rule, flat, carrier
-        self.score = WorkerScore(rule, flat, beside)
+        self.rule, self.flat, self.transport = rule, flat, transport
+        self.score = WorkerScore(rule, flat, auxiliary)
         self.shards = "shared"
         self._may_reduce = rule.reduces_gradients
         self._warmup_steps = rule.capabilities.warmup_steps
         self.traffic = TrafficLog(nodes={}, is_listed=False)
-        self.led: Led | None = None
+        self.leader_snapshot: LeaderSnapshot | None = None
         """The latest leader's model. If None, snapshots hold this worker's."""
-        self._led_in: FleetExchange | None = None
+        self._leader_exchange: FleetExchange | None = None
         self.server_variable: Callable[[FleetExchange], Tensor] | None = None
         """Broadcasts the center at a sync point, when the parameter server is asynchronous."""
-        self.beside, self._world = beside, world
+        self.auxiliary, self._world = auxiliary, world
         self._wire: Wire = wire
-        self.seat = ServerSeat()
+        self.server_state = ParameterServer()
         self._state: Any = None
-        self._quiet: Exchange = Stacked(1)
+        self._last_exchange: Exchange = Stacked(1)
 
     @property
     def steps(self) -> int:
@@ -76,7 +73,7 @@ class Rounds:
         return self._state.since if self._state is not None else 0
 
     @property
-    def delivers(self) -> Literal["leader", "mean"]:
+    def default_output(self) -> Literal["leader", "mean"]:
         """The default output model."""
         return self.rule.capabilities.default_output
 
@@ -129,39 +126,41 @@ class Rounds:
     @torch.no_grad()
     def rest(self) -> None:
         """Finish a step that has no round."""
-        outcome = self.rule.rest(self._state, self.flat.x, self._quiet)
-        self._take(outcome, self._carried(outcome, self._quiet))
+        outcome = self.rule.rest(self._state, self.flat.x, self._last_exchange)
+        self._apply_outcome(outcome, self._apply_policies(outcome, self._last_exchange))
         if self.rule.period is None:
             # Without rounds, the snapshot would never be refreshed.
-            self.led = None
+            self.leader_snapshot = None
 
     number = staticmethod(worker_number)
     """Maps a participant's name to its number in ``Exchange.members``."""
 
-    def note(self) -> dict[str, object]:
+    def metadata(self) -> dict[str, object]:
         """Return this worker's metadata for a sync point."""
         exchanges_momentum = self.rule.momentum_policy == "interpolate"
         return {
             "score": self.score.report(self._state, shards=self.shards),
-            "buffers": self.beside.buffer_names() if exchanges_momentum else [],
+            "buffers": self.auxiliary.buffer_names() if exchanges_momentum else [],
             "since": self.since,
             "lr": self.score.signals.lr,
-            "visits": self.seat.visits if self.seat.value is not None else -1,
-            "weights": self.carrier.address,
+            "visits": self.server_state.visits if self.server_state.value is not None else -1,
+            "weights": self.transport.address,
             "numbers": self.flat.flat.numel(),
         }
 
-    def exchange(self, meeting: Meeting, newcomers: frozenset[str], key: str) -> FleetExchange:
+    def exchange(self, sync_point: Meeting, newcomers: frozenset[str], key: str) -> FleetExchange:
         """Create the exchange for a sync point."""
-        check_shapes(meeting, newcomers, self.flat.flat.numel())
-        buffers = [note.get("buffers") for note in meeting.notes.values()]
-        self.beside.expect(str(name) for told in buffers if isinstance(told, list) for name in told)
-        self.carrier.begin_meeting()
+        check_shapes(sync_point, newcomers, self.flat.flat.numel())
+        buffers = [note.get("buffers") for note in sync_point.notes.values()]
+        self.auxiliary.expect(
+            str(name) for told in buffers if isinstance(told, list) for name in told
+        )
+        self.transport.begin_sync()
         return FleetExchange(
             self._world,
-            meeting,
-            carrier=self.carrier,
-            seat=self.seat,
+            sync_point,
+            transport=self.transport,
+            server_state=self.server_state,
             newcomers=newcomers,
             wire=self._wire,
             traffic=self.traffic,
@@ -171,22 +170,20 @@ class Rounds:
         )
 
     @torch.no_grad()
-    def settle_in(
-        self, exchange: FleetExchange, newcomers: frozenset[str], *, is_new: bool
-    ) -> None:
+    def admit(self, exchange: FleetExchange, newcomers: frozenset[str], *, is_new: bool) -> None:
         """Initialize the rule, or admit ``newcomers``. ``is_new`` says whether this worker is one."""
         if self._state is None:
             self._state = self.rule.init(self.flat.x, exchange, self.flat.layout)
             exchange.confirm()
             exchange.commit()
         elif newcomers:
-            exchange.is_welcoming = True
+            exchange.is_admitting = True
             rows = [0] if is_new else []
             x, self._state = self.rule.welcome(self._state, self.flat.x, rows, exchange)
             self.flat.write(x)
             self.score.weights_changed()
-            exchange.is_welcoming = False
-        self._quiet = exchange
+            exchange.is_admitting = False
+        self._last_exchange = exchange
 
     @torch.no_grad()
     def round(self, exchange: FleetExchange) -> tuple[Event, ...]:
@@ -198,7 +195,9 @@ class Rounds:
         """
         signals = self.score.round_signals()
         signals = replace(
-            signals, lr=exchange.common_lr(signals.lr), gives_x=self._gives_x(exchange)
+            signals,
+            lr=exchange.common_lr(signals.lr),
+            gives_x=self._can_overwrite_weights(exchange),
         )
         outcome, carried = self._attempt(exchange, signals)
         exchange.confirm()
@@ -209,8 +208,8 @@ class Rounds:
                 "keep_lr=False, or use Leader, which replaces such a worker."
             )
         exchange.commit()
-        note_leader(self, outcome, exchange)
-        self._take(outcome, carried)
+        _record_leader(self, outcome, exchange)
+        self._apply_outcome(outcome, carried)
         return outcome.events
 
     @torch.no_grad()
@@ -238,30 +237,30 @@ class Rounds:
         self._state = replace(self._state, since=0)
 
     @torch.no_grad()
-    def late_round(self, exchange: LateExchange) -> tuple[Event, ...]:
+    def run_snapshot_round(self, exchange: SnapshotExchange) -> tuple[Event, ...]:
         """Run an asynchronous round against a downloaded snapshot, without restarting the period."""
         # The snapshot has fully arrived, so the round can work in place.
         signals = replace(self.score.round_signals(), gives_x=self.flat.allows_in_place)
         outcome = self.rule.exchange_round(self._state, self.flat.x, exchange, signals)
         carried = None
         if outcome.pulls:
-            momentum, statistics = self.beside.part_names(momentum=self.sends_momentum)
+            momentum, statistics = self.auxiliary.part_names(momentum=self.sends_momentum)
             exchange.expect([*momentum, *statistics])
-            carried = apply_policies(self.rule, outcome, self.beside.carried(), exchange)
+            carried = apply_policies(self.rule, outcome, self.auxiliary.read(), exchange)
         is_refused = any(event.kind == "refused" for event in outcome.events)
-        self.led = None if is_refused else arrived(self, exchange)
+        self.leader_snapshot = None if is_refused else _downloaded_leader(self, exchange)
         since = self._state.since
         outcome = replace(outcome, state=replace(outcome.state, since=since))
-        self._take(outcome, carried)
+        self._apply_outcome(outcome, carried)
         return outcome.events
 
     @torch.no_grad()
-    def visit(self, exchange: Exchange) -> tuple[Event, ...]:
+    def run_server_round(self, exchange: Exchange) -> tuple[Event, ...]:
         """Run an asynchronous round with the parameter server. A failed round changes nothing."""
         outcome = sync_with_server(
             self.rule, self._state, self.flat.x, exchange, self.score.signals
         )
-        self._take(outcome, self._carried(outcome, exchange))
+        self._apply_outcome(outcome, self._apply_policies(outcome, exchange))
         return outcome.events
 
     def center(self, exchange: FleetExchange) -> Tensor:
@@ -272,14 +271,17 @@ class Rounds:
         assert center is not None, "the rule says that its state has one"
         return center
 
-    def led_in(self, exchange: FleetExchange) -> Led | None:
+    def leader_from(self, exchange: FleetExchange) -> LeaderSnapshot | None:
         """Return the leader snapshot if it was taken during this exchange."""
-        return self.led if self._led_in is exchange else None
+        return self.leader_snapshot if self._leader_exchange is exchange else None
 
-    def note_led(self, led: Led | None, exchange: FleetExchange) -> None:
+    def set_leader(self, leader_snapshot: LeaderSnapshot | None, exchange: FleetExchange) -> None:
         """Keep the leader snapshot, if the leader is the output model and there are several workers."""
-        is_kept = self.delivers == "leader" and exchange.workers > 1
-        self.led, self._led_in = led if is_kept else None, exchange
+        should_keep = self.default_output == "leader" and exchange.workers > 1
+        self.leader_snapshot, self._leader_exchange = (
+            leader_snapshot if should_keep else None,
+            exchange,
+        )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for checkpoints and joiners, without per-worker values such as losses."""
@@ -291,8 +293,8 @@ class Rounds:
             "settings": self.rule.settings(),
             "wire": self._wire,
             "state": state,
-            "server": self.seat.state_dict(),
-            "slow": self.beside.state_dict(),
+            "server": self.server_state.state_dict(),
+            "slow": self.auxiliary.state_dict(),
         }
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
@@ -311,20 +313,20 @@ class Rounds:
         if values["state"] is not None:
             state = self.rule.load_state_dict(values["state"])
             self._state = reseat(state, [0], joined=[0])
-        self.seat.load_state_dict(values["server"])
-        self.beside.load_state_dict(values["slow"])
-        self._place()
+        self.server_state.load_state_dict(values["server"])
+        self.auxiliary.load_state_dict(values["slow"])
+        self._move_to_device()
         self.score.reset()
 
     def own_score(self) -> float:
         """Return this worker's score for choosing the output model."""
         return self.score.for_output_model(shards=self.shards)
 
-    def _place(self) -> None:
+    def _move_to_device(self) -> None:
         """Move loaded tensors from the CPU to the weights' device where needed."""
         device, size = self.flat.flat.device, self.flat.flat.numel()
-        if self.seat.value is not None:
-            self.seat.value = self.seat.value.to(device)
+        if self.server_state.value is not None:
+            self.server_state.value = self.server_state.value.to(device)
         if self._state is not None and device.type != "cpu":
             moved = {
                 entry.name: value.to(device)
@@ -334,10 +336,10 @@ class Rounds:
             }
             self._state = replace(self._state, **moved)
 
-    def _gives_x(self, exchange: FleetExchange) -> bool:
+    def _can_overwrite_weights(self, exchange: FleetExchange) -> bool:
         """A round may work in place only if nothing can fail after the leader's weights arrive."""
-        travels = self.beside.carried().statistics and self.rule.statistics_policy != "own"
-        told = [note.get("score") for note in exchange.meeting.notes.values()]
+        travels = self.auxiliary.read().statistics and self.rule.statistics_policy != "own"
+        told = [note.get("score") for note in exchange.sync_point.notes.values()]
         is_known = all(isinstance(score, int | float) and score != inf for score in told)
         return self.flat.allows_in_place and is_known and not travels and not self.sends_momentum
 
@@ -352,7 +354,7 @@ class Rounds:
         while True:
             try:
                 outcome = self.rule.exchange_round(self._state, self.flat.x, exchange, signals)
-                return outcome, self._carried(outcome, exchange)
+                return outcome, self._apply_policies(outcome, exchange)
             except LeaderLost as error:
                 if self.verifies:
                     # The others may be voting on that leader, so the whole sync point must be retried.
@@ -363,14 +365,144 @@ class Rounds:
                     event = Event(kind="lost_round", step=self.steps)
                     return Outcome(x=self.flat.x, state=state, events=(event,)), None
 
-    def _carried(self, outcome: Outcome[Any], exchange: Exchange) -> AuxiliaryState | None:
+    def _apply_policies(self, outcome: Outcome[Any], exchange: Exchange) -> AuxiliaryState | None:
         if not outcome.pulls:
             return None
-        return apply_policies(self.rule, outcome, self.beside.carried(), exchange)
+        return apply_policies(self.rule, outcome, self.auxiliary.read(), exchange)
 
-    def _take(self, outcome: Outcome[Any], carried: AuxiliaryState | None) -> None:
+    def _apply_outcome(self, outcome: Outcome[Any], carried: AuxiliaryState | None) -> None:
         self.flat.write(outcome.x)
         self.score.weights_changed()
         self._state = outcome.state
         if carried is not None:
-            self.beside.take(carried)
+            self.auxiliary.take(carried)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class LeaderSnapshot:
+    """A read-only copy of the leader's model.
+
+    Attributes:
+        worker: The leader's worker number.
+        is_own: Whether this worker is the leader.
+        row: ``[d]`` weights.
+        statistics: Buffers by name, or None if they have not been broadcast.
+    """
+
+    worker: int
+    is_own: bool
+    row: Tensor
+    statistics: Mapping[str, Tensor] | None = None
+
+    def auxiliary_state(self, own: AuxiliaryState) -> AuxiliaryState:
+        """Return the auxiliary state for these weights. A follower's momentum is zeroed."""
+        statistics = own.statistics if self.statistics is None else self.statistics
+        momentum = own.momentum
+        if not self.is_own:
+            momentum = {name: torch.zeros_like(buffer) for name, buffer in momentum.items()}
+        return replace(own, momentum=momentum, statistics=statistics)
+
+
+@torch.no_grad()
+def broadcast_leader(rounds: SyncDriver, exchange: FleetExchange, *, step: int) -> LeaderSnapshot:
+    """Choose the leader and broadcast whatever workers lack of its model. This is a collective call.
+
+    With ``verify``, a leader that most followers reject is skipped.
+
+    Raises:
+        DivergedError: No worker has a finite score and finite weights.
+        ExchangeFailed: A peer failed.
+    """
+    found = rounds.leader_from(exchange)
+    if not _is_common(found, exchange) or found is None:
+        found = _elect_and_broadcast(rounds, exchange, step=step)
+    if found.statistics is None:
+        sources = (exchange.members.index(found.worker),) * exchange.workers
+        pull = Pull(toward="workers", fraction=1.0, rows=(0,), sources=sources)
+        own = rounds.auxiliary.read().statistics
+        found = replace(found, statistics=merge_statistics("leader", own, pull, exchange))
+    rounds.set_leader(found, exchange)
+    return found
+
+
+@torch.no_grad()
+def load_leader(rounds: SyncDriver, leader_snapshot: LeaderSnapshot) -> None:
+    """Replace this worker's model with the leader's, with zero momentum."""
+    rounds.flat.write(leader_snapshot.row.unsqueeze(0))
+    rounds.auxiliary.take(leader_snapshot.auxiliary_state(rounds.auxiliary.read()))
+
+
+def _record_leader(rounds: SyncDriver, outcome: Outcome[Any], exchange: FleetExchange) -> None:
+    """Keep the leader's weights after a round, if this worker received and accepted them."""
+    found = [event for event in outcome.events if event.kind == "round"]
+    if exchange.workers == 1:
+        rounds.set_leader(None, exchange)
+    if not found or "leader" not in found[-1].values:
+        return
+    worker = int(str(found[-1].values["leader"]))
+    is_own = worker == exchange.members[exchange.ranks[0]]
+    refused = [e.values["leader"] for e in outcome.events if e.kind == "refused"]
+    row = exchange.received.get(worker) if worker not in refused else None
+    exchange.received.clear()
+    if is_own:
+        row = _published_row(rounds)
+    leader_snapshot = None if row is None else LeaderSnapshot(worker=worker, is_own=is_own, row=row)
+    rounds.set_leader(leader_snapshot, exchange)
+
+
+def _published_row(rounds: SyncDriver) -> Tensor:
+    held = rounds.transport.passed
+    return rounds.flat.flat.clone() if held is None else held.to(rounds.flat.flat)
+
+
+def _is_common(found: LeaderSnapshot | None, exchange: FleetExchange) -> bool:
+    """Return whether all workers hold a snapshot of the same leader."""
+    told = [inf, inf] if found is None else [float(found.worker), -float(found.worker)]
+    seen = exchange.largest(torch.tensor([told], dtype=torch.float64))[0].tolist()
+    return seen[0] == -seen[1]
+
+
+def _elect_and_broadcast(
+    rounds: SyncDriver, exchange: FleetExchange, *, step: int
+) -> LeaderSnapshot:
+    scores = exchange.scores([rounds.own_score()])
+    refused: list[tuple[int, LeaderSnapshot]] = []
+    while not refused or any(map(isfinite, scores)):
+        rank = choose_leader(scores, step=step)
+        row = exchange.from_workers(rounds.flat.x, (rank,) * exchange.workers)[0]
+        is_own = rank == exchange.ranks[0]
+        row = _published_row(rounds) if is_own else row
+        found = LeaderSnapshot(worker=exchange.members[rank], is_own=is_own, row=row)
+        refusals = _count_rejections(rounds, exchange, row, rank) if rounds.verifies else 0
+        if 2 * refusals <= exchange.workers - 1:
+            return found
+        refused.append((refusals, found))
+        scores[rank] = nan
+    return min(refused, key=lambda one: one[0])[1]
+
+
+def _count_rejections(rounds: SyncDriver, exchange: FleetExchange, row: Tensor, rank: int) -> int:
+    assert rounds.score.probe is not None
+    refuses = False
+    if rank != exchange.ranks[0]:
+        judged = rounds.score.probe.judge(torch.stack([row, rounds.flat.x[0]]))
+        refuses = not accepts_leader(*judged)
+    share = exchange.mean(torch.tensor([[float(refuses)]]))
+    return round(float(share) * exchange.workers)
+
+
+def _downloaded_leader(rounds: SyncDriver, exchange: SnapshotExchange) -> LeaderSnapshot | None:
+    """Return the downloaded leader snapshot, or None if this worker leads."""
+    row = exchange.row
+    if row is None:
+        return None
+    _, statistics = rounds.auxiliary.part_names(momentum=False)
+    exchange.expect(statistics)
+    sources = (exchange.leader,) * exchange.workers
+    pull = Pull(toward="workers", fraction=1.0, rows=(0,), sources=sources)
+    return LeaderSnapshot(
+        worker=exchange.members[exchange.leader],
+        is_own=False,
+        row=row.to(rounds.flat.flat),
+        statistics=merge_statistics("leader", rounds.auxiliary.read().statistics, pull, exchange),
+    )

@@ -2,22 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from math import nan
+from zlib import crc32
 
 import torch
 from torch import Tensor
 
 from shoal.distributed.base import Meeting, MeetingWorld
+from shoal.distributed.election import rank_order
 from shoal.errors import UsageError
 from shoal.fleet.gather import all_gather_bytes
 from shoal.fleet.rounds.bf16_mean import bf16_mean
-from shoal.fleet.rounds.names import nodes_of, worker_number
-from shoal.fleet.rounds.parameter_server import ServerSeat, Visits
-from shoal.fleet.rounds.transport import Carrier
+from shoal.fleet.rounds.parameter_server import ParameterServer, SynchronousServerRound
+from shoal.fleet.rounds.transport import BroadcastTransport
+from shoal.sync.asynchronous import AsyncExchange
 from shoal.sync.groups import group_by_node
+from shoal.sync.scoring import choose_leader
 from shoal.sync.stacked import Wire
 from shoal.sync.traffic import SCORE_BYTES, TrafficLog, TransferKind, TransferRecord, order_by_node
+
+_FAMILY = 1_000_000
+
+
+def worker_number(name: str) -> int:
+    """Map a worker's name to the integer that sync rules identify it by.
+
+    Example:
+        >>> worker_number("w3"), worker_number("rank3"), worker_number("x12"), worker_number("alone")
+        (3, 3, 1000012, 0)
+    """
+    head, number, _ = rank_order(name)
+    families = {"w": 0, "rank": 0, "x": 1}
+    if number < 0:
+        return 0
+    family = families.get(head)
+    if family is None:
+        # Hash custom prefixes to a range that is stable across processes and below 2**63.
+        family = 2 + crc32(head.encode())
+    return family * _FAMILY + number
+
+
+def nodes_of(addresses: Mapping[str, object]) -> dict[str, int]:
+    """Number the hosts in ``HOST:PORT`` or ``HOST`` addresses, and return each worker's node.
+
+    Example:
+        >>> nodes_of({"w0": "10.0.0.7:4001", "w1": "10.0.0.7:4002", "x0": "10.0.0.5:4001"})
+        {'w0': 1, 'w1': 1, 'x0': 0}
+    """
+    hosts = {
+        name: str(address).rpartition(":")[0] or address for name, address in addresses.items()
+    }
+    known = sorted({str(host) for host in hosts.values()})
+    return {name: known.index(str(host)) for name, host in hosts.items()}
 
 
 class FleetExchange:
@@ -37,10 +74,10 @@ class FleetExchange:
     def __init__(
         self,
         world: MeetingWorld,
-        meeting: Meeting,
+        sync_point: Meeting,
         *,
-        carrier: Carrier,
-        seat: ServerSeat,
+        transport: BroadcastTransport,
+        server_state: ParameterServer,
         newcomers: frozenset[str],
         wire: Wire,
         traffic: TrafficLog,
@@ -48,65 +85,65 @@ class FleetExchange:
         groups: int = 1,
         number: Callable[[str], int] = worker_number,
     ) -> None:
-        membership = meeting.membership
+        membership = sync_point.membership
         self.ranks: tuple[int, ...] = membership.ranks
         self.workers = membership.workers
         self.members: tuple[int, ...] = tuple(number(name) for name in membership.names)
-        self.has_talked = False
+        self.needs_confirmation = False
         """Whether an operation ran that may have failed on only some workers."""
         self.lost: set[int] = set()
         """Ranks whose broadcast failed. Their scores are ignored."""
-        self.is_welcoming = False
+        self.is_admitting = False
         self.received: dict[int, Tensor] = {}
         """The first row received from each worker number, which holds its weights."""
-        self.meeting, self.newcomers = meeting, newcomers
-        self._world, self._carrier = world, carrier
+        self.sync_point, self.newcomers = sync_point, newcomers
+        self._world, self._transport = world, transport
         self._wire, self._traffic = wire, traffic
         self._key, self._broadcasts = key, 0
         self._rank = membership.ranks[0]
-        nodes = nodes_of({name: meeting.notes[name].get("weights") for name in membership.names})
+        nodes = nodes_of({name: sync_point.notes[name].get("weights") for name in membership.names})
         traffic.nodes.update({number(name): node for name, node in nodes.items()})
         self.group_of: tuple[int, ...] = group_by_node(list(nodes.values()), groups)
-        self._seat = seat
-        self._visits: Visits | None = None
+        self._server_state = server_state
+        self._server_round: SynchronousServerRound | None = None
 
     def mean(self, x: Tensor, *, weights: Tensor | None = None) -> Tensor:
         """Average all workers' rows."""
         if self.workers == 1:
             return x if weights is None or bool(weights[0] != 0) else torch.zeros_like(x)
         item = 2 if self._wire == "bf16" else x.element_size()
-        self._note("mean", (x.shape[1] + (weights is not None)) * item)
+        self._record_collective("mean", (x.shape[1] + (weights is not None)) * item)
         # An all-reduce of two rows rounds only once, so it is as accurate as bf16_mean.
-        if self._is_short(x) and (self.workers > 2 or weights is not None):
+        if self._uses_bf16(x) and (self.workers > 2 or weights is not None):
             return self._bf16_mean(x[0], weights).unsqueeze(0)
         if weights is None:
-            return self._summed(x[0]).div_(self.workers).unsqueeze(0)
+            return self._sum(x[0]).div_(self.workers).unsqueeze(0)
         share = weights[:1].to(device=x.device, dtype=x.dtype)
         row = torch.where(share > 0, x[0] * share, torch.zeros_like(x[0]))
-        total = self._summed(torch.cat([row, share]))
+        total = self._sum(torch.cat([row, share]))
         return (total[:-1] / torch.where(total[-1] > 0, total[-1], 1.0)).unsqueeze(0)
 
     def largest(self, x: Tensor) -> Tensor:
         """Gather all rows and return their elementwise maximum."""
         if self.workers == 1:
             return x
-        self._note("largest", x[0].numel() * x.element_size())
+        self._record_collective("largest", x[0].numel() * x.element_size())
         kind = torch.float64 if x.is_floating_point() else torch.int64
         table = torch.zeros((self.workers, x.shape[1]), dtype=kind, device=x.device)
         table[self._rank] = x[0].to(kind)
-        self._talk(table)
+        self._all_reduce(table)
         return table.amax(dim=0, keepdim=True).to(x.dtype)
 
     def scores(self, own: Sequence[float]) -> list[float]:
         """Return the scores from the metadata, or all-gather them if any is missing."""
         (mine,) = own
-        self._note("scores", SCORE_BYTES)
-        said = [note.get("score") for note in self.meeting.notes.values()]
-        if all(isinstance(score, int | float) for score in said):
-            found = [float(score) for score in said if isinstance(score, int | float)]
+        self._record_collective("scores", SCORE_BYTES)
+        reported = [note.get("score") for note in self.sync_point.notes.values()]
+        if all(isinstance(score, int | float) for score in reported):
+            found = [float(score) for score in reported if isinstance(score, int | float)]
         else:
-            found = self._gathered(mine)
-        for rank, name in enumerate(self.meeting.membership.names):
+            found = self._gather_scores(mine)
+        for rank, name in enumerate(self.sync_point.membership.names):
             if name in self.newcomers or rank in self.lost:
                 found[rank] = nan
         return found
@@ -129,7 +166,7 @@ class FleetExchange:
             if self._rank not in line:
                 continue
             key = f"{self._key}.{self._broadcasts}.{source}"
-            row = self._carrier.broadcast(self._packed(x[0]), line, self.meeting, key)
+            row = self._transport.broadcast(self._to_wire(x[0]), line, self.sync_point, key)
             if source == sources[self._rank] and source != self._rank:
                 received = row.to(x.dtype).unsqueeze(0)
                 self.received.setdefault(self.members[source], received[0])
@@ -147,8 +184,8 @@ class FleetExchange:
         target, source = targets[self._rank], list(targets).index(self._rank)
         if target == self._rank:
             return x
-        self.has_talked = True
-        out = self._packed(x[0])
+        self.needs_confirmation = True
+        out = self._to_wire(x[0])
         into = torch.empty_like(out)
         works = [self._world.send(out, target), self._world.receive(into, source)]
         for work in works:
@@ -161,25 +198,25 @@ class FleetExchange:
 
     def fetch(self, row: int) -> Tensor:
         """Pull the server's value. While joiners are admitted, use the cached copy."""
-        if self.is_welcoming:
-            assert self._seat.value is not None
-            return self._seat.value.clone()
+        if self.is_admitting:
+            assert self._server_state.value is not None
+            return self._server_state.value.clone()
         value = self._server.fetch()
         for worker in self.members[1:]:
-            self._visit("fetch", (self.members[0], worker), value)
+            self._record_message("fetch", (self.members[0], worker), value)
         return value
 
     def push(self, row: int, change: Tensor) -> None:
         """Add to the server variable."""
         for worker in self.members[1:]:
-            self._visit("push", (worker, self.members[0]), change)
+            self._record_message("push", (worker, self.members[0]), change)
         self._server.push(change)
 
     def common_lr(self, own: float) -> float:
         """Return the largest learning rate among the existing workers, so that all use the same."""
         notes = [
-            self.meeting.notes[name]
-            for name in self.meeting.membership.names
+            self.sync_point.notes[name]
+            for name in self.sync_point.membership.names
             if name not in self.newcomers
         ]
         told = [rate for note in notes if isinstance(rate := note.get("lr"), int | float)]
@@ -191,87 +228,89 @@ class FleetExchange:
 
     def row_of(self, rank: int, x: Tensor) -> Tensor:
         """Broadcast one rank's row, rounding the sender's copy too so that all are identical."""
-        return self.from_workers(self._rounded(x), (rank,) * self.workers)
+        return self.from_workers(self._quantize(x), (rank,) * self.workers)
 
     def confirm(self) -> None:
         """Raise ExchangeFailed unless the exchange succeeded on all workers."""
-        if self.has_talked and self.workers > 1:
-            self._talk(torch.zeros(1))
+        if self.needs_confirmation and self.workers > 1:
+            self._all_reduce(torch.zeros(1))
 
     def commit(self) -> None:
         """Apply the round's parameter server updates."""
-        if self._visits is not None:
-            self._visits.commit()
+        if self._server_round is not None:
+            self._server_round.commit()
 
     @property
-    def _server(self) -> Visits:
-        if self._visits is None:
-            self._visits = Visits(self._world, self.meeting, self._seat, self._rounded)
-            if self._seat.value is not None and self.workers > 1:
-                self.has_talked = True
-                notes = self.meeting.notes.items()
-                self._visits.align(
+    def _server(self) -> SynchronousServerRound:
+        if self._server_round is None:
+            self._server_round = SynchronousServerRound(
+                self._world, self.sync_point, self._server_state, self._quantize
+            )
+            if self._server_state.value is not None and self.workers > 1:
+                self.needs_confirmation = True
+                notes = self.sync_point.notes.items()
+                self._server_round.align(
                     [
-                        -1 if name in self.newcomers else _whole(note.get("visits"))
+                        -1 if name in self.newcomers else int(str(note.get("visits", -1)))
                         for name, note in notes
                     ]
                 )
-        self.has_talked = self.has_talked or self.workers > 1
-        return self._visits
+        self.needs_confirmation = self.needs_confirmation or self.workers > 1
+        return self._server_round
 
     def _bf16_mean(self, row: Tensor, weights: Tensor | None) -> Tensor:
-        self.has_talked = True
+        self.needs_confirmation = True
         by_rank = torch.ones(self.workers, dtype=torch.float64)
         if weights is not None:
             by_rank.zero_()[self._rank] = float(weights[0])
-            self._talk(by_rank)
+            self._all_reduce(by_rank)
         nodes = [self._traffic.nodes[worker] for worker in self.members]
-        mean = bf16_mean(self._world, self._packed(row), self._rank, by_rank.tolist(), nodes)
+        mean = bf16_mean(self._world, self._to_wire(row), self._rank, by_rank.tolist(), nodes)
         return mean.to(row.dtype)
 
-    def _summed(self, row: Tensor) -> Tensor:
-        sent = self._packed(row)
+    def _sum(self, row: Tensor) -> Tensor:
+        sent = self._to_wire(row)
         if sent.data_ptr() == row.data_ptr():
             sent = sent.clone()
-        self._talk(sent)
+        self._all_reduce(sent)
         return sent.to(row.dtype)
 
-    def _talk(self, tensor: Tensor) -> None:
-        self.has_talked = True
+    def _all_reduce(self, tensor: Tensor) -> None:
+        self.needs_confirmation = True
         self._world.all_reduce(tensor).wait()
 
-    def _gathered(self, mine: float) -> list[float]:
-        self.has_talked = True
+    def _gather_scores(self, mine: float) -> list[float]:
+        self.needs_confirmation = True
         payload = float(mine).hex().encode()
         device = torch.device("cpu")
-        told, _ = all_gather_bytes(self._world, self.meeting.membership, [payload], device)
+        told, _ = all_gather_bytes(self._world, self.sync_point.membership, [payload], device)
         return [float.fromhex(one.decode()) for one in told]
 
-    def _packed(self, row: Tensor) -> Tensor:
+    def _to_wire(self, row: Tensor) -> Tensor:
         row = row.detach()
-        return (row.to(torch.bfloat16) if self._is_short(row) else row).contiguous()
+        return (row.to(torch.bfloat16) if self._uses_bf16(row) else row).contiguous()
 
-    def _rounded(self, x: Tensor) -> Tensor:
-        return x.to(torch.bfloat16).to(x.dtype) if self._is_short(x) and self.workers > 1 else x
+    def _quantize(self, x: Tensor) -> Tensor:
+        return x.to(torch.bfloat16).to(x.dtype) if self._uses_bf16(x) and self.workers > 1 else x
 
-    def _is_short(self, x: Tensor) -> bool:
+    def _uses_bf16(self, x: Tensor) -> bool:
         return self._wire == "bf16" and x.is_floating_point()
 
     def _wired_size(self, x: Tensor) -> int:
-        return x[0].numel() * (2 if self._is_short(x) else x.element_size())
+        return x[0].numel() * (2 if self._uses_bf16(x) else x.element_size())
 
-    def _note(self, kind: TransferKind, size: int) -> None:
+    def _record_collective(self, kind: TransferKind, size: int) -> None:
         if self.workers > 1:
             self._traffic.add(TransferRecord(kind=kind, workers=self.members, size=size))
 
-    def _visit(self, kind: TransferKind, ends: tuple[int, int], x: Tensor) -> None:
+    def _record_message(self, kind: TransferKind, ends: tuple[int, int], x: Tensor) -> None:
         self._traffic.add(TransferRecord(kind=kind, workers=ends, size=self._wired_size(x)))
 
 
-def check_shapes(meeting: Meeting, newcomers: frozenset[str], own: int) -> None:
+def check_shapes(sync_point: Meeting, newcomers: frozenset[str], own: int) -> None:
     """Raise UsageError on a joiner whose parameter count differs from the fleet's."""
-    me = meeting.membership.names[meeting.membership.ranks[0]]
-    for name, note in meeting.notes.items():
+    me = sync_point.membership.names[sync_point.membership.ranks[0]]
+    for name, note in sync_point.notes.items():
         if me in newcomers and name not in newcomers and note.get("numbers") != own:
             raise UsageError(
                 f"The model has {own:,} trainable parameters here and {note.get('numbers')} on {name}. "
@@ -279,5 +318,47 @@ def check_shapes(meeting: Meeting, newcomers: frozenset[str], own: int) -> None:
             )
 
 
-def _whole(value: object) -> int:
-    return value if isinstance(value, int) else -1
+class SnapshotExchange(AsyncExchange):
+    """An asynchronous exchange that reads from a downloaded leader snapshot.
+
+    ``names`` and ``scores`` date from when the leader was chosen. ``arrived`` is None on the leader
+    itself.
+    """
+
+    def __init__(
+        self,
+        names: Sequence[str],
+        me: str,
+        scores: Sequence[float],
+        arrived: Mapping[str, Tensor] | None,
+    ) -> None:
+        super().__init__(list(names).index(me), [worker_number(name) for name in names])
+        self._scores, self._arrived = list(scores), arrived
+        self._parts = ["x"]
+
+    @property
+    def leader(self) -> int:
+        """The leader's rank."""
+        return choose_leader(self._scores, step=0)
+
+    @property
+    def row(self) -> Tensor | None:
+        """The snapshot's weights, valid until the next download, or None on the leader."""
+        return None if self._arrived is None else self._arrived["x"]
+
+    def expect(self, parts: Sequence[str]) -> None:
+        """Set the snapshot parts that the next ``from_workers`` calls return."""
+        self._parts = list(parts)
+
+    def scores(self, own: Sequence[float]) -> list[float]:
+        """Return the scores that chose the leader."""
+        return list(self._scores)
+
+    def from_workers(self, x: Tensor, sources: Sequence[int]) -> Tensor:
+        """Return the next part of the snapshot."""
+        (rank,) = self.ranks
+        if sources[rank] == rank:
+            return x
+        assert self._arrived is not None, "only a leader pulls without a snapshot"
+        part = self._arrived[self._parts.pop(0)]
+        return part.to(device=x.device, dtype=x.dtype).view(1, -1)

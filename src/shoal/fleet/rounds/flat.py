@@ -185,7 +185,7 @@ class AuxiliaryStateView:
         """Whether the model has running statistics."""
         return bool(self._norm.layers)
 
-    def carried(self) -> AuxiliaryState:
+    def read(self) -> AuxiliaryState:
         """Return views of the current state, each with a leading worker dimension of 1."""
         buffers = {} if self._buffers is None else self._buffers.as_bytes()
         statistics = dict(_named_statistics(self._norm.layers)) | buffers
@@ -258,7 +258,7 @@ class AuxiliaryStateView:
         if momentum:
             # Without a sync point, workers cannot tell each other which buffers they have.
             self.expect(self.buffer_names())
-        carried = self.carried()
+        carried = self.read()
         return _without_counts(carried.momentum) if momentum else {}, carried.statistics
 
     def state_dict(self) -> dict[str, Tensor]:
@@ -465,7 +465,7 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
     def _momentum(self) -> list[tuple[str, Tensor]]:
         return [(name, held[key]) for name, held, key in self._entries]
 
-    def carried(self) -> AuxiliaryState:
+    def read(self) -> AuxiliaryState:
         """Return views of the snapshot's state."""
         statistics = {name: held[key] for name, held, key in self._statistic_entries}
         for name, names in self._buffer_names.items():

@@ -18,7 +18,7 @@ _FETCH, _PUSH = 0, 1
 
 
 @dataclass
-class ServerSeat:
+class ParameterServer:
     """The center variable on the primary, or a cached copy on any other worker.
 
     Asynchronous clients reach it from the weight server's threads, so ``value`` is replaced and never
@@ -28,7 +28,7 @@ class ServerSeat:
         value: ``[1, d]``, or None until the rule places it.
         visits: The version: the number of pushes that ``value`` includes.
         counted: Each asynchronous client's last applied sequence number.
-        is_kept: Whether this is the asynchronous primary.
+        is_primary: Whether this is the asynchronous primary.
         met: The number of sync points seen, which identifies a stale primary.
         given: The newest version that another worker has pulled from here.
     """
@@ -36,7 +36,7 @@ class ServerSeat:
     value: Tensor | None = None
     visits: int = 0
     counted: Mapping[str, int] = field(default_factory=dict[str, int])
-    is_kept: bool = False
+    is_primary: bool = False
     met: int = 0
     given: int = 0
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
@@ -48,29 +48,29 @@ class ServerSeat:
                 return None
             return VariableState(value=self.value, visits=self.visits, counted=self.counted)
 
-    def take(self, view: VariableState, *, is_kept: bool = False) -> None:
+    def take(self, view: VariableState, *, is_primary: bool = False) -> None:
         """Replace the state, as a copy or as the primary."""
         with self._lock:
             self._set(view)
-            self.is_kept = is_kept
+            self.is_primary = is_primary
 
     def saw(self, view: VariableState) -> None:
         """Cache a pulled state, unless this worker has become the primary meanwhile."""
         with self._lock:
-            if not self.is_kept:
+            if not self.is_primary:
                 self._set(view)
 
-    def confirm(self, *, is_kept: bool) -> None:
+    def confirm(self, *, is_primary: bool) -> None:
         """Set the role that all workers agreed on."""
         with self._lock:
-            self.is_kept = is_kept
+            self.is_primary = is_primary
 
     def release(self) -> VariableState | None:
         """Step down as primary and return the state, or None if this is not the primary."""
         with self._lock:
-            if not self.is_kept or self.value is None:
+            if not self.is_primary or self.value is None:
                 return None
-            self.is_kept = False
+            self.is_primary = False
             return VariableState(value=self.value, visits=self.visits, counted=self.counted)
 
     def inherit(self, view: VariableState, met: int) -> None:
@@ -79,22 +79,22 @@ class ServerSeat:
             if met != self.met:
                 raise VariableMoved
             # A handover is repeated if its reply was lost.
-            if not self.is_kept:
+            if not self.is_primary:
                 # The served value must be on the CPU, although cached copies may be on a GPU.
                 self._set(replace(view, value=view.value.cpu()))
-                self.is_kept = True
+                self.is_primary = True
 
     def gave(self, visits: int) -> None:
         """Record that another worker has pulled this version."""
         self.given = max(self.given, visits)
 
-    def add(self, visitor: str, number: int, change: Tensor) -> int:
+    def add(self, client: str, number: int, change: Tensor) -> int:
         """Apply a push at most once, and return the new version. Non-finite pushes are dropped."""
         with self._lock:
-            if not self.is_kept or self.value is None:
+            if not self.is_primary or self.value is None:
                 raise VariableMoved
-            if number > self.counted.get(visitor, 0):
-                self.counted = {**self.counted, visitor: number}
+            if number > self.counted.get(client, 0):
+                self.counted = {**self.counted, client: number}
                 if bool(finite_rows(change).all()):
                     self.value = self.value + change
                     self.visits += 1
@@ -115,14 +115,14 @@ class ServerSeat:
             self.value, self.visits = values["value"], int(values["visits"])
             # An older checkpoint has none.
             self.counted = {str(k): int(n) for k, n in values.get("counted", {}).items()}
-            self.is_kept = False
+            self.is_primary = False
             self.given = 0
 
     def _set(self, view: VariableState) -> None:
         self.value, self.visits, self.counted = view.value, view.visits, view.counted
 
 
-class Visits:
+class SynchronousServerRound:
     """One synchronous round, in which rank 0 serves each rank's pull and push in turn.
 
     Changes are staged until :meth:`commit`.
@@ -131,14 +131,14 @@ class Visits:
     def __init__(
         self,
         world: MeetingWorld,
-        meeting: Meeting,
-        seat: ServerSeat,
+        sync_point: Meeting,
+        server_state: ParameterServer,
         wired: Callable[[Tensor], Tensor],
     ) -> None:
-        self._world, self._seat, self._wired = world, seat, wired
-        self._rank = meeting.membership.ranks[0]
-        self._workers = meeting.membership.workers
-        self._value, self._visits = seat.value, seat.visits
+        self._world, self._server_state, self._wired = world, server_state, wired
+        self._rank = sync_point.membership.ranks[0]
+        self._workers = sync_point.membership.workers
+        self._value, self._visits = server_state.value, server_state.visits
         self._told: set[int] = set()
 
     @property
@@ -199,7 +199,7 @@ class Visits:
 
     def commit(self) -> None:
         """Apply the staged changes."""
-        self._seat.value, self._seat.visits = self._value, self._visits
+        self._server_state.value, self._server_state.visits = self._value, self._visits
 
     def _ask(self, what: int) -> None:
         self._world.send(torch.tensor([what]), 0).wait()

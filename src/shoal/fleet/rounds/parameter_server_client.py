@@ -15,13 +15,12 @@ from typing import Protocol
 from torch import Tensor
 
 from shoal.errors import ExchangeFailed
-from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.http_transport import HttpCarrier
-from shoal.fleet.rounds.names import worker_number
-from shoal.fleet.rounds.parameter_server import ServerSeat
-from shoal.fleet.rounds.parameter_server_failover import Custody
-from shoal.fleet.rounds.snapshots import RowBoard
+from shoal.fleet.rounds.async_leader import StatusStore
+from shoal.fleet.rounds.driver import SyncDriver
+from shoal.fleet.rounds.exchange import FleetExchange, worker_number
+from shoal.fleet.rounds.parameter_server import ParameterServer
+from shoal.fleet.rounds.parameter_server_failover import ParameterServerFailover
+from shoal.fleet.rounds.transport import HttpTransport
 from shoal.sync.asynchronous import AsyncExchange
 from shoal.sync.base import Event
 from shoal.sync.traffic import TransferRecord
@@ -33,26 +32,26 @@ class ServerLost(Exception):
     """The primary is unreachable or no longer hosts the parameter server."""
 
 
-class _Door(Protocol):
+class _ServerConnection(Protocol):
     def fetch(self, like: Tensor) -> VariableState: ...
 
-    def push(self, visitor: str, number: int, change: Tensor) -> int: ...
+    def push(self, client: str, number: int, change: Tensor) -> int: ...
 
 
-class _Here:
-    def __init__(self, seat: ServerSeat) -> None:
-        self._seat = seat
+class _LocalConnection:
+    def __init__(self, server_state: ParameterServer) -> None:
+        self._server_state = server_state
 
     def fetch(self, like: Tensor) -> VariableState:
-        view = self._seat.view()
+        view = self._server_state.view()
         assert view is not None, "a rule places its variable in init"
         return VariableState(value=view.value.to(like), visits=view.visits, counted=view.counted)
 
-    def push(self, visitor: str, number: int, change: Tensor) -> int:
-        return self._seat.add(visitor, number, change.detach().cpu())
+    def push(self, client: str, number: int, change: Tensor) -> int:
+        return self._server_state.add(client, number, change.detach().cpu())
 
 
-class VisitExchange(AsyncExchange):
+class ParameterServerExchange(AsyncExchange):
     """A retryable exchange with the server. On a retry, completed calls return their first result."""
 
     def __init__(
@@ -88,7 +87,7 @@ class VisitExchange(AsyncExchange):
         return self._answers[self._asked - 1]
 
 
-class Visitor:
+class ParameterServerClient:
     """Runs one worker's asynchronous rounds under a parameter server rule.
 
     It keeps two model-sized vectors for failover: the last value pulled and the last update pushed. The
@@ -97,30 +96,30 @@ class Visitor:
 
     def __init__(
         self,
-        rounds: Rounds,
-        carrier: HttpCarrier,
-        board: RowBoard,
+        rounds: SyncDriver,
+        transport: HttpTransport,
+        board: StatusStore,
         name: str,
         token: str,
         *,
         idle_seconds: float,
     ) -> None:
-        self._rounds, self._carrier, self._board, self._name = rounds, carrier, board, name
+        self._rounds, self._transport, self._board, self._name = rounds, transport, board, name
         self._token, self._idle = token, idle_seconds
-        self._seat = rounds.seat
-        carrier.server.variable = self._seat
+        self._server_state = rounds.server_state
+        transport.server.variable = self._server_state
         rounds.server_variable = self.center
-        self._custody = Custody(
-            self._seat,
+        self._failover = ParameterServerFailover(
+            self._server_state,
             board,
             name,
-            visit=lambda worker, address: self._visit(worker, address, wire="fp32"),
+            connect=lambda worker, address: self._connect(worker, address, wire="fp32"),
             push_again=self._push_again,
         )
         # Worker names repeat after a resume, so they cannot identify clients.
-        self._visitor = uuid.uuid4().hex[:8]
-        self._door: _Door = _Here(self._seat)
-        self._under_way: VisitExchange | None = None
+        self._client = uuid.uuid4().hex[:8]
+        self._connection: _ServerConnection = _LocalConnection(self._server_state)
+        self._under_way: ParameterServerExchange | None = None
         # The last push: its sequence number, its update, and whether it awaits a reply.
         self._number = 0
         self._sent: Tensor | None = None
@@ -137,74 +136,74 @@ class Visitor:
         """Drop pending work after loading another worker's state."""
         self._under_way = self._sent = None
         self._is_open = False
-        self._custody.forget()
+        self._failover.forget()
 
-    def note(self) -> dict[str, object]:
+    def metadata(self) -> dict[str, object]:
         """Return this worker's metadata for a sync point."""
-        return self._custody.note()
+        return self._failover.metadata()
 
     def meet(self, exchange: FleetExchange) -> tuple[Event, ...]:
         """Agree on the primary at a sync point. Safe to repeat after ExchangeFailed."""
-        events = self._custody.agree(exchange, step=self._rounds.steps)
-        names = exchange.meeting.membership.names
+        events = self._failover.agree(exchange, step=self._rounds.steps)
+        names = exchange.sync_point.membership.names
         self.names = {worker_number(name): name for name in names}
         return events
 
     def center(self, exchange: FleetExchange) -> Tensor:
         """Broadcast the primary's value at a sync point."""
-        view = self._seat.view()
+        view = self._server_state.view()
         assert view is not None
-        source = exchange.meeting.membership.names.index(self._custody.keeper)
+        source = exchange.sync_point.membership.names.index(self._failover.primary)
         # If any worker misses the broadcast, all must retry.
-        exchange.has_talked = True
+        exchange.needs_confirmation = True
         return exchange.row_of(source, view.value.to(self._rounds.flat.x))
 
     def hand_over(self) -> bool:
         """Pass the server to a backup before disconnecting. Return False if that fails."""
-        return self._custody.hand_over()
+        return self._failover.hand_over()
 
-    def outlived_by(self, drawn: int) -> int:
+    def count_durable(self, drawn: int) -> int:
         """Return how many drawn samples have updates that would survive this worker's failure.
 
         The primary's own pushes are not safe until another worker pulls them.
         """
-        if not self._custody.is_alone_with_it:
+        if not self._failover.has_dependents:
             self._unseen.clear()
             self._seen = drawn
             return drawn
         self._unseen.append((self.pushed_as, drawn))
-        while self._unseen and self._unseen[0][0] <= self._seat.given:
+        while self._unseen and self._unseen[0][0] <= self._server_state.given:
             self._seen = self._unseen.popleft()[1]
         return self._seen
 
-    def opportunity(self, names: Sequence[str]) -> tuple[Event, ...]:
+    def run_round(self, names: Sequence[str]) -> tuple[Event, ...]:
         """Run this worker's round.
 
         Raises:
             ServerLost: Failover is needed. Calling again afterwards resumes the round.
         """
         present = list(names) if self._name in names else [*names, self._name]
-        self._under_way = self._under_way or VisitExchange(
+        self._under_way = self._under_way or ParameterServerExchange(
             present, self._name, self._fetch, self._push
         )
         self._under_way.begin()
-        if self._seat.is_kept and self._custody.is_deposed:
+        if self._server_state.is_primary and self._failover.is_deposed:
             raise ServerLost("another worker has become the primary")
         try:
-            with self._at_server():
-                events = self._rounds.visit(self._under_way)
+            with self._connect_to_primary():
+                events = self._rounds.run_server_round(self._under_way)
         except (TransferError, VariableMoved) as error:
             raise ServerLost(str(error)) from error
         self._under_way = None
         return events
 
-    def before_meeting(self, names: Sequence[str]) -> tuple[Event, ...]:
+    def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
         """Push any steps since the last round, so that joiners and checkpoints include them."""
-        has_met = bool(self._custody.keeper)
-        return self.opportunity(names) if has_met and self._rounds.since else ()
+        has_met = bool(self._failover.primary)
+        return self.run_round(names) if has_met and self._rounds.since else ()
 
     @property
-    def is_under_way(self) -> bool:
+    def is_interrupted(self) -> bool:
         """Whether an interrupted round must finish before the weights change."""
         return self._under_way is not None
 
@@ -216,26 +215,30 @@ class Visitor:
         """Do nothing, because connections last only one round."""
 
     @contextmanager
-    def _at_server(self) -> Iterator[None]:
-        if self._seat.is_kept:
-            self._door = _Here(self._seat)
+    def _connect_to_primary(self) -> Iterator[None]:
+        if self._server_state.is_primary:
+            self._connection = _LocalConnection(self._server_state)
             yield
             return
-        custody = self._custody
-        with self._visit(custody.keeper, custody.address, wire=self._rounds.wire_name) as door:
-            self._door = door
+        failover = self._failover
+        with self._connect(
+            failover.primary, failover.address, wire=self._rounds.wire_name
+        ) as connection:
+            self._connection = connection
             yield
 
     def _fetch(self) -> Tensor:
-        view = self._door.fetch(self._rounds.flat.x)
-        self.fetched_at = self._custody.heard = view.visits
-        self._seat.saw(view)
+        view = self._connection.fetch(self._rounds.flat.x)
+        self.fetched_at = self._failover.known_version = view.visits
+        self._server_state.saw(view)
         return view.value
 
     def _push(self, change: Tensor) -> None:
         self._number += not self._is_open
         self._sent, self._is_open = change, True
-        self.pushed_as = self._custody.heard = self._door.push(self._visitor, self._number, change)
+        self.pushed_as = self._failover.known_version = self._connection.push(
+            self._client, self._number, change
+        )
         self._is_open = False
 
     def _push_again(self) -> None:
@@ -243,21 +246,23 @@ class Visitor:
         if self._sent is None:
             return
         try:
-            with self._at_server():
-                visits = self._door.push(self._visitor, self._number, self._sent)
+            with self._connect_to_primary():
+                visits = self._connection.push(self._client, self._number, self._sent)
         except (TransferError, VariableMoved) as error:
             raise ExchangeFailed(f"Could not resend the last push: {error}") from error
-        self.pushed_as = self._custody.heard = visits
+        self.pushed_as = self._failover.known_version = visits
 
     @contextmanager
-    def _visit(self, worker: str, address: str, *, wire: str) -> Iterator[VariableClient]:
-        door = VariableClient(address, self._token, wire=wire, idle_seconds=self._idle)
+    def _connect(self, worker: str, address: str, *, wire: str) -> Iterator[VariableClient]:
+        connection = VariableClient(address, self._token, wire=wire, idle_seconds=self._idle)
         try:
-            yield door
+            yield connection
         finally:
-            door.close()
+            connection.close()
             ends = worker_number(self._name), worker_number(worker)
             traffic = self._rounds.traffic
-            traffic.add(TransferRecord(kind="push", workers=ends, size=door.pushed_bytes))
-            traffic.add(TransferRecord(kind="fetch", workers=ends[::-1], size=door.fetched_bytes))
-            self._carrier.visited(door)
+            traffic.add(TransferRecord(kind="push", workers=ends, size=connection.pushed_bytes))
+            traffic.add(
+                TransferRecord(kind="fetch", workers=ends[::-1], size=connection.fetched_bytes)
+            )
+            self._transport.count_connection(connection)

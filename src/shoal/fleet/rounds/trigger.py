@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any, Protocol
 
 from shoal.distributed.base import Meeting
-from shoal.errors import UsageError
-from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.rounds.sync_point import whole
+from shoal.errors import DivergedError, UsageError
+from shoal.fleet.recorder import RunRecorder
+from shoal.fleet.rounds.driver import SyncDriver
+from shoal.fleet.rounds.events import log_round
+from shoal.fleet.rounds.exchange import FleetExchange
+from shoal.fleet.rounds.sync_point import SyncPointRunner, read_int
+from shoal.fleet.socket_meter import SocketMeter
 from shoal.sync.asynchronous import check_supports_async
 from shoal.sync.base import SyncRule
 
@@ -16,7 +21,7 @@ from shoal.sync.base import SyncRule
 _AHEAD = 2
 
 
-class Board(Protocol):
+class SharedStepCounter(Protocol):
     """Counts all workers' steps through the coordination store, without blocking."""
 
     def begin_round(self, key: str, target: int, members: Sequence[str] = ()) -> None:
@@ -33,28 +38,28 @@ class Board(Protocol):
         ...
 
 
-class Trigger(Protocol):
+class RoundTrigger(Protocol):
     """Decides when workers stop for a round."""
 
     name: str
 
-    def lease_steps(self, rounds: Rounds, otherwise: int) -> int:
+    def lease_steps(self, rounds: SyncDriver, otherwise: int) -> int:
         """Return the steps to lease, or ``otherwise`` if the rule has no rounds."""
         ...
 
-    def begin(self, rounds: Rounds, key: str, meeting: Meeting) -> None:
+    def begin(self, rounds: SyncDriver, key: str, sync_point: Meeting) -> None:
         """Start a period after the sync point that ``key`` identifies."""
         ...
 
-    def stepped(self, rounds: Rounds, *, is_over: bool) -> None:
+    def stepped(self, rounds: SyncDriver, *, is_over: bool) -> None:
         """Count a step. ``is_over`` marks the last step of the lease."""
         ...
 
-    def is_reached(self, rounds: Rounds) -> bool:
+    def is_reached(self, rounds: SyncDriver) -> bool:
         """Return whether this worker should enter a sync point now."""
         ...
 
-    def is_due(self, rounds: Rounds, since: Sequence[int], before: int) -> bool:
+    def is_due(self, rounds: SyncDriver, since: Sequence[int], before: int) -> bool:
         """Return whether this sync point runs a round.
 
         ``since`` holds each worker's steps since the last round, and ``before`` the number of workers in
@@ -63,32 +68,32 @@ class Trigger(Protocol):
         ...
 
 
-class Fixed:
+class FixedTrigger:
     """Each worker stops after one period of its own steps."""
 
     name = "fixed"
 
-    def lease_steps(self, rounds: Rounds, otherwise: int) -> int:
+    def lease_steps(self, rounds: SyncDriver, otherwise: int) -> int:
         """Lease up to the next round."""
         return rounds.steps_to_round or otherwise
 
-    def begin(self, rounds: Rounds, key: str, meeting: Meeting) -> None:
+    def begin(self, rounds: SyncDriver, key: str, sync_point: Meeting) -> None:
         """Do nothing, because the rule counts steps."""
 
-    def stepped(self, rounds: Rounds, *, is_over: bool) -> None:
+    def stepped(self, rounds: SyncDriver, *, is_over: bool) -> None:
         """Do nothing, because the rule counts steps."""
 
-    def is_reached(self, rounds: Rounds) -> bool:
+    def is_reached(self, rounds: SyncDriver) -> bool:
         """Check this worker's step count."""
         return rounds.is_due
 
-    def is_due(self, rounds: Rounds, since: Sequence[int], before: int) -> bool:
+    def is_due(self, rounds: SyncDriver, since: Sequence[int], before: int) -> bool:
         """Check the largest step count, since a worker that left its loop early is behind."""
         period = rounds.rule.period
         return rounds.is_due or (period is not None and max(since, default=0) >= period)
 
 
-class TotalCount:
+class TotalCountTrigger:
     """A round is due when p workers have together made p periods of steps.
 
     No worker waits longer than a slower worker's current batch. A single worker needs no counter.
@@ -98,35 +103,37 @@ class TotalCount:
 
     name = "total-count"
 
-    def __init__(self, board: Board | None) -> None:
+    def __init__(self, board: SharedStepCounter | None) -> None:
         self._board = board
         self._from = 0
         self._target = 1
         self._was_due = False
 
-    def lease_steps(self, rounds: Rounds, otherwise: int) -> int:
+    def lease_steps(self, rounds: SyncDriver, otherwise: int) -> int:
         """Lease more than a period, so that fast workers do not run out."""
         period = rounds.rule.period
         return otherwise if period is None else _AHEAD * period
 
-    def begin(self, rounds: Rounds, key: str, meeting: Meeting) -> None:
+    def begin(self, rounds: SyncDriver, key: str, sync_point: Meeting) -> None:
         """Set the next target, less the steps already made if no round took place."""
         period = rounds.rule.period
-        names = [n for n in meeting.membership.names if n not in meeting.leaving]
+        names = [n for n in sync_point.membership.names if n not in sync_point.leaving]
         self._from = rounds.since
         if period is None or not names:
             return
-        done = 0 if self._was_due else sum(whole(meeting.notes[name], "since") for name in names)
+        done = (
+            0 if self._was_due else sum(read_int(sync_point.notes[name], "since") for name in names)
+        )
         self._target = max(1, period * len(names) - done)
         if self._board is not None:
             self._board.begin_round(key, self._target, names)
 
-    def stepped(self, rounds: Rounds, *, is_over: bool) -> None:
+    def stepped(self, rounds: SyncDriver, *, is_over: bool) -> None:
         """Report the count. A worker that is out of samples forces a sync point to get more."""
         if self._board is not None:
             self._board.count(self._target if is_over else rounds.since - self._from)
 
-    def is_reached(self, rounds: Rounds) -> bool:
+    def is_reached(self, rounds: SyncDriver) -> bool:
         """Check the shared step count."""
         if rounds.rule.period is None:
             return False
@@ -134,7 +141,7 @@ class TotalCount:
             return rounds.is_due
         return self._board.is_due
 
-    def is_due(self, rounds: Rounds, since: Sequence[int], before: int) -> bool:
+    def is_due(self, rounds: SyncDriver, since: Sequence[int], before: int) -> bool:
         """Check the exact counts reported at the sync point."""
         period = rounds.rule.period
         wanted = 0 if period is None else period * min(before or len(since), len(since))
@@ -152,4 +159,72 @@ def check_trigger(name: str, rule: SyncRule[Any]) -> None:
         raise UsageError(
             f"{type(rule).__name__} needs all workers to make the same number of steps, which "
             f"trigger={name!r} does not ensure. Use trigger='fixed'."
+        )
+
+
+class RoundRunner:
+    """Runs and logs a round at each sync point where one is due.
+
+    ``workers`` is the number of participants in the last round, or 0 before the first.
+    """
+
+    def __init__(
+        self,
+        rounds: SyncDriver,
+        sync_points: SyncPointRunner,
+        trigger: RoundTrigger,
+        recorder: RunRecorder,
+    ) -> None:
+        self._rounds, self._sync_points = rounds, sync_points
+        self._trigger, self._recorder = trigger, recorder
+        self.meter = SocketMeter(sync_points.world, rounds)
+        self.workers = 0
+        # Steps with samples since the last sync point, and how many had a finite loss.
+        self._tried = self._finite = 0
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether every loss since the last sync point was non-finite."""
+        return self._tried > 0 == self._finite
+
+    def stepped(self, *, loss: float, samples: int) -> None:
+        """Record a step's loss."""
+        self._tried += samples > 0
+        self._finite += samples > 0 and math.isfinite(loss)
+
+    def begin_period(self) -> None:
+        """Reset the loss counts after a sync point."""
+        self._tried = self._finite = 0
+
+    def check(self, *, step: int) -> None:
+        """Raise DivergedError if no worker has had a finite loss since the last sync point."""
+        notes, known = self._sync_points.present.notes, self._sync_points.known
+        if known and all(notes[name].get("ill") for name in known):
+            raise DivergedError(
+                f"The loss is not finite at step {step} on all {len(known)} workers, in all steps "
+                "since the last sync point. The last good checkpoint is kept. Resume from it with a "
+                "longer warmup, or a smaller lr and keep_lr=False."
+            )
+
+    def run(self, exchange: FleetExchange, *, step: int) -> None:
+        """Check for divergence, then run the round if it is due. ExchangeFailed leaves all state unchanged."""
+        self.check(step=step)
+        notes, known = self._sync_points.present.notes, self._sync_points.known
+        since = [read_int(notes[name], "since") for name in known]
+        if not self._trigger.is_due(self._rounds, since, self.workers):
+            return
+        before = dict(self._rounds.traffic.payload_bytes)
+        events = self._rounds.round(exchange)
+        self.workers = exchange.workers
+        self.meter.look()
+        membership = self._sync_points.present.membership
+        log_round(
+            self._recorder,
+            events,
+            dict(zip(exchange.members, membership.names, strict=True)),
+            payload={
+                link: size - before[link]
+                for link, size in self._rounds.traffic.payload_bytes.items()
+            },
+            is_primary=membership.ranks[0] == 0,
         )

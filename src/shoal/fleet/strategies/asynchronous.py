@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 from shoal.data.allocator import LostPolicy
 from shoal.distributed.base import Membership
 from shoal.errors import DivergedError, ShoalError
-from shoal.fleet.rounds.board_accounts import BoardAccounts
-from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.driver import SyncDriver
+from shoal.fleet.rounds.events import resolve_names
 from shoal.fleet.rounds.exchange import FleetExchange
+from shoal.fleet.rounds.leases import WorkerLease
 from shoal.fleet.rounds.parameter_server_client import ServerLost
-from shoal.fleet.rounds.pool import Lease
-from shoal.fleet.rounds.sync_point import whole
-from shoal.fleet.rounds.telling import named
-from shoal.fleet.rounds.trigger import Trigger
+from shoal.fleet.rounds.remote_leases import RemoteLeaseClient
+from shoal.fleet.rounds.sync_point import read_int
+from shoal.fleet.rounds.trigger import RoundTrigger
 from shoal.fleet.session import Lifecycle, WorkerSession
 from shoal.fleet.strategies.local_steps import DEFAULT_PERIOD_STEPS, STATE_KEY, LocalStepStrategy
 from shoal.sync.base import Event
@@ -42,7 +42,7 @@ class AsyncRounds(Protocol):
     names: dict[int, str]
 
     @property
-    def is_under_way(self) -> bool:
+    def is_interrupted(self) -> bool:
         """Whether an interrupted round must finish before the next step."""
         ...
 
@@ -50,7 +50,7 @@ class AsyncRounds(Protocol):
         """Reset after this worker has loaded a peer's state."""
         ...
 
-    def note(self) -> dict[str, object]:
+    def metadata(self) -> dict[str, object]:
         """Return metadata for the next sync point."""
         ...
 
@@ -58,7 +58,7 @@ class AsyncRounds(Protocol):
         """Communicate in a sync point. May raise ExchangeFailed."""
         ...
 
-    def opportunity(self, names: Sequence[str]) -> tuple[Event, ...]:
+    def run_round(self, names: Sequence[str]) -> tuple[Event, ...]:
         """Run a round among the members ``names``. May raise ServerLost."""
         ...
 
@@ -66,7 +66,7 @@ class AsyncRounds(Protocol):
         """Apply the weights that were downloaded since the last step."""
         ...
 
-    def before_meeting(self, names: Sequence[str]) -> tuple[Event, ...]:
+    def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
         """Push the updates since the last round. May raise ServerLost."""
         ...
 
@@ -74,7 +74,7 @@ class AsyncRounds(Protocol):
         """Give a peer the state that only this worker holds, and return whether that worked."""
         ...
 
-    def outlived_by(self, drawn: int) -> int:
+    def count_durable(self, drawn: int) -> int:
         """Count the drawn samples whose updates would survive this worker's failure."""
         ...
 
@@ -88,15 +88,15 @@ class AsyncStrategy(LocalStepStrategy):
         self,
         session: WorkerSession,
         *,
-        rounds: Rounds,
-        trigger: Trigger,
+        rounds: SyncDriver,
+        trigger: RoundTrigger,
         lost: LostPolicy,
         own: AsyncRounds,
     ) -> None:
         super().__init__(session, rounds=rounds, trigger=trigger, lost=lost)
         self._elastic = world = cast("ElasticWorld", session.world)
         self._own, self._trigger_name = own, "background"
-        self._leases = BoardAccounts(
+        self._leases = RemoteLeaseClient(
             world.board,
             world.name,
             self.accounts,
@@ -120,7 +120,7 @@ class AsyncStrategy(LocalStepStrategy):
         return staying[0] == self._elastic.name
 
     def state_dict(self) -> dict[str, Any]:
-        return {**super().state_dict(), "mark": self._leases.mark()}
+        return {**super().state_dict(), "mark": self._leases.checkpoint()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         lease = self.accounts.lease  # the launcher still counts it as this worker's
@@ -134,14 +134,14 @@ class AsyncStrategy(LocalStepStrategy):
             self._elastic.call_meeting()  # otherwise the peers come at the end of the epoch
         if kind != "deliver":
             with suppress(ServerLost):  # the sync point then moves the server
-                self._record(self._own.before_meeting(self._leases.stay))
+                self._record(self._own.flush(self._leases.stay))
             is_writer = self.session.membership is not None and self.is_writer
-            self._leases.settle_all(self._own.outlived_by, speaks=is_writer)
+            self._leases.commit_and_refresh(self._own.count_durable, is_writer=is_writer)
         return super()._rendezvous(kind)
 
     def _metadata(self) -> dict[str, object]:
         samples = {"accounted": self._leases.accounted, "unshared": self._leases.unshared}
-        return {**super()._metadata(), **self._own.note(), **samples}
+        return {**super()._metadata(), **self._own.metadata(), **samples}
 
     def _on_quorum(self, exchange: FleetExchange) -> None:
         super()._on_quorum(exchange)
@@ -156,37 +156,41 @@ class AsyncStrategy(LocalStepStrategy):
     def _commit_sync_point(self) -> None:
         sync_point, progress, batching = self.sync_points.present, self.progress, self._batching
         membership, notes = sync_point.membership, sync_point.notes.values()
-        samples = max(whole(note, "accounted") for note in notes)
-        samples += sum(whole(note, "unshared") for note in notes)
-        progress.cursor = max(progress.cursor, self._leases.marked, samples)
+        samples = max(read_int(note, "accounted") for note in notes)
+        samples += sum(read_int(note, "unshared") for note in notes)
+        progress.cursor = max(progress.cursor, self._leases.checkpointed_samples, samples)
         self._commit_samples()
-        progress.step = max(progress.step, *(whole(note, "step") for note in notes))
+        progress.step = max(progress.step, *(read_int(note, "step") for note in notes))
         progress.commit(token=membership.token)
         self._apply_requests()
         staying = [name for name in membership.names if name not in sync_point.leaving]
         nominal = batching.policy.global_batch(batching.local_batch, max(1, len(staying)))
-        self._leases.met(staying, token=membership.token, nominal=nominal)
+        self._leases.begin_period(staying, token=membership.token, nominal=nominal)
         self._departed = sync_point.leaving
         self._runner.begin_period()
         self._end_sync_point()
         if self._elastic.name in staying and not progress.stopped:
             self._leases.take(batching)
-        if self._own.is_under_way:
+        if self._own.is_interrupted:
             self._run_round()
         self._prepare_checkpoint()
 
     def _commit_samples(self, *, together: bool = False) -> None:
-        self._leases.shared()
+        self._leases.commit_shared()
 
     def _prepare_checkpoint(self) -> None:
         session = self.session
         # Every worker keeps the lease state current, since any may have to checkpoint alone.
-        if session.checkpoints is not None and session.last_step and self._leases.renew_mark():
+        if (
+            session.checkpoints is not None
+            and session.last_step
+            and self._leases.refresh_checkpoint()
+        ):
             self._checkpoint_due = session.is_checkpoint_due and self.is_writer
 
-    def _after_update(self, lease: Lease, samples: int) -> None:
+    def _after_update(self, lease: WorkerLease, samples: int) -> None:
         rounds = self.rounds
-        self._leases.drew(samples)
+        self._leases.record_drawn(samples)
         self._record(self._own.apply_arrived())
         is_due = rounds.is_due
         if is_due:
@@ -195,8 +199,8 @@ class AsyncStrategy(LocalStepStrategy):
             rounds.rest()
             is_due = rounds.rule.period is None and rounds.steps % DEFAULT_PERIOD_STEPS == 0
         if is_due:
-            self._leases.use(self._own.outlived_by)
-        self._leases.look_ahead(self._batching)
+            self._leases.commit_durable(self._own.count_durable)
+        self._leases.prefetch(self._batching)
         # Checked after every step, so that the first worker to arrive waits one step at most.
         if self._elastic.is_meeting_wanted:
             self._call_sync_point()
@@ -214,7 +218,7 @@ class AsyncStrategy(LocalStepStrategy):
         if self.rounds.rule.center_at == "server":
             self.session.recorder.phase("exchange")  # waiting for the server is not a hang
         try:
-            self._record(self._own.opportunity(self._leases.stay))
+            self._record(self._own.run_round(self._leases.stay))
             self._failovers = 0
         except DivergedError:
             self._checkpoint_after_divergence()
@@ -231,7 +235,9 @@ class AsyncStrategy(LocalStepStrategy):
 
     def _record(self, events: tuple[Event, ...]) -> None:
         for event in events:
-            values = {key: named(key, item, self._own.names) for key, item in event.values.items()}
+            values = {
+                key: resolve_names(key, item, self._own.names) for key, item in event.values.items()
+            }
             row = {"kind": event.kind, "step": event.step, **values, "own": True}
             self.session.recorder.event(row)
 
@@ -239,15 +245,15 @@ class AsyncStrategy(LocalStepStrategy):
         if mid_step:
             self.abort_step()
         self._leave_at_sync_point()
-        self._leases.settle()
+        self._leases.commit()
         if self.world.survivors:
             self.disconnect()  # returns the rest of the lease
         else:
-            self._leases.fetch_mark()
+            self._leases.fetch_checkpoint()
 
     def finalize(self) -> None:
         super().finalize()
-        self._leases.fetch_mark()
+        self._leases.fetch_checkpoint()
 
     def disconnect(self) -> None:
         if self.session.lifecycle is not Lifecycle.FINISHED:
@@ -257,4 +263,4 @@ class AsyncStrategy(LocalStepStrategy):
     def close(self) -> None:
         self.disconnect()
         self._own.close()
-        self.rounds.carrier.close()
+        self.rounds.transport.close()

@@ -9,7 +9,7 @@ from torch import nn
 
 from shoal.distributed.base import Membership
 from shoal.fleet.progress import StopPoint
-from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.output_model import Which
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.source import BatchSource
@@ -44,7 +44,7 @@ class SyncStrategy(ABC):
         return self.is_writer
 
     @property
-    def rule_driver(self) -> Rounds | None:
+    def rule_driver(self) -> SyncDriver | None:
         """The sync rule's driver, or None if replicas are always equal."""
         return None
 

@@ -17,14 +17,13 @@ from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.progress import EvaluationState, TrainingProgress
 from shoal.fleet.replica import Replica
-from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
+from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.http_transport import HttpCarrier
-from shoal.fleet.rounds.parameter_server_client import Visitor
+from shoal.fleet.rounds.parameter_server_client import ParameterServerClient
 from shoal.fleet.rounds.replica import RoundReplica
-from shoal.fleet.rounds.snapshots import Follower
-from shoal.fleet.rounds.transport import Carrier, ChainCarrier
-from shoal.fleet.rounds.trigger import Fixed, TotalCount, check_trigger
+from shoal.fleet.rounds.transport import BroadcastTransport, ChainTransport, HttpTransport
+from shoal.fleet.rounds.trigger import FixedTrigger, TotalCountTrigger, check_trigger
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
@@ -40,7 +39,7 @@ if TYPE_CHECKING:
     from shoal.distributed.elastic.world import ElasticWorld
 
 ReplicaT = TypeVar("ReplicaT", bound=Replica)
-DriverT = TypeVar("DriverT", bound=Rounds)
+DriverT = TypeVar("DriverT", bound=SyncDriver)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,11 +120,13 @@ class StrategyFactory:
         flat: FlatWeights,
         executor: StepExecutor,
         world: MeetingWorld,
-        carrier: Carrier,
+        transport: BroadcastTransport,
     ) -> DriverT:
-        beside = AuxiliaryStateView(flat, self.optimizer, executor.norm, executor.buffers)
+        auxiliary = AuxiliaryStateView(flat, self.optimizer, executor.norm, executor.buffers)
         wire = "bf16" if self.options.wire == "bf16" else "full"
-        return kind(self.rule, flat=flat, beside=beside, world=world, carrier=carrier, wire=wire)
+        return kind(
+            self.rule, flat=flat, auxiliary=auxiliary, world=world, transport=transport, wire=wire
+        )
 
     def _local_steps(self) -> SyncStrategy:
         options = self.options
@@ -138,17 +139,19 @@ class StrategyFactory:
         clock = LocalProgress(self.progress)
         executor = LocalStepExecutor(self.model, self.optimizer, rule=self.scaling, clock=clock)
         if elastic is None:
-            carrier = ChainCarrier(world)
+            transport = ChainTransport(world)
         else:
             idle = elastic.timing.transfer_idle_seconds
-            carrier = HttpCarrier(elastic.advertise, elastic.secret, idle_seconds=idle)
+            transport = HttpTransport(elastic.advertise, elastic.secret, idle_seconds=idle)
         replica = self._replica(RoundReplica, executor)
-        replica.rounds = rounds = self._driver(Rounds, flat, executor, world, carrier)
+        replica.rounds = rounds = self._driver(SyncDriver, flat, executor, world, transport)
         rounds.shards = options.shards
         session = self.make_session(replica)
         lost = "again" if options.lost == "again" else "discard"
         trigger = (
-            TotalCount(elastic and elastic.board) if options.trigger == "total-count" else Fixed()
+            TotalCountTrigger(elastic and elastic.board)
+            if options.trigger == "total-count"
+            else FixedTrigger()
         )
         if options.trigger == "background" and elastic is not None:
             own = _async_rounds(rounds, elastic)
@@ -157,33 +160,36 @@ class StrategyFactory:
 
     def _hierarchical(self, link: GroupLink) -> SyncStrategy:
         # These modules need torchft, which some platforms lack.
+        from shoal.fleet.groups.driver import GroupSyncDriver
         from shoal.fleet.groups.replica import GroupReplica
-        from shoal.fleet.groups.representative import Delegate
-        from shoal.fleet.groups.rounds import GroupRounds
-        from shoal.fleet.groups.sent import SentToGroups
+        from shoal.fleet.groups.representative import GroupRepresentative, InterGroupTraffic
         from shoal.fleet.strategies.hierarchical import HierarchicalStrategy
 
         check_between_groups(self.rule, self.options)
         flat = FlatWeights(self.model)
-        executor, sent = self._executor(AllReduce()), SentToGroups()
+        executor, sent = self._executor(AllReduce()), InterGroupTraffic()
         # This driver only holds the rule's state. The representative makes one that communicates.
-        rounds = self._driver(GroupRounds, flat, executor, SingleWorld(), sent)
+        rounds = self._driver(GroupSyncDriver, flat, executor, SingleWorld(), sent)
         replica = self._replica(GroupReplica, executor)
         replica.fleet_trained = link.fleet_trained
-        representative = Delegate(link, rounds, replica, str(flat.flat.device), sent)
+        representative = GroupRepresentative(link, rounds, replica, str(flat.flat.device), sent)
         session = self.make_session(replica)
         return HierarchicalStrategy(
             session, rounds=rounds, representative=representative, link=link
         )
 
 
-def _async_rounds(rounds: Rounds, world: ElasticWorld) -> AsyncRounds:
-    carrier, idle = rounds.carrier, world.timing.transfer_idle_seconds
-    assert isinstance(carrier, HttpCarrier)
+def _async_rounds(rounds: SyncDriver, world: ElasticWorld) -> AsyncRounds:
+    transport, idle = rounds.transport, world.timing.transfer_idle_seconds
+    assert isinstance(transport, HttpTransport)
     if rounds.rule.center_at == "server":
-        return Visitor(rounds, carrier, world.board, world.name, world.secret, idle_seconds=idle)
+        return ParameterServerClient(
+            rounds, transport, world.board, world.name, world.secret, idle_seconds=idle
+        )
     fetcher = BackgroundFetcher(world.secret, idle_seconds=idle)
-    return Follower(rounds, world.board, carrier.server, fetcher, world.name, carrier.count)
+    return AsyncLeaderFollower(
+        rounds, world.board, transport.server, fetcher, world.name, transport.count
+    )
 
 
 def check_local_steps(rule: SyncRule[Any], options: RoundOptions, world: World) -> None:

@@ -17,15 +17,15 @@ from torch import nn
 
 from shoal.distributed.base import MeetingWorld, Membership
 from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
+from shoal.fleet.groups.broadcast import OperationStatus, deserialize_result, poll_operation
+from shoal.fleet.groups.driver import GroupSyncDriver
 from shoal.fleet.groups.link import GroupLink
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
-from shoal.fleet.groups.representative import Delegate, Errand, Standing
-from shoal.fleet.groups.rounds import GroupRounds
-from shoal.fleet.groups.segment import Segment
-from shoal.fleet.groups.spread import Word, tell, unpacked
+from shoal.fleet.groups.representative import GroupProgress, GroupRepresentative, InterGroupOp
+from shoal.fleet.groups.segment import GroupSegment
 from shoal.fleet.progress import StopPoint
-from shoal.fleet.rounds.output_model import Served, Which, select_for_save, stored
-from shoal.fleet.rounds.telling import tell_degenerate, tell_pull, tell_totals
+from shoal.fleet.rounds.events import log_degenerate, log_pull, log_totals
+from shoal.fleet.rounds.output_model import OutputModel, Which, load_output_model, select_for_save
 from shoal.fleet.session import Lifecycle, WorkerSession
 from shoal.fleet.socket_meter import SocketMeter
 from shoal.fleet.source import BatchSource
@@ -50,17 +50,17 @@ class HierarchicalStrategy(AllReduceStrategy):
         self,
         session: WorkerSession,
         *,
-        rounds: GroupRounds,
-        representative: Delegate,
+        rounds: GroupSyncDriver,
+        representative: GroupRepresentative,
         link: GroupLink,
     ) -> None:
         super().__init__(session)
         assert isinstance(session.replica, GroupReplica)
         self.replica, self.rounds = session.replica, rounds
-        self.served: dict[str, Served] = {}
+        self.served: dict[str, OutputModel] = {}
         self._representative, self._link = representative, link
         self._meter = SocketMeter(session.world, rounds)
-        self._segment: Segment | None = None
+        self._segment: GroupSegment | None = None
         # Shared by the group's members.
         self._samples: int | None = None
         self._entered = self._ended = False
@@ -74,7 +74,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         self.replica.started = self._reset_entry
 
     @property
-    def rule_driver(self) -> GroupRounds:
+    def rule_driver(self) -> GroupSyncDriver:
         return self.rounds
 
     def state_dict(self) -> dict[str, Any]:
@@ -158,7 +158,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         step = session.last_step
         assert step is not None
         if is_first and self.is_primary:
-            tell_pull(session.recorder, rounds, lr=step.lr, step=self.progress.step)
+            log_pull(session.recorder, rounds, lr=step.lr, step=self.progress.step)
         samples = step.plan.stop - step.plan.start if step.weight else 0
         rounds.observe(lr=step.lr, loss=step.loss, samples=samples)
         self._ended = False
@@ -198,7 +198,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             if attempt.wait(POLL_SECONDS):
                 assert attempt.blob is not None
                 representative.done()
-                self._apply(unpacked(attempt.blob))
+                self._apply(deserialize_result(attempt.blob))
         representative.close()
         if not self._ended:
             _log.warning(
@@ -209,7 +209,7 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     # Inter-group operations
 
-    def _due_operation(self) -> Errand | None:
+    def _due_operation(self) -> InterGroupOp | None:
         if not self._entered:
             return "entry"
         if self.rounds.is_due:
@@ -225,10 +225,10 @@ class HierarchicalStrategy(AllReduceStrategy):
             if operation is not None:
                 self._poll(membership, operation)
 
-    def _poll(self, membership: Membership, operation: Errand) -> None:
+    def _poll(self, membership: Membership, operation: InterGroupOp) -> None:
         """Start the operation or ask how far it is, in one collective of the group."""
         session, lineage = self.session, self.progress.lineage
-        attempt = self._representative.under_way(operation, lineage)
+        attempt = self._representative.find_running(operation, lineage)
         was_started = lineage in (self._running_at, self.replica.healed_at)
         may_start = not was_started or (operation != "round" and lineage == self._vacant_at)
         if membership.ranks[0] == 0 and attempt is None and may_start:
@@ -238,10 +238,10 @@ class HierarchicalStrategy(AllReduceStrategy):
             self._representative.close()
         session.enter_collective()
         try:
-            status, flags = tell(
+            status, flags = poll_operation(
                 cast(MeetingWorld, session.world),
                 membership,
-                on_errand=attempt is not None,
+                running=attempt is not None,
                 was_seen=attempt is None and was_started,
                 blob=attempt.blob if attempt is not None and attempt.wait(POLL_SECONDS) else None,
             )
@@ -254,25 +254,25 @@ class HierarchicalStrategy(AllReduceStrategy):
         if self._entered:  # until then, a resumed group waits for the others' checkpoints
             session.report("compute")
 
-    def _handle_status(self, status: Word, operation: Errand) -> None:
+    def _handle_status(self, status: OperationStatus, operation: InterGroupOp) -> None:
         lineage, self._vacant_at = self.progress.lineage, ""
         if status.blob is not None:
             self._representative.done()
-            self._apply(unpacked(status.blob))
-        elif status.on_errand:
+            self._apply(deserialize_result(status.blob))
+        elif status.running:
             return
         elif operation == "round":  # the representative failed, and the result with it
-            self.rounds.lose_round()
+            self.rounds.skip_round()
             if self.is_writer:
                 self.session.recorder.event({"kind": "lost_round", "step": self.progress.step})
         else:
             self._vacant_at = lineage
             return
         self.progress.commit(token=self.membership.token)
-        self.replica.relearn(lineage)
+        self.replica.keep_expected(lineage)
 
-    def _group_progress(self) -> Standing:
-        return Standing(
+    def _group_progress(self) -> GroupProgress:
+        return GroupProgress(
             entered=self._entered,
             ended=self.session.lifecycle in (Lifecycle.FINISHED, Lifecycle.LEFT),
             stopped=bool(self.progress.stopped),
@@ -287,7 +287,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         if "error" in result:
             raise _ERRORS[str(result["kind"])](str(result["error"]))
         if "tree" in result:
-            self._load_other_group(result["tree"], is_blank=bool(result["is_blank"]))
+            self._load_other_group(result["tree"], is_new=bool(result["is_blank"]))
         else:
             self._load_round(result)
         recorder, step = self.session.recorder, self.progress.step
@@ -296,7 +296,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             self.progress.stopped = StopPoint.IN_EPOCH
         before, self._groups = self._groups, [int(group) for group in result["groups"]]
         if len(before) != len(self._groups) and self.is_primary:
-            tell_degenerate(recorder, self.rounds, len(self._groups), step, unit="group")
+            log_degenerate(recorder, self.rounds, len(self._groups), step, unit="group")
         self._cursors |= {int(group): int(at) for group, at in result["cursors"].items()}
         self._commits, self._lineage = int(result["held"]), str(result["history"])
         for row in result["events"]:
@@ -305,8 +305,10 @@ class HierarchicalStrategy(AllReduceStrategy):
         if result["is_last"]:
             self._ended = True
             for which, state in result["served"].items():
-                self.served[which] = stored(which, step, state, self.session.executor.model)
-            tell_totals(recorder, self.rounds, self._meter, step=step, trigger="fixed")
+                self.served[which] = load_output_model(
+                    which, step, state, self.session.executor.model
+                )
+            log_totals(recorder, self.rounds, self._meter, step=step, trigger="fixed")
 
     @torch.no_grad()
     def _load_round(self, result: dict[str, Any]) -> None:
@@ -320,19 +322,19 @@ class HierarchicalStrategy(AllReduceStrategy):
                 name: value if name.endswith("step") else value.to(device)
                 for name, value in auxiliary["slow_momentum"].items()
             }
-            rounds.beside.take(AuxiliaryState(**{**auxiliary, "slow_momentum": slow}))
+            rounds.auxiliary.take(AuxiliaryState(**{**auxiliary, "slow_momentum": slow}))
         self.session.executor.norm.save_baseline()
 
-    def _load_other_group(self, tree: dict[str, Any], *, is_blank: bool) -> None:
+    def _load_other_group(self, tree: dict[str, Any], *, is_new: bool) -> None:
         group = self._link.group
         trained = int(tree["extra"][GROUP_STATE]["cursors"].get(group, 0))
-        cursor = self.replica.adopt(tree, group=group, is_blank=is_blank)
+        cursor = self.replica.adopt(tree, group=group, is_new=is_new)
         self.session.notify_state_loaded()
-        if not self.is_writer or (is_blank and not cursor):
+        if not self.is_writer or (is_new and not cursor):
             return
-        kind = "group_entered" if is_blank else "group_replaced"
+        kind = "group_entered" if is_new else "group_replaced"
         row = {"kind": kind, "group": group, "step": self.progress.step, "samples": cursor}
-        if is_blank:  # the group's segment was not trained while it had no members
+        if is_new:  # the group's segment was not trained while it had no members
             row |= {"epoch": self.progress.epoch, "untrained_samples": max(0, cursor - trained)}
         self.session.recorder.event(row)
 
@@ -359,7 +361,7 @@ class HierarchicalStrategy(AllReduceStrategy):
     def model_for_save(self, which: Which | None) -> nn.Module:
         return select_for_save(
             self.served,
-            which or self.rounds.delivers,
+            which or self.rounds.default_output,
             self.session.executor.model,
             step=self.progress.step,
             is_alone=self.session.has_left,

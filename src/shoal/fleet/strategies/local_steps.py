@@ -20,16 +20,13 @@ from shoal.distributed.base import MeetingWorld, Membership
 from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
 from shoal.fleet import consistency
 from shoal.fleet.progress import GatherMessage, MessageKind, StopPoint
-from shoal.fleet.rounds.accounts import Accounts
-from shoal.fleet.rounds.dealing import step_of
-from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.driver import SyncDriver
+from shoal.fleet.rounds.events import log_pull, log_totals
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.holding import RoundHolder
-from shoal.fleet.rounds.output_model import WHICH, Delivery, Which, select_for_save
-from shoal.fleet.rounds.pool import Lease
-from shoal.fleet.rounds.sync_point import Meetings, whole
-from shoal.fleet.rounds.telling import tell_pull, tell_totals
-from shoal.fleet.rounds.trigger import Trigger
+from shoal.fleet.rounds.leases import PeriodicLeaseClient, WorkerLease, plan_local_step
+from shoal.fleet.rounds.output_model import WHICH, OutputModelCache, Which, select_for_save
+from shoal.fleet.rounds.sync_point import SyncPointRunner, read_int
+from shoal.fleet.rounds.trigger import RoundRunner, RoundTrigger
 from shoal.fleet.session import Lifecycle, WorkerSession
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import Batching, StepPlan
@@ -50,25 +47,26 @@ class LocalStepStrategy(SyncStrategy):
     """
 
     def __init__(
-        self, session: WorkerSession, *, rounds: Rounds, trigger: Trigger, lost: LostPolicy
+        self, session: WorkerSession, *, rounds: SyncDriver, trigger: RoundTrigger, lost: LostPolicy
     ) -> None:
         super().__init__(session)
         assert isinstance(session.executor, LocalStepExecutor)
         self.executor, self.rounds = session.executor, rounds
         self.world = cast(MeetingWorld, session.world)
-        self.sync_points = Meetings(
+        self.sync_points = SyncPointRunner(
             rounds,
             self.world,
             self.progress,
             begin=self.begin,
             expected=lambda: session.replica.expected_kind,
-            opening=lambda: None,
             exchanging=session.enter_collective,
             gathered=self._on_quorum,
         )
-        self.outputs = Delivery(rounds, self.sync_points, self.executor, self.progress)
-        self.accounts = Accounts(rounds, self.sync_points, self.progress, session.recorder, lost)
-        self._runner = RoundHolder(rounds, self.sync_points, trigger, session.recorder)
+        self.outputs = OutputModelCache(rounds, self.sync_points, self.executor, self.progress)
+        self.accounts = PeriodicLeaseClient(
+            rounds, self.sync_points, self.progress, session.recorder, lost
+        )
+        self._runner = RoundRunner(rounds, self.sync_points, trigger, session.recorder)
         self._trigger, self._trigger_name = trigger, trigger.name
         self._epoch = 0
         # What this worker asks of the next sync point, beyond its usual metadata.
@@ -77,7 +75,7 @@ class LocalStepStrategy(SyncStrategy):
         session.settings["sync"] = repr(rounds.rule)
 
     @property
-    def rule_driver(self) -> Rounds:
+    def rule_driver(self) -> SyncDriver:
         return self.rounds
 
     @property
@@ -130,12 +128,12 @@ class LocalStepStrategy(SyncStrategy):
 
     def _metadata(self) -> dict[str, object]:
         return {
-            **self.rounds.note(),
-            **self.accounts.note(),
+            **self.rounds.metadata(),
+            **self.accounts.metadata(),
             **self._request,
             "lineage": self.progress.lineage,
             "step": self.progress.step,
-            "ill": self._runner.is_ill,
+            "ill": self._runner.has_diverged,
             "keeps": self.session.is_checkpoint_due,
             "in_step": self.session.in_step,
             "stale": self._is_stale,
@@ -156,7 +154,7 @@ class LocalStepStrategy(SyncStrategy):
         """Run one sync point. Return what :meth:`_exchange` did, or None if the peers are elsewhere."""
         self._request = request
         try:
-            done = self.sync_points.hold("train", self._exchange, self.session.bind_source)
+            done = self.sync_points.run("train", self._exchange, self.session.bind_source)
         except DivergedError:
             self._checkpoint_after_divergence()
             raise
@@ -174,10 +172,10 @@ class LocalStepStrategy(SyncStrategy):
         """Communicate in a sync point. Return False if the peers are in the middle of a step."""
 
     def _exchange_outputs(self, exchange: FleetExchange) -> None:
-        self.outputs.hand_on(exchange)
+        self.outputs.share_leader(exchange)
         wanted: list[Which] = [which for which in WHICH if which in self._gathered("evaluates")]
         if wanted:
-            self.outputs.serve(wanted, exchange)
+            self.outputs.exchange_models(wanted, exchange)
 
     @abstractmethod
     def _commit_sync_point(self) -> None:
@@ -187,7 +185,7 @@ class LocalStepStrategy(SyncStrategy):
         """Act on the stop requests and stale workers that the sync point has reported."""
         sync_point, newcomers = self.sync_points.present, self.sync_points.newcomers
         membership = sync_point.membership
-        points = [whole(note, "stop") for note in sync_point.notes.values()]
+        points = [read_int(note, "stop") for note in sync_point.notes.values()]
         self.progress.stopped = StopPoint(max(self.progress.stopped, *points))
         if not any(self._gathered("has_loop_state")):
             return
@@ -231,7 +229,7 @@ class LocalStepStrategy(SyncStrategy):
 
     def _commit_samples(self, *, together: bool = False) -> None:
         is_ending = self.session.lifecycle in (Lifecycle.FINISHED, Lifecycle.LEAVING)
-        self.accounts.settle(together=together, is_primary=self.is_writer, is_ending=is_ending)
+        self.accounts.commit(together=together, is_primary=self.is_writer, is_ending=is_ending)
 
     def _checkpoint_after_divergence(self) -> None:
         """Keep the last leader's model, or this worker's own if it is finite."""
@@ -271,14 +269,14 @@ class LocalStepStrategy(SyncStrategy):
             else:
                 break
         assert session.source is not None
-        session.source.use_fixed_shards(self.accounts.part_count)
+        session.source.use_fixed_shards(self.accounts.shard_count)
         self.rounds.before_step()
         session.recorder.check_range(self.executor.rule, self.executor.effective_batch)
         return self._open_step(lease)
 
-    def _open_step(self, lease: Lease) -> StepPlan:
+    def _open_step(self, lease: WorkerLease) -> StepPlan:
         start = self.executor.clock.cursor
-        plan = step_of(lease, self.membership, start=start, nominal=self.accounts.nominal)
+        plan = plan_local_step(lease, self.membership, start=start, nominal=self.accounts.nominal)
         self.session.open_step(plan)
         return plan
 
@@ -294,7 +292,7 @@ class LocalStepStrategy(SyncStrategy):
         is_first = session.last_step is None
         session.record_step(step, samples=self.executor.clock.cursor)
         if is_first and self.is_writer:
-            tell_pull(session.recorder, self.rounds, lr=step.lr, step=self.progress.step)
+            log_pull(session.recorder, self.rounds, lr=step.lr, step=self.progress.step)
         drawn = step.plan.stop - step.plan.start
         self._count_step(
             lr=step.lr, loss=step.loss, samples=drawn if step.weight else 0, drawn=drawn
@@ -324,7 +322,7 @@ class LocalStepStrategy(SyncStrategy):
         self.session.report("compute")
 
     @abstractmethod
-    def _after_update(self, lease: Lease, samples: int) -> None:
+    def _after_update(self, lease: WorkerLease, samples: int) -> None:
         """Run the round or sync point that the step has made due."""
 
     @property
@@ -354,7 +352,7 @@ class LocalStepStrategy(SyncStrategy):
     def model_for_eval(self, which: Which | None) -> nn.Module:
         self.complete_leave()
         session = self.session
-        wanted: Which = which or self.rounds.delivers
+        wanted: Which = which or self.rounds.default_output
         if wanted == "own" or self.progress.step == 0:
             return self.executor.model
         if session.in_step:
@@ -362,11 +360,11 @@ class LocalStepStrategy(SyncStrategy):
         is_past = session.replica.expected_kind in ("train", "evaluate", "end")
         if not (session.is_detached or is_past):
             self._exchange_output(wanted)
-        return self.outputs.at_present(wanted)
+        return self.outputs.current_model(wanted)
 
     def _exchange_output(self, which: Which) -> None:
-        if self.outputs.deliver(which):
-            self.accounts.mark_led(settled=False)
+        if self.outputs.sync_model(which):
+            self.accounts.record_leader(settled=False)
             self.progress.commit(token=self.membership.token)
             self._end_sync_point()
 
@@ -381,7 +379,7 @@ class LocalStepStrategy(SyncStrategy):
                 return self.outputs.served[which].model
         elif self._is_in_lockstep:
             self._exchange_output(which)
-            return self.outputs.at_present(which)
+            return self.outputs.current_model(which)
         _log.warning(
             "Evaluating this worker's own model at step %d, because other workers have left the loop "
             "over the batches. Evaluate after that loop to get the %s model.",
@@ -400,7 +398,7 @@ class LocalStepStrategy(SyncStrategy):
     def model_for_save(self, which: Which | None) -> nn.Module:
         return select_for_save(
             self.outputs.served,
-            which or self.rounds.delivers,
+            which or self.rounds.default_output,
             self.executor.model,
             step=self.progress.step,
             is_alone=self.session.has_left or self.membership.workers == 1,
@@ -420,18 +418,16 @@ class LocalStepStrategy(SyncStrategy):
         self.session.lifecycle = Lifecycle.LEFT
 
     def finalize(self) -> None:
-        if not self.outputs.deliver_all():
+        if not self.outputs.sync_final_models():
             return
         self._commit_samples()
         self.accounts.lease = None
         self.progress.commit(token=self.membership.token)
         recorder, step = self.session.recorder, self.progress.step
         recorder.phase("user")
-        tell_totals(
-            recorder, self.rounds, self._runner.meter, step=step, trigger=self._trigger_name
-        )
+        log_totals(recorder, self.rounds, self._runner.meter, step=step, trigger=self._trigger_name)
         self._end_sync_point()
 
     def close(self) -> None:
         self.disconnect()
-        self.rounds.carrier.close()
+        self.rounds.transport.close()

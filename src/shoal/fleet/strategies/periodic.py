@@ -16,12 +16,12 @@ import torch
 
 from shoal.data.allocator import LostPolicy
 from shoal.errors import DivergedError, ExchangeFailed, ShoalError
-from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.driver import SyncDriver
+from shoal.fleet.rounds.events import log_degenerate
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.pool import Lease
-from shoal.fleet.rounds.sync_point import whole
-from shoal.fleet.rounds.telling import tell_degenerate
-from shoal.fleet.rounds.trigger import Trigger
+from shoal.fleet.rounds.leases import WorkerLease
+from shoal.fleet.rounds.sync_point import read_int
+from shoal.fleet.rounds.trigger import RoundTrigger
 from shoal.fleet.session import Lifecycle, WorkerSession
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.local_steps import DEFAULT_PERIOD_STEPS, STATE_KEY, LocalStepStrategy
@@ -36,7 +36,7 @@ class PeriodicStrategy(LocalStepStrategy):
     """Run a sync rule's rounds with all workers present."""
 
     def __init__(
-        self, session: WorkerSession, *, rounds: Rounds, trigger: Trigger, lost: LostPolicy
+        self, session: WorkerSession, *, rounds: SyncDriver, trigger: RoundTrigger, lost: LostPolicy
     ) -> None:
         super().__init__(session, rounds=rounds, trigger=trigger, lost=lost)
         self._reported_workers = 0
@@ -46,7 +46,7 @@ class PeriodicStrategy(LocalStepStrategy):
     def _synchronize(self, **request: object) -> bool | None:
         done = super()._synchronize(**request)
         if done is False:  # the peers are reducing gradients: contribute none
-            empty = Lease([], size=1, micro_batch=1, steps=1)
+            empty = WorkerLease([], size=1, micro_batch=1, steps=1)
             self.accounts.lease = self.accounts.lease or empty
             self._open_step(empty)
             self.run_idle_step()
@@ -55,7 +55,7 @@ class PeriodicStrategy(LocalStepStrategy):
     def _exchange(self, exchange: FleetExchange) -> bool:
         if any(self._gathered("reduces")):
             return self._is_step_cancelled
-        self._runner.hold(exchange, step=self.progress.step)
+        self._runner.run(exchange, step=self.progress.step)
         self._exchange_outputs(exchange)
         return True
 
@@ -65,13 +65,13 @@ class PeriodicStrategy(LocalStepStrategy):
         membership = sync_point.membership
         accounts.begin(self._batching.samples)
         self._commit_samples(together=together)
-        steps = [whole(sync_point.notes[name], "step") for name in self.sync_points.known]
+        steps = [read_int(sync_point.notes[name], "step") for name in self.sync_points.known]
         progress.step = max([progress.step, *steps])
         progress.commit(token=membership.token)
         self._apply_requests()
 
         lease_steps = self._trigger.lease_steps(self.rounds, DEFAULT_PERIOD_STEPS)
-        local_batch = accounts.deal(self._batching, steps=lease_steps)
+        local_batch = accounts.assign(self._batching, steps=lease_steps)
         self.executor.clock.restart(membership.token, accounts.nominal)
         self.executor.effective_batch = (
             accounts.nominal if self.rounds.reduces else max(1, local_batch)
@@ -80,13 +80,13 @@ class PeriodicStrategy(LocalStepStrategy):
         self._trigger.begin(self.rounds, progress.lineage, sync_point)
 
         if membership.workers != self._reported_workers and self.is_writer:
-            tell_degenerate(self.session.recorder, self.rounds, membership.workers, progress.step)
+            log_degenerate(self.session.recorder, self.rounds, membership.workers, progress.step)
         self._reported_workers = membership.workers
         self._end_sync_point()
         is_due = bool(sync_point.notes[membership.names[0]].get("keeps"))
         self._checkpoint_due = is_due and self.is_writer
 
-    def _after_update(self, lease: Lease, samples: int) -> None:
+    def _after_update(self, lease: WorkerLease, samples: int) -> None:
         self._trigger.stepped(self.rounds, is_over=lease.is_over)
         is_due = self._trigger.is_reached(self.rounds)
         if not is_due:
@@ -98,7 +98,7 @@ class PeriodicStrategy(LocalStepStrategy):
         # The sync point of the gradient reduction is still open.
         try:
             if is_due:
-                self._runner.hold(self.sync_points.exchange, step=self.progress.step)
+                self._runner.run(self.sync_points.exchange, step=self.progress.step)
         except ExchangeFailed:
             self.world.settle(None)
             self._synchronize()
@@ -107,7 +107,7 @@ class PeriodicStrategy(LocalStepStrategy):
 
     # Rules that reduce gradients
 
-    def _open_step(self, lease: Lease) -> StepPlan:
+    def _open_step(self, lease: WorkerLease) -> StepPlan:
         self.executor.reduce = self._reduce_gradients if self.rounds.reduces else None
         return super()._open_step(lease)
 
@@ -131,7 +131,7 @@ class PeriodicStrategy(LocalStepStrategy):
             return self.rounds.reduce(exchange, gradients, samples)
 
         self._request = {"reduces": True}
-        reduced = self.sync_points.hold("train", reduce)
+        reduced = self.sync_points.run("train", reduce)
         self._request = {}
         if reduced is None:
             return False

@@ -12,10 +12,8 @@ import torch
 
 from shoal.distributed.election import rank_order
 from shoal.errors import DivergedError
-from shoal.fleet.rounds.driver import Rounds
-from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.late import LateExchange
-from shoal.fleet.rounds.names import nodes_of, worker_number
+from shoal.fleet.rounds.driver import SyncDriver
+from shoal.fleet.rounds.exchange import FleetExchange, SnapshotExchange, nodes_of, worker_number
 from shoal.sync.base import Event
 from shoal.sync.scoring import choose_leader
 from shoal.sync.traffic import SCORE_BYTES, TransferRecord
@@ -28,7 +26,7 @@ _log = logging.getLogger(__name__)
 _KEPT = 3
 
 
-class RowBoard(Protocol):
+class StatusStore(Protocol):
     """The part of the coordination store where workers publish their status."""
 
     def post(self, row: Mapping[str, object]) -> None:
@@ -41,14 +39,14 @@ class RowBoard(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Choice:
+class LeaderChoice:
     """The workers and scores, in rank order, at the time a leader was chosen."""
 
     names: tuple[str, ...]
     scores: tuple[float, ...]
 
 
-class Follower:
+class AsyncLeaderFollower:
     """Runs one worker's asynchronous rounds under a leader rule.
 
     When a round is due, the worker posts its score. It publishes its weights if it is the best, and
@@ -57,8 +55,8 @@ class Follower:
 
     def __init__(
         self,
-        rounds: Rounds,
-        board: RowBoard,
+        rounds: SyncDriver,
+        board: StatusStore,
         server: WeightServer,
         puller: BackgroundFetcher,
         name: str,
@@ -68,19 +66,19 @@ class Follower:
         self._server, self._puller, self._name = server, puller, name
         self._count = count
         self._published = 0
-        self._waiting: tuple[str, Choice] | None = None
+        self._waiting: tuple[str, LeaderChoice] | None = None
         self.names: dict[int, str] = {}
         """Worker names by number."""
         self.missed = 0
         """Rounds skipped because the previous snapshot had not been applied yet."""
 
-    is_under_way = False
+    is_interrupted = False
     """Interrupted downloads are dropped, not resumed."""
 
     def forget(self) -> None:
         """Do nothing, because snapshots stay valid after loading a state."""
 
-    def note(self) -> dict[str, object]:
+    def metadata(self) -> dict[str, object]:
         """Return no metadata, because scores go through the coordination store."""
         return {}
 
@@ -88,19 +86,19 @@ class Follower:
         """Do nothing at a sync point."""
         return ()
 
-    def before_meeting(self, names: Sequence[str]) -> tuple[Event, ...]:
+    def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
         """Do nothing before a sync point."""
         return ()
 
     @torch.no_grad()
-    def opportunity(self, names: Sequence[str] = ()) -> tuple[Event, ...]:
+    def run_round(self, names: Sequence[str] = ()) -> tuple[Event, ...]:
         """Post this worker's score, then publish its weights or start a download.
 
         Raises:
             DivergedError: All of ``names`` have posted, and no score is finite.
         """
         rounds = self._rounds
-        own = rounds.note()["score"]
+        own = rounds.metadata()["score"]
         score = float(own) if isinstance(own, int | float) else nan
         rows = {name: posted.row for name, posted in self._board.rows().items()}
         rows.pop(self._name, None)
@@ -131,7 +129,7 @@ class Follower:
                 # A healthy worker may still publish in its next round.
                 return ()
             raise
-        call = Choice(names=tuple(known), scores=tuple(scores))
+        call = LeaderChoice(names=tuple(known), scores=tuple(scores))
         if leader == self._name:
             return self._hold(call, None)
         if self._waiting is not None:
@@ -172,7 +170,7 @@ class Follower:
         """Return True, because no peer depends on this worker's state."""
         return True
 
-    def outlived_by(self, drawn: int) -> int:
+    def count_durable(self, drawn: int) -> int:
         """Count all drawn samples as safe, because no peer depends on their updates."""
         return drawn
 
@@ -180,19 +178,19 @@ class Follower:
         """Stop the download thread."""
         self._puller.close()
 
-    def _hold(self, call: Choice, fetched: FetchedSnapshot | None) -> tuple[Event, ...]:
+    def _hold(self, call: LeaderChoice, fetched: FetchedSnapshot | None) -> tuple[Event, ...]:
         rounds = self._rounds
         self.names = {worker_number(name): name for name in call.names}
-        exchange = LateExchange(
+        exchange = SnapshotExchange(
             call.names, self._name, call.scores, None if fetched is None else fetched.tensors
         )
-        return rounds.late_round(exchange)
+        return rounds.run_snapshot_round(exchange)
 
     def _publish(self) -> str:
         rounds = self._rounds
         parts = {"x": rounds.flat.flat.detach().to("cpu", copy=True)}
-        beside = rounds.beside.packed(momentum=rounds.sends_momentum)
-        parts |= {name: part.to("cpu", copy=True) for name, part in beside.items()}
+        auxiliary = rounds.auxiliary.packed(momentum=rounds.sends_momentum)
+        parts |= {name: part.to("cpu", copy=True) for name, part in auxiliary.items()}
         self._published += 1
         key = f"{self._name}.{self._published}"
         self._server.publish(key, parts, keep=_KEPT, wire=rounds.wire_name, shared=True)

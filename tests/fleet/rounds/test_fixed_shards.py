@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 from shoal.data.allocator import LostPolicy, take_first
 from shoal.data.leases import ReplicatedLeases
-from shoal.data.parts import PartedOrder
+from shoal.data.shards import ShardedOrder
 from shoal.distributed.base import Meeting, Membership
 from shoal.errors import UsageError
 from shoal.fleet.batch_policy import batch_policy
-from shoal.fleet.rounds.dealing import Dealer
+from shoal.fleet.rounds.leases import LeaseAssigner
 from shoal.fleet.step.plan import Batching
 from shoal.simulation.leases import ShardedSampler
 
@@ -27,8 +27,8 @@ class Fleet:
     """One worker's view of the lease assignment."""
 
     def __init__(self, samples: int, local_batch: int, lost: LostPolicy = "again") -> None:
-        self.dealer = Dealer(lost, has_parts=True)
-        self.dealer.pool = ReplicatedLeases(samples=samples)
+        self.assigner = LeaseAssigner(lost, has_shards=True)
+        self.assigner.pool = ReplicatedLeases(samples=samples)
         self.cut = Batching(
             policy=batch_policy("proportional"),
             samples=samples,
@@ -40,8 +40,8 @@ class Fleet:
 
     @property
     def pool(self) -> ReplicatedLeases:
-        assert self.dealer.pool is not None
-        return self.dealer.pool
+        assert self.assigner.pool is not None
+        return self.assigner.pool
 
     def meet(self, names: list[str], drawn: dict[str, int], steps: int = 2) -> None:
         """Commit the drawn counts and assign the next leases."""
@@ -55,13 +55,15 @@ class Fleet:
         }
         meeting = Meeting(Membership(names=tuple(names), ranks=(0,), token="t"), notes)
         known = [name for name in names if name in drawn]
-        self.dealer.settle(meeting, known, together=False)
+        self.assigner.commit(meeting, known, together=False)
         self.meetings += 1
         nominal = self.cut.policy.global_batch(self.cut.local_batch, len(names))
-        self.dealer.deal(self.cut, meeting, nominal=nominal, steps=steps, period=str(self.meetings))
+        self.assigner.assign(
+            self.cut, meeting, nominal=nominal, steps=steps, period=str(self.meetings)
+        )
         # As it travels to newcomers and into checkpoints.
-        kept = json.loads(json.dumps(self.dealer.state_dict(self.dealer.seen)))
-        self.dealer.load_state_dict(kept)
+        kept = json.loads(json.dumps(self.assigner.state_dict(self.assigner.seen)))
+        self.assigner.load_state_dict(kept)
 
     def held(self, name: str) -> int:
         """Return the size of a worker's lease."""
@@ -73,7 +75,7 @@ class Fleet:
         found: list[int] = []
         for position in self.used.get(name, []):
             epoch, offset = divmod(position, n)
-            order = PartedOrder(n=n, seed=SEED, epoch=epoch, parts=self.dealer.part_count)
+            order = ShardedOrder(n=n, seed=SEED, epoch=epoch, parts=self.assigner.shard_count)
             found += order.take(offset, offset + 1).tolist()
         return found
 
@@ -121,16 +123,16 @@ def test_shards_stay_disjoint_and_accounted_under_membership_changes(
         dealt = sum(fleet.held(name) for name in names)
         assert dealt > 0, "as long as there are workers the run goes on"
         assert pool.cursor + dealt + pool.count_free() == pool.epoch_span[1]
-        assert fleet.dealer.parts is not None
-        parts_held = fleet.dealer.parts.held
+        assert fleet.assigner.parts is not None
+        parts_held = fleet.assigner.parts.held
         for name, spans in pool.allocator.leases.items():
             part = parts_held[name]
             for start, stop in spans:
-                order = PartedOrder(
-                    n=samples, seed=SEED, epoch=pool.epoch, parts=fleet.dealer.part_count
+                order = ShardedOrder(
+                    n=samples, seed=SEED, epoch=pool.epoch, parts=fleet.assigner.shard_count
                 )
                 rows = order.take(start % samples, start % samples + stop - start)
-                assert (rows % fleet.dealer.part_count == part).all()
+                assert (rows % fleet.assigner.shard_count == part).all()
 
 
 def test_abandoned_shard_goes_to_a_joiner_or_is_discarded() -> None:
@@ -144,7 +146,7 @@ def test_abandoned_shard_goes_to_a_joiner_or_is_discarded() -> None:
         1,
     )
     fleet.meet(["w0", "w1", "w7"], {"w0": 4, "w1": 4})
-    assert fleet.dealer.parts is not None and fleet.dealer.parts.held["w7"] == 2
+    assert fleet.assigner.parts is not None and fleet.assigner.parts.held["w7"] == 2
     assert fleet.held("w7") == 8, "it begins where the part was left"
 
 

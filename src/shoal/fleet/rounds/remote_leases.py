@@ -11,10 +11,9 @@ from shoal.data.leases import advance_checkpoint
 from shoal.errors import ResumableStop
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.recorder import RunRecorder
-from shoal.fleet.rounds.accounts import Accounts
-from shoal.fleet.rounds.pool import Lease, portions
-from shoal.fleet.rounds.snapshots import RowBoard
-from shoal.fleet.rounds.sync_point import whole
+from shoal.fleet.rounds.async_leader import StatusStore
+from shoal.fleet.rounds.leases import PeriodicLeaseClient, WorkerLease, plan_leases
+from shoal.fleet.rounds.sync_point import read_int
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import Batching
 
@@ -23,7 +22,7 @@ T = TypeVar("T")
 _LEASED_PERIODS = 2
 
 
-class LeaseBoard(RowBoard, Protocol):
+class LeaseStore(StatusStore, Protocol):
     """The coordination store's lease operations; see :class:`~shoal.data.leases.LeaseTable`."""
 
     def lease(self, epoch: int, samples: int, count: int, *, again: bool = False) -> Future[Any]:
@@ -51,7 +50,7 @@ class LeaseBoard(RowBoard, Protocol):
         ...
 
 
-class BoardAccounts:
+class RemoteLeaseClient:
     """One worker's client of the supervisor's lease table.
 
     Attributes:
@@ -62,9 +61,9 @@ class BoardAccounts:
 
     def __init__(
         self,
-        board: LeaseBoard,
+        board: LeaseStore,
         name: str,
-        accounts: Accounts,
+        accounts: PeriodicLeaseClient,
         executor: LocalStepExecutor,
         progress: TrainingProgress,
         recorder: RunRecorder,
@@ -77,7 +76,7 @@ class BoardAccounts:
         self._accounts, self._executor = accounts, executor
         self._progress, self._recorder = progress, recorder
         self._period, self._again = period, lost == "again"
-        self._patience = patience_seconds
+        self._timeout_seconds = patience_seconds
         self.accounted = self.unshared = self._discarded = 0
         self.stay: Sequence[str] = ()
         self._drawn = 0
@@ -88,7 +87,7 @@ class BoardAccounts:
         self._mark: dict[str, Any] = {}
         self._to_restore = False
 
-    def mark(self) -> dict[str, Any]:
+    def checkpoint(self) -> dict[str, Any]:
         """Return the latest lease checkpoint received, which is initially empty."""
         return {str(key): value for key, value in self._mark.items()}
 
@@ -97,16 +96,19 @@ class BoardAccounts:
         self._mark, self._to_restore = dict(mark), True
 
     @property
-    def marked(self) -> int:
+    def checkpointed_samples(self) -> int:
         """Samples used or discarded according to the lease checkpoint."""
-        return whole(self._mark, "used") + whole(self._mark, "discarded")
+        return read_int(self._mark, "used") + read_int(self._mark, "discarded")
 
-    def fetch_mark(self) -> None:
+    def fetch_checkpoint(self) -> None:
         """Wait for the current lease state, for a final checkpoint."""
         if not self._to_restore:
-            self._mark, self._marking = dict(answer(self._board.mark(), self._patience)), None
+            self._mark, self._marking = (
+                dict(wait_for_reply(self._board.mark(), self._timeout_seconds)),
+                None,
+            )
 
-    def renew_mark(self) -> bool:
+    def refresh_checkpoint(self) -> bool:
         """Collect the requested lease checkpoint and request another. Return whether one exists."""
         marking = self._marking
         if marking is not None and marking.done() and marking.exception() is None:
@@ -114,7 +116,7 @@ class BoardAccounts:
         self._marking = self._board.mark()
         return bool(self._mark)
 
-    def drew(self, samples: int) -> None:
+    def record_drawn(self, samples: int) -> None:
         """Report the samples of a completed step."""
         self._drawn += samples
         self._board.drew(self._drawn)
@@ -124,21 +126,21 @@ class BoardAccounts:
             if counting.exception() is None:
                 self._executor.clock.correct(counting.result().drawn)
 
-    def use(self, outlived: Callable[[int], int]) -> None:
+    def commit_durable(self, count_durable: Callable[[int], int]) -> None:
         """Commit the samples whose updates would survive this worker's failure, without blocking."""
-        self._board.settle(outlived(self._drawn))
+        self._board.settle(count_durable(self._drawn))
         self._counting = self._board.account()
 
-    def settle(self) -> None:
+    def commit(self) -> None:
         """Commit all drawn samples and wait for the acknowledgment."""
-        answer(self._board.settle(self._drawn), self._patience)
+        wait_for_reply(self._board.settle(self._drawn), self._timeout_seconds)
 
-    def shared(self) -> None:
+    def commit_shared(self) -> None:
         """Commit all drawn samples after a sync point has shared their updates."""
         self._board.settle(self._drawn)
         self.unshared = 0
 
-    def settle_all(self, outlived: Callable[[int], int], *, speaks: bool) -> None:
+    def commit_and_refresh(self, count_durable: Callable[[int], int], *, is_writer: bool) -> None:
         """Commit the samples that are safe and fetch the global counts, before a sync point.
 
         This worker can still fail while it waits for the others, so unshared updates stay uncommitted.
@@ -147,15 +149,15 @@ class BoardAccounts:
         if self._to_restore and progress.samples:
             mark = advance_checkpoint(self._mark, epoch=progress.epoch, samples=progress.samples)
             # The supervisor ignores this unless its table is fresh.
-            answer(self._board.restore(mark), self._patience)
+            wait_for_reply(self._board.restore(mark), self._timeout_seconds)
             self._to_restore = False
-        settled = outlived(self._drawn)
+        settled = count_durable(self._drawn)
         self.unshared = self._drawn - settled
-        answer(self._board.settle(settled), self._patience)
-        account = answer(self._board.account(), self._patience)
+        wait_for_reply(self._board.settle(settled), self._timeout_seconds)
+        account = wait_for_reply(self._board.account(), self._timeout_seconds)
         self.accounted = account.used + account.discarded
         lost, self._discarded = account.discarded - self._discarded, account.discarded
-        if speaks:
+        if is_writer:
             self._recorder.account(
                 step=progress.step,
                 used=account.used + self.unshared,
@@ -164,62 +166,64 @@ class BoardAccounts:
                 is_due=True,
             )
 
-    def met(self, stay: Sequence[str], *, token: str, nominal: int) -> None:
+    def begin_period(self, stay: Sequence[str], *, token: str, nominal: int) -> None:
         """Adopt the membership and global batch of a completed sync point."""
         self.stay, self._accounts.nominal, self._counting = stay, nominal, None
         self._executor.clock.restart(token, nominal)
 
-    def look_ahead(self, cut: Batching) -> None:
+    def prefetch(self, batching: Batching) -> None:
         """Request the next lease when at most one period of the current one remains."""
         lease = self._accounts.lease
         left = 0 if lease is None else lease.steps - lease.done
         if left <= self._period and self._coming is None:
-            self._ask(cut)
+            self._ask(batching)
 
-    def take(self, cut: Batching) -> None:
+    def take(self, batching: Batching) -> None:
         """Switch to the next lease if the current one is spent. It is empty at the end of an epoch."""
         if self._accounts.lease is not None and not self._accounts.lease.is_over:
             return
         if self._coming is None:
-            self._ask(cut)
+            self._ask(batching)
         assert self._coming is not None
-        got, self._coming = answer(self._coming, self._patience), None
-        size = self._size_here(cut)
+        got, self._coming = wait_for_reply(self._coming, self._timeout_seconds), None
+        size = self._size_here(batching)
         self._last = (got.epoch, max(got.stop, self._last[1] if self._last[0] == got.epoch else 0))
         self._executor.effective_batch = size
         if got.epoch != self._progress.epoch:
             spans = []
         else:
-            first = got.epoch * cut.samples
+            first = got.epoch * batching.samples
             spans = [(first + got.start, first + got.stop)] if got.stop > got.start else []
         steps = -(-(got.stop - got.start) // size) if spans else 0
-        self._accounts.lease = Lease(spans, size=size, micro_batch=cut.micro_batch, steps=steps)
+        self._accounts.lease = WorkerLease(
+            spans, size=size, micro_batch=batching.micro_batch, steps=steps
+        )
 
-    def _ask(self, cut: Batching) -> None:
-        size = self._size_here(cut)
+    def _ask(self, batching: Batching) -> None:
+        size = self._size_here(batching)
         # Shrink leases near the end of an epoch to avoid stragglers. Lease whole steps, because a tiny
         # batch would move the weights as far as a full one.
         epoch, stop = self._last
-        left = cut.samples - stop if epoch == self._progress.epoch else cut.samples
+        left = batching.samples - stop if epoch == self._progress.epoch else batching.samples
         steps = left // (2 * max(1, len(self.stay)) * size)
         count = size * min(_LEASED_PERIODS * self._period, max(1, steps))
         self._coming = self._board.lease(
-            self._progress.epoch, cut.samples, count, again=self._again
+            self._progress.epoch, batching.samples, count, again=self._again
         )
 
-    def _size_here(self, cut: Batching) -> int:
+    def _size_here(self, batching: Batching) -> int:
         nominal = self._accounts.nominal
-        dealt = portions(
+        plan = plan_leases(
             nominal,
             steps=1,
             global_batch=nominal,
-            micro_batch=cut.micro_batch,
+            micro_batch=batching.micro_batch,
             workers=max(1, len(self.stay)),
         )
-        return max(1, dealt.sizes[self.stay.index(self._name)] if self._name in self.stay else 1)
+        return max(1, plan.sizes[self.stay.index(self._name)] if self._name in self.stay else 1)
 
 
-def answer(asked: Future[T], patience_seconds: float) -> T:
+def wait_for_reply(asked: Future[T], patience_seconds: float) -> T:
     """Wait for the supervisor's reply, raising ResumableStop on timeout."""
     try:
         return asked.result(patience_seconds)

@@ -16,14 +16,16 @@ from shoal.data.draws import Draws
 from shoal.distributed.base import Meeting, Membership
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
-from shoal.fleet.groups.agenda import Agenda
-from shoal.fleet.groups.aside import HeldBeside, HeldWeights
-from shoal.fleet.groups.link import FleetLink, group_link, group_number
-from shoal.fleet.groups.representative import packed
-from shoal.fleet.groups.rounds import GroupRounds
-from shoal.fleet.groups.segment import Segment, SegmentDraws
-from shoal.fleet.groups.sent import SeatMeter, SentToGroups
-from shoal.fleet.groups.spread import tell, unpacked
+from shoal.fleet.groups.broadcast import deserialize_result, poll_operation
+from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView, StagedWeights
+from shoal.fleet.groups.link import InterGroupLink, group_link, group_number
+from shoal.fleet.groups.representative import (
+    ConnectionMeter,
+    InterGroupPlan,
+    InterGroupTraffic,
+    serialize_result,
+)
+from shoal.fleet.groups.segment import GroupSegment, SegmentDraws
 from shoal.fleet.rounds.flat import (
     AuxiliaryStateView,
     FlatWeights,
@@ -34,18 +36,16 @@ from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.strategies.factory import RoundOptions, check_between_groups
 from shoal.sync.traffic import TransferRecord
 
-# -- the data -------------------------------------------------------------------------------------------
-
 
 @given(samples=st.integers(1, 200), groups=st.integers(1, 9), epoch=st.integers(0, 3))
 def test_segments_partition_the_epoch(samples: int, groups: int, epoch: int) -> None:
     if samples < groups:
         with pytest.raises(UsageError, match=f"{samples} samples for {groups} groups"):
-            Segment(group=0, groups=groups, samples=samples)
+            GroupSegment(group=0, groups=groups, samples=samples)
         return
     found = []
     for group in range(groups):
-        part = Segment(group=group, groups=groups, samples=samples)
+        part = GroupSegment(group=group, groups=groups, samples=samples)
         found += [part.position(epoch * part.size + i) for i in range(part.size)]
         assert part.size >= 1
     assert found == list(range(epoch * samples, (epoch + 1) * samples))
@@ -61,17 +61,19 @@ def test_segments_partition_the_epoch(samples: int, groups: int, epoch: int) -> 
 def test_joining_group_starts_at_the_same_fraction_of_its_segment(
     samples: int, groups: int, pair: tuple[int, int], epoch: int, offset: int
 ) -> None:
-    one, other = (Segment(group=g % groups, groups=groups, samples=samples) for g in pair)
+    one, other = (GroupSegment(group=g % groups, groups=groups, samples=samples) for g in pair)
     cursor = epoch * other.size + offset % other.size
-    at = one.abreast(cursor, other)
+    at = one.match_progress(cursor, other)
     assert at // one.size == epoch
     assert (at % one.size) / one.size <= (cursor % other.size) / other.size
-    assert one.abreast((epoch + 1) * other.size, other) == (epoch + 1) * one.size
+    assert one.match_progress((epoch + 1) * other.size, other) == (epoch + 1) * one.size
 
 
 def test_the_groups_draw_each_sample_once_and_read_ahead_in_their_part() -> None:
     whole = Draws(torch.arange(23), seed=5)
-    parts = [SegmentDraws(whole, Segment(group=g, groups=3, samples=whole.n)) for g in range(3)]
+    parts = [
+        SegmentDraws(whole, GroupSegment(group=g, groups=3, samples=whole.n)) for g in range(3)
+    ]
     assert [part.n for part in parts] == [7, 8, 8]
     drawn = [part.fetch(part.n, 2 * part.n) for part in parts]  # all of the second epoch
     assert torch.equal(torch.cat(drawn), whole.fetch(23, 46))  # type: ignore[arg-type]
@@ -83,17 +85,14 @@ def test_the_groups_draw_each_sample_once_and_read_ahead_in_their_part() -> None
             return None
 
     listening = Listening(torch.arange(23), seed=5)
-    part = SegmentDraws(listening, Segment(group=1, groups=3, samples=23))
+    part = SegmentDraws(listening, GroupSegment(group=1, groups=3, samples=23))
     part.fetch(0, 2, lambda: [(2, 4), (8, 9)])
     assert asked == [((7, 9), [(9, 11), (30, 31)])]
     part.check_length()
     part.close()
 
 
-# -- meetings -------------------------------------------------------------------------------------------
-
-
-def agenda(*notes: dict[str, Any]) -> Agenda:
+def plan(*notes: dict[str, Any]) -> InterGroupPlan:
     names = tuple(f"g{note['group']:04d}.w{i}.1" for i, note in enumerate(notes))
     full = {
         name: {
@@ -108,16 +107,16 @@ def agenda(*notes: dict[str, Any]) -> Agenda:
         }
         for name, note in zip(names, notes, strict=True)
     }
-    return Agenda(Meeting(Membership(names, (0,), "t"), full))
+    return InterGroupPlan(Meeting(Membership(names, (0,), "t"), full))
 
 
 def test_plan_follows_from_the_metadata() -> None:
-    both = agenda({"group": 0}, {"group": 12, "errand": "end"})
+    both = plan({"group": 0}, {"group": 12, "errand": "end"})
     assert both.has_round and not both.is_last and not both.newcomers
     assert both.groups == [0, 12] and both.cursors == {0: 10, 12: 10}
-    last = agenda({"group": 0, "errand": "end"}, {"group": 1, "errand": "end"})
+    last = plan({"group": 0, "errand": "end"}, {"group": 1, "errand": "end"})
     assert last.is_last and not last.has_round
-    welcome = agenda(
+    welcome = plan(
         {"group": 0, "errand": "end"},
         {"group": 1, "errand": "entry", "starting": True, "at": [-1, ""]},
     )
@@ -127,23 +126,20 @@ def test_plan_follows_from_the_metadata() -> None:
 
 def test_start_waits_for_all_groups_until_a_timeout() -> None:
     start = {"errand": "entry", "starting": True, "at": [-1, ""]}
-    assert agenda({"group": 0, "expected": 2, **start}).waits_for_more
-    assert not agenda({"group": 0, **start}, {"group": 1, **start}).waits_for_more
-    assert agenda({"group": 0, "expected": 3, **start}, {"group": 1, **start}).waits_for_more
+    assert plan({"group": 0, "expected": 2, **start}).waits_for_more
+    assert not plan({"group": 0, **start}, {"group": 1, **start}).waits_for_more
+    assert plan({"group": 0, "expected": 3, **start}, {"group": 1, **start}).waits_for_more
     late = {"group": 1, "patient": False, **start}
-    assert not agenda({"group": 0, "expected": 3, **start}, late).waits_for_more
-    assert not agenda({"group": 0, "expected": 3, **start}, {"group": 1}).waits_for_more
+    assert not plan({"group": 0, "expected": 3, **start}, late).waits_for_more
+    assert not plan({"group": 0, "expected": 3, **start}, {"group": 1}).waits_for_more
 
 
 def test_group_that_missed_a_shared_state_round_is_healed() -> None:
-    found = agenda(
+    found = plan(
         {"group": 0, "at": [4, "a"]}, {"group": 1, "at": [3, "b"]}, {"group": 2, "at": [4, "a"]}
     )
     assert [group_number(name) for name in found.newcomers] == [1]
     assert (found.held, found.history) == (4, "a")
-
-
-# -- weights put aside ----------------------------------------------------------------------------------
 
 
 def task() -> tuple[nn.Module, FlatWeights, torch.optim.Optimizer, AuxiliaryStateView]:
@@ -151,8 +147,8 @@ def task() -> tuple[nn.Module, FlatWeights, torch.optim.Optimizer, AuxiliaryStat
     model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 2))
     flat = FlatWeights(model)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
-    beside = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
-    return model, flat, optimizer, beside
+    auxiliary = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
+    return model, flat, optimizer, auxiliary
 
 
 def stepped() -> tuple[nn.Module, FlatWeights, torch.optim.Optimizer, AuxiliaryStateView]:
@@ -163,73 +159,77 @@ def stepped() -> tuple[nn.Module, FlatWeights, torch.optim.Optimizer, AuxiliaryS
 
 
 def test_staged_writes_do_not_reach_the_model() -> None:
-    _, flat, _, beside = stepped()
-    before, held = flat.flat.clone(), HeldWeights(flat)
+    _, flat, _, auxiliary = stepped()
+    before, held = flat.flat.clone(), StagedWeights(flat)
     held.write(held.x)
     assert not held.is_written
     held.write(held.x + 1)
     assert held.is_written and torch.equal(held.x[0], before + 1)
     assert torch.equal(flat.flat, before)
-    kept, was = HeldBeside(beside), beside.carried()
+    kept, was = StagedAuxiliaryView(auxiliary), auxiliary.read()
     after = type(was)(momentum={}, statistics={}, slow_momentum={"a": torch.ones(1)})
     kept.take(after)
-    assert kept.carried() is after and list(kept.state_dict()) == ["a"]
-    assert beside.carried().momentum.keys() == was.momentum.keys()
+    assert kept.read() is after and list(kept.state_dict()) == ["a"]
+    assert auxiliary.read().momentum.keys() == was.momentum.keys()
 
 
 def test_members_adopt_the_representatives_traffic_counts() -> None:
-    def member() -> GroupRounds:
-        _, flat, _, beside = task()
-        world, sent = SingleWorld(), SentToGroups()
+    def member() -> GroupSyncDriver:
+        _, flat, _, auxiliary = task()
+        world, sent = SingleWorld(), InterGroupTraffic()
         rule = shoal.sync.Leader(sync_every=4)
-        return GroupRounds(rule, flat=flat, beside=beside, world=world, carrier=sent, wire="full")
+        return GroupSyncDriver(
+            rule, flat=flat, auxiliary=auxiliary, world=world, transport=sent, wire="full"
+        )
 
     one, other = member(), member()
     for _ in range(2):
-        own = one.aside(flat=one.flat, beside=one.beside, world=SingleWorld(), carrier=one.carrier)
+        own = one.stage(
+            flat=one.flat, auxiliary=one.auxiliary, world=SingleWorld(), transport=one.transport
+        )
         own.traffic.nodes.update({0: 0, 1: 0, 2: 1})
         before = one.traffic.total_bytes()
         own.traffic.add(TransferRecord(kind="broadcast", workers=(0, 1, 2), size=100, source=0))
         assert one.traffic.total_bytes() == before  # it may be lost with the round
         for each in (one, other):
-            each.load_state_dict(unpacked(packed(own.state_dict())))
+            each.load_state_dict(deserialize_result(serialize_result(own.state_dict())))
     begun = member()
-    begun.begin_as(one.state_dict())
+    begun.load_other_group(one.state_dict())
     for each in (one, other, begun):
         assert each.traffic.payload_bytes == {"intra": 200, "inter": 200}
         assert each.traffic.sent_bytes == {"broadcast": 400}
 
 
 def test_traffic_is_summed_over_connections() -> None:
-    total = SentToGroups()
+    total = InterGroupTraffic()
     for _ in range(2):
-        carrier: Any = SimpleNamespace(
+        transport: Any = SimpleNamespace(
             sent_bytes=0, received_bytes=0, shared_bytes=0, socket_sent_bytes=0
         )
         world: Any = SingleWorld()
-        meter = SeatMeter(world, carrier, total)
+        meter = ConnectionMeter(world, transport, total)
         for sent in (10, 30):
-            carrier.sent_bytes, carrier.received_bytes, carrier.socket_sent_bytes = (
+            transport.sent_bytes, transport.received_bytes, transport.socket_sent_bytes = (
                 sent,
                 1,
                 2 * sent,
             )
-            carrier.shared_bytes = 1
+            transport.shared_bytes = 1
             meter.look()
     assert (total.sent_bytes, total.received_bytes, total.socket_sent_bytes) == (60, 2, 120)
     assert total.shared_bytes == 2
 
 
 def test_snapshot_views_match_the_donor_group() -> None:
-    model, flat, optimizer, beside = stepped()
-    tree: dict[str, Any] = unpacked(
-        packed({"model": dict(model.state_dict()), "optimizer": optimizer.state_dict()})
+    model, flat, optimizer, auxiliary = stepped()
+    tree: dict[str, Any] = deserialize_result(
+        serialize_result({"model": dict(model.state_dict()), "optimizer": optimizer.state_dict()})
     )
     blank_model, blank_flat, blank_optimizer, _ = task()
     weights = SnapshotWeights(tree, blank_model, blank_flat, unknown=False)
     assert torch.equal(weights.x, flat.x)
     there = SnapshotAuxiliaryView(tree, blank_model, blank_flat, blank_optimizer)
-    seen, own = there.carried(), beside.carried()
+    seen, own = there.read(), auxiliary.read()
     for name in ("momentum", "statistics"):
         one, other = getattr(seen, name), getattr(own, name)
         assert one.keys() == other.keys() and len(one) > 2
@@ -248,7 +248,7 @@ def test_snapshot_views_match_the_donor_group() -> None:
 
 def test_unknown_weights_stay_those_of_the_snapshot_unless_a_leader_gives_its_own() -> None:
     model, flat, *_ = task()
-    tree: dict[str, Any] = unpacked(packed({"model": dict(model.state_dict())}))
+    tree: dict[str, Any] = deserialize_result(serialize_result({"model": dict(model.state_dict())}))
     weights = SnapshotWeights(tree, model, flat, unknown=True)
     assert bool(torch.isnan(weights.x).all())
     weights.store()
@@ -279,32 +279,29 @@ def test_tied_weights_are_stored_under_each_of_their_names() -> None:
 def test_broadcast_in_a_group_of_one() -> None:
     world = SingleWorld(started=True)
     membership = Membership(("w0",), (0,), "t")
-    blob = packed({"x": torch.arange(5.0), "words": ["a", 1, None]})
-    word, flags = tell(world, membership, on_errand=True, was_seen=False, blob=blob)
-    assert word.on_errand == (0,) and not word.was_seen and len(flags) == 0
-    assert word.blob is not None
-    tree = unpacked(word.blob)
+    blob = serialize_result({"x": torch.arange(5.0), "words": ["a", 1, None]})
+    status, flags = poll_operation(world, membership, running=True, was_seen=False, blob=blob)
+    assert status.running == (0,) and not status.was_seen and len(flags) == 0
+    assert status.blob is not None
+    tree = deserialize_result(status.blob)
     assert torch.equal(tree["x"], torch.arange(5.0)) and tree["words"] == ["a", 1, None]
-    word, _ = tell(world, membership, on_errand=False, was_seen=True, blob=None)
-    assert word.on_errand == () and word.was_seen and word.blob is None
-
-
-# -- who may do what ------------------------------------------------------------------------------------
+    status, _ = poll_operation(world, membership, running=False, was_seen=True, blob=None)
+    assert status.running == () and status.was_seen and status.blob is None
 
 
 @pytest.mark.parametrize(
     ("rule", "options", "text"),
     [
-        (shoal.sync.AllReduce(), {}, r"AllReduce\(\) in a run with groups; .*Leader\(\.\.\.\)"),
-        (shoal.sync.Leader(groups=2), {}, r"Leader\(groups=2\) in a run with groups.*groups=1"),
-        (shoal.sync.Leader(), {"trigger": "total-count"}, "trigger = 'total-count'.*'fixed'"),
-        (shoal.sync.Leader(), {"trigger": "background"}, "trigger = 'background'.*'fixed'"),
-        (shoal.sync.Leader(), {"lost": "discard"}, "lost = 'discard' in a run with groups"),
-        (shoal.sync.LocalSGD(warmup_steps=3), {}, "acts in its rounds and not in every step"),
-        (shoal.sync.DiLoCo(fragments=2), {}, "acts in its rounds and not in every step"),
-        (shoal.sync.DiLoCo(delay=1), {}, "acts in its rounds and not in every step"),
-        (shoal.sync.PowerSGD(), {}, "acts in its rounds and not in every step"),
-        (shoal.sync.EAMSGD(), {}, "acts in its rounds and not in every step"),
+        (shoal.sync.AllReduce(), {}, r"AllReduce\(\).*Leader\(\.\.\.\)"),
+        (shoal.sync.Leader(groups=2), {}, r"Leader\(groups=2\).*groups=1"),
+        (shoal.sync.Leader(), {"trigger": "total-count"}, "Omit trigger"),
+        (shoal.sync.Leader(), {"trigger": "background"}, "Omit trigger"),
+        (shoal.sync.Leader(), {"lost": "discard"}, "Omit lost"),
+        (shoal.sync.LocalSGD(warmup_steps=3), {}, "acts in every step"),
+        (shoal.sync.DiLoCo(fragments=2), {}, "acts in every step"),
+        (shoal.sync.DiLoCo(delay=1), {}, "acts in every step"),
+        (shoal.sync.PowerSGD(), {}, "acts in every step"),
+        (shoal.sync.EAMSGD(), {}, "acts in every step"),
     ],
     ids=repr,
 )
@@ -335,12 +332,14 @@ class OneLink:
 
 
 def test_each_inter_group_connection_has_a_unique_name() -> None:
-    seat: Any = FleetLink(OneLink(5, trained=True), 2)  # type: ignore[arg-type]
-    assert (seat.name, seat.coordinator) == ("g0003.w7.2", "http://fleet")
-    assert seat.trained() and seat.joins() == 0 and not seat.leave_requested()
-    seat.closing = True
-    assert seat.leave_requested()
-    assert group_number(seat.name) == 3
+    server_state: Any = InterGroupLink(OneLink(5, trained=True), 2)  # type: ignore[arg-type]
+    assert (server_state.name, server_state.coordinator) == ("g0003.w7.2", "http://fleet")
+    assert (
+        server_state.trained() and server_state.joins() == 0 and not server_state.leave_requested()
+    )
+    server_state.closing = True
+    assert server_state.leave_requested()
+    assert group_number(server_state.name) == 3
 
 
 def test_group_link_requires_several_groups() -> None:

@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from dataclasses import asdict
 
 from shoal.fleet.recorder import RunRecorder
-from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.socket_meter import SocketMeter
 from shoal.sync.base import Event
 from shoal.sync.pulling import scalings_of
 from shoal.sync.traffic import LinkClass
 
 
-def tell_round(
+def log_round(
     recorder: RunRecorder,
     events: tuple[Event, ...],
     names: dict[int, str],
@@ -25,15 +25,15 @@ def tell_round(
     for event in events:
         if event.kind in ("round", "lock_in") and not is_primary:
             continue
-        values = {key: named(key, value, names) for key, value in event.values.items()}
+        values = {key: resolve_names(key, value, names) for key, value in event.values.items()}
         row = {"kind": event.kind, "step": event.step, **values}
         if event.kind == "round":
             row |= {"payload_bytes": sum(payload.values()), "payload_by_link": dict(payload)}
         recorder.event(row)
 
 
-def tell_degenerate(
-    recorder: RunRecorder, rounds: Rounds, workers: int, step: int, *, unit: str = "worker"
+def log_degenerate(
+    recorder: RunRecorder, rounds: SyncDriver, workers: int, step: int, *, unit: str = "worker"
 ) -> None:
     """Log what the rule reduces to if only one worker or group remains."""
     rule = rounds.rule
@@ -43,7 +43,7 @@ def tell_degenerate(
         recorder.notify(row, f"{type(rule).__name__} with one {unit} is {rule.alone}")
 
 
-def tell_pull(recorder: RunRecorder, rounds: Rounds, *, lr: float, step: int) -> None:
+def log_pull(recorder: RunRecorder, rounds: SyncDriver, *, lr: float, step: int) -> None:
     """Log each of the rule's pulls as a fraction and a penalty weight."""
     for name, scalings in scalings_of(rounds.rule, lr).items():
         row = {"kind": "pull", "step": step, "of": name, **asdict(scalings), "lr": lr}
@@ -51,8 +51,8 @@ def tell_pull(recorder: RunRecorder, rounds: Rounds, *, lr: float, step: int) ->
         recorder.notify(row, f"{whose}{scalings} at lr {lr:g}")
 
 
-def tell_totals(
-    recorder: RunRecorder, rounds: Rounds, meter: SocketMeter, *, step: int, trigger: str
+def log_totals(
+    recorder: RunRecorder, rounds: SyncDriver, meter: SocketMeter, *, step: int, trigger: str
 ) -> None:
     """Log the fleet's total payload and this worker's socket bytes."""
     totals = rounds.traffic
@@ -66,9 +66,9 @@ def tell_totals(
             "payload_by_link": dict(totals.payload_bytes),
             "payload_by_kind": dict(totals.sent_bytes),
             "socket_sent_bytes": meter.look().total,
-            "weights_sent_bytes": rounds.carrier.sent_bytes,
-            "weights_received_bytes": rounds.carrier.received_bytes,
-            "weights_shared_bytes": rounds.carrier.shared_bytes,
+            "weights_sent_bytes": rounds.transport.sent_bytes,
+            "weights_received_bytes": rounds.transport.received_bytes,
+            "weights_shared_bytes": rounds.transport.shared_bytes,
             "seconds_by_phase": {
                 name: round(spent, 4) for name, spent in sorted(recorder.seconds_by_phase.items())
             },
@@ -76,7 +76,7 @@ def tell_totals(
     )
 
 
-def named(key: str, value: object, names: dict[int, str]) -> object:
+def resolve_names(key: str, value: object, names: dict[int, str]) -> object:
     """Replace worker numbers in an event field with names."""
     if key in ("leader", "worker") and isinstance(value, int):
         return names.get(value, value)

@@ -16,7 +16,7 @@ from torch import nn
 import shoal
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.rounds.leading import Led
+from shoal.fleet.rounds.driver import LeaderSnapshot
 from shoal.sync import (
     EAMSGD,
     EASGD,
@@ -80,9 +80,6 @@ def everything(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[torch
 
 def same(one: list[torch.Tensor], other: list[torch.Tensor]) -> bool:
     return len(one) == len(other) and all(map(torch.equal, one, other))
-
-
-# -- what it comes to ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("rule", PLAIN, ids=lambda rule: rule.name)
@@ -158,9 +155,6 @@ def test_output_statistics_are_recomputed_on_the_probe_set(tmp_path: Path) -> No
     assert not torch.allclose(norm.running_mean, hidden.mean(0))
 
 
-# -- stopping and going on ----------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize(
     "rule",
     [Leader(sync_every=4, global_sync_every=4), Lookahead(sync_every=4), short(RULES["diloco"])],
@@ -189,7 +183,7 @@ def test_a_state_of_another_rule_is_refused(tmp_path: Path) -> None:
 def test_asynchronous_checkpoint_is_rejected() -> None:
     fleet, _, _ = train(1, sync=short(Leader))
     kept = {**fleet._strategy.state_dict(), "mark": {}}
-    with pytest.raises(UsageError, match=r"trigger = 'fixed'.*state.*in the background"):
+    with pytest.raises(UsageError, match=r"trigger='fixed'.*background"):
         fleet._strategy.load_state_dict(kept)
     fleet.close()
 
@@ -224,9 +218,6 @@ def test_an_evaluation_that_was_cut_off_is_made_after_the_resume(tmp_path: Path,
             found.append(fleet.evaluate(data(), loss)["loss"])
         fleet.close()
     assert len(found) == 1 and fleet.samples_seen == SAMPLES
-
-
-# -- which model --------------------------------------------------------------------------------------
 
 
 def test_evaluating_and_saving_leave_the_training_state_alone(tmp_path: Path) -> None:
@@ -316,7 +307,7 @@ def test_snapshot_does_not_alias_the_receive_buffer() -> None:
     fleet, _, _ = train(1, sync=Leader(sync_every=4, global_sync_every=4))
     assert fleet._rounds is not None
     row = torch.ones_like(fleet._rounds.flat.flat)
-    fleet._rounds.led = Led(worker=1, is_own=False, row=row)
+    fleet._rounds.leader_snapshot = LeaderSnapshot(worker=1, is_own=False, row=row)
     tree: Any = fleet._replica.snapshot()
     row.zero_()
     assert set(tree["model"]["0.weight"].flatten().tolist()) == {1.0}
@@ -331,30 +322,27 @@ def trained(fleet: shoal.Fleet) -> Any:
     }
 
 
-# -- mistakes -----------------------------------------------------------------------------------------
-
-
 BAD: dict[str, tuple[dict[str, Any], str]] = {
     "trigger": ({"trigger": "late"}, "trigger must.*'late'"),
-    "wire": ({"wire": "int8"}, "wire = 'int8'; known are 'full' and 'bf16'"),
-    "lost": ({"lost": "never"}, "lost = 'never'; known are 'discard' and 'again'"),
-    "shards": ({"shards": "own"}, "shards = 'own'; known are 'shared' and 'fixed'"),
+    "wire": ({"wire": "int8"}, "wire must.*'int8'"),
+    "lost": ({"lost": "never"}, "lost must.*'never'"),
+    "shards": ({"shards": "own"}, "shards must.*'own'"),
     "shards in the background": (
         {"shards": "fixed", "trigger": "background"},
-        "shards = 'fixed' with trigger = 'background'.*trigger='fixed'",
+        "shards='fixed'.*trigger='background'.*trigger='fixed'",
     ),
     "shards under all-reduce": (
         {"shards": "fixed", "sync": AllReduce()},
-        r"shards = 'fixed' with sync = AllReduce\(\).*Leader",
+        r"shards='fixed'.*AllReduce\(\).*Leader",
     ),
     "deterministic": (
         {"deterministic": True},
-        "deterministic = True with sync = Leader.*AllReduce",
+        "deterministic.*Leader.*AllReduce",
     ),
     "batch_norm": ({"batch_norm": "sync"}, 'batch_norm = "sync" with sync = Leader.*"worker"'),
-    "sync": ({"sync": "leader"}, "sync = 'leader'; it is a rule of shoal.sync"),
+    "sync": ({"sync": "leader"}, "sync.*'leader'"),
     "sync class": ({"sync": Leader}, "it is a rule of shoal.sync, for example"),
-    "world": ({"world": VirtualWorld(2)}, "sync = Leader in VirtualWorld.*shoal simulate"),
+    "world": ({"world": VirtualWorld(2)}, "Leader cannot run in a VirtualWorld.*shoal simulate"),
 }
 
 
@@ -476,7 +464,7 @@ def test_an_unknown_model_is_not_evaluated() -> None:
         lambda: fleet.predict(data(), which="best"),
         lambda: fleet.save("never", which="best"),
     ):
-        with pytest.raises(UsageError, match="which = 'best'; a fleet delivers 'leader', 'mean'"):
+        with pytest.raises(UsageError, match="which must be one of 'leader', 'mean'"):
             call()
     fleet.close()
 
@@ -496,7 +484,7 @@ def test_center_is_evaluated_and_saved(rule: SyncRule[Any], tmp_path: Path) -> N
     fleet, model, _ = train(1, sync=rule)
     rounds: Any = fleet._rounds
     center = rounds.rule.center(rounds._state)
-    center = rounds.seat.value if center is None else center
+    center = rounds.server_state.value if center is None else center
     fleet.save(tmp_path / "center", which="center")
     written = load_file(tmp_path / "center")
     flat = torch.cat([written[name].flatten() for name, _ in model.named_parameters()])
@@ -509,7 +497,7 @@ def test_center_is_evaluated_and_saved(rule: SyncRule[Any], tmp_path: Path) -> N
 def test_center_is_rejected_for_a_rule_without_one(rule: SyncRule[Any] | None) -> None:
     model, optimizer = task()
     fleet = shoal.init(model, optimizer, sync=rule)
-    with pytest.raises(UsageError, match=r"which = 'center' with sync = .*keeps no average"):
+    with pytest.raises(UsageError, match=r"has no center variable"):
         fleet.predict(data(), which="center")
     fleet.close()
 
@@ -539,6 +527,7 @@ def test_when_no_loss_is_finite_it_stops_and_keeps_the_last_good_state(
     resumed.close()
 
 
+@pytest.mark.slow
 def test_a_users_mistake_ends_a_process_with_one_line_and_status_2(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(
@@ -550,4 +539,4 @@ def test_a_users_mistake_ends_a_process_with_one_line_and_status_2(tmp_path: Pat
     done = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, timeout=60)
     assert done.returncode == 2
     (line,) = done.stderr.splitlines()
-    assert line.startswith("shoal: trigger = 'late'; known are")
+    assert line.startswith("shoal: trigger must be")

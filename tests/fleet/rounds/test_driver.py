@@ -12,15 +12,15 @@ from torch import nn
 
 from shoal.distributed.base import Meeting
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.output_model import Which, serve
+from shoal.fleet.rounds.output_model import Which, build_output_model
 from shoal.fleet.rounds.transport import LeaderLost
 from shoal.sync import Leader, SlowMo
-from tests.fleet.rounds.rounds_room import Crew, Worker
+from tests.fleet.rounds.thread_fleet import ThreadFleet, Worker
 
 
 def test_workers_with_other_learning_rates_are_equal_after_an_average() -> None:
     """A slow worker is behind in its schedule, and a smaller batch has another rate."""
-    crew = Crew([nn.Linear(3, 2) for _ in range(2)], SlowMo(sync_every=1))
+    crew = ThreadFleet([nn.Linear(3, 2) for _ in range(2)], SlowMo(sync_every=1))
     crew.meet(lambda worker, exchange: None)
 
     def turn(worker: Worker, exchange: FleetExchange) -> torch.Tensor:
@@ -51,9 +51,11 @@ class Coded(nn.Module):
         return {*self.get_buffer("book").flatten().tolist(), float(self.get_buffer("count"))}
 
 
-def led(**settings: Any) -> Crew:
+def led(**settings: Any) -> ThreadFleet:
     """Three workers that have made a step; the last one leads."""
-    crew = Crew([Coded(number) for number in range(3)], Leader(sync_every=1, pull=0.5, **settings))
+    crew = ThreadFleet(
+        [Coded(number) for number in range(3)], Leader(sync_every=1, pull=0.5, **settings)
+    )
     crew.meet(lambda worker, exchange: None)
     for worker in crew.workers:
         worker.rounds.observe(lr=0.1, loss=1.0 - 0.1 * worker.rank, samples=1)
@@ -65,7 +67,7 @@ def test_output_model_includes_the_leaders_buffers(which: Which, whose: float) -
 
     def deliver(worker: Worker, exchange: FleetExchange) -> dict[str, torch.Tensor]:
         executor: Any = SimpleNamespace(model=worker.model)
-        served = serve(which, worker.rounds, exchange, executor, step=1).model
+        served = build_output_model(which, worker.rounds, exchange, executor, step=1).model
         assert isinstance(served, Coded) and served.numbers == {whose}
         return dict(served.state_dict())
 
@@ -90,7 +92,7 @@ def test_a_worker_that_is_replaced_whole_gets_the_leaders_buffers() -> None:
 
 
 def test_worker_that_alone_lost_the_leader_skips_the_round() -> None:
-    crew = Crew([nn.Linear(3, 2) for _ in range(6)], Leader(sync_every=1, pull=0.5))
+    crew = ThreadFleet([nn.Linear(3, 2) for _ in range(6)], Leader(sync_every=1, pull=0.5))
     crew.meet(lambda worker, exchange: None)
     for worker in crew.workers:
         worker.rounds.observe(lr=0.1, loss=float(worker.rank), samples=1)
@@ -100,7 +102,7 @@ def test_worker_that_alone_lost_the_leader_skips_the_round() -> None:
         awaited.append(line[0])
         raise LeaderLost(line[0], "it was killed")
 
-    unlucky.rounds.carrier.broadcast = broadcast  # type: ignore[method-assign]
+    unlucky.rounds.transport.broadcast = broadcast  # type: ignore[method-assign]
     events = crew.meet(lambda worker, exchange: worker.rounds.round(exchange))
     assert [one.kind for found in events for one in found] == ["round"] * 5 + ["lost_round"]
     assert awaited == [0, 1]

@@ -15,8 +15,7 @@ from shoal.data.allocator import LostPolicy, Span, clip_spans, drop_first, merge
 from shoal.data.leases import ReplicatedLeases
 from shoal.data.shares import shares
 from shoal.distributed.base import Meeting, Membership
-from shoal.fleet.rounds.dealing import Dealer, Seen
-from shoal.fleet.rounds.pool import Lease, portions
+from shoal.fleet.rounds.leases import LeaseAssigner, SnapshotCoverage, WorkerLease, plan_leases
 
 
 def positions(spans: list[Span]) -> list[int]:
@@ -149,7 +148,7 @@ def test_a_lease_is_drawn_once_and_in_order(
 ) -> None:
     every = positions(spans)
     steps = -(-len(every) // size) + spare
-    lease = Lease(spans, size=size, micro_batch=micro_batch, steps=steps)
+    lease = WorkerLease(spans, size=size, micro_batch=micro_batch, steps=steps)
     seen: list[int] = []
     while not lease.is_over:
         assert lease.drawn == len(seen)
@@ -177,7 +176,7 @@ def test_a_lease_is_drawn_once_and_in_order(
 def test_leases_split_steps_like_all_reduce(
     free: int, steps: int, global_batch: int, micro_batch: int, workers: int
 ) -> None:
-    dealt = portions(
+    dealt = plan_leases(
         free, steps=steps, global_batch=global_batch, micro_batch=micro_batch, workers=workers
     )
     assert sum(dealt.counts) == min(free, steps * global_batch)
@@ -190,9 +189,9 @@ def test_leases_split_steps_like_all_reduce(
 
 
 def test_a_short_last_step_leaves_some_ranks_without_samples() -> None:
-    dealt = portions(11, steps=4, global_batch=8, micro_batch=2, workers=4)
+    dealt = plan_leases(11, steps=4, global_batch=8, micro_batch=2, workers=4)
     assert dealt.steps == 2 and dealt.counts == (4, 3, 2, 2)
-    lease = Lease([(0, 2)], size=2, micro_batch=2, steps=dealt.steps)
+    lease = WorkerLease([(0, 2)], size=2, micro_batch=2, steps=dealt.steps)
     lease.done = 1
     assert not lease.has_samples and not lease.is_over
 
@@ -221,18 +220,18 @@ def test_overassignment_is_rejected() -> None:
 
 def test_samples_that_a_checkpoints_weights_have_not_seen_are_not_counted_as_used() -> None:
     """The leader snapshot predates a sync point that committed more samples."""
-    dealer = Dealer("again")
-    pool = dealer.pool = ReplicatedLeases(samples=20)
+    assigner = LeaseAssigner("again")
+    pool = assigner.pool = ReplicatedLeases(samples=20)
     pool.assign(["w0", "w1"], [4, 4], period="a")
-    dealer.mark_led({"w1": 2})
-    assert dealer.seen_by_led() == Seen(drawn={"w1": 2})
+    assigner.record_leader({"w1": 2})
+    assert assigner.leader_coverage() == SnapshotCoverage(drawn={"w1": 2})
     pool.commit({"w0": 4, "w1": 4})
     pool.assign(["w0", "w1"], [4, 4], period="b")
-    assert dealer.seen_by_led() == Seen(drawn={}, missed=6)
-    resumed = Dealer("again")
-    resumed.load_state_dict(dealer.state_dict(dealer.seen_by_led()))
+    assert assigner.leader_coverage() == SnapshotCoverage(drawn={}, missed=6)
+    resumed = LeaseAssigner("again")
+    resumed.load_state_dict(assigner.state_dict(assigner.leader_coverage()))
     alone = Membership(names=("w7",), ranks=(0,), token="t")
-    assert resumed.settle(Meeting(alone, {"w7": {"period": ""}}), ["w7"], together=False) == 6
+    assert resumed.commit(Meeting(alone, {"w7": {"period": ""}}), ["w7"], together=False) == 6
     assert resumed.pool is not None
     assert (resumed.pool.allocator.used, resumed.pool.allocator.discarded) == (2, 6)
     assert clip_spans(resumed.pool.allocator.free, (0, 20)) == [(8, 20)]

@@ -14,10 +14,10 @@ from shoal.control.coordination_client import PostedRow
 from shoal.distributed.base import Meeting, Membership
 from shoal.distributed.single import SingleWorld
 from shoal.errors import ExchangeFailed
-from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.http_transport import HttpCarrier
-from shoal.fleet.rounds.parameter_server_client import ServerLost, Visitor
+from shoal.fleet.rounds.parameter_server_client import ParameterServerClient, ServerLost
+from shoal.fleet.rounds.transport import HttpTransport
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.sync import EASGD, Downpour
 from shoal.sync.stacked import Wire
@@ -52,19 +52,21 @@ class Worker:
         self.optimizer.step()
         self.flat.write(torch.zeros_like(self.flat.x))
         world = SingleWorld()
-        self.carrier = HttpCarrier("127.0.0.1", TOKEN, idle_seconds=2.0)
-        self.rounds = Rounds(
+        self.transport = HttpTransport("127.0.0.1", TOKEN, idle_seconds=2.0)
+        self.rounds = SyncDriver(
             rule,
             flat=self.flat,
-            beside=AuxiliaryStateView(self.flat, self.optimizer, RunningStatistics(self.model)),
+            auxiliary=AuxiliaryStateView(self.flat, self.optimizer, RunningStatistics(self.model)),
             world=world,
-            carrier=self.carrier,
+            transport=self.transport,
             wire=wire,
         )
         self.board = Rows()
-        self.visitor = Visitor(self.rounds, self.carrier, self.board, name, TOKEN, idle_seconds=2.0)
+        self.client = ParameterServerClient(
+            self.rounds, self.transport, self.board, name, TOKEN, idle_seconds=2.0
+        )
         meeting = Meeting(Membership(names=(name,), ranks=(0,), token="t"), {name: {}}, frozenset())
-        self.rounds.settle_in(
+        self.rounds.admit(
             self.rounds.exchange(meeting, frozenset(), "k"), frozenset(), is_new=False
         )
 
@@ -78,7 +80,7 @@ class Worker:
         """Take a step and run a round. Return the event kinds."""
         if change:
             self.train(change)
-        return [event.kind for event in self.visitor.opportunity(names)]
+        return [event.kind for event in self.client.run_round(names)]
 
     @property
     def weight(self) -> float:
@@ -88,7 +90,7 @@ class Worker:
     @property
     def seen(self) -> float:
         """This worker's copy of the server value."""
-        value = self.rounds.seat.value
+        value = self.rounds.server_state.value
         assert value is not None
         (one,) = set(value[0].tolist())
         return one
@@ -96,7 +98,9 @@ class Worker:
 
 def notes_of(workers: Sequence[Worker]) -> dict[str, Any]:
     """Collect each worker's sync metadata."""
-    return {worker.name: {**worker.rounds.note(), **worker.visitor.note()} for worker in workers}
+    return {
+        worker.name: {**worker.rounds.metadata(), **worker.client.metadata()} for worker in workers
+    }
 
 
 def meet(
@@ -116,7 +120,7 @@ def meet(
         exchange: Any = worker.rounds.exchange(meeting, frozenset(newcomers), "k")
         exchange.confirm = together.wait
         try:
-            events = worker.visitor.meet(exchange)
+            events = worker.client.meet(exchange)
             together.wait()
         except ExchangeFailed:
             together.abort()
@@ -140,7 +144,7 @@ def fleet() -> Iterator[Any]:
 
     yield make
     for worker in made:
-        worker.carrier.close()
+        worker.transport.close()
 
 
 def test_workers_push_updates_and_pull_the_sum(fleet: Any) -> None:
@@ -149,23 +153,23 @@ def test_workers_push_updates_and_pull_the_sum(fleet: Any) -> None:
     third.visit(10.0)
     first.visit(100.0)
     assert (second.weight, third.weight, first.weight) == (1.0, 11.0, 111.0)
-    assert first.seen == 111.0 and first.rounds.seat.visits == 3
+    assert first.seen == 111.0 and first.rounds.server_state.visits == 3
     second.visit(1.0)
     assert second.weight == 112.0
 
 
 def test_a_push_whose_answer_is_lost_counts_once(fleet: Any) -> None:
     first, second, _ = fleet(3)
-    add, asked = first.rounds.seat.add, []
+    add, asked = first.rounds.server_state.add, []
 
-    def adds_and_breaks(visitor: str, number: int, change: torch.Tensor) -> int:
+    def adds_and_breaks(client: str, number: int, change: torch.Tensor) -> int:
         asked.append(number)
-        found = add(visitor, number, change)
+        found = add(client, number, change)
         if len(asked) == 1:
             raise ConnectionResetError
         return found
 
-    first.rounds.seat.add = adds_and_breaks
+    first.rounds.server_state.add = adds_and_breaks
     second.visit(1.0)
     second.visit(1.0)
     assert asked == [1, 1, 2]
@@ -177,9 +181,9 @@ def test_pushes_of_live_workers_survive_failover(fleet: Any) -> None:
     second.visit(1.0)
     third.visit(10.0)
     first.visit(100.0)  # nobody else has seen this one
-    first.carrier.close()
+    first.transport.close()
     second.train(1.0)
-    with pytest.raises(ServerLost, match="no variable for us"):
+    with pytest.raises(ServerLost, match="parameter server"):
         second.visit()
     assert second.weight == 2.0, "nothing has changed"
     (event,) = meet([second, third])
@@ -201,13 +205,13 @@ def test_push_missing_from_all_copies_is_resent(fleet: Any) -> None:
     second.visit()  # of 8: adds 4
     assert first.seen == 4.0
     third.train(0.0)
-    first.carrier.close()
+    first.transport.close()
     (event,) = meet([second, third])
     assert event.values == {"worker": 1, "visits": 2, "missing": 0}
     assert second.seen == 4.0
     second.train(0.0)
     second.visit()  # of 12: another 4
-    assert second.seen == 8.0 and second.rounds.seat.visits == 3
+    assert second.seen == 8.0 and second.rounds.server_state.visits == 3
 
 
 def test_backup_has_everything_after_a_sync_point(fleet: Any) -> None:
@@ -216,7 +220,7 @@ def test_backup_has_everything_after_a_sync_point(fleet: Any) -> None:
     third.visit(10.0)
     first.visit(100.0)
     assert meet([first, second, third], leaving=["w2"]) == []
-    first.carrier.close()
+    first.transport.close()
     (event,) = meet([second])
     assert event.values["missing"] == 0
     assert second.seen == 111.0
@@ -225,16 +229,16 @@ def test_backup_has_everything_after_a_sync_point(fleet: Any) -> None:
 def test_pushes_that_died_with_their_workers_are_counted(fleet: Any) -> None:
     """The third worker pushes between the second's pull and push, and no worker pulls the result."""
     first, second, third = fleet(3, EASGD(sync_every=1, alpha=0.5))
-    add = first.rounds.seat.add
+    add = first.rounds.server_state.add
 
     def adds_after_the_third(*push: Any) -> int:
-        first.rounds.seat.add = add
+        first.rounds.server_state.add = add
         third.visit(8.0)
         return add(*push)
 
-    first.rounds.seat.add = adds_after_the_third
+    first.rounds.server_state.add = adds_after_the_third
     second.visit(8.0)
-    first.carrier.close()
+    first.transport.close()
     (event,) = meet([second])
     assert event.values == {"worker": 1, "visits": 1, "missing": 1}
 
@@ -243,9 +247,9 @@ def test_handover_skips_an_unreachable_backup(fleet: Any) -> None:
     first, second, third, fourth = fleet(4)
     third.visit(10.0)
     first.visit(100.0)
-    second.carrier.close()
-    first.visitor.hand_over()
-    assert third.rounds.seat.is_kept and not first.rounds.seat.is_kept
+    second.transport.close()
+    first.client.hand_over()
+    assert third.rounds.server_state.is_primary and not first.rounds.server_state.is_primary
     fourth.train(1000.0)
     with pytest.raises(ServerLost):
         fourth.visit()
@@ -260,7 +264,7 @@ def test_handover_during_a_sync_point_is_not_lost(fleet: Any) -> None:
     first, second, third = fleet(3)
     first.visit(100.0)
     stale = notes_of([second, third])
-    first.visitor.hand_over()
+    first.client.hand_over()
     with pytest.raises(ExchangeFailed, match="after sending its metadata"):
         meet([second, third], notes=stale)
     assert meet([second, third]) == []
@@ -274,13 +278,13 @@ def test_primarys_samples_commit_once_a_peer_has_pulled_them(
     used = []
     for drawn in (8, 16, 24):
         first.visit(1.0)
-        used.append(first.visitor.outlived_by(drawn))
+        used.append(first.client.count_durable(drawn))
         if drawn < 24:
             second.visit(1.0)
             visits = 2 * drawn // 8
-            until(lambda visits=visits: first.rounds.seat.given == visits, "the fetch")
+            until(lambda visits=visits: first.rounds.server_state.given == visits, "the fetch")
     assert used == [0, 8, 16]
-    assert second.visitor.outlived_by(24) == 24
+    assert second.client.count_durable(24) == 24
 
 
 def test_deposed_primary_does_not_hand_over(fleet: Any) -> None:
@@ -289,26 +293,26 @@ def test_deposed_primary_does_not_hand_over(fleet: Any) -> None:
     third.visit(1.0)
     meet([second, third])
     second.visit(10.0)
-    first.visitor.hand_over()
-    assert second.seen == 111.0 and second.rounds.seat.is_kept
-    assert not third.rounds.seat.is_kept
+    first.client.hand_over()
+    assert second.seen == 111.0 and second.rounds.server_state.is_primary
+    assert not third.rounds.server_state.is_primary
 
 
 def test_interrupted_round_resumes(fleet: Any) -> None:
     """The server fails after applying the push, before replying."""
     first, second, third = fleet(3, EASGD(sync_every=1, alpha=0.5))
-    add = first.rounds.seat.add
+    add = first.rounds.server_state.add
 
     def adds_and_dies(*push: Any) -> int:
         add(*push)
         raise ConnectionResetError
 
-    first.rounds.seat.add = adds_and_dies
+    first.rounds.server_state.add = adds_and_dies
     second.flat.write(second.flat.x + 8.0)
     second.train(1.0)
     with pytest.raises(ServerLost):
         second.visit()
-    first.carrier.close()
+    first.transport.close()
     meet([second, third])
     second.visit()
     assert (second.weight, second.seen) == (5.0, 4.0)
@@ -319,8 +323,12 @@ def test_leaving_primary_hands_over(fleet: Any) -> None:
     second.visit(1.0)
     first.visit(100.0)
     assert meet([first, second, third], leaving=["w0"]) == []
-    assert second.seen == 101.0 and second.rounds.seat.is_kept and not first.rounds.seat.is_kept
-    first.carrier.close()
+    assert (
+        second.seen == 101.0
+        and second.rounds.server_state.is_primary
+        and not first.rounds.server_state.is_primary
+    )
+    first.transport.close()
     third.visit(10.0)
     assert third.weight == 111.0
 
@@ -334,12 +342,12 @@ def test_deposed_primary_stops_serving(fleet: Any) -> None:
     with pytest.raises(ServerLost, match="has become the primary"):
         first.visit(100.0)
     first.rounds.load_state_dict(second.rounds.state_dict())
-    first.visitor.forget()
+    first.client.forget()
     first.train(1.0)
-    assert first.visitor.before_meeting(["w0", "w1"]) == (), "what it has is another worker's"
+    assert first.client.flush(["w0", "w1"]) == (), "what it has is another worker's"
     first.flat.write(second.flat.x)
     meet([first, second, third], newcomers=["w0"])
-    assert first.seen == 1.0 and first.rounds.seat.is_kept
+    assert first.seen == 1.0 and first.rounds.server_state.is_primary
     first.visit(100.0)
     assert first.seen == 101.0
 
@@ -363,8 +371,8 @@ def test_round_costs_one_model_each_way(fleet: Any, wire: Wire, item: int) -> No
     second.visit(1.0)
     size = item * second.flat.flat.numel()
     assert second.rounds.traffic.sent_bytes == {"push": size, "fetch": size}
-    assert second.carrier.sent_bytes == second.carrier.received_bytes == size
-    until(lambda: first.carrier.sent_bytes == size, "the server's count")
+    assert second.transport.sent_bytes == second.transport.received_bytes == size
+    until(lambda: first.transport.sent_bytes == size, "the server's count")
     first.visit(1.0)
     assert not first.rounds.traffic.sent_bytes, "the server visits itself"
 
@@ -379,4 +387,4 @@ def test_state_dict_includes_the_server(fleet: Any) -> None:
         worker.rounds.load_state_dict(state)
     everyone = [first, second, third]
     assert meet(everyone, newcomers=["w0", "w1", "w2"]) == []
-    assert first.seen == 101.0 and first.rounds.seat.is_kept
+    assert first.seen == 101.0 and first.rounds.server_state.is_primary

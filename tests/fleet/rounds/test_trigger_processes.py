@@ -9,7 +9,7 @@ import torch
 
 from shoal.sync import Independent, Leader
 from shoal.testing.processes import ChildFailed
-from tests.fleet.rounds.board_fleet import Place, Task
+from tests.fleet.rounds.supervised_fleet import SupervisedFleet, Task
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
@@ -20,7 +20,7 @@ PERIOD = 4
 def test_training_survives_joins_leaves_hangs_and_kills(tmp_path: Path, trigger: str) -> None:
     rule = Leader(sync_every=PERIOD, global_sync_every=PERIOD)
     task = Task(sync=rule, trigger=trigger, slow=("w0",))
-    with Place(tmp_path, task, workers=3) as place:
+    with SupervisedFleet(tmp_path, task, workers=3) as place:
         place.until_steps(2 * PERIOD, "w0", "w1", "w2")
         place.workers["w2"].suspend()
         place.add()  # w2 misses the meeting that lets w3 in, and is given the others' state later
@@ -52,7 +52,9 @@ def test_training_survives_joins_leaves_hangs_and_kills(tmp_path: Path, trigger:
 
 
 def test_leave_without_rounds_does_not_wait_for_the_epoch_end(tmp_path: Path) -> None:
-    with Place(tmp_path, Task(sync=Independent(), trigger="background"), workers=2) as place:
+    with SupervisedFleet(
+        tmp_path, Task(sync=Independent(), trigger="background"), workers=2
+    ) as place:
         place.until_steps(2, "w0", "w1")
         assert place.leave("w1")["how"] == "left"
         trained = len(place.rows("w0")) + len(place.rows("w1"))
@@ -63,7 +65,7 @@ def test_leave_without_rounds_does_not_wait_for_the_epoch_end(tmp_path: Path) ->
 
 def test_membership_changes_do_not_wait_for_a_round(tmp_path: Path) -> None:
     rule = Leader(sync_every=1000, global_sync_every=1000)
-    with Place(tmp_path, Task(sync=rule, trigger="background"), workers=2) as place:
+    with SupervisedFleet(tmp_path, Task(sync=rule, trigger="background"), workers=2) as place:
         place.until_steps(2, "w0", "w1")
         place.add()
         place.until_steps(2, "w0", "w1", "w2")
@@ -81,7 +83,9 @@ def test_background_run_resumes_from_a_stale_lease_checkpoint(tmp_path: Path) ->
         here = tmp_path / str(epochs)
         here.mkdir()
         short = {"samples": 100, "epochs": epochs, "settings": {**kept, **more}}
-        with Place(here, Task(sync=rule, trigger="background", **short), workers=1) as place:
+        with SupervisedFleet(
+            here, Task(sync=rule, trigger="background", **short), workers=1
+        ) as place:
             place.hurry()
             assert place.result("w0")["seen"] == 100 * epochs
         drawn = len(place.rows("w0"))
@@ -98,9 +102,9 @@ def test_a_run_without_rounds_stops_when_no_loss_is_finite(tmp_path: Path) -> No
         last_good_step=10,
         settings={"run_dir": str(tmp_path / "run")},
     )
-    with Place(tmp_path, task, workers=1) as place:
+    with SupervisedFleet(tmp_path, task, workers=1) as place:
         place.hurry()
-        with pytest.raises(ChildFailed, match="in all steps since the last meeting"):
+        with pytest.raises(ChildFailed, match="in all steps since the last sync point"):
             place.result("w0")
     (kept,) = (tmp_path / "run" / "checkpoints").glob("step-*")
     assert int(kept.name.removeprefix("step-")) < 40

@@ -98,7 +98,7 @@ def pace(here: Path, steps: int, *, is_slow: bool) -> None:
         time.sleep(0.25 if is_slow else 0.2)
 
 
-class Place:
+class SupervisedFleet:
     """Starts, stops and observes workers in place of the supervisor."""
 
     def __init__(
@@ -168,7 +168,7 @@ class Place:
         """Let the workers finish at full speed."""
         (self.directory / "hurry").touch()
 
-    def __enter__(self) -> Place:
+    def __enter__(self) -> SupervisedFleet:
         return self
 
     def __exit__(

@@ -18,13 +18,12 @@ from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
 from shoal.fleet.describe import learning_rate
 from shoal.fleet.progress import TrainingProgress
-from shoal.fleet.rounds.exchange import FleetExchange
+from shoal.fleet.rounds.exchange import FleetExchange, worker_number
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.names import worker_number
-from shoal.fleet.rounds.parameter_server import ServerSeat
+from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.rounds.score import ProbeScorer
-from shoal.fleet.rounds.transport import ChainCarrier
-from shoal.fleet.rounds.trigger import TotalCount, check_trigger
+from shoal.fleet.rounds.transport import ChainTransport
+from shoal.fleet.rounds.trigger import TotalCountTrigger, check_trigger
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
@@ -47,8 +46,6 @@ from shoal.sync import (
 from shoal.sync.policies import AuxiliaryState, merge_momentum
 from shoal.sync.traffic import TrafficLog
 
-# -- numbers of workers -------------------------------------------------------------------------------
-
 
 def test_worker_numbers_are_unique() -> None:
     names = [f"{head}{n}" for head in ("w", "x", "node", "a") for n in range(200)]
@@ -67,7 +64,7 @@ def test_a_leaders_weights_enter_each_host_once() -> None:
     }
     lines: list[list[int]] = []
 
-    class Told(ChainCarrier):
+    class Told(ChainTransport):
         def broadcast(self, row: Tensor, line: Sequence[int], meeting: Meeting, key: str) -> Tensor:
             lines.append(list(line))
             return row
@@ -77,8 +74,8 @@ def test_a_leaders_weights_enter_each_host_once() -> None:
         exchange = FleetExchange(
             world,
             Meeting(Membership(names=names, ranks=(rank,), token="t"), notes),
-            carrier=Told(world),
-            seat=ServerSeat(),
+            transport=Told(world),
+            server_state=ParameterServer(),
             newcomers=frozenset(),
             wire="full",
             traffic=traffic,
@@ -87,9 +84,6 @@ def test_a_leaders_weights_enter_each_host_once() -> None:
         exchange.from_workers(torch.ones(1, 25), (2,) * 5)
         assert traffic.payload_bytes == {"intra": 200, "inter": 200}
     assert lines == [[2, 4, 0, 1, 3]] * 5
-
-
-# -- triggers -----------------------------------------------------------------------------------------
 
 
 def test_every_rule_supports_the_fixed_trigger() -> None:
@@ -123,13 +117,13 @@ def test_background_needs_a_leader_or_a_parameter_server() -> None:
 
 
 def test_total_count_is_due_at_workers_times_the_period() -> None:
-    trigger, rounds = TotalCount(None), FakeRounds(Leader(sync_every=8, global_sync_every=8))
+    trigger, rounds = TotalCountTrigger(None), FakeRounds(Leader(sync_every=8, global_sync_every=8))
     assert not trigger.is_due(rounds, [8, 8, 7], before=3)
     assert trigger.is_due(rounds, [20, 2, 2], before=3)
     assert trigger.is_due(rounds, [10, 6], before=3), "one of three is lost: two are waited for"
     assert not trigger.is_due(rounds, [], before=3)
     assert trigger.lease_steps(rounds, 64) == 16
-    assert TotalCount(None).lease_steps(FakeRounds(Independent()), 64) == 64
+    assert TotalCountTrigger(None).lease_steps(FakeRounds(Independent()), 64) == 64
 
 
 def test_workers_share_one_target_after_a_sync_without_a_round() -> None:
@@ -138,7 +132,7 @@ def test_workers_share_one_target_after_a_sync_without_a_round() -> None:
     targets = set()
     for rank, name in enumerate(names):
         board = FakeBoard()
-        trigger, rounds = TotalCount(board), FakeRounds(Leader())
+        trigger, rounds = TotalCountTrigger(board), FakeRounds(Leader())
         rounds.since = notes[name]["since"]
         meeting = Meeting(Membership(names=names, ranks=(rank,), token="t"), notes, frozenset())
         assert not trigger.is_due(rounds, [12, 100, 3], before=3)
@@ -162,9 +156,6 @@ class FakeBoard:
 
     def begin_round(self, key: str, target: int, members: Sequence[str] = ()) -> None:
         self.target = target
-
-
-# -- flat weights -------------------------------------------------------------------------------------
 
 
 def small() -> nn.Sequential:
@@ -236,11 +227,11 @@ def test_momentum_and_statistics_are_carried_as_rows() -> None:
     model = small()
     optimizer = torch.optim.Adam(model.parameters())
     flat = FlatWeights(model)
-    assert not AuxiliaryStateView(flat, optimizer, RunningStatistics(model)).carried().momentum
+    assert not AuxiliaryStateView(flat, optimizer, RunningStatistics(model)).read().momentum
     model(torch.randn(6, 3)).sum().backward()
     optimizer.step()
-    beside = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
-    carried = beside.carried()
+    auxiliary = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
+    carried = auxiliary.read()
     kinds = {name.split(".", 1)[1] for name in carried.momentum}
     assert kinds == {"exp_avg", "exp_avg_sq", "step"}
     kept = ["0.running_mean", "0.running_var", "0.num_batches_tracked"]
@@ -248,7 +239,7 @@ def test_momentum_and_statistics_are_carried_as_rows() -> None:
     assert all(value.shape[0] == 1 for value in carried.momentum.values())
     moved = optimizer.state[model[0].weight]["exp_avg"].clone()
     mean, count = model[1].running_mean.clone(), model[1].num_batches_tracked.clone()
-    beside.take(
+    auxiliary.take(
         AuxiliaryState(
             momentum={name: value * 2 for name, value in carried.momentum.items()},
             statistics={name: value + 1 for name, value in carried.statistics.items()},
@@ -259,8 +250,8 @@ def test_momentum_and_statistics_are_carried_as_rows() -> None:
     assert torch.equal(model[1].running_mean, mean + 1)
     assert torch.equal(model[1].num_batches_tracked, count + 1)
     other = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
-    other.load_state_dict(beside.state_dict())
-    assert list(other.carried().slow_momentum) == ["0.exp_avg"]
+    other.load_state_dict(auxiliary.state_dict())
+    assert list(other.read().slow_momentum) == ["0.exp_avg"]
 
 
 @pytest.mark.parametrize(
@@ -274,18 +265,21 @@ def test_state_not_initialized_to_zero_is_not_momentum(
     for _ in range(2):
         model(torch.randn(6, 3)).square().sum().backward()
         optimizer.step()
-    beside, state = AuxiliaryStateView(flat, optimizer, RunningStatistics(model)), optimizer.state
-    carried, before = beside.carried(), state[model[0].weight][scale].clone()
+    auxiliary, state = (
+        AuxiliaryStateView(flat, optimizer, RunningStatistics(model)),
+        optimizer.state,
+    )
+    carried, before = auxiliary.read(), state[model[0].weight][scale].clone()
     pull = Pull(toward="workers", fraction=0.1, rows=(0,), sources=(1, 1))
     gone = merge_momentum("reset", carried.momentum, pull, Stacked(1))
     assert gone and all(not value.any() for value in gone.values())
-    beside.take(replace(carried, momentum=gone))
+    auxiliary.take(replace(carried, momentum=gone))
     assert torch.equal(state[model[0].weight][scale], before), (
         "a step of size 0 would train nothing"
     )
     assert not state[model[0].weight]["step"].any()
     state[model[0].weight][scale].fill_(float("nan"))
-    beside.take(beside.carried())
+    auxiliary.take(auxiliary.read())
     start = 0.01 if scale == "step_size" else 1.0
     assert state[model[0].weight][scale].unique().tolist() == pytest.approx([start])
 
@@ -301,11 +295,11 @@ def test_a_parameter_that_others_alone_have_used_can_be_trained_here_later(
     """Receiving its momentum must leave the optimizer state complete."""
     model, plain = small(), small()
     optimizer, flat = kind(model.parameters(), lr=0.01), FlatWeights(model)  # type: ignore[call-arg]
-    beside = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
+    auxiliary = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
     model[0](torch.ones(5, 3)).sum().backward()
     optimizer.step()
-    beside.expect(beside.buffer_names())
-    beside.take(beside.carried())
+    auxiliary.expect(auxiliary.buffer_names())
+    auxiliary.take(auxiliary.read())
     peer = kind(plain.parameters(), lr=0.01)  # type: ignore[call-arg]
     plain[2].weight.data.copy_(model[2].weight.data)
     for one, updates in ((model, optimizer), (plain, peer)):
@@ -321,13 +315,10 @@ def test_parameters_that_no_optimizer_updates_have_no_momentum() -> None:
     optimizer, flat = torch.optim.Adam(model[2].parameters()), FlatWeights(model)
     model(torch.randn(6, 3)).sum().backward()
     optimizer.step()
-    beside = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
-    beside.expect(beside.buffer_names())
-    beside.take(beside.carried())
+    auxiliary = AuxiliaryStateView(flat, optimizer, RunningStatistics(model))
+    auxiliary.expect(auxiliary.buffer_names())
+    auxiliary.take(auxiliary.read())
     assert len(optimizer.state_dict()["state"]) == 2
-
-
-# -- a worker's own steps -----------------------------------------------------------------------------
 
 
 def plan(start: int, stop: int) -> StepPlan:
@@ -413,9 +404,6 @@ def test_slow_worker_follows_the_global_sample_count() -> None:
     assert clock.cursor == 196, "it never goes back"
     clock.commit(token="t")
     assert clock.cursor == 196 + 27
-
-
-# -- probes -------------------------------------------------------------------------------------------
 
 
 def test_a_probe_scores_any_weights_and_leaves_the_workers_alone() -> None:

@@ -20,12 +20,11 @@ from shoal.errors import DivergedError, ResumableStop
 from shoal.fleet.batch_policy import batch_policy
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.recorder import RunRecorder
-from shoal.fleet.rounds.board_accounts import BoardAccounts, answer
-from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
+from shoal.fleet.rounds.driver import LeaderSnapshot, SyncDriver
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.leading import Led
-from shoal.fleet.rounds.snapshots import Follower
-from shoal.fleet.rounds.transport import ChainCarrier
+from shoal.fleet.rounds.remote_leases import RemoteLeaseClient, wait_for_reply
+from shoal.fleet.rounds.transport import ChainTransport
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.step.plan import Batching
 from shoal.sync import Independent, Leader
@@ -63,27 +62,29 @@ class Worker:
         self.model(torch.ones(4, 6) + int(name[1:])).sum().backward()
         optimizer.step()
         world = SingleWorld()
-        self.rounds = Rounds(
+        self.rounds = SyncDriver(
             rule,
             flat=self.flat,
-            beside=AuxiliaryStateView(self.flat, optimizer, RunningStatistics(self.model)),
+            auxiliary=AuxiliaryStateView(self.flat, optimizer, RunningStatistics(self.model)),
             world=world,
-            carrier=ChainCarrier(world),
+            transport=ChainTransport(world),
             wire="full",
         )
         meeting = Meeting(Membership(names=(name,), ranks=(0,), token="t"), {name: {}}, frozenset())
         exchange = self.rounds.exchange(meeting, frozenset(), "key")
-        self.rounds.settle_in(exchange, frozenset(), is_new=False)
+        self.rounds.admit(exchange, frozenset(), is_new=False)
         self.server = WeightServer("127.0.0.1", TOKEN, 5.0)
         self.puller = BackgroundFetcher(TOKEN, idle_seconds=5.0)
-        self.follower = Follower(self.rounds, Rows(rows.kept, name), self.server, self.puller, name)
+        self.follower = AsyncLeaderFollower(
+            self.rounds, Rows(rows.kept, name), self.server, self.puller, name
+        )
 
     def turn(self, weight: float, loss: float) -> list[str]:
         """Run a round with these weights, apply any download, and return the event kinds."""
         self.flat.write(torch.full_like(self.flat.x, weight))
         for _ in range(10):
             self.rounds.observe(lr=0.1, loss=loss, samples=1)
-        events = list(self.follower.opportunity())
+        events = list(self.follower.run_round())
         until(lambda: not self.puller.busy, "the fetch")
         events += self.follower.apply_arrived()
         return [event.kind for event in events]
@@ -157,33 +158,35 @@ def test_newcomers_and_checkpoints_get_the_leaders_model(fleet: Any) -> None:
     first, second = fleet(2)
     first.turn(1.0, loss=0.5)
     second.turn(3.0, loss=0.9)
-    led = second.rounds.led
+    led = second.rounds.leader_snapshot
     assert led is not None and led.worker == 0 and not led.is_own
     assert set(led.row.tolist()) == {1.0}
     means = first.model.body[1].running_mean
     assert torch.equal(led.statistics["0.running_mean"][0], means)
     assert not torch.equal(second.model.body[1].running_mean, means)
     second.turn(2.0, loss=0.1)
-    assert second.rounds.led is None, "it leads itself"
+    assert second.rounds.leader_snapshot is None, "it leads itself"
 
 
 def test_last_worker_checkpoints_its_own_model(fleet: Any) -> None:
     first, second = fleet(2)
     first.turn(1.0, loss=0.5)
     second.turn(3.0, loss=0.9)
-    assert second.rounds.led is not None
+    assert second.rounds.leader_snapshot is not None
     del second.follower._board.kept["w0"]  # as when its process has ended
     second.turn(2.0, loss=0.9)
-    assert second.rounds.led is None
+    assert second.rounds.leader_snapshot is None
 
 
 def test_without_rounds_a_model_that_led_is_kept_until_the_next_step(fleet: Any) -> None:
     (worker,) = fleet(1, Independent())
     rounds = worker.rounds
-    rounds.led = Led(worker=1, is_own=False, row=torch.zeros_like(rounds.flat.flat))
+    rounds.leader_snapshot = LeaderSnapshot(
+        worker=1, is_own=False, row=torch.zeros_like(rounds.flat.flat)
+    )
     rounds.observe(lr=0.1, loss=0.5, samples=1)
     rounds.rest()
-    assert rounds.led is None
+    assert rounds.leader_snapshot is None
 
 
 def test_leader_must_have_published_the_weights_it_scored(fleet: Any) -> None:
@@ -204,9 +207,9 @@ def test_next_download_waits_until_the_last_is_applied(fleet: Any) -> None:
     first.turn(1.0, loss=0.5)
     second.flat.write(torch.full_like(second.flat.x, 3.0))
     second.rounds.observe(lr=0.1, loss=0.9, samples=1)
-    second.follower.opportunity()
+    second.follower.run_round()
     until(lambda: not second.puller.busy, "the fetch")
-    second.follower.opportunity()
+    second.follower.run_round()
     assert (second.puller.pulls().asked, second.follower.missed) == (1, 1)
     second.follower._puller = ArrivesAfterTheLook(second.puller)
     assert second.follower.apply_arrived() == ()
@@ -231,11 +234,11 @@ def test_momentum_is_sent_only_when_the_policy_needs_it(
 def test_momentum_is_sent_when_workers_used_different_parameters(fleet: Any) -> None:
     first, second = fleet(2, momentum_policy="interpolate")
     for worker, unused in ((first, "body.0.weight"), (second, "head.bias")):
-        state = worker.rounds.beside._optimizer.state
+        state = worker.rounds.auxiliary._optimizer.state
         del state[dict(worker.model.named_parameters())[unused]]
     first.turn(1.0, loss=0.5)
     assert second.turn(3.0, loss=0.9) == ["round"]
-    theirs, own = (worker.rounds.beside.carried().momentum for worker in (first, second))
+    theirs, own = (worker.rounds.auxiliary.read().momentum for worker in (first, second))
     bias = "5.momentum_buffer"
     assert theirs[bias].all() and torch.equal(own[bias], theirs[bias] * 0.5)
 
@@ -260,7 +263,7 @@ def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
 
     fakes: Any = SimpleNamespace(lease=lease), accounts, SimpleNamespace(clock=clock)
     board, here, executor = fakes
-    own = BoardAccounts(
+    own = RemoteLeaseClient(
         board,
         "w0",
         here,
@@ -289,9 +292,9 @@ def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
 def test_endpoint_timeout_is_a_resumable_stop() -> None:
     asked: Future[int] = Future()
     with pytest.raises(ResumableStop, match=r"endpoint did not answer for 0\.01 s"):
-        answer(asked, 0.01)
+        wait_for_reply(asked, 0.01)
     asked.set_result(3)
-    assert answer(asked, 0.01) == 3
+    assert wait_for_reply(asked, 0.01) == 3
 
 
 def test_all_scores_nonfinite_raises(fleet: Any) -> None:
@@ -305,7 +308,7 @@ def test_all_scores_nonfinite_raises(fleet: Any) -> None:
 def test_divergence_is_not_declared_before_all_workers_post(fleet: Any) -> None:
     first, second = fleet(2)
     first.rounds.observe(lr=0.1, loss=float("nan"), samples=1)
-    assert first.follower.opportunity(["w0", "w1"]) == ()
+    assert first.follower.run_round(["w0", "w1"]) == ()
     second.rounds.observe(lr=0.1, loss=float("nan"), samples=1)
     with pytest.raises(DivergedError, match="No worker has a finite score"):
-        second.follower.opportunity(["w0", "w1"])
+        second.follower.run_round(["w0", "w1"])

@@ -16,19 +16,19 @@ from shoal.errors import UsageError
 _MIX = 0x9E3779B97F4A7C15
 
 
-def part_order(*, size: int, seed: int, worker: int, epoch: int) -> Order:
+def shard_order(*, size: int, seed: int, worker: int, epoch: int) -> Order:
     """Return a worker's permutation of its shard for one epoch."""
     return Order(n=size, seed=(seed + (worker + 1) * _MIX) % 2**64, epoch=epoch)
 
 
-def part_span(part: int, *, n: int, parts: int) -> tuple[int, int]:
+def shard_span(part: int, *, n: int, parts: int) -> tuple[int, int]:
     """Return a shard's positions within an epoch of ``n`` samples.
 
     Raises:
         UsageError: There are more shards than samples.
 
     Example:
-        >>> [part_span(part, n=10, parts=3) for part in range(3)]
+        >>> [shard_span(part, n=10, parts=3) for part in range(3)]
         [(0, 4), (4, 7), (7, 10)]
     """
     if parts > n:
@@ -41,11 +41,11 @@ def part_span(part: int, *, n: int, parts: int) -> tuple[int, int]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class PartedOrder:
+class ShardedOrder:
     """One epoch's order as a concatenation of shuffled shards.
 
     Example:
-        >>> sorted(PartedOrder(n=10, seed=0, epoch=0, parts=3).take(4, 7).tolist())
+        >>> sorted(ShardedOrder(n=10, seed=0, epoch=0, parts=3).take(4, 7).tolist())
         [1, 4, 7]
     """
 
@@ -58,9 +58,9 @@ class PartedOrder:
         """Return the samples at positions start <= i < stop."""
         found = [np.empty(0, dtype=np.int64)]
         for part in range(self.parts):
-            first, last = part_span(part, n=self.n, parts=self.parts)
+            first, last = shard_span(part, n=self.n, parts=self.parts)
             low, high = max(start, first), min(stop, last)
             if low < high:
-                own = part_order(size=last - first, seed=self.seed, worker=part, epoch=self.epoch)
+                own = shard_order(size=last - first, seed=self.seed, worker=part, epoch=self.epoch)
                 found.append(part + self.parts * own.take(low - first, high - first))
         return np.concatenate(found)

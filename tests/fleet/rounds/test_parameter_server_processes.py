@@ -12,7 +12,7 @@ import torch
 
 from shoal.sync import Downpour
 from tests.fleet.rounds import server_fleet
-from tests.fleet.rounds.board_fleet import Place, Task
+from tests.fleet.rounds.supervised_fleet import SupervisedFleet, Task
 from tests.launcher.supervised import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
@@ -29,7 +29,7 @@ def test_pushes_count_once_through_membership_changes_and_failover(
     tmp_path: Path,
 ) -> None:
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", slow=("w2",), samples=4000)
-    with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
+    with SupervisedFleet(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
         place.until_steps(2 * PERIOD, "w0", "w1", "w2")
         place.workers["w2"].suspend()
         place.until_steps(3 * PERIOD, "w0", "w1")  # nobody waits for it
@@ -65,7 +65,7 @@ def test_primary_hands_over_when_its_loop_breaks(
     tmp_path: Path,
 ) -> None:
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=2000, epochs=1)
-    with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
+    with SupervisedFleet(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
         place.until_steps(2 * PERIOD, "w0", "w1", "w2")
         (tmp_path / "w0.breaks").touch()
         place.until_steps(2 * PERIOD, "w1", "w2")
@@ -86,7 +86,7 @@ def test_no_updates_are_lost_if_the_primary_dies_after_the_last_round(tmp_path: 
         samples=1000,
         epochs=1,
     )
-    with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
+    with SupervisedFleet(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
         (tmp_path / "w0.dies").touch()
         place.hurry()
         until(lambda: not place.workers["w0"].alive, "the end of w0")
@@ -99,7 +99,7 @@ def test_no_updates_are_lost_if_the_primary_dies_at_a_sync_point(
     tmp_path: Path,
 ) -> None:
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=1000)
-    with Place(tmp_path, task, workers=2, life=server_fleet.take_part) as place:
+    with SupervisedFleet(tmp_path, task, workers=2, life=server_fleet.take_part) as place:
         place.until_steps(2 * PERIOD, "w0", "w1")
         (tmp_path / "w1.holds").touch()
         until((tmp_path / "w1.held").exists, "a long step")
@@ -120,7 +120,7 @@ def test_no_updates_are_lost_if_the_primary_dies_at_a_sync_point(
 
 def test_break_between_epochs_does_not_wait_for_the_next_epoch_end(tmp_path: Path) -> None:
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=1000)
-    with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
+    with SupervisedFleet(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
         (tmp_path / "w0.quits").touch()
         place.result("w0")
         trained = sum(len(place.rows(name)) for name in place.workers)
@@ -142,7 +142,7 @@ def test_resume_restores_the_server(tmp_path: Path) -> None:
             epochs=epochs,
             settings=settings | {"resume": epochs == 2},
         )
-        with Place(here, task, workers=2, life=server_fleet.take_part) as place:
+        with SupervisedFleet(here, task, workers=2, life=server_fleet.take_part) as place:
             place.hurry()
             results = [place.result(name) for name in ("w0", "w1")]
         assert [set(result["center"]) for result in results] == [{float(epochs)}] * 2
@@ -155,7 +155,7 @@ def test_random_kills(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=20_000, epochs=1)
     dead: list[str] = []
-    with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
+    with SupervisedFleet(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
         living = ["w0", "w1", "w2"]
         place.until_steps(PERIOD, *living)
         for _ in range(5):
@@ -176,7 +176,7 @@ def test_random_kills(tmp_path: Path, seed: int) -> None:
 @pytest.mark.nightly
 def test_hung_primary_is_replaced_and_rejoins(tmp_path: Path) -> None:
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=4000)
-    with Place(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
+    with SupervisedFleet(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
         place.until_steps(2 * PERIOD, "w0", "w1", "w2")
         place.workers["w0"].suspend()
         place.until_steps(3 * PERIOD, "w1", "w2")

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 from shoal.distributed.base import Meeting, Membership
 from shoal.distributed.single import CompletedWork
-from shoal.fleet.rounds.driver import Rounds
+from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.transport import ChainCarrier
+from shoal.fleet.rounds.transport import ChainTransport
 from shoal.fleet.step.buffers import ModelBuffers, RunningStatistics
 from shoal.sync import SyncRule
 
@@ -24,7 +24,7 @@ T = TypeVar("T")
 _SECONDS = 30.0
 
 
-class Room:
+class ThreadChannels:
     """The barrier and message queues shared by the threads."""
 
     def __init__(self, workers: int) -> None:
@@ -35,10 +35,10 @@ class Room:
         }
 
 
-class RoomWorld:
+class ChannelWorld:
     """The collectives and messages that rounds need from a world."""
 
-    def __init__(self, room: Room, rank: int) -> None:
+    def __init__(self, room: ThreadChannels, rank: int) -> None:
         self._room, self._rank = room, rank
 
     def all_reduce(self, tensor: Tensor) -> CompletedWork:
@@ -61,26 +61,28 @@ class RoomWorld:
 class Worker:
     """A model, optimizer and sync driver."""
 
-    def __init__(self, room: Room, rank: int, model: nn.Module, rule: SyncRule[Any]) -> None:
+    def __init__(
+        self, room: ThreadChannels, rank: int, model: nn.Module, rule: SyncRule[Any]
+    ) -> None:
         self.rank, self.name, self.model = rank, f"w{rank}", model
         self.optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        world: Any = RoomWorld(room, rank)
+        world: Any = ChannelWorld(room, rank)
         flat, norm = FlatWeights(model), RunningStatistics(model)
-        self.rounds = Rounds(
+        self.rounds = SyncDriver(
             rule,
             flat=flat,
-            beside=AuxiliaryStateView(flat, self.optimizer, norm, ModelBuffers(model, norm)),
+            auxiliary=AuxiliaryStateView(flat, self.optimizer, norm, ModelBuffers(model, norm)),
             world=world,
-            carrier=ChainCarrier(world),
+            transport=ChainTransport(world),
             wire="full",
         )
 
 
-class Crew:
+class ThreadFleet:
     """One worker thread per model."""
 
     def __init__(self, models: Sequence[nn.Module], rule: SyncRule[Any]) -> None:
-        room = Room(len(models))
+        room = ThreadChannels(len(models))
         self.workers = [Worker(room, rank, model, rule) for rank, model in enumerate(models)]
         self._meetings = 0
 
@@ -88,13 +90,13 @@ class Crew:
         """Call ``act`` on all workers at a sync point and return the results."""
         self._meetings += 1
         names = tuple(worker.name for worker in self.workers)
-        notes = {worker.name: worker.rounds.note() for worker in self.workers}
+        notes = {worker.name: worker.rounds.metadata() for worker in self.workers}
         key = f"meeting{self._meetings}"
 
         def part(worker: Worker) -> T:
             here = Membership(names=names, ranks=(worker.rank,), token="t")
             exchange = worker.rounds.exchange(Meeting(here, notes, frozenset()), frozenset(), key)
-            worker.rounds.settle_in(exchange, frozenset(), is_new=False)
+            worker.rounds.admit(exchange, frozenset(), is_new=False)
             return act(worker, exchange)
 
         with ThreadPoolExecutor(len(self.workers)) as threads:

@@ -9,33 +9,33 @@ import torch
 from torch import Tensor
 
 from shoal.distributed.base import Meeting, MeetingWorld, Membership
-from shoal.fleet.rounds.transport import ChainCarrier
+from shoal.fleet.rounds.transport import ChainTransport
 from shoal.transfer.serialization import decode
 
 
 @dataclass(frozen=True, kw_only=True)
-class Word:
+class OperationStatus:
     """The group's combined view of an inter-group operation.
 
     Attributes:
-        on_errand: The ranks running it; normally at most one.
+        running: The ranks running it; normally at most one.
         was_seen: Whether any member knows that it was started.
         blob: Its serialized result, once finished.
     """
 
-    on_errand: tuple[int, ...]
+    running: tuple[int, ...]
     was_seen: bool
     blob: Tensor | None
 
 
-def tell(
+def poll_operation(
     world: MeetingWorld,
     membership: Membership,
     *,
-    on_errand: bool,
+    running: bool,
     was_seen: bool,
     blob: Tensor | None,
-) -> tuple[Word, Tensor]:
+) -> tuple[OperationStatus, Tensor]:
     """Share each member's status and any result. Also return the world's summed flags.
 
     Raises:
@@ -45,7 +45,7 @@ def tell(
     flags = torch.zeros(world.flag_slots)
     world.write_flags(flags)
     head = torch.zeros(2 * workers + 1 + len(flags), dtype=torch.float64)
-    head[rank] = float(on_errand)
+    head[rank] = float(running)
     head[workers + rank] = 0.0 if blob is None else float(len(blob))
     head[2 * workers] = float(was_seen)
     head[2 * workers + 1 :] = flags
@@ -58,15 +58,15 @@ def tell(
         held = blob if source == rank and blob is not None else None
         row = torch.empty(size, dtype=torch.uint8) if held is None else held
         line = [source, *(r for r in range(workers) if r != source)]
-        carrier = ChainCarrier(world)
-        found = carrier.broadcast(row, line, Meeting(membership, {}), membership.token)
+        transport = ChainTransport(world)
+        found = transport.broadcast(row, line, Meeting(membership, {}), membership.token)
         # The source cannot otherwise know that the last rank has received it.
         world.all_reduce(torch.zeros(1)).wait()
-    word = Word(on_errand=holders, was_seen=bool(head[2 * workers] > 0), blob=found)
-    return word, head[2 * workers + 1 :].float()
+    status = OperationStatus(running=holders, was_seen=bool(head[2 * workers] > 0), blob=found)
+    return status, head[2 * workers + 1 :].float()
 
 
-def unpacked(blob: Tensor) -> dict[str, Any]:
+def deserialize_result(blob: Tensor) -> dict[str, Any]:
     """Deserialize a state tree from a byte tensor."""
     data = memoryview(blob.numpy())  # pyright: ignore
     at = 0

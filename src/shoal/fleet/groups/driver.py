@@ -1,0 +1,167 @@
+"""Run a sync rule between groups. Every member holds the rule's state.
+
+A round's results are staged until all members have them, so a worker that heals meanwhile receives the
+last committed state.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Mapping
+from math import inf
+from typing import Any
+
+from torch import Tensor
+
+from shoal.distributed.base import MeetingWorld
+from shoal.fleet.groups.link import group_number
+from shoal.fleet.rounds.driver import SyncDriver
+from shoal.fleet.rounds.exchange import FleetExchange
+from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
+from shoal.fleet.rounds.parameter_server import ParameterServer
+from shoal.fleet.rounds.transport import BroadcastTransport
+from shoal.sync.base import Event
+from shoal.sync.policies import AuxiliaryState
+
+DEFAULT_SYNC_STEPS = 64
+"""Steps between inter-group syncs for a rule without rounds."""
+
+
+class GroupSyncDriver(SyncDriver):
+    """Presents a group to the rule as one worker. Members observe the same steps, so they agree."""
+
+    number = staticmethod(group_number)
+
+    def stage(
+        self,
+        *,
+        flat: FlatWeights,
+        auxiliary: AuxiliaryStateView,
+        world: MeetingWorld,
+        transport: BroadcastTransport,
+    ) -> GroupSyncDriver:
+        """Return a copy that works on staged weights and can reach the other groups."""
+        staged = GroupSyncDriver(
+            self.rule,
+            flat=flat,
+            auxiliary=auxiliary,
+            world=world,
+            transport=transport,
+            wire=self._wire,
+        )
+        staged.score.probe = self.score.probe
+        # The copy counts traffic separately. Members adopt its counts with the result.
+        staged._count_from(self._counted())
+        staged._state, staged.score.signals = self._state, self.score.signals
+        staged.score.losses.extend(self.score.losses)
+        staged.server_state = ParameterServer(self.server_state.value, self.server_state.visits)
+        return staged
+
+    def load_other_group(self, values: Mapping[str, Any]) -> None:
+        """Load another group's rule state, without its per-worker values."""
+        super().load_state_dict(values)
+        self._count_from(values["traffic"])
+        self.score.reported = inf
+
+    @property
+    def is_due(self) -> bool:
+        """Whether an inter-group sync is due."""
+        if self.rule.period is None:
+            return self.since >= DEFAULT_SYNC_STEPS
+        return super().is_due
+
+    def round(self, exchange: FleetExchange) -> tuple[Event, ...]:
+        """Run a round. For a rule without rounds, the sync only lets new groups join."""
+        if self.rule.period is not None:
+            return super().round(exchange)
+        self.skip_round()
+        return ()
+
+    def skip_round(self) -> None:
+        """Skip the round that was due and restart the period."""
+        self._state = dataclasses.replace(self._state, since=0)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the complete state, which all members share."""
+        state = None if self._state is None else self.rule.state_dict(self._state)
+        return {
+            **super().state_dict(),
+            "state": state,
+            "losses": list(self.score.losses),
+            "traffic": self._counted(),
+        }
+
+    def load_state_dict(self, values: Mapping[str, Any]) -> None:
+        """Load another member's state exactly, raising UsageError if its rule differs."""
+        super().load_state_dict(values)
+        if values["state"] is not None:
+            self._state = self.rule.load_state_dict(values["state"])
+        self.score.losses.extend(float(loss) for loss in values["losses"])
+        # Older checkpoints have no traffic counts.
+        if "traffic" in values:
+            self._count_from(values["traffic"])
+        self._move_to_device()
+
+    def _counted(self) -> dict[str, Any]:
+        return {"link": dict(self.traffic.payload_bytes), "kind": dict(self.traffic.sent_bytes)}
+
+    def _count_from(self, counted: Mapping[str, Any]) -> None:
+        self.traffic.payload_bytes = dict(counted["link"])
+        self.traffic.sent_bytes = dict(counted["kind"])
+
+
+class StagedWeights(FlatWeights):
+    """Reads the model's weights, but stages writes."""
+
+    allows_in_place = False
+
+    def __init__(self, flat: FlatWeights) -> None:
+        self.parameters, self._indices = flat.parameters, flat._indices
+        self.flat = flat.x[0]
+        self.is_written = False
+
+    @property
+    def x(self) -> Tensor:
+        """The staged weights if any, otherwise the model's."""
+        return self.flat.unsqueeze(0)
+
+    def write(self, x: Tensor) -> None:
+        """Stage ``[1, d]`` weights."""
+        if x.data_ptr() != self.flat.data_ptr():
+            self.flat, self.is_written = x[0], True
+
+
+class StagedAuxiliaryView(AuxiliaryStateView):
+    """Reads the worker's momentum and buffers, but stages writes in ``after``."""
+
+    def __init__(self, auxiliary: AuxiliaryStateView) -> None:
+        self._real = auxiliary
+        self.after: AuxiliaryState | None = None
+
+    @property
+    def has_norm(self) -> bool:
+        """Whether the model has BatchNorm statistics."""
+        return self._real.has_norm
+
+    def read(self) -> AuxiliaryState:
+        """Return the staged state if any, otherwise the worker's."""
+        return self._real.read() if self.after is None else self.after
+
+    def take(self, carried: AuxiliaryState) -> None:
+        """Stage a new state."""
+        self.after = carried
+
+    def buffer_names(self) -> list[str]:
+        """Return the names of the optimizer's buffers."""
+        return self._real.buffer_names()
+
+    def expect(self, names: Iterable[str]) -> None:
+        """See :class:`~shoal.fleet.rounds.flat.AuxiliaryStateView`."""
+        self._real.expect(names)
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the slow momentum."""
+        return dict(self.read().slow_momentum)
+
+    def load_state_dict(self, values: Mapping[str, Tensor]) -> None:
+        """Do nothing, because the worker already holds the slow momentum."""
