@@ -1,5 +1,7 @@
 """Naming, locking and finding run directories."""
 
+import errno
+
 import pytest
 
 from shoal._support.journal import Journal
@@ -68,3 +70,14 @@ def test_find_control(tmp_path):
         find_control(str(tmp_path))
     (tmp_path / "control.json").write_text('{"host": "h", "port": 5, "token": "t"}')
     assert find_control(str(tmp_path)) == ("h:5", "t")
+
+
+def test_file_system_without_locks_falls_back_to_the_control_file(tmp_path, monkeypatch):
+    def flock(*_):
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    monkeypatch.setattr("fcntl.flock", flock)
+    RunLock(tmp_path).release()
+    (tmp_path / "control.json").touch()
+    with pytest.raises(UsageError, match=r"delete .*control\.json"):
+        RunLock(tmp_path)

@@ -104,6 +104,14 @@ class RunLock:
                 f"{run_dir} is in use by another supervisor. Wait for it, resize its fleet with "
                 f"`shoal resize {run_dir} N`, or choose another --run-dir."
             ) from None
+        except OSError as error:
+            # Some NFS and Lustre mounts have no locks. A running supervisor leaves control.json.
+            if (run_dir / CONTROL_FILE).exists():
+                os.close(self._fd)
+                raise UsageError(
+                    f"Cannot lock {run_dir} ({error.strerror}), and another supervisor may be "
+                    f"using it. If none is running, delete {run_dir / CONTROL_FILE}."
+                ) from None
 
     def release(self) -> None:
         os.close(self._fd)
