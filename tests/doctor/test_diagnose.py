@@ -148,7 +148,7 @@ TRAPS: list[tuple[str, dict[str, Any], dict[str, Any], str, str]] = [
     ),
     ("scaling rule", {"optimizer": {"kind": "adamw"}}, {}, "dynamic for adamw", "SquareRoot"),
     ("scaling rule", {"optimizer": {"kind": "lion"}}, {}, "dynamic for lion", "Unscaled"),
-    ("configuration", {"scaling": {"name": "magic"}}, {}, "'magic'", "choose one of"),
+    ("configuration", {"scaling": {"name": "magic"}}, {}, "'magic'", "one of"),
     ("configuration", {"local_batch": None}, {}, "local_batch = None", "another version"),
     ("configuration", {"batch_policy": {"name": "constant"}}, {}, "batch_policy", "version"),
     ("configuration", {"optimizer": {"lr": []}}, {}, "optimizer.lr", "missing"),

@@ -132,6 +132,6 @@ def test_killed_final_writer_fails_the_run(tmp_path, how):
     scene.exits.on_local_exit(scene.registry.record_exit("w0", -9), -9, 0.0)
     assert scene.end.exit_code == 1
     assert scene.end.message.startswith(
-        f"w0 {'was killed' if how == 'killed' else how} after the training"
+        f"w0 {'was killed' if how == 'killed' else how} after training"
     )
     assert not any(kind == "respawn" for kind, _ in scene.out.rows)

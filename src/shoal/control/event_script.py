@@ -101,7 +101,7 @@ def worker_counts(events: Iterable[ScriptedEvent], start: int) -> list[int]:
 
     Example:
         >>> join = "[[event]]\\nat_step = 40\\njoin = 2"
-        >>> counts(parse(join + "\\n[[event]]\\nat_step = 80\\nkill = 1"), 1)
+        >>> worker_counts(parse(join + "\\n[[event]]\\nat_step = 80\\nkill = 1"), 1)
         [1, 3, 2]
     """
     return list(accumulate((event.workers_change for event in events), initial=start))

@@ -295,6 +295,7 @@ def _check_rates(config: Config) -> list[Check]:
 
 
 def _split_message(message: str) -> tuple[str, str, str]:
-    """Split a message into a check's value (first sentence), rule and fix (last sentence)."""
-    value, *rest = re.split(r"[.;] ", message.removesuffix("."))
-    return value, ". ".join(rest[:-1]), "".join(rest[-1:])
+    """Split a message into a check's value (first clause), rule and fix (last sentence)."""
+    value, *rest = re.split(r"[.;] |, but ", message.removesuffix("."))
+    rule = ". ".join(rest[:-1])
+    return value, rule[:1].upper() + rule[1:], "".join(rest[-1:])
