@@ -57,11 +57,11 @@ def compute_output_weights(
     number_in("compute_output_weights", "margin", margin, low=0, high=inf)
     is_finite: list[bool] = finite_rows(x).tolist()
     # Peers tell non-finite weights (inf) from a non-finite loss (NaN) by the score.
-    told = [
+    reported = [
         (score if isfinite(score) else nan) if sound else inf
         for score, sound in zip(own_scores, is_finite, strict=True)
     ]
-    scores = exchange.scores(told)
+    scores = exchange.scores(reported)
     leader = choose_leader(scores, step=step)
     near = tuple(
         rank

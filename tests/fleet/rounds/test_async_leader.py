@@ -254,7 +254,10 @@ def test_nonfinite_worker_is_replaced_once_a_peer_publishes(
 
 def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
     leases, samples, size = LeaseTable(), 1003, 8
-    accounts, clock = SimpleNamespace(lease=None), SimpleNamespace(met=lambda token, nominal: None)
+    accounts, clock = (
+        SimpleNamespace(lease=None),
+        SimpleNamespace(met=lambda token, global_batch: None),
+    )
 
     def lease(epoch: int, samples: int, count: int, *, again: bool) -> Future[Any]:
         answered: Future[Any] = Future()
@@ -274,7 +277,7 @@ def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
         lost="again",
         patience_seconds=1.0,
     )
-    own.met(["w0", "w1"], token="t", nominal=2 * size)
+    own.met(["w0", "w1"], token="t", global_batch=2 * size)
     cut = Batching(
         policy=batch_policy("proportional"), samples=samples, local_batch=size, micro_batch=size
     )

@@ -57,9 +57,9 @@ class Fleet:
         known = [name for name in names if name in drawn]
         self.assigner.commit(meeting, known, together=False)
         self.meetings += 1
-        nominal = self.cut.policy.global_batch(self.cut.local_batch, len(names))
+        global_batch = self.cut.policy.global_batch(self.cut.local_batch, len(names))
         self.assigner.assign(
-            self.cut, meeting, nominal=nominal, steps=steps, period=str(self.meetings)
+            self.cut, meeting, global_batch=global_batch, steps=steps, period=str(self.meetings)
         )
         # As it travels to newcomers and into checkpoints.
         kept = json.loads(json.dumps(self.assigner.state_dict(self.assigner.seen)))

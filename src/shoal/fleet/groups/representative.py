@@ -485,13 +485,13 @@ class ConnectionMeter:
         self, world: ElasticWorld, transport: BroadcastTransport, total: InterGroupTraffic
     ) -> None:
         self._sockets, self._transport, self._total = SocketMeter(world, None), transport, total
-        self._told = (0, 0, 0, 0)
+        self._reported = (0, 0, 0, 0)
 
     def look(self) -> None:
         """Add the bytes transferred since the last call."""
         transport = self._transport
         socket = transport.socket_sent_bytes + self._sockets.look().total
         now = (transport.sent_bytes, transport.received_bytes, transport.shared_bytes, socket)
-        sent, received, shared, more = (a - b for a, b in zip(now, self._told, strict=True))
-        self._told = now
+        sent, received, shared, more = (a - b for a, b in zip(now, self._reported, strict=True))
+        self._reported = now
         self._total.add(sent=sent, received=received, shared=shared, socket=more)

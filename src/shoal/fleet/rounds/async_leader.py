@@ -109,11 +109,11 @@ class AsyncLeaderFollower:
         rows[self._name] = {"score": score, "key": key, "weights": self._server.address}
         self._board.post(rows[self._name])
         known = sorted(rows, key=rank_order)
-        told = [_score(rows[name]) for name in known]
+        reported = [_score(rows[name]) for name in known]
         # A worker can lead only if it published the weights that it scored.
         scores = [
             value if rows[name].get("key") or value > best else nan
-            for name, value in zip(known, told, strict=True)
+            for name, value in zip(known, reported, strict=True)
         ]
         nodes = nodes_of({name: rows[name].get("weights") for name in known})
         rounds.traffic.nodes.update({worker_number(name): node for name, node in nodes.items()})
@@ -125,17 +125,17 @@ class AsyncLeaderFollower:
         try:
             leader = known[choose_leader(scores, step=rounds.steps)]
         except DivergedError:
-            if any(map(isfinite, told)) or len(known) < len(names):
+            if any(map(isfinite, reported)) or len(known) < len(names):
                 # A healthy worker may still publish in its next round.
                 return ()
             raise
-        call = LeaderChoice(names=tuple(known), scores=tuple(scores))
+        choice = LeaderChoice(names=tuple(known), scores=tuple(scores))
         if leader == self._name:
-            return self._hold(call, None)
+            return self._apply_pull(choice, None)
         if self._waiting is not None:
             self.missed += 1
             return ()
-        self._waiting = (leader, call)
+        self._waiting = (leader, choice)
         self._puller.request([str(rows[leader]["weights"])], str(rows[leader]["key"]))
         return ()
 
@@ -157,14 +157,14 @@ class AsyncLeaderFollower:
                 self._waiting = None
             return ()
         self._count(fetched)
-        (leader, call), self._waiting = self._waiting, None
+        (leader, choice), self._waiting = self._waiting, None
         ends = tuple(worker_number(name) for name in (leader, self._name))
         self._rounds.traffic.add(
             TransferRecord(
                 kind="broadcast", workers=ends, size=fetched.payload_bytes, source=ends[0]
             )
         )
-        return self._hold(call, fetched)
+        return self._apply_pull(choice, fetched)
 
     def hand_over(self) -> bool:
         """Return True, because no peer depends on this worker's state."""
@@ -178,11 +178,13 @@ class AsyncLeaderFollower:
         """Stop the download thread."""
         self._puller.close()
 
-    def _hold(self, call: LeaderChoice, fetched: FetchedSnapshot | None) -> tuple[Event, ...]:
+    def _apply_pull(
+        self, choice: LeaderChoice, fetched: FetchedSnapshot | None
+    ) -> tuple[Event, ...]:
         rounds = self._rounds
-        self.names = {worker_number(name): name for name in call.names}
+        self.names = {worker_number(name): name for name in choice.names}
         exchange = SnapshotExchange(
-            call.names, self._name, call.scores, None if fetched is None else fetched.tensors
+            choice.names, self._name, choice.scores, None if fetched is None else fetched.tensors
         )
         return rounds.run_snapshot_round(exchange)
 

@@ -153,7 +153,7 @@ class SyncDriver:
         check_shapes(sync_point, newcomers, self.flat.flat.numel())
         buffers = [note.get("buffers") for note in sync_point.notes.values()]
         self.auxiliary.expect(
-            str(name) for told in buffers if isinstance(told, list) for name in told
+            str(name) for reported in buffers if isinstance(reported, list) for name in reported
         )
         self.transport.begin_sync()
         return FleetExchange(
@@ -339,8 +339,8 @@ class SyncDriver:
     def _can_overwrite_weights(self, exchange: FleetExchange) -> bool:
         """A round may work in place only if nothing can fail after the leader's weights arrive."""
         travels = self.auxiliary.read().statistics and self.rule.statistics_policy != "own"
-        told = [note.get("score") for note in exchange.sync_point.notes.values()]
-        is_known = all(isinstance(score, int | float) and score != inf for score in told)
+        reported = [note.get("score") for note in exchange.sync_point.notes.values()]
+        is_known = all(isinstance(score, int | float) and score != inf for score in reported)
         return self.flat.allows_in_place and is_known and not travels and not self.sends_momentum
 
     def _attempt(
@@ -457,8 +457,8 @@ def _published_row(rounds: SyncDriver) -> Tensor:
 
 def _is_common(found: LeaderSnapshot | None, exchange: FleetExchange) -> bool:
     """Return whether all workers hold a snapshot of the same leader."""
-    told = [inf, inf] if found is None else [float(found.worker), -float(found.worker)]
-    seen = exchange.largest(torch.tensor([told], dtype=torch.float64))[0].tolist()
+    reported = [inf, inf] if found is None else [float(found.worker), -float(found.worker)]
+    seen = exchange.largest(torch.tensor([reported], dtype=torch.float64))[0].tolist()
     return seen[0] == -seen[1]
 
 

@@ -219,8 +219,8 @@ class FleetExchange:
             for name in self.sync_point.membership.names
             if name not in self.newcomers
         ]
-        told = [rate for note in notes if isinstance(rate := note.get("lr"), int | float)]
-        return float(max(told)) if self.workers > 1 and told else own
+        reported = [rate for note in notes if isinstance(rate := note.get("lr"), int | float)]
+        return float(max(reported)) if self.workers > 1 and reported else own
 
     def server_variable(self) -> Tensor:
         """Broadcast the server's current value."""
@@ -283,8 +283,8 @@ class FleetExchange:
         self.needs_confirmation = True
         payload = float(mine).hex().encode()
         device = torch.device("cpu")
-        told, _ = all_gather_bytes(self._world, self.sync_point.membership, [payload], device)
-        return [float.fromhex(one.decode()) for one in told]
+        reported, _ = all_gather_bytes(self._world, self.sync_point.membership, [payload], device)
+        return [float.fromhex(one.decode()) for one in reported]
 
     def _to_wire(self, row: Tensor) -> Tensor:
         row = row.detach()

@@ -25,7 +25,7 @@ class PeriodicLeaseClient:
 
     Attributes:
         lease: The current lease, or None before the first sync point.
-        nominal: The global batch.
+        global_batch: The global batch.
     """
 
     def __init__(
@@ -40,18 +40,12 @@ class PeriodicLeaseClient:
         self._recorder = recorder
         self._assigner = LeaseAssigner(lost, has_shards=rounds.shards == "fixed")
         self.lease: WorkerLease | None = None
-        self.nominal = 1
+        self.global_batch = 1
 
     @property
     def shard_count(self) -> int:
         """Number of fixed shards, or 0 if the data is shared."""
         return self._assigner.shard_count
-
-    @property
-    def has_leases(self) -> bool:
-        """Whether any worker holds a lease."""
-        pool = self._assigner.pool
-        return pool is not None and bool(pool.allocator.leases)
 
     def state_dict(self, membership: Membership | None) -> dict[str, Any]:
         """Return the state for checkpoints and joiners."""
@@ -69,19 +63,15 @@ class PeriodicLeaseClient:
             return self._assigner.seen
         return SnapshotCoverage(drawn={membership.names[membership.ranks[0]]: self.lease.drawn})
 
-    def record_leader(self, *, settled: bool) -> None:
+    def record_leader(self, *, committed: bool) -> None:
         """Record which samples the leader snapshot from this sync point was trained on."""
-        leader_snapshot, pool = (
-            self._rounds.leader_from(self._sync_points.exchange),
-            self._assigner.pool,
-        )
-        if leader_snapshot is None or pool is None:
+        exchange, pool = self._sync_points.exchange, self._assigner.pool
+        snapshot = self._rounds.leader_from(exchange)
+        if snapshot is None or pool is None:
             return
         sync_point = self._sync_points.present
-        leader = sync_point.membership.names[
-            self._sync_points.exchange.members.index(leader_snapshot.worker)
-        ]
-        is_open = not settled and leader in pool.allocator.leases
+        leader = sync_point.membership.names[exchange.members.index(snapshot.worker)]
+        is_open = not committed and leader in pool.allocator.leases
         self._assigner.record_leader(
             {leader: read_int(sync_point.notes[leader], "drawn")} if is_open else {}
         )
@@ -116,32 +106,36 @@ class PeriodicLeaseClient:
                 lost=lost,
                 is_due=is_ending or pool.cursor % pool.samples == 0,
             )
-        self.record_leader(settled=True)
+        self.record_leader(committed=True)
         self._progress.cursor = pool.cursor
 
     def assign(self, batching: Batching, *, steps: int) -> int:
         """Lease ``steps`` steps and return this worker's local batch."""
         sync_point = self._sync_points.present
         stay = len(sync_point.membership.names) - len(sync_point.leaving)
-        self.nominal = batching.policy.global_batch(batching.local_batch, max(1, stay))
+        self.global_batch = batching.policy.global_batch(batching.local_batch, max(1, stay))
         self.lease, size = self._assigner.assign(
-            batching, sync_point, nominal=self.nominal, steps=steps, period=self._progress.lineage
+            batching,
+            sync_point,
+            global_batch=self.global_batch,
+            steps=steps,
+            period=self._progress.lineage,
         )
         return size
 
 
 def plan_local_step(
-    lease: WorkerLease, membership: Membership, *, start: int, nominal: int
+    lease: WorkerLease, membership: Membership, *, start: int, global_batch: int
 ) -> StepPlan:
     """Plan a lease's next local step, given the global sample count ``start`` and global batch."""
-    pieces = lease.next_step()
+    micro_batches = lease.next_step()
     return StepPlan(
         membership=membership,
         start=start,
-        stop=start + span_length(pieces),
-        global_batch=nominal,
-        micro_batches=pieces,
-        shares=(len(pieces),),
+        stop=start + span_length(micro_batches),
+        global_batch=global_batch,
+        micro_batches=micro_batches,
+        shares=(len(micro_batches),),
         has_idle_workers=False,
     )
 
@@ -167,7 +161,7 @@ class LeaseAssigner:
         self.pool: ReplicatedLeases | None = None
         self.parts = ShardAssignment() if has_shards else None
         self.seen = SnapshotCoverage(drawn={})
-        self._leader_snapshot: tuple[str, int, Mapping[str, int]] = ("", 0, {})
+        self._leader_progress: tuple[str, int, Mapping[str, int]] = ("", 0, {})
 
     @property
     def shard_count(self) -> int:
@@ -178,11 +172,11 @@ class LeaseAssigner:
         """Record the progress of a new leader snapshot."""
         pool = self.pool
         assert pool is not None
-        self._leader_snapshot = (pool.period, pool.allocator.used, drawn)
+        self._leader_progress = (pool.period, pool.allocator.used, drawn)
 
     def leader_coverage(self) -> SnapshotCoverage:
         """Return the samples that the latest leader snapshot was trained on."""
-        pool, (period, used, drawn) = self.pool, self._leader_snapshot
+        pool, (period, used, drawn) = self.pool, self._leader_progress
         if pool is None:
             return SnapshotCoverage(drawn={})
         if period == pool.period:
@@ -218,13 +212,13 @@ class LeaseAssigner:
         """
         pool = self.pool
         assert pool is not None
-        gone = pool.allocator.discarded
+        discarded_before = pool.allocator.discarded
         is_known = self._end_leases(pool, sync_point, known, together=together)
         stay = _staying(sync_point)
         if self.parts is not None and stay:
             self.parts.assign(stay)
             self.parts.discard_abandoned(pool)
-        lost = pool.allocator.discarded - gone
+        lost = pool.allocator.discarded - discarded_before
         return lost if is_known or lost else None
 
     def _end_leases(
@@ -249,7 +243,7 @@ class LeaseAssigner:
         return True
 
     def assign(
-        self, batching: Batching, sync_point: Meeting, *, nominal: int, steps: int, period: str
+        self, batching: Batching, sync_point: Meeting, *, global_batch: int, steps: int, period: str
     ) -> tuple[WorkerLease, int]:
         """Assign ``steps`` steps to all staying workers. Return this worker's lease and local batch."""
         pool = self.pool
@@ -259,15 +253,17 @@ class LeaseAssigner:
         plan, within = LeasePlan(counts=(), sizes=(), steps=0), None
         if stay and self.parts is not None:
             # Give every worker a batch, since no other worker would train its shard.
-            least = min(nominal, batching.micro_batch)
-            sizes = [size or least for size in step_sizes(nominal, batching.micro_batch, len(stay))]
+            least = min(global_batch, batching.micro_batch)
+            sizes = [
+                size or least for size in step_sizes(global_batch, batching.micro_batch, len(stay))
+            ]
             plan = self.parts.portions(stay, pool, steps=steps, sizes=sizes)
             within = [self.parts.span(name, pool) for name in stay]
         elif stay:
             plan = plan_leases(
                 pool.count_free(),
                 steps=steps,
-                global_batch=nominal,
+                global_batch=global_batch,
                 micro_batch=batching.micro_batch,
                 workers=len(stay),
             )
@@ -406,7 +402,7 @@ class WorkerLease:
 
     def __init__(self, spans: Sequence[Span], *, size: int, micro_batch: int, steps: int) -> None:
         self._todo = list(_split_steps(spans, max(1, size), micro_batch))
-        self._ends = [0, *accumulate(span_length(pieces) for pieces in self._todo)]
+        self._ends = [0, *accumulate(span_length(micro_batches) for micro_batches in self._todo)]
         self.steps = steps
         self.done = 0
 
@@ -431,7 +427,7 @@ class WorkerLease:
 
     def after(self, index: int) -> list[Span]:
         """Return the micro-batches to prefetch after number ``index`` of the next step."""
-        rest = [piece for pieces in self._todo[self.done + 1 :] for piece in pieces]
+        rest = [piece for micro_batches in self._todo[self.done + 1 :] for piece in micro_batches]
         return [*self.next_step()[index + 1 :], *rest]
 
 

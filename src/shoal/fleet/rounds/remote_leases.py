@@ -81,55 +81,55 @@ class RemoteLeaseClient:
         self.stay: Sequence[str] = ()
         self._drawn = 0
         self._last = (0, 0)
-        self._coming: Future[Any] | None = None
-        self._counting: Future[Any] | None = None
-        self._marking: Future[dict[str, object]] | None = None
-        self._mark: dict[str, Any] = {}
+        self._lease_request: Future[Any] | None = None
+        self._counts_request: Future[Any] | None = None
+        self._checkpoint_request: Future[dict[str, object]] | None = None
+        self._checkpoint: dict[str, Any] = {}
         self._to_restore = False
 
     def checkpoint(self) -> dict[str, Any]:
         """Return the latest lease checkpoint received, which is initially empty."""
-        return {str(key): value for key, value in self._mark.items()}
+        return {str(key): value for key, value in self._checkpoint.items()}
 
     def restore(self, mark: dict[str, Any]) -> None:
         """Keep a lease checkpoint to send to the supervisor before the next sync point."""
-        self._mark, self._to_restore = dict(mark), True
+        self._checkpoint, self._to_restore = dict(mark), True
 
     @property
     def checkpointed_samples(self) -> int:
         """Samples used or discarded according to the lease checkpoint."""
-        return read_int(self._mark, "used") + read_int(self._mark, "discarded")
+        return read_int(self._checkpoint, "used") + read_int(self._checkpoint, "discarded")
 
     def fetch_checkpoint(self) -> None:
         """Wait for the current lease state, for a final checkpoint."""
         if not self._to_restore:
-            self._mark, self._marking = (
+            self._checkpoint, self._checkpoint_request = (
                 dict(wait_for_reply(self._board.mark(), self._timeout_seconds)),
                 None,
             )
 
     def refresh_checkpoint(self) -> bool:
         """Collect the requested lease checkpoint and request another. Return whether one exists."""
-        marking = self._marking
-        if marking is not None and marking.done() and marking.exception() is None:
-            self._mark = dict(marking.result())
-        self._marking = self._board.mark()
-        return bool(self._mark)
+        request = self._checkpoint_request
+        if request is not None and request.done() and request.exception() is None:
+            self._checkpoint = dict(request.result())
+        self._checkpoint_request = self._board.mark()
+        return bool(self._checkpoint)
 
     def record_drawn(self, samples: int) -> None:
         """Report the samples of a completed step."""
         self._drawn += samples
         self._board.drew(self._drawn)
         # Learning rate schedules follow the global sample count, not this worker's.
-        if self._counting is not None and self._counting.done():
-            counting, self._counting = self._counting, None
-            if counting.exception() is None:
-                self._executor.clock.correct(counting.result().drawn)
+        if self._counts_request is not None and self._counts_request.done():
+            request, self._counts_request = self._counts_request, None
+            if request.exception() is None:
+                self._executor.clock.correct(request.result().drawn)
 
     def commit_durable(self, count_durable: Callable[[int], int]) -> None:
         """Commit the samples whose updates would survive this worker's failure, without blocking."""
         self._board.settle(count_durable(self._drawn))
-        self._counting = self._board.account()
+        self._counts_request = self._board.account()
 
     def commit(self) -> None:
         """Commit all drawn samples and wait for the acknowledgment."""
@@ -147,13 +147,15 @@ class RemoteLeaseClient:
         """
         progress = self._progress
         if self._to_restore and progress.samples:
-            mark = advance_checkpoint(self._mark, epoch=progress.epoch, samples=progress.samples)
+            mark = advance_checkpoint(
+                self._checkpoint, epoch=progress.epoch, samples=progress.samples
+            )
             # The supervisor ignores this unless its table is fresh.
             wait_for_reply(self._board.restore(mark), self._timeout_seconds)
             self._to_restore = False
-        settled = count_durable(self._drawn)
-        self.unshared = self._drawn - settled
-        wait_for_reply(self._board.settle(settled), self._timeout_seconds)
+        committed = count_durable(self._drawn)
+        self.unshared = self._drawn - committed
+        wait_for_reply(self._board.settle(committed), self._timeout_seconds)
         account = wait_for_reply(self._board.account(), self._timeout_seconds)
         self.accounted = account.used + account.discarded
         lost, self._discarded = account.discarded - self._discarded, account.discarded
@@ -166,57 +168,63 @@ class RemoteLeaseClient:
                 is_due=True,
             )
 
-    def begin_period(self, stay: Sequence[str], *, token: str, nominal: int) -> None:
+    def begin_period(self, stay: Sequence[str], *, token: str, global_batch: int) -> None:
         """Adopt the membership and global batch of a completed sync point."""
-        self.stay, self._accounts.nominal, self._counting = stay, nominal, None
-        self._executor.clock.restart(token, nominal)
+        self.stay, self._accounts.global_batch, self._counts_request = stay, global_batch, None
+        self._executor.clock.restart(token, global_batch)
 
     def prefetch(self, batching: Batching) -> None:
         """Request the next lease when at most one period of the current one remains."""
         lease = self._accounts.lease
         left = 0 if lease is None else lease.steps - lease.done
-        if left <= self._period and self._coming is None:
-            self._ask(batching)
+        if left <= self._period and self._lease_request is None:
+            self._request_lease(batching)
 
     def take(self, batching: Batching) -> None:
         """Switch to the next lease if the current one is spent. It is empty at the end of an epoch."""
         if self._accounts.lease is not None and not self._accounts.lease.is_over:
             return
-        if self._coming is None:
-            self._ask(batching)
-        assert self._coming is not None
-        got, self._coming = wait_for_reply(self._coming, self._timeout_seconds), None
-        size = self._size_here(batching)
-        self._last = (got.epoch, max(got.stop, self._last[1] if self._last[0] == got.epoch else 0))
+        if self._lease_request is None:
+            self._request_lease(batching)
+        assert self._lease_request is not None
+        grant, self._lease_request = (
+            wait_for_reply(self._lease_request, self._timeout_seconds),
+            None,
+        )
+        size = self._local_batch(batching)
+        self._last = (
+            grant.epoch,
+            max(grant.stop, self._last[1] if self._last[0] == grant.epoch else 0),
+        )
         self._executor.effective_batch = size
-        if got.epoch != self._progress.epoch:
+        if grant.epoch != self._progress.epoch:
             spans = []
         else:
-            first = got.epoch * batching.samples
-            spans = [(first + got.start, first + got.stop)] if got.stop > got.start else []
-        steps = -(-(got.stop - got.start) // size) if spans else 0
+            first = grant.epoch * batching.samples
+            spans = [(first + grant.start, first + grant.stop)] if grant.stop > grant.start else []
+        steps = -(-(grant.stop - grant.start) // size) if spans else 0
         self._accounts.lease = WorkerLease(
             spans, size=size, micro_batch=batching.micro_batch, steps=steps
         )
 
-    def _ask(self, batching: Batching) -> None:
-        size = self._size_here(batching)
+    def _request_lease(self, batching: Batching) -> None:
+        size = self._local_batch(batching)
         # Shrink leases near the end of an epoch to avoid stragglers. Lease whole steps, because a tiny
         # batch would move the weights as far as a full one.
         epoch, stop = self._last
         left = batching.samples - stop if epoch == self._progress.epoch else batching.samples
         steps = left // (2 * max(1, len(self.stay)) * size)
         count = size * min(_LEASED_PERIODS * self._period, max(1, steps))
-        self._coming = self._board.lease(
+        self._lease_request = self._board.lease(
             self._progress.epoch, batching.samples, count, again=self._again
         )
 
-    def _size_here(self, batching: Batching) -> int:
-        nominal = self._accounts.nominal
+    def _local_batch(self, batching: Batching) -> int:
+        global_batch = self._accounts.global_batch
         plan = plan_leases(
-            nominal,
+            global_batch,
             steps=1,
-            global_batch=nominal,
+            global_batch=global_batch,
             micro_batch=batching.micro_batch,
             workers=max(1, len(self.stay)),
         )

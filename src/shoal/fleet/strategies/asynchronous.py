@@ -164,8 +164,8 @@ class AsyncStrategy(LocalStepStrategy):
         progress.commit(token=membership.token)
         self._apply_requests()
         staying = [name for name in membership.names if name not in sync_point.leaving]
-        nominal = batching.policy.global_batch(batching.local_batch, max(1, len(staying)))
-        self._leases.begin_period(staying, token=membership.token, nominal=nominal)
+        global_batch = batching.policy.global_batch(batching.local_batch, max(1, len(staying)))
+        self._leases.begin_period(staying, token=membership.token, global_batch=global_batch)
         self._departed = sync_point.leaving
         self._runner.begin_period()
         self._end_sync_point()

@@ -276,7 +276,9 @@ class LocalStepStrategy(SyncStrategy):
 
     def _open_step(self, lease: WorkerLease) -> StepPlan:
         start = self.executor.clock.cursor
-        plan = plan_local_step(lease, self.membership, start=start, nominal=self.accounts.nominal)
+        plan = plan_local_step(
+            lease, self.membership, start=start, global_batch=self.accounts.global_batch
+        )
         self.session.open_step(plan)
         return plan
 
@@ -364,7 +366,7 @@ class LocalStepStrategy(SyncStrategy):
 
     def _exchange_output(self, which: Which) -> None:
         if self.outputs.sync_model(which):
-            self.accounts.record_leader(settled=False)
+            self.accounts.record_leader(committed=False)
             self.progress.commit(token=self.membership.token)
             self._end_sync_point()
 

@@ -72,9 +72,9 @@ class PeriodicStrategy(LocalStepStrategy):
 
         lease_steps = self._trigger.lease_steps(self.rounds, DEFAULT_PERIOD_STEPS)
         local_batch = accounts.assign(self._batching, steps=lease_steps)
-        self.executor.clock.restart(membership.token, accounts.nominal)
+        self.executor.clock.restart(membership.token, accounts.global_batch)
         self.executor.effective_batch = (
-            accounts.nominal if self.rounds.reduces else max(1, local_batch)
+            accounts.global_batch if self.rounds.reduces else max(1, local_batch)
         )
         self._runner.begin_period()
         self._trigger.begin(self.rounds, progress.lineage, sync_point)
