@@ -335,7 +335,7 @@ def another_model() -> torch.nn.Sequential:
     [
         ({"seed": 3}, "seed is 3 here, but 0"),
         ({"model": another_model}, "model's 0.bias"),
-        ({"data": 90}, "dataset = 90 samples, but this run was begun on 100"),
+        ({"data": 90}, "90 samples, but this run started with 100"),
         ({"optimizer": "adamw"}, "The optimizer"),
         ({"scaling": shoal.scaling.Linear(reference_batch=8)}, "scaling rule is linear"),
     ],
@@ -360,7 +360,7 @@ def test_resume_rejects_different_data_of_the_same_length(tmp_path: Path) -> Non
     train(run_dir=tmp_path / "a", until=3)
     train(run_dir=tmp_path / "b", epochs=1)
     for name in ("a", "b"):
-        with pytest.raises(shoal.UsageError, match=r"dataset = other values .* at step \d+; "):
+        with pytest.raises(shoal.UsageError, match=r"other values .* at step \d+"):
             train(run_dir=tmp_path / name, resume=True, data=(x * 2, y))
         nearly = train(run_dir=tmp_path / name, resume=True, data=(x * (1 + 1e-7), y))
         assert nearly.fleet.samples_seen == 200
@@ -369,7 +369,7 @@ def test_resume_rejects_different_data_of_the_same_length(tmp_path: Path) -> Non
 def test_resume_rejects_a_different_map_style_dataset(tmp_path: Path) -> None:
     x, y = classes()
     train(run_dir=tmp_path, until=3, data=list(zip(x, y, strict=True)))
-    with pytest.raises(shoal.UsageError, match=r"dataset = other values .* at step 3; "):
+    with pytest.raises(shoal.UsageError, match=r"other values .* at step 3"):
         train(run_dir=tmp_path, resume=True, data=list(zip(x.flip(0), y, strict=True)))
     again = train(run_dir=tmp_path, resume=True, data=list(zip(x, y, strict=True)))
     assert again.fleet.samples_seen == 200
@@ -390,12 +390,12 @@ class Noisy:
 
 
 def test_resume_warns_if_the_dataset_cannot_be_fingerprinted(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     train(run_dir=tmp_path, until=3, data=Noisy(torch.Generator()))
-    assert not capsys.readouterr().err
+    assert not caplog.text
     train(run_dir=tmp_path, resume=True, data=Noisy(torch.Generator().manual_seed(5)))
-    assert capsys.readouterr().err.count("dataset = cannot be compared") == 1
+    assert caplog.text.count("cannot be compared") == 1
 
 
 def test_fingerprinting_opens_no_file_before_loaders_fork() -> None:
@@ -421,9 +421,7 @@ def test_every_worker_rejects_different_data(tmp_path: Path) -> None:
     assert len(refused) == 3 and len(set(refused)) == 1
 
 
-def test_resume_with_a_dataset_per_epoch(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_resume_with_a_dataset_per_epoch(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The data may change between epochs, but not within one."""
     x, y = classes()
     model = classifier()
@@ -433,9 +431,9 @@ def test_resume_with_a_dataset_per_epoch(
             fleet.backward(torch.nn.functional.cross_entropy(model(inputs), labels))
             fleet.step()
     fleet.close()
-    capsys.readouterr()
+    caplog.clear()
     train(run_dir=tmp_path, resume=True, optimizer="sgd", epochs=3, data=(x * 3, y))
-    assert "dataset = other values" in capsys.readouterr().err
+    assert "changed at the resume" in caplog.text
 
 
 class Harder:
@@ -561,12 +559,12 @@ def test_the_final_model_does_not_overwrite_a_user_file(tmp_path: Path) -> None:
 
 
 def test_failing_to_write_the_final_model_only_warns(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def full(*_: object) -> None:
         raise SafetensorError("No space left on device")
 
     monkeypatch.setattr(weights, "save_file", full)
     train(run_dir=tmp_path)
-    assert "no final model" in capsys.readouterr().err
+    assert "Could not write the final model" in caplog.text
     assert [path.name for path in tmp_path.glob("*model*")] == []

@@ -112,10 +112,10 @@ def test_a_mistake_before_the_first_step_leaves_no_file(tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
 
 
-def test_an_untested_batch_size_warns_once(capfd: pytest.CaptureFixture[str]) -> None:
+def test_an_untested_batch_size_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     train(epochs=1, local_batch=50, scaling=shoal.scaling.Dynamic(reference_batch=1))
-    said = capfd.readouterr().err
-    assert said.count("shoal: ") == 1 and "50" in said
+    (message,) = caplog.messages
+    assert "50" in message
 
 
 def test_a_model_with_batch_norm_can_be_copied_and_saved_whole() -> None:

@@ -269,7 +269,7 @@ def test_another_format_is_refused() -> None:
     run = train(epochs=1, close=False)
     tree: Any = run.fleet._replica.snapshot()
     tree["progress"]["format"] = 99
-    with pytest.raises(ValueError, match="format = 99"):
+    with pytest.raises(ValueError, match="format 99"):
         run.fleet._replica.restore(tree)
     run.fleet.close()
 

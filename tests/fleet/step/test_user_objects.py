@@ -78,6 +78,14 @@ def test_running_statistics_may_have_several_dtypes() -> None:
     assert_same_state(recipe.train(), recipe.train_plain())
 
 
+def test_running_statistics_may_be_removed_after_init() -> None:
+    def remove(model: Any) -> None:
+        model[1].running_mean = model[1].running_var = None
+
+    recipe = Recipe(lambda: classifier(norm=True), setup=remove)
+    assert_same_state(recipe.train(), recipe.train_plain())
+
+
 class DictOutput(OrderedDict[str, Tensor]):
     @property
     def logits(self) -> Tensor:

@@ -57,8 +57,8 @@ class _PackedBuffers:
             if layer._buffers.get(name) is not None
         ]
         self._join = join
-        self.base = self.read()
-        buffers = self._buffers()
+        buffers = [owner[name] for owner, name in self._slots]
+        self.base: Tensor = join(buffers) if buffers else torch.zeros(0)
         parts = self.base.split([b.numel() for b in buffers]) if buffers else []
         self._views = [part.view(b.shape) for part, b in zip(parts, buffers, strict=True)]
 
@@ -74,7 +74,11 @@ class _PackedBuffers:
             torch._foreach_copy_(self._buffers(), self._views)  # pyright: ignore[reportPrivateImportUsage]
 
     def _buffers(self) -> list[Tensor]:
-        return [buffers[name] for buffers, name in self._slots]
+        # User code turns tracking off by setting the buffers to None.
+        return [
+            view if (buffer := owner[name]) is None else buffer
+            for (owner, name), view in zip(self._slots, self._views, strict=True)
+        ]
 
 
 class RunningStatistics:

@@ -139,8 +139,9 @@ def _map_children(function: Callable[[Any], Any], value: Any) -> Any:
                 return kind(items)
             except TypeError:
                 return items
-        if dataclasses.is_dataclass(kind):
-            return kind(**items)
+        fields = getattr(kind, "__dataclass_fields__", None)
+        if fields is not None and all(key in fields for key in items):
+            return kind(**items)  # torch.compile can trace this for a transformers ModelOutput.
         mapping = copy.copy(value)
         for key, item in items.items():
             mapping[key] = item
