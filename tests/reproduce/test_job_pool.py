@@ -1,4 +1,4 @@
-"""Runs in processes of their own: in order, kept one by one, and gone with whoever asked for them."""
+"""Ordering, caching and cleanup of jobs in child processes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def make_jobs(count: int) -> list[TrainingJob]:
     return [TrainingJob(name=f"look {n}", run=partial(describe_process, n)) for n in range(count)]
 
 
-def test_runs_are_made_elsewhere_and_come_in_order(tmp_path: Path) -> None:
+def test_jobs_run_in_children_and_return_in_order(tmp_path: Path) -> None:
     store = ResultCache(directory=tmp_path, settings={"a": 1})
     reported: list[tuple[str, bool]] = []
     with JobPool(2, store, limit=1) as pool, pytest.raises(JobLimitError):
@@ -53,7 +53,7 @@ def test_runs_are_made_elsewhere_and_come_in_order(tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.iterdir()} == {f"look-{n}.json" for n in range(4)}
 
 
-def test_a_killed_process_is_reported_and_what_was_finished_is_kept(tmp_path: Path) -> None:
+def test_killed_child_is_reported_and_finished_jobs_stay_cached(tmp_path: Path) -> None:
     store = ResultCache(directory=tmp_path / "cells", settings={})
     kept = store.path("look-0")
     jobs = [*make_jobs(1), TrainingJob(name="die", run=partial(die, kept))]
@@ -62,7 +62,7 @@ def test_a_killed_process_is_reported_and_what_was_finished_is_kept(tmp_path: Pa
     assert kept.exists()
 
 
-def test_who_stops_does_not_wait_for_what_is_under_way(tmp_path: Path) -> None:
+def test_interrupt_kills_running_jobs(tmp_path: Path) -> None:
     before = set(multiprocessing.active_children())
 
     def stop(job: TrainingJob, is_new: bool) -> None:
@@ -74,11 +74,11 @@ def test_who_stops_does_not_wait_for_what_is_under_way(tmp_path: Path) -> None:
         with pytest.raises(KeyboardInterrupt):
             pool.run([endless, *make_jobs(1)])
         assert set(multiprocessing.active_children()) <= before
-        # Whoever catches it may go on.
+        # The pool is still usable.
         assert pool.run(make_jobs(2)[1:])[0]["number"] == 1
 
 
-def test_there_is_at_least_one_process() -> None:
+def test_process_count_must_be_positive() -> None:
     assert resolve_processes(None) >= 1 and resolve_processes(3) == 3
     with pytest.raises(UsageError, match="--processes must be at least 1"):
         resolve_processes(0)

@@ -1,4 +1,4 @@
-"""The line with the time left, on a made-up clock."""
+"""The progress line, with a fake clock."""
 
 import io
 
@@ -14,7 +14,7 @@ class Clock:
         return self.now
 
 
-def test_time_left_comes_from_work_that_took_time() -> None:
+def test_time_estimate_ignores_cached_work() -> None:
     clock, stream = Clock(), io.StringIO()
     progress = ProgressMeter(100, stream=stream, clock=clock)
     assert progress.seconds_left is None

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal._support.fs import atomic_write, write_json
+from shoal._support.fs import write_json
 from shoal.reproduce.result import (
     ClaimSpec,
     ClaimVerdict,
@@ -39,7 +39,7 @@ def result(**changes: object) -> ReproductionResult:
     return ReproductionResult(**(values | changes))  # type: ignore[arg-type]
 
 
-def test_result_json_has_the_agreed_schema(tmp_path: Path) -> None:
+def test_result_json_schema(tmp_path: Path) -> None:
     write_json(tmp_path / "result.json", result().to_dict())
     document = json.loads((tmp_path / "result.json").read_text())
     assert {"claims", "environment"} <= document.keys()
@@ -54,7 +54,7 @@ def test_result_json_has_the_agreed_schema(tmp_path: Path) -> None:
     assert document["environment"]["packages"].keys() == {"torch", "numpy"}
 
 
-def test_strictness_is_about_claims_that_were_run() -> None:
+def test_strict_ignores_claims_that_were_not_run() -> None:
     shown = STATEMENT.judge(holds=True, value=1)
     missing = ClaimSpec(id="X3", claim="c", criterion="k").not_run()
     assert not result().all_tested_shown
@@ -62,25 +62,25 @@ def test_strictness_is_about_claims_that_were_run() -> None:
     assert [shown.verdict, missing.verdict] == [ClaimVerdict.SHOWN, ClaimVerdict.NOT_RUN]
 
 
-def test_a_result_refuses_two_claims_with_one_id() -> None:
+def test_duplicate_claim_ids_are_rejected() -> None:
     with pytest.raises(AssertionError):
         result(claims=(STATEMENT.not_run(), STATEMENT.not_run()))
 
 
-def test_plain_makes_strict_json() -> None:
+def test_conversion_to_strict_json() -> None:
     value = {"a": (1, 2.5, float("-inf")), 3: {"b": float("nan")}, "s": "x", "n": None, "t": True}
     wanted = {"a": [1, 2.5, None], "3": {"b": None}, "s": "x", "n": None, "t": True}
     assert to_json_value(value) == wanted
     json.dumps(to_json_value(value), allow_nan=False)
 
 
-def test_page_is_one_escaped_file_with_its_pictures_inside(tmp_path: Path) -> None:
+def test_report_escapes_text_and_embeds_figures(tmp_path: Path) -> None:
     (tmp_path / "a.svg").write_text("<svg xmlns='http://www.w3.org/2000/svg'/>")
     page = render_report(result(figures=(("a.svg", "A picture"),)), tmp_path)
     assert "Made &lt;up&gt;" in page and "Made <up>" not in page
     assert "data:image/svg+xml;base64," in page and 'src="a.svg"' not in page
     assert "needs 9 seeds &amp; a week" in page
-    assert 'class="verdict not-shown"' in page
+    assert 'class="bad">not shown' in page
     assert "1 claims shown, 1 not shown, 1 not run" in page
 
 
@@ -94,16 +94,5 @@ def test_page_is_one_escaped_file_with_its_pictures_inside(tmp_path: Path) -> No
         (["a", 1.5], "a, 1.5"),
     ],
 )
-def test_values_in_words(value: object, text: str) -> None:
+def test_format_value(value: object, text: str) -> None:
     assert format_value(value) == text
-
-
-def test_a_file_is_replaced_whole_and_nothing_else_stays(tmp_path: Path) -> None:
-    path = tmp_path / "deep" / "file.txt"
-    atomic_write(path, "old")
-    atomic_write(path, "new")
-    assert path.read_text() == "new"
-    assert [entry.name for entry in path.parent.iterdir()] == ["file.txt"]
-    with pytest.raises(ValueError, match="JSON compliant"):
-        write_json(path, {"a": float("nan")})
-    assert path.read_text() == "new"

@@ -1,4 +1,4 @@
-"""Finished cells survive a stop, and cells of other settings do not mix in."""
+"""The cache of finished jobs."""
 
 import json
 from pathlib import Path
@@ -9,7 +9,7 @@ from shoal.errors import UsageError
 from shoal.reproduce.jobs import ResultCache
 
 
-def test_a_kept_cell_is_read_back(tmp_path: Path) -> None:
+def test_cached_result_round_trips(tmp_path: Path) -> None:
     store = ResultCache(directory=tmp_path / "long", settings={"lr": 0.1, "seeds": (1, 2)})
     assert store.read("a-1") is None
     assert not (tmp_path / "long").exists()
@@ -19,7 +19,7 @@ def test_a_kept_cell_is_read_back(tmp_path: Path) -> None:
     assert [path.name for path in (tmp_path / "long").iterdir()] == ["a-1.json"]
 
 
-def test_other_settings_are_refused_with_the_file_and_the_fix(tmp_path: Path) -> None:
+def test_cache_with_other_settings_is_rejected(tmp_path: Path) -> None:
     ResultCache(directory=tmp_path, settings={"lr": 0.1}).write("a-1", {"accuracy": 1.0})
     other = ResultCache(directory=tmp_path, settings={"lr": 0.2})
     with pytest.raises(UsageError, match=r"a-1\.json was made with other settings.*--out"):
@@ -27,13 +27,13 @@ def test_other_settings_are_refused_with_the_file_and_the_fix(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"values": {}}', "null"])
-def test_a_file_of_somebody_else_is_refused(tmp_path: Path, content: str) -> None:
+def test_foreign_file_is_rejected(tmp_path: Path, content: str) -> None:
     (tmp_path / "a-1.json").write_text(content)
     with pytest.raises(UsageError, match="unreadable"):
         ResultCache(directory=tmp_path, settings={}).read("a-1")
 
 
-def test_what_a_kill_leaves_behind_does_not_count_as_finished(tmp_path: Path) -> None:
+def test_partial_file_is_ignored(tmp_path: Path) -> None:
     store = ResultCache(directory=tmp_path, settings={})
     store.write("a-1", {"accuracy": 1.0})
     whole = store.path("a-1").read_text()

@@ -41,11 +41,11 @@ def rule(request: pytest.FixtureRequest) -> Rule[Any]:
     return by_name(name, **settings)
 
 
-def test_every_shipped_rule_has_a_row() -> None:
+def test_every_builtin_rule_is_covered() -> None:
     assert {name for name, _ in CASES} == set(RULES)
 
 
-def test_whole_suite(rule: Rule[Any]) -> None:
+def test_rule_conforms(rule: Rule[Any]) -> None:
     suite.check_rule(rule, seeds=8)
 
 
@@ -76,7 +76,7 @@ def test_degenerate_settings_equal_the_simple_rule_bit_for_bit() -> None:
         assert [row.numbers() for row in first] == [row.numbers() for row in second]
 
 
-# Rules with one fault each. The suite is worth something only if it finds every one of them.
+# Each of these rules has one fault that the suite must detect.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,7 +90,7 @@ class CountsCalls(Dynamic):
 
 @dataclass(frozen=True, kw_only=True)
 class RemembersFailedSteps(Dynamic):
-    """Keeps what a failed step told it in a place outside the state."""
+    """Keeps information from aborted steps outside its state."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -19,13 +19,13 @@ def multipliers(rule: Dynamic, start: int, script: list[int]) -> list[float]:
     return [row.multiplier for row in rows]
 
 
-def test_vectors_of_k_4_and_length_8() -> None:
+def test_multipliers_for_k_4_and_length_8() -> None:
     values = multipliers(Dynamic(reference_batch=8, ramp_steps=8), 8, [32] * 20)
     assert [values[offset] for offset in (0, 1, 4, 7, 8)] == [1, 1.375, 2.5, 3.625, 4]
     assert values[8:] == [4.0] * 12
 
 
-def test_vectors_of_k_16_and_length_128() -> None:
+def test_multipliers_for_k_16_and_length_128() -> None:
     for rule in (Dynamic(reference_batch=8), Dynamic(reference_batch=8, ramp_steps=128)):
         values = multipliers(rule, 8, [128] * 140)
         assert [values[offset] for offset in (0, 32, 64, 128)] == [1, 4.75, 8.5, 16]
@@ -33,16 +33,16 @@ def test_vectors_of_k_16_and_length_128() -> None:
         assert values[128:] == [16.0] * 12
 
 
-def test_case_ramp_as_learning_rates() -> None:
-    """cases.md, ramp: lr .1 -> .4, change at t0, length 8."""
+def test_ramp_learning_rates() -> None:
+    """The learning rate goes from 0.1 to 0.4 in 8 steps."""
     values = multipliers(Dynamic(reference_batch=8, ramp_steps=8), 8, [8] * 5 + [32] * 9)
     assert [0.1 * value for value in values[:5]] == [0.1] * 5
     rates = [0.1 * values[5 + offset] for offset in (0, 1, 4, 7, 8)]
     assert rates == pytest.approx([0.1, 0.1375, 0.25, 0.3625, 0.4], rel=1e-15)
 
 
-def test_case_multiplier_of_workers_4_2_8_4() -> None:
-    """cases.md, multiplier: bit-equal at both fours, and starting at 2 then 4 == starting at 4."""
+def test_multiplier_is_independent_of_history() -> None:
+    """With 4, 2, 8 and 4 workers, the multiplier at 4 is bitwise equal each time."""
     rule = Dynamic(reference_batch=24)  # local 8: multipliers are thirds, not exact in binary
     script = [batch for workers in (4, 2, 8, 4) for batch in [8 * workers] * 100]
     values = multipliers(rule, 32, script)
@@ -88,7 +88,7 @@ def test_literal_equation_downwards() -> None:
     )
 
 
-def test_a_change_during_a_ramp_anchors_anew() -> None:
+def test_change_during_a_ramp_restarts_it() -> None:
     rule = Dynamic(reference_batch=8)
     values = multipliers(rule, 8, [32] * 16 + [64] * 40)
     assert values[16] == 2.5  # continuous: the old ramp's value at its step 16
@@ -102,8 +102,8 @@ def test_a_change_back_during_a_ramp_drops_at_once() -> None:
     assert multipliers(Dynamic(reference_batch=8), 8, [32] * 16 + [8] * 2)[-2:] == [1.0, 1.0]
 
 
-def test_growth_that_is_overtaken_ramps_up_from_where_it_stands() -> None:
-    """16x was announced, 8x comes: still above the present multiplier, so it is a ramp up."""
+def test_lower_target_during_a_ramp_continues_from_the_current_rate() -> None:
+    """The target drops from 16x to 8x but stays above the current multiplier."""
     rule = Dynamic(reference_batch=8)
     values = multipliers(rule, 8, [128] * 32 + [64] * 20)
     assert values[32] == 4.75
@@ -121,7 +121,7 @@ def test_a_change_in_an_uncommitted_step_starts_no_ramp() -> None:
     assert [row.ramp_end for row in rows] == [None, 33, None]
 
 
-# An independent replay: at each change the whole future is written down, in fractions.
+# An independent reference that precomputes exact multipliers at each change.
 
 
 def replay(rule: Dynamic, start: int, script: list[int]) -> list[Fraction]:
@@ -198,7 +198,7 @@ def test_rates_stay_between_old_and_new(rule: Dynamic, start: int, script: list[
         ({"reference_batch": 8, "down": "slowly"}, "expects down"),
     ],
 )
-def test_wrong_settings_are_refused_by_name(wrong: dict[str, object], named: str) -> None:
+def test_invalid_settings_are_named_in_the_error(wrong: dict[str, object], named: str) -> None:
     with pytest.raises(UsageError) as caught:
         Dynamic(**wrong)  # type: ignore[arg-type]
     assert named in str(caught.value)

@@ -34,8 +34,8 @@ def rows_of(rule: Linear | Dynamic, seed: int = 0) -> list[tuple[float, float]]:
     return [(BASE_LR * row.multiplier / 16, row.momentum_factor) for row in rows]
 
 
-def test_case_gradient_one() -> None:
-    """cases.md, momentum: buffer form -12.6092, velocity form without correction -8.0814."""
+def test_constant_gradient_gives_known_weights() -> None:
+    """Buffer form ends at -12.6092, and uncorrected velocity form at about -8.0814."""
     rule = Linear(reference_batch=8, momentum_correction=False)
     script = [Tick(global_batch=8)] * 5 + [Tick(global_batch=32)] * 5
     rows, _ = walk(rule, begin(rule, 8), script)
@@ -52,7 +52,7 @@ def test_case_gradient_one() -> None:
         last = lr
     assert plain[0] == pytest.approx(-12.6092, abs=5e-5)
     assert corrected[0] == pytest.approx(plain[0], rel=1e-14)
-    # The case list rounds 8.08134 up; in closed form it is 4 (5 - q) + q v + (5 - q), v = 1 - .9^5.
+    # The closed form is 4 (5 - q) + q v + (5 - q) = 8.08134, with v = 1 - .9^5.
     v = 1 - 0.9**5
     q = 9 * v
     assert uncorrected[0] == pytest.approx(-(4 * (5 - q) + q * v + (5 - q)), rel=1e-14)

@@ -72,7 +72,7 @@ def loss_peak(rule: Rule[Any], before: int, after: int, base_lr: float = 0.01) -
     """Peak of the expected loss over 300 steps after a change, over the loss before it.
 
     Noisy quadratic with exact second moments: 30 curvatures h log-spaced from 0.01 to 1, gradient
-    noise h / batch, momentum 0.9, reference batch 8 (notes on arXiv 1904.12043, 6.2).
+    noise h / batch, momentum 0.9, reference batch 8.
     """
     h = np.logspace(-2, 0, 30)
     covariance = np.zeros((30, 2, 2))
@@ -111,12 +111,12 @@ def loss_peak(rule: Rule[Any], before: int, after: int, base_lr: float = 0.01) -
 def test_peaks_on_the_noisy_quadratic(
     rule: Rule[Any], before: int, after: int, peak: float
 ) -> None:
-    """The table of the notes, section 1.5, to one unit of its last digit."""
+    """Compare with an independent implementation, to one unit of the last digit."""
     assert loss_peak(rule, before, after) == pytest.approx(peak, abs=0.1 if peak > 9 else 0.01)
 
 
 def sums(gradients: np.ndarray, sizes: Sequence[int]) -> GradientNoise:
-    """The sums of pieces with mean gradients ``gradients`` and ``sizes`` samples."""
+    """Compute the statistics of micro-batches with these mean gradients and sizes."""
     weights = np.asarray(sizes, dtype=float)
     mean = (weights[:, None] * gradients).sum(0) / weights.sum()
     return GradientNoise(
@@ -128,7 +128,7 @@ def sums(gradients: np.ndarray, sizes: Sequence[int]) -> GradientNoise:
 
 
 @pytest.mark.parametrize("sizes", [(8, 8, 8, 8), (8, 4, 1), (1, 31)])
-def test_estimates_are_unbiased_for_pieces_of_any_size(sizes: tuple[int, ...]) -> None:
+def test_estimates_are_unbiased_for_unequal_micro_batches(sizes: tuple[int, ...]) -> None:
     generator = np.random.default_rng(7)
     true = np.array([0.3, -0.2, 0.1])
     found = []
@@ -142,7 +142,7 @@ def test_estimates_are_unbiased_for_pieces_of_any_size(sizes: tuple[int, ...]) -
     assert abs(mean[1] - 0.14) < 4 * error[1]
 
 
-def test_equal_pieces_give_the_published_formula() -> None:
+def test_equal_micro_batches_give_the_published_formula() -> None:
     """sig2 = (sum|g_i|^2 - S|g|^2) / (S - 1), mu2 = |g|^2 - sig2 / S, pieces of one reference."""
     gradients = np.random.default_rng(3).normal(size=(4, 6))
     mean_square = float((gradients.mean(0) ** 2).sum())
@@ -173,7 +173,7 @@ def test_gain_runs_from_1_all_signal_to_the_scale_all_noise() -> None:
     assert gain(80.0, 0.0, 4) == 0.5
 
 
-def test_nothing_is_learnt_from_one_piece_or_from_numbers_that_are_not_finite() -> None:
+def test_single_micro_batch_and_nonfinite_statistics_are_ignored() -> None:
     rule = AdaScale(reference_batch=8)
     at = moment(0, 0, 32)
     for noise in (
@@ -213,14 +213,14 @@ def test_progress_is_the_sum_of_gains_in_reference_batches() -> None:
     assert any(1.0 < row.multiplier < 8.0 for row in rows)
 
 
-def test_a_change_of_the_batch_needs_no_correction_of_what_was_measured() -> None:
+def test_noise_estimate_is_valid_across_batch_changes() -> None:
     rule = AdaScale(reference_batch=8)
     rows, _ = walk(rule, begin(rule, 16), [Tick(global_batch=16)] * 9)
     state = rows[-1].state
     assert rule.advance(state, moment(9, 144, 128)) == state
 
 
-def test_adascale_asks_for_the_noise_it_needs() -> None:
+def test_adascale_requires_gradient_noise() -> None:
     rule = AdaScale(reference_batch=8)
     at = moment(0, 0, 8)
     with pytest.raises(UsageError, match="GradientNoise, got None"):
@@ -244,7 +244,7 @@ def test_legw_is_root_scaling_with_a_warm_up_of_w_k_epochs() -> None:
         assert rows[steps - 1].ramp_end is None
 
 
-def test_legw_keeps_its_place_in_the_warm_up_when_the_batch_changes() -> None:
+def test_legw_warmup_position_survives_a_batch_change() -> None:
     rule = Legw(reference_batch=10, warmup_epochs=2)
     values = multipliers(rule, 10, [10] * 100 + [40] * 50)
     assert values[99] == pytest.approx(0.5)

@@ -24,8 +24,8 @@ MAKERS: dict[str, Callable[[int], Schedule]] = {
 
 
 @pytest.mark.parametrize("workers", [1, 4])
-def test_case_cosine_over_6400_samples(workers: int) -> None:
-    """cases.md, schedule: equal lr at sample 3,200 and the floor at the end, 1 or 4 workers."""
+def test_cosine_over_6400_samples(workers: int) -> None:
+    """One and four workers have the same rate at sample 3,200 and end at the floor."""
     rate = LearningRate(rule=Unscaled(), schedule=schedules.cosine(floor=0.1).resolve(TOTAL))
     global_batch = 8 * workers
 
@@ -81,7 +81,7 @@ def test_known_values() -> None:
     assert [schedules.linear_warmup(4)(at) for at in (0, 1, 4, 9)] == [0.0, 0.25, 1.0, 1.0]
 
 
-def test_by_name_makes_what_the_function_makes() -> None:
+def test_by_name_matches_direct_construction() -> None:
     assert schedules.by_name("cosine", warmup_samples=5) == schedules.cosine(warmup_samples=5)
     assert schedules.by_name("step", milestones_samples=[3]) == schedules.step([3])
     assert set(schedules.MAKERS) == {*MAKERS, "linear_warmup"}
@@ -94,12 +94,12 @@ def test_length_is_that_of_the_run_unless_given() -> None:
     assert given(80) == 0.0
 
 
-def test_a_length_that_is_not_known_yet_is_asked_for() -> None:
+def test_unresolved_schedule_raises() -> None:
     with pytest.raises(UsageError, match=r"schedules\.cosine .* resolve"):
         schedules.cosine()(10)
 
 
-def test_a_schedule_of_ones_own_shape() -> None:
+def test_custom_decay_shape() -> None:
     kept = Decay(owner="mine", shape=lambda fraction: float(fraction < 0.5), total_samples=10)
     assert [kept(at) for at in (0, 4, 5, 10)] == [1.0, 1.0, 0.0, 0.0]
 
@@ -125,7 +125,7 @@ def test_a_schedule_of_ones_own_shape() -> None:
         (lambda: schedules.step([10], factor=2), "expects factor"),
     ],
 )
-def test_wrong_settings_are_refused_by_name(make: Callable[[], object], named: str) -> None:
+def test_invalid_settings_are_named_in_the_error(make: Callable[[], object], named: str) -> None:
     with pytest.raises(UsageError) as caught:
         make()
     assert named in str(caught.value)

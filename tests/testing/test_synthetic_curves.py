@@ -1,4 +1,4 @@
-"""The planted truth of made-up curves, and whether search, fit, regimes and edges find it."""
+"""Synthetic curves, and whether searches and fits recover their ground truth."""
 
 import dataclasses
 import math
@@ -66,7 +66,7 @@ def study_of(curves: SyntheticCurves, **changes: object) -> tuple[StudySpec, lis
     return study, rows
 
 
-def test_the_best_setting_crosses_right_after_the_planted_steps() -> None:
+def test_best_setting_crosses_right_after_the_true_steps() -> None:
     curves = SyntheticCurves()
     for batch in (1, 8, 64, 512):
         best = trial(curves.best_rate(batch), batch=batch)
@@ -77,7 +77,7 @@ def test_the_best_setting_crosses_right_after_the_planted_steps() -> None:
     assert curves.critical_batch == 32
 
 
-def test_the_value_at_the_planted_step_is_the_goal_itself_and_does_not_count() -> None:
+def test_value_equal_to_the_goal_does_not_count() -> None:
     curves = SyntheticCurves(smallest_steps=60, fewest_samples=8 * 40, width=math.inf)
     exact = curves.evaluation(trial(0.3), 100)
     assert exact.metrics[GOAL.metric].value == GOAL.value
@@ -85,7 +85,7 @@ def test_the_value_at_the_planted_step_is_the_goal_itself_and_does_not_count() -
     assert curves.curve(trial(0.3), points).crossing(GOAL) == 101
 
 
-def test_settings_off_the_optimum_take_longer_and_momentum_counts_by_its_effective_rate() -> None:
+def test_steps_depend_on_the_effective_learning_rate() -> None:
     curves = SyntheticCurves()
     best = curves.best_rate(8)
     off = trial(best * math.exp(curves.width))
@@ -106,7 +106,7 @@ def test_unstable_trials_diverge_and_hopeless_batches_never_reach() -> None:
     assert curves.curve(trial(0.3, batch=16), GRID.points(50_000)).crossing(GOAL) is None
 
 
-def test_evaluations_are_a_function_of_seed_and_step_and_their_noise_is_as_asked() -> None:
+def test_evaluations_are_deterministic_with_the_requested_noise() -> None:
     curves = SyntheticCurves(noise=0.1)
     steps = range(100, 2_100)
     flat = SyntheticCurves()
@@ -128,8 +128,8 @@ def test_evaluations_are_a_function_of_seed_and_step_and_their_noise_is_as_asked
     assert np.std(spread) == pytest.approx(0.3, rel=0.15)
 
 
-def test_a_search_finds_what_was_planted_to_the_step() -> None:
-    """Without noise S is the first grid point after the least planted crossing of feasible trials."""
+def test_search_finds_the_exact_steps() -> None:
+    """Without noise, S is the first grid point after the earliest feasible crossing."""
     curves = SyntheticCurves(stable_lr=2.0)
     study = spec(curves)
     for batch in (1, 16, 512):
@@ -153,7 +153,7 @@ def fitted(rows: list[SearchSummary]) -> TradeoffFit:
     return fit
 
 
-def test_the_fit_recovers_the_planted_curve_and_its_borders() -> None:
+def test_fit_recovers_the_true_curve_and_regimes() -> None:
     curves = SyntheticCurves()
     _, rows = study_of(curves, repeats=1, budget=QUICK)
     fit = fitted(rows)
@@ -167,14 +167,14 @@ def test_the_fit_recovers_the_planted_curve_and_its_borders() -> None:
     assert abs(math.log2(found.nothing_beyond.value / truth_max)) < 1
 
 
-def test_the_fit_recovers_the_planted_curve_under_noise() -> None:
+def test_fit_recovers_the_true_curve_under_noise() -> None:
     curves = SyntheticCurves(noise=0.15, luck=0.15)
     batches = tuple(4**k for k in range(6))
     _, rows = study_of(curves, repeats=3, budget=QUICK, global_batches=batches)
     fit = fitted(rows)
     assert fit.b_crit.value == pytest.approx(curves.critical_batch, rel=0.25)
     assert fit.b_crit.profile.low <= curves.critical_batch <= fit.b_crit.profile.high
-    # The best of 20 noisy trials is lucky: S is below the planted steps, and the fit cannot know.
+    # The minimum over 20 noisy trials biases S below the true value.
     assert fit.s_min.value < curves.smallest_steps
 
 
@@ -203,14 +203,14 @@ def test_too_many_divergences_make_a_search_short() -> None:
         (rates(1e-3, 0.1), RangeLocation.BOUNDARY, "upper"),
     ],
 )
-def test_planted_edges_are_flagged(space: Space, place: RangeLocation, side: str | None) -> None:
+def test_boundary_optima_are_flagged(space: Space, place: RangeLocation, side: str | None) -> None:
     curves = SyntheticCurves()
     _, rows = study_of(curves, space=space, global_batches=(8,), repeats=3)
     [[edge]] = check_boundaries(rows, {"sgd": ["lr"]}).values()
     assert (edge.place, edge.side) == (place, side)
 
 
-def test_a_planted_stability_limit_is_told_from_an_edge() -> None:
+def test_stability_limit_is_distinguished_from_a_boundary() -> None:
     curves = SyntheticCurves(stable_lr=0.075)
     budget = Budget(feasible=100, draws=120, steps=5_000)
     space = rates(1e-3, 0.1)
@@ -219,14 +219,14 @@ def test_a_planted_stability_limit_is_told_from_an_edge() -> None:
     assert (edge.place, edge.side) == (RangeLocation.STABILITY, "upper")
 
 
-def test_all_tied_goes_to_the_first_trial() -> None:
+def test_first_trial_wins_ties() -> None:
     curves = SyntheticCurves(width=math.inf, stable_lr=1e9)
     _, rows = study_of(curves, global_batches=(8,), repeats=1)
     assert rows[0].result.winner == 0
     assert rows[0].result.draws == 30
 
 
-def test_the_engine_s_chain_knows_every_step() -> None:
+def test_hash_chain_detects_lost_and_repeated_steps() -> None:
     engine, other = SyntheticEngine(), SyntheticEngine()
     one = trial(0.1)
     engine.admit(one)
@@ -252,6 +252,6 @@ def test_the_engine_s_chain_knows_every_step() -> None:
 @pytest.mark.parametrize(
     "wrong", [{"noise": -1.0}, {"goal": 0.95}, {"end_error": 0.1}, {"width": 0.0}]
 )
-def test_impossible_truths_are_refused(wrong: dict[str, float]) -> None:
+def test_invalid_settings_are_rejected(wrong: dict[str, float]) -> None:
     with pytest.raises(ValueError):
         SyntheticCurves(**wrong)  # type: ignore[arg-type]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import importlib.metadata
 import math
 import os
@@ -10,8 +9,9 @@ import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from importlib import resources
 from pathlib import Path
+
+from shoal.report.html import PageTable, render_page
 
 ClaimValue = float | int | str | Mapping[str, float] | None
 
@@ -176,7 +176,7 @@ def describe_environment(packages: Sequence[str] = ("torch", "numpy")) -> dict[s
 
 
 def format_value(value: object) -> str:
-    """A value as people read it: numbers to four figures, mappings as ``name value`` pairs."""
+    """Format numbers to four significant digits and mappings as ``name value`` pairs."""
     if value is None:
         return ""
     if isinstance(value, int | str):
@@ -194,34 +194,27 @@ def format_value(value: object) -> str:
 
 
 def render_report(result: ReproductionResult, directory: Path) -> str:
-    """The page as text, its pictures inside it.
-
-    Args:
-        result: what to show.
-        directory: where the result's figures lie.
-
-    Raises:
-        ModuleNotFoundError: jinja2 is not installed.
-    """
-    import jinja2
-
-    describe_environment = jinja2.Environment(
-        autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
-    )
-    describe_environment.filters["value"] = format_value
-    source = resources.files("shoal.reproduce").joinpath("page.html.j2").read_text("utf-8")
+    """Render ``report.html``, embedding the figures saved under ``directory``."""
     verdicts = [claim.verdict for claim in result.claims]
-    return describe_environment.from_string(source).render(
+    shown, not_shown, not_run = (verdicts.count(verdict) for verdict in ClaimVerdict)
+    tables = [
+        PageTable(
+            id=f"table-{number}",
+            title=table.title,
+            head=table.columns,
+            rows=[[format_value(cell) for cell in row] for row in table.rows],
+            note=table.note,
+        )
+        for number, table in enumerate(result.tables, start=1)
+    ]
+    return render_page(
+        Path(__file__).with_name("page.html.j2"),
+        name=result.title,
+        lead=result.title,
+        rest=f"{shown} claims shown, {not_shown} not shown, {not_run} not run.",
         result=result,
-        pictures=[(_embedded(directory / path), caption) for path, caption in result.figures],
-        counts={
-            "shown": verdicts.count(ClaimVerdict.SHOWN),
-            "not_shown": verdicts.count(ClaimVerdict.NOT_SHOWN),
-            "not_run": verdicts.count(ClaimVerdict.NOT_RUN),
-        },
+        format_value=format_value,
+        tables=tables,
+        figures=[((directory / path).read_text("utf-8"), text) for path, text in result.figures],
+        environment=[(key, format_value(value)) for key, value in result.environment.items()],
     )
-
-
-def _embedded(path: Path) -> str:
-    picture = base64.b64encode(path.read_bytes()).decode("ascii")
-    return f"data:image/svg+xml;base64,{picture}"

@@ -140,15 +140,15 @@ class AdaScale:
                 "rule.needs_noise is true."
             )
         moved = replace(state, reference_steps=state.reference_steps + self.multiplier(state, at))
-        learnt = estimate(noise)
-        if learnt is None:
+        estimated = estimate(noise)
+        if estimated is None:
             return moved
         scale = at.global_batch / self.reference_batch
         weight = max(1.0 / (state.measured + 1), min(1.0, scale / MEMORY_STEPS))
         return replace(
             moved,
-            noise=state.noise + weight * (learnt[0] - state.noise),
-            signal=state.signal + weight * (learnt[1] - state.signal),
+            noise=state.noise + weight * (estimated[0] - state.noise),
+            signal=state.signal + weight * (estimated[1] - state.signal),
             measured=state.measured + 1,
         )
 

@@ -44,9 +44,9 @@ def buffer_step(
 
     Source: arXiv 1904.12043, eq. 3.
     """
-    slope = gradient + weight_decay * weights
-    new_buffer = momentum * momentum_factor * buffer + slope
-    direction = slope + momentum * new_buffer if nesterov else new_buffer
+    decayed_gradient = gradient + weight_decay * weights
+    new_buffer = momentum * momentum_factor * buffer + decayed_gradient
+    direction = decayed_gradient + momentum * new_buffer if nesterov else new_buffer
     return weights - lr * direction, new_buffer
 
 
@@ -82,7 +82,7 @@ def velocity_step(
 
     Source: arXiv 1904.12043, eq. 4 and 5; correction: Goyal et al. 2017, remark 2.
     """
-    slope = gradient + weight_decay * weights
-    new_velocity = momentum * lr_ratio * velocity + lr * slope
-    change = lr * slope + momentum * new_velocity if nesterov else new_velocity
+    decayed_gradient = gradient + weight_decay * weights
+    new_velocity = momentum * lr_ratio * velocity + lr * decayed_gradient
+    change = lr * decayed_gradient + momentum * new_velocity if nesterov else new_velocity
     return weights - change, new_velocity

@@ -1,4 +1,4 @@
-"""The judges of the batch-size claims on studies with planted truth, and on numbers by hand."""
+"""Batch-size criteria on synthetic studies and fixed numbers."""
 
 import dataclasses
 import math
@@ -20,8 +20,8 @@ from shoal.study.analysis.results import StudyAnalysis
 from shoal.testing.synthetic_curves import SyntheticCurves
 from tests.workloads.synthetic_study import analysed
 
-# Its fixtures are made once, on one worker.
-pytestmark = pytest.mark.xdist_group("batch_size_judges")
+# Keep the module on one worker so that its fixtures are built once.
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("batch_size_judges")]
 
 SGD = SyntheticCurves(smallest_steps=100, fewest_samples=3200, goal=0.06, luck=0.1)
 HEAVY = dataclasses.replace(SGD, smallest_steps=25, largest_rate=4.0)
@@ -29,7 +29,7 @@ BATCHES = (1, 2, 4, 16, 64, 256, 1024)
 
 
 def planted_spec(**changes: object) -> StudySpec:
-    """The digits study with planted curves: 2.5 x the error is what stands for cross entropy."""
+    """Run the digits study on synthetic curves, whose cross entropy is 2.5 times the error."""
     values: dict[str, object] = {
         "workload": SGD.workload(),
         "workload_parameters": {},
@@ -53,7 +53,7 @@ def by_id(claims: tuple[ClaimResult, ...]) -> dict[str, ClaimResult]:
     return {claim.id: claim for claim in claims}
 
 
-def test_planted_regimes_are_shown(analysis: StudyAnalysis) -> None:
+def test_known_regimes_are_shown(analysis: StudyAnalysis) -> None:
     claims = by_id(verdicts.judge_digits(analysis, (1811,), ()))
     shown = {name for name, claim in claims.items() if claim.verdict is ClaimVerdict.SHOWN}
     assert shown >= {"P3", "P4", "P6", "P8", "P10"}
@@ -63,7 +63,7 @@ def test_planted_regimes_are_shown(analysis: StudyAnalysis) -> None:
     assert claims["P5"].value["ratio"] == pytest.approx(28 / 103, rel=0.15)  # type: ignore[index]
     smoke = by_id(verdicts.judge_quick(analysis, (3,)))
     assert smoke["Q3"].verdict is ClaimVerdict.SHOWN and smoke["Q5"].verdict is ClaimVerdict.SHOWN
-    # The planted rate is linear to B = 50, then constant; the plateau begins at 256.
+    # The true rate is linear up to B = 50, then constant. The plateau begins at 256.
     p7 = claims["P7"].value
     assert p7["rises by"] == pytest.approx(50, rel=0.3)  # type: ignore[index]
     assert p7["below the linear rule by"] == pytest.approx(256 / 50, rel=0.3)  # type: ignore[index]
@@ -71,7 +71,7 @@ def test_planted_regimes_are_shown(analysis: StudyAnalysis) -> None:
     assert all(claim.seeds == (1811,) for claim in claims.values())
 
 
-def test_the_paper_s_claims_on_the_same_study(analysis: StudyAnalysis) -> None:
+def test_paper_claims_on_a_synthetic_study(analysis: StudyAnalysis) -> None:
     assert verdicts.judge_momentum(analysis, ()).verdict is ClaimVerdict.SHOWN
     rules = verdicts.judge_rules(analysis, ())
     assert 0 < rules.value["sgd exponent"] < 1  # type: ignore[index]
@@ -89,7 +89,7 @@ def test_the_paper_s_claims_on_the_same_study(analysis: StudyAnalysis) -> None:
     assert verdicts.judge_sizes(one, None, one, one, ()).verdict is ClaimVerdict.NOT_RUN
 
 
-def test_without_a_difference_momentum_is_not_shown() -> None:
+def test_momentum_claims_fail_when_curves_are_equal() -> None:
     analysis = planted(heavy=SGD, repeats=1)
     claims = by_id(verdicts.judge_digits(analysis, (), ()))
     assert claims["P5"].verdict is ClaimVerdict.NOT_SHOWN
@@ -98,7 +98,7 @@ def test_without_a_difference_momentum_is_not_shown() -> None:
     assert verdicts.judge_momentum(analysis, ()).verdict is ClaimVerdict.NOT_SHOWN
 
 
-def test_an_edge_is_named_and_its_batches_are_searched_again() -> None:
+def test_boundary_optima_are_reported_and_recentered() -> None:
     narrow = dataclasses.replace(
         planted_spec().curves["sgd"], space=Space({"lr": Log(min=1e-3, max=0.05)})
     )
@@ -119,7 +119,7 @@ def test_an_edge_is_named_and_its_batches_are_searched_again() -> None:
     assert 1 not in again.curves["sgd"].spaces or 1 in again.global_batches
 
 
-def test_batches_that_were_not_always_reached_have_no_mean() -> None:
+def test_censored_batches_have_no_mean() -> None:
     assert math.isnan(verdicts.slope({1: 10.0}, 1, 2))
     never = dataclasses.replace(SGD, hopeless=frozenset({64}))
     spec = planted_spec(
@@ -147,7 +147,7 @@ def test_least_squares_finds_an_exact_trade_off() -> None:
 
 
 def test_the_quadratic_claims_on_the_reference_table() -> None:
-    """The numbers from which the criteria came meet them; worse ones do not."""
+    """The reference values pass and worse values fail."""
     sgd = [optimum(b, s) for b, s in zip(quadratic.BATCHES, quadratic.REFERENCE_SGD, strict=True)]
     heavy = [
         optimum(b, s, 0.9)
@@ -182,7 +182,7 @@ def test_budgets_may_move_the_wrong_way_by_one_sd() -> None:
     assert budgets.judge_budgets(bad, 7.6, ()).verdict is ClaimVerdict.NOT_SHOWN  # type: ignore[arg-type]
 
 
-def test_test_error_is_held_against_the_smallest_batch() -> None:
+def test_test_error_is_compared_with_the_smallest_batch() -> None:
     fine = spread(0.01, b1=0.5, b16=0.2, b64=0.21, b256=0.219)
     assert budgets.judge_test(fine, ()).verdict is ClaimVerdict.SHOWN
     worse = spread(0.01, b1=0.1, b16=0.2, b256=0.23)
@@ -199,13 +199,13 @@ def test_shares_are_judged_by_rank() -> None:
     assert math.isnan(budgets.rank_correlation({1: 0.5, 2: 0.5, 4: 0.5}))
 
 
-def test_a_repeat_without_a_value_leaves_its_batch_out() -> None:
+def test_batches_with_missing_repeats_are_skipped() -> None:
     found = budgets.summarize_repeats({1: [1.0, 1.2], 2: [math.nan, 1.0], 4: [3.0, 3.2]})
     assert list(found.means) == [1, 4]
     assert found.sd == pytest.approx(math.sqrt(0.02))
 
 
-def test_every_statement_has_its_own_id_and_the_goals_are_those_of_p8() -> None:
+def test_claim_ids_are_unique_and_goals_match_p8() -> None:
     statements = (
         *criteria.QUADRATIC,
         *criteria.DIGITS,

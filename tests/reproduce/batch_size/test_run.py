@@ -1,4 +1,4 @@
-"""The whole command on small studies, and the second derivation against damage."""
+"""The batch-size reproduction on small studies, and its independent cross-check."""
 
 import dataclasses
 import io
@@ -32,8 +32,8 @@ from shoal.study.execution.runner import StudyRunner
 from shoal.study.run import begin, run_study
 from shoal.testing.synthetic_curves import SyntheticCurves, SyntheticWorkshop
 
-# Its fixtures are made once, on one worker.
-pytestmark = pytest.mark.xdist_group("batch_size_run")
+# Keep the module on one worker so that its fixtures are built once.
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("batch_size_run")]
 
 CURVES = SyntheticCurves(
     smallest_steps=30, fewest_samples=240, goal=0.06, luck=0.2, noise=0.05, stable_lr=2.0
@@ -75,7 +75,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> studies.AnalyzedStudy:
 
 
 def copied(study: studies.AnalyzedStudy, directory: Path) -> studies.AnalyzedStudy:
-    """The same study in a directory of its own."""
+    """Copy a study to another directory."""
     shutil.copytree(study.directory, directory)
     return dataclasses.replace(study, directory=directory, tables=read_study(directory))
 
@@ -87,7 +87,7 @@ def compared(study: studies.AnalyzedStudy) -> crosscheck.CrossCheck:
 
 
 @pytest.mark.parametrize("kind", ["stopped_early", "whole"])
-def test_the_second_way_agrees_with_the_analysis(request: pytest.FixtureRequest, kind: str) -> None:
+def test_crosscheck_agrees_with_the_analysis(request: pytest.FixtureRequest, kind: str) -> None:
     study: studies.AnalyzedStudy = request.getfixturevalue(kind)
     differences = compared(study)
     assert differences.found == []
@@ -98,7 +98,7 @@ def test_the_second_way_agrees_with_the_analysis(request: pytest.FixtureRequest,
     assert any(fit is not None for fit in study.analysis.main.fits.values())
 
 
-def test_a_sample_budget_that_no_trial_spent_is_left_out(whole: studies.AnalyzedStudy) -> None:
+def test_unspent_sample_budgets_are_skipped(whole: studies.AnalyzedStudy) -> None:
     # 500 steps: 4,000 samples are spent from B = 8 on, 8,000 from B = 16 on.
     table = budgets.budget_table(whole)
     assert list(table["samples", 4_000].means) == list(table["samples", 8_000].means) == [16, 64]
@@ -107,10 +107,10 @@ def test_a_sample_budget_that_no_trial_spent_is_left_out(whole: studies.Analyzed
     assert all(value is not None and 0 < value < 2.5 for value in values)
 
 
-def test_the_second_way_sees_a_changed_row(
+def test_crosscheck_detects_a_modified_row(
     tmp_path: Path, stopped_early: studies.AnalyzedStudy
 ) -> None:
-    """Rows changed after the analysis read them: every kind of difference is named."""
+    """Modify a row after the analysis has read it."""
     study = copied(stopped_early, tmp_path / "study")
     summary = next(s for s in study.analysis.main.summaries if s.steps is not None)
     path = next((study.directory / "rows").glob("*.jsonl"))
@@ -126,11 +126,11 @@ def test_the_second_way_sees_a_changed_row(
     assert claim.verdict is ClaimVerdict.NOT_SHOWN and "differ" in str(claim.value)
 
 
-def test_nothing_compared_is_nothing_shown() -> None:
+def test_empty_crosscheck_is_not_shown() -> None:
     assert crosscheck.judge_rederived(crosscheck.CrossCheck(), ()).verdict is ClaimVerdict.NOT_SHOWN
 
 
-def test_the_second_likelihood_by_hand() -> None:
+def test_rederived_likelihood_matches_known_values() -> None:
     """One search of sigma 1 around ln 10: between -1 and 1 sd, and beyond 1 sd."""
     e = math.e
     found = rederive.log_likelihood([(1, 10 / e, 10 * e)], 5.0, 1.0, 1.0, None)
@@ -142,7 +142,7 @@ def test_the_second_likelihood_by_hand() -> None:
     assert whole == pytest.approx(math.log(0.6826894921), rel=1e-8)
 
 
-def test_recentred_searches_take_the_place_of_the_old(
+def test_recentered_searches_replace_the_originals(
     tmp_path: Path, stopped_early: studies.AnalyzedStudy
 ) -> None:
     first, again = stopped_early, copied(stopped_early, tmp_path / "again")
@@ -201,7 +201,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(studies, "quick_spec", lambda: shrunk(quick, 400, 4))
 
 
-def test_quick_runs_its_subset_and_says_what_it_did_not_run(tmp_path: Path, small: None) -> None:
+def test_quick_reports_skipped_claims(tmp_path: Path, small: None) -> None:
     result = run(tmp_path / "out", is_quick=True)
     verdicts = {claim.id: claim.verdict for claim in result.claims}
     ran = {"P1", "P2", "P1r", "P2r", "P11", "Q3", "Q5"}
@@ -214,7 +214,7 @@ def test_quick_runs_its_subset_and_says_what_it_did_not_run(tmp_path: Path, smal
     assert "data:image/svg+xml;base64," in page and "not run" in page
 
 
-def test_the_whole_command_judges_everything_but_the_long_part(
+def test_default_run_judges_all_but_the_long_claims(
     tmp_path: Path, small: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def in_this_process(spec: StudySpec, directory: Path, **_: object) -> StudyDirectory:
@@ -231,7 +231,7 @@ def test_the_whole_command_judges_everything_but_the_long_part(
     assert not_run == {"C2", "C8"}
     assert result.not_run["C2"] == "--long was not given"
     assert claims["P11"].verdict is ClaimVerdict.SHOWN, claims["P11"].value
-    # The same command again measures nothing anew and says the same.
+    # A second run reuses the studies and gives the same verdicts.
     shutil.rmtree(out / "figures")
     again = run(out)
     assert [c.to_dict() for c in again.claims] == [c.to_dict() for c in result.claims]
@@ -248,7 +248,7 @@ def test_the_whole_command_judges_everything_but_the_long_part(
     assert "0 of 108" in document["not_run"]["C8"]
 
 
-def test_options_that_cannot_be_used_are_refused(tmp_path: Path) -> None:
+def test_invalid_options_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="cannot be combined"):
         run(tmp_path, is_quick=True, is_long=True)
     with pytest.raises(UsageError, match="add --long"):
@@ -259,7 +259,7 @@ def test_options_that_cannot_be_used_are_refused(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("*/"))
 
 
-def test_the_pilot_s_goal_is_its_least_error_and_a_tenth() -> None:
+def test_goal_is_ten_percent_above_the_best_pilot_error() -> None:
     rows = np.arange(4)
     column = MetricColumn(
         rows, rows, np.array([0.5, 0.2134, np.nan, 0.1]), np.array([True, True, True, False])
@@ -269,7 +269,7 @@ def test_the_pilot_s_goal_is_its_least_error_and_a_tenth() -> None:
     assert long.derive_goal(pilot) == 0.23
 
 
-def test_the_long_part_is_not_run_until_its_searches_are_there(tmp_path: Path) -> None:
+def test_long_claims_need_finished_searches(tmp_path: Path) -> None:
     assert [c.verdict for c in long.judge_long(None, None)] == [ClaimVerdict.NOT_RUN] * 2
     there = long.load_results(tmp_path, {"cnn": 0.2})
     assert not there.is_complete and there.finished == {"cnn": 0}

@@ -1,4 +1,4 @@
-"""Every criterion on both sides of its threshold, with made-up values."""
+"""Each criterion on both sides of its threshold."""
 
 from dataclasses import replace
 
@@ -29,7 +29,7 @@ def by_id(claims: tuple[ClaimResult, ...]) -> dict[str, ClaimResult]:
     return {claim.id: claim for claim in claims}
 
 
-def test_all_of_tier_1_is_shown_by_the_reference_values() -> None:
+def test_reference_values_pass_the_quadratic_criteria() -> None:
     claims = judge_quadratic(PEAKS)
     assert [claim.id for claim in claims] == ["T1", "T2", "T3", "T4", "T5", "T6"]
     assert {claim.verdict for claim in claims} == {ClaimVerdict.SHOWN}
@@ -51,7 +51,7 @@ def test_all_of_tier_1_is_shown_by_the_reference_values() -> None:
         ("T3", "ramp_8r", 1.0, float("nan")),
     ],
 )
-def test_tier_1_thresholds(claim: str, field: str, inside: float, outside: float) -> None:
+def test_quadratic_thresholds(claim: str, field: str, inside: float, outside: float) -> None:
     for value, verdict in ((inside, ClaimVerdict.SHOWN), (outside, ClaimVerdict.NOT_SHOWN)):
         claims = by_id(judge_quadratic(replace(PEAKS, **{field: value})))
         assert claims[claim].verdict is verdict
@@ -84,7 +84,7 @@ def verdicts(given: PairedRuns) -> dict[str, ClaimVerdict]:
 ALL_SHOWN = dict.fromkeys(("D1", "D2", "D3", "D4"), ClaimVerdict.SHOWN)
 
 
-def test_all_of_tier_2_can_be_shown() -> None:
+def test_all_digits_claims_can_pass() -> None:
     assert verdicts(runs()) == ALL_SHOWN
     assert all(claim.seeds == tuple(range(100, 116)) for claim in judge_digits(runs()))
 
@@ -124,7 +124,7 @@ def test_spike_must_be_half() -> None:
     assert verdicts(runs(dynamic_spike=full(0.401)))["D3"] is ClaimVerdict.NOT_SHOWN
 
 
-def test_a_diverged_spike_of_linear_counts_and_one_of_dynamic_fails() -> None:
+def test_divergence_fails_the_spike_criterion_only_for_dynamic() -> None:
     assert verdicts(runs(linear_spike=full(np.inf)))["D3"] is ClaimVerdict.SHOWN
     both = runs(linear_spike=full(np.inf), dynamic_spike=full(np.inf))
     assert verdicts(both)["D3"] is ClaimVerdict.NOT_SHOWN
@@ -136,7 +136,7 @@ def test_short_runs_need_twenty_points() -> None:
     assert verdicts(runs(short_none=full(70.1)))["D4"] is ClaimVerdict.NOT_SHOWN
 
 
-def test_few_seeds_leave_the_criteria_unjudged_and_get_names_of_their_own() -> None:
+def test_too_few_seeds_give_only_smoke_test_verdicts() -> None:
     found = verdicts(runs(seeds=4))
     assert {id for id, verdict in found.items() if verdict is ClaimVerdict.NOT_RUN} == set(
         ALL_SHOWN

@@ -22,6 +22,8 @@ from shoal.reproduce.problems.digits_mlp import DigitsTask, StackedMLP, load_dig
 from shoal.scaling import AdaScale, Dynamic, Legw, Linear, schedules
 from shoal.scaling.base import GradientNoise, Rule
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = DigitsSettings(seeds=(31, 32, 33), epoch_samples=256, warmup_epochs=1)
 EPOCHS = 5
 
@@ -36,7 +38,7 @@ def workers(epoch: int) -> int:
 
 
 def measure(model: nn.Module, inputs: torch.Tensor, labels: torch.Tensor) -> GradientNoise:
-    """The squares of the workers' gradients, one worker after the other."""
+    """Compute the gradient statistics one worker at a time."""
     gradients = []
     for x, y in zip(inputs.split(WORKER_SAMPLES), labels.split(WORKER_SAMPLES), strict=True):
         loss = nn.functional.cross_entropy(model(x), y)
@@ -96,7 +98,7 @@ def plain_loop(task: DigitsTask, row: int, rule: Rule[Any]) -> tuple[nn.Sequenti
         lambda: Dynamic(reference_batch=8),
         lambda: Dynamic(reference_batch=8, ramp_steps=8, down="ramp"),
         lambda: AdaScale(reference_batch=8),
-        # Its own warm-up takes the place of the schedule's.
+        # The rule's warm-up replaces the schedule's.
         lambda: Legw(reference_batch=8, warmup_epochs=3),
     ],
     ids=["linear", "without correction", "dynamic", "symmetric", "adascale", "legw"],
@@ -129,14 +131,14 @@ def test_all_methods_see_the_same_first_batches(task: DigitsTask) -> None:
             training = train(task, SETTINGS, method.rule(), method.workers, epochs=2, lr=0.02)
             first[method.name] = training.losses
     assert len(first) == 11
-    # One has a warm-up of its own, which the other computes by itself and so to rounding only.
+    # A rule with its own warm-up matches the schedule's only up to rounding.
     np.testing.assert_array_equal(first.pop(LEGW)[0], first["none"][0])
     np.testing.assert_allclose(first.pop(ADASCALE), first["none"], rtol=2e-4)
     for values in first.values():
         np.testing.assert_array_equal(values, first["none"])
 
 
-def test_a_rule_that_measures_has_a_progress_and_a_rate_for_each_run(task: DigitsTask) -> None:
+def test_noise_based_rule_has_separate_state_per_seed(task: DigitsTask) -> None:
     together = train(task, SETTINGS, AdaScale(reference_batch=8), workers, epochs=EPOCHS, lr=0.02)
     alone = replace(SETTINGS, seeds=SETTINGS.seeds[1:2])
     single = train(task, alone, AdaScale(reference_batch=8), workers, epochs=EPOCHS, lr=0.02)
@@ -147,14 +149,14 @@ def test_a_rule_that_measures_has_a_progress_and_a_rate_for_each_run(task: Digit
     assert linear.schedule_done == 1
 
 
-def test_every_baseline_is_there_with_the_pilot_beside_it() -> None:
+def test_all_baselines_are_listed_with_pilot_values() -> None:
     names = [method.name for method in METHODS]
     assert len(set(names)) == len(names) == 13
     assert {method.name for method in METHODS if not method.pilot[0]} == {LEGW, ADASCALE}
     assert [alternating(epoch) for epoch in range(6)] == [1, 1, 16, 16, 1, 1]
 
 
-def test_work_is_the_sum_of_what_the_ticks_report(task: DigitsTask) -> None:
+def test_progress_updates_sum_to_the_total(task: DigitsTask) -> None:
     ticks: list[float] = []
     train(task, SETTINGS, Linear(reference_batch=8), workers, epochs=5, lr=0.02, tick=ticks.append)
     assert len(ticks) == 5 and ticks[0] > ticks[3]

@@ -1,4 +1,4 @@
-"""The long experiment on a handful of made-up images: equality, stop, resume, verdicts."""
+"""The long experiment on a few synthetic images."""
 
 import io
 from pathlib import Path
@@ -39,7 +39,7 @@ def cell(scenario: str, method: str, seed: int = 1) -> long.FashionRun:
     return long.FashionRun(scenario=scenario, method=method, seed=seed)
 
 
-def test_a_static_cell_equals_an_ordinary_loop(images: FashionImages) -> None:
+def test_static_run_equals_a_plain_loop(images: FashionImages) -> None:
     found = long.train_and_evaluate(cell("static", "1x"), SETTINGS)
     model = SmallCNN(1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9, weight_decay=1e-4)
@@ -62,7 +62,7 @@ def test_a_static_cell_equals_an_ordinary_loop(images: FashionImages) -> None:
     assert found["steps"] == 3 * 18 and found["workers"] == [[0, 1]]
 
 
-def test_one_large_batch_equals_workers_that_each_take_a_share(images: FashionImages) -> None:
+def test_large_batch_equals_sharded_workers(images: FashionImages) -> None:
     model = SmallCNN(5)
     inputs, labels = images.train[:22], images.train_labels[:22]
     nn.functional.cross_entropy(model(inputs), labels).backward()
@@ -83,7 +83,7 @@ def test_drawn_workers_depend_on_seed_and_block_alone_and_cover_1_to_16() -> Non
     assert len({tuple(row) for row in draws}) == 20
 
 
-def test_trace_falls_off_a_cliff_and_repeats() -> None:
+def test_spot_trace_drops_and_repeats() -> None:
     first = [spot_trace.available(row * spot_trace.ROW_STEPS) for row in range(5)]
     assert first == [16, 16, 10, 9, 8]
     assert spot_trace.available(2 * spot_trace.ROW_STEPS - 1) == 16
@@ -99,7 +99,8 @@ def run(directory: Path, most_cells: int | None = None) -> tuple[long.Finished, 
     return finished, stream.getvalue()
 
 
-def test_a_stopped_experiment_goes_on_where_it_was(images: FashionImages, tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_stopped_experiment_resumes(images: FashionImages, tmp_path: Path) -> None:
     first, _ = run(tmp_path, most_cells=2)
     assert list(first) == ["static-1x-1", "drawn-linear-at-once-1"]
     stamps = {path: path.stat().st_mtime_ns for path in (tmp_path / "long").iterdir()}
@@ -112,7 +113,7 @@ def test_a_stopped_experiment_goes_on_where_it_was(images: FashionImages, tmp_pa
     assert {**alone, "seconds": None} == {**kept, "seconds": None}
 
 
-def test_cells_of_other_settings_are_refused(images: FashionImages, tmp_path: Path) -> None:
+def test_cache_with_other_settings_is_rejected(images: FashionImages, tmp_path: Path) -> None:
     run(tmp_path, most_cells=1)
     other = DynamicLongSettings(
         seeds=(1, 2, 3), epochs=3, block_epochs=1, worker_samples=4, lr=0.02
@@ -136,7 +137,7 @@ def made_up(seeds: int, *, dynamic: float = 90.0, spike: float | None = 0.1) -> 
     return finished
 
 
-def test_verdicts_need_three_whole_seeds() -> None:
+def test_verdicts_need_three_complete_seeds() -> None:
     def verdicts(finished: long.Finished) -> list[ClaimVerdict]:
         return [claim.verdict for claim in long.judge_long(SETTINGS, finished)]
 

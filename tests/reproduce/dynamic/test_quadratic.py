@@ -1,7 +1,4 @@
-"""Golden numbers of the noisy quadratic.
-
-Source: section 1.5 of the notes on arXiv 1904.12043, printed there to two or three decimals.
-"""
+"""The noisy quadratic against reference values from an independent implementation."""
 
 import pytest
 
@@ -9,13 +6,15 @@ from shoal.reproduce.dynamic import quadratic
 from shoal.reproduce.dynamic.criteria import judge_quadratic
 from shoal.reproduce.result import ClaimVerdict
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def responses() -> quadratic.Responses:
     return quadratic.run_quadratic()
 
 
-def test_every_cell_of_the_reference_table_is_met_to_its_printed_digits(
+def test_results_match_the_reference_table(
     responses: quadratic.Responses,
 ) -> None:
     assert len(quadratic.REFERENCE) == 29
@@ -31,7 +30,7 @@ def test_criteria_hold(responses: quadratic.Responses) -> None:
     assert [claim.verdict for claim in claims] == [ClaimVerdict.SHOWN] * 6
 
 
-def test_first_update_at_once_has_the_variance_of_the_formula(
+def test_first_update_variance_matches_the_formula(
     responses: quadratic.Responses,
 ) -> None:
     for k in (2, 4, 8, 16):

@@ -1,4 +1,4 @@
-"""The verb from the command line to its files, at a size that takes seconds."""
+"""``shoal reproduce dynamic`` end to end, with small settings."""
 
 import io
 import json
@@ -19,13 +19,15 @@ from shoal.reproduce.harness import ReproductionOptions
 from shoal.reproduce.problems.digits_mlp import load_digits_task
 from shoal.reproduce.progress import ProgressMeter
 
+pytestmark = pytest.mark.slow
+
 TINY = DigitsSettings(seeds=(41, 42), epochs=4, epoch_samples=256, short_epochs=(4,))
 runner = CliRunner()
 
 
 @pytest.fixture(scope="module")
 def measured() -> tuple[quadratic.Responses, digits.DigitsResults]:
-    """Tier 1 as it is and tier 2 in small, for all tests that look at what comes after."""
+    """Run the quadratic and a small digits experiment once."""
     progress = ProgressMeter(digits.total_work(TINY), stream=io.StringIO())
     return quadratic.run_quadratic(), digits.run_digits(load_digits_task(), TINY, progress)
 
@@ -34,7 +36,7 @@ def measured() -> tuple[quadratic.Responses, digits.DigitsResults]:
 def tiny(
     monkeypatch: pytest.MonkeyPatch, measured: tuple[quadratic.Responses, digits.DigitsResults]
 ) -> pytest.MonkeyPatch:
-    """Few and short trainings, made-up images, and the tiers that were measured once."""
+    """Use short runs, synthetic images and precomputed results."""
     labels = torch.arange(60) % 10
     pixels = torch.randn(60, 1, 28, 28, generator=torch.Generator().manual_seed(0))
     images = long.FashionImages(
@@ -50,7 +52,7 @@ def tiny(
 
 
 def call(*arguments: str) -> tuple[int, str, str]:
-    """Everything in this process, where the made-up images are."""
+    """Run the command in this process, where the patches apply."""
     app = typer.Typer()
     register(app)
     result = runner.invoke(app, ["reproduce", "dynamic", "--processes", "1", *arguments])
@@ -59,7 +61,9 @@ def call(*arguments: str) -> tuple[int, str, str]:
     return result.exit_code, result.stdout, result.stderr
 
 
-def test_everything_is_written_and_shown(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_command_writes_files_and_prints_results(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(run, "choose_digits_settings", lambda options: TINY)
     code, shown, logs = call("--quick", "--out", str(tmp_path / "d"))
     assert code == 0
@@ -105,7 +109,7 @@ def test_strict_exits_3_exactly_when_a_claim_is_not_shown(
     assert call("--json", "--out", str(tmp_path))[0] == 0
 
 
-def test_long_stops_in_order_and_goes_on(tiny: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_long_run_stops_at_the_limit_and_resumes(tiny: pytest.MonkeyPatch, tmp_path: Path) -> None:
     code, _, logs = call("--long", "--long-cells", "4", "--out", str(tmp_path))
     assert code == 75
     assert "4 of 15 long runs are finished" in logs
@@ -120,9 +124,7 @@ def test_long_stops_in_order_and_goes_on(tiny: pytest.MonkeyPatch, tmp_path: Pat
     assert len(list((tmp_path / "long").iterdir())) == 15
 
 
-def test_sigterm_in_a_long_run_keeps_what_is_finished(
-    tiny: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_sigterm_keeps_finished_runs(tiny: pytest.MonkeyPatch, tmp_path: Path) -> None:
     real, started = long.train_and_evaluate, []
 
     def killed_in_the_third(cell: long.FashionRun, *rest: object, **more: object) -> object:
@@ -147,7 +149,7 @@ def test_sigterm_in_a_long_run_keeps_what_is_finished(
         (("--long", "--long-cells", "0"), "at least 1"),
     ],
 )
-def test_a_mistake_is_one_line_and_writes_nothing(
+def test_invalid_option_prints_one_line_and_writes_nothing(
     tmp_path: Path, arguments: tuple[str, ...], said: str
 ) -> None:
     code, shown, logs = call(*arguments, "--out", str(tmp_path / "d"))
@@ -163,7 +165,7 @@ def test_out_that_is_a_file_is_refused(tmp_path: Path) -> None:
     assert (tmp_path / "d").read_text() == "mine"
 
 
-def test_recorded_and_quick_seeds_are_apart() -> None:
+def test_default_and_quick_seeds_are_disjoint() -> None:
     quick = run.choose_digits_settings(ReproductionOptions(directory=Path("d"), is_quick=True))
     recorded = run.choose_digits_settings(ReproductionOptions(directory=Path("d")))
     other = run.choose_digits_settings(ReproductionOptions(directory=Path("d"), seed_base=5))

@@ -12,7 +12,7 @@ def made_up() -> tuple[np.ndarray, np.ndarray]:
     return losses, batches
 
 
-def test_scale_outs_are_the_steps_with_more_than_the_step_before() -> None:
+def test_scale_outs_are_batch_increases() -> None:
     _, batches = made_up()
     assert scale_outs(batches) == [60, 184]
 
@@ -27,7 +27,7 @@ def test_spike_is_the_maximum_of_40_after_minus_the_mean_of_50_before() -> None:
     np.testing.assert_allclose(spikes(losses, batches), [(1.0 + 0.4) / 2, 0.2 / 2])
 
 
-def test_window_ends_with_the_stretch() -> None:
+def test_window_ends_at_the_next_batch_change() -> None:
     batches = np.array([8] * 50 + [16] * 5 + [8] * 50)
     losses = np.zeros((len(batches), 1))
     losses[54], losses[55] = 0.2, 7.0

@@ -1,4 +1,4 @@
-"""Every judge of the leader claims: it says shown on numbers that meet the criterion, and not on others."""
+"""Each Leader SGD criterion on passing and failing values."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from shoal.reproduce.result import ClaimVerdict
 SHOWN, NOT_SHOWN = ClaimVerdict.SHOWN, ClaimVerdict.NOT_SHOWN
 
 
-def test_every_statement_has_an_id_of_its_own_and_says_when_it_is_shown() -> None:
+def test_claims_have_unique_ids_and_criteria() -> None:
     ids = [statement.id for statement in criteria.ALL]
     assert len(set(ids)) == len(ids)
     assert {f"E{n}" for n in range(1, 15)} <= set(ids)
@@ -157,7 +157,7 @@ def outcome(method: str, tau: int, error: float, steps: float, share: float = 0.
 
 
 def comparison(**changes: object) -> MethodComparison:
-    """A comparison in which everything is shown; ``changes`` spoil it."""
+    """Build a comparison that passes all criteria unless ``changes`` are given."""
     errors = {LSGD: 3.0, SYNC: 3.0, LOCAL: 3.0, ELASTIC: 3.0, CONTROL: 4.0}
     times = {LSGD: 50.0, SYNC: 60.0, LOCAL: 60.0, ELASTIC: 80.0, CONTROL: 90.0}
     errors |= changes.get("errors", {})  # type: ignore[arg-type]
@@ -183,7 +183,7 @@ def comparison(**changes: object) -> MethodComparison:
     }
     scores = {case: {0.05: (0.5, 1.0), 0.1: (0.1, 1.0), 0.2: (0.4, 1.0)} for case in best}
     tuned = TuningResult(best=best, scores=scores, at_edge=())
-    return MethodComparison(settings=SETTINGS, message=MESSAGE, tuned=tuned, runs=runs)
+    return MethodComparison(settings=SETTINGS, model_bytes=MESSAGE, tuned=tuned, runs=runs)
 
 
 def verdicts(
@@ -193,18 +193,18 @@ def verdicts(
     return {claim.id: claim.verdict for claim in part.claims}
 
 
-def test_e7_to_e9_are_shown_where_everything_is_as_claimed() -> None:
+def test_e7_to_e9_pass() -> None:
     found = verdicts(comparison(), {1: 0.9}, 1)
     assert found == {"E7": SHOWN, "E7m": SHOWN, "E8": SHOWN, "E9": SHOWN}
 
 
-def test_a_worse_leader_is_not_as_accurate() -> None:
+def test_e7_fails_for_a_worse_leader() -> None:
     worse = comparison(errors={LSGD: 3.2})
     found = verdicts(worse, {1: 0.9}, 1)
     assert (found["E7"], found["E7m"], found["E8"]) == (NOT_SHOWN, NOT_SHOWN, SHOWN)
 
 
-def test_a_byte_too_many_is_noticed() -> None:
+def test_e7_fails_for_an_extra_byte() -> None:
     found = comparison()
     cell = (4, 16)
     first, *rest = found.runs[LSGD][cell]
@@ -216,7 +216,7 @@ def test_a_byte_too_many_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("times", [{ELASTIC: 50.0}, {CONTROL: 49.0}, {LSGD: 85.0}])
-def test_as_fast_as_another_is_not_faster(times: dict[str, float]) -> None:
+def test_e8_fails_on_a_tie(times: dict[str, float]) -> None:
     assert verdicts(comparison(times=times), {1: 0.9}, 1)["E8"] is NOT_SHOWN
 
 
@@ -241,11 +241,11 @@ def test_the_tables_show_every_model_and_the_control() -> None:
     heads = part.tables[0].columns
     assert heads[-4:] == ("center", "mean", "best worker", "leader")
     scores = [row[5:7] for row in part.tables[1].rows if row[2] == LSGD]
-    # p (p - 1) 12 / tau by an all-gather, p (p + 1) ballots / tau by the coordinator
+    # p (p - 1) 12 / tau for an all-gather, p (p + 1) requests / tau for the coordinator
     assert scores == [("36", "3200"), ("9", "800")]
 
 
-def test_an_outcome_survives_its_file() -> None:
+def test_run_metrics_round_trip_through_json() -> None:
     import json
 
     run = outcome(LSGD, 4, 3.0, 50.0)
@@ -355,7 +355,7 @@ def test_e14(changes: dict[str, object], verdict: ClaimVerdict) -> None:
 # Tuning ---------------------------------------------------------------------------------------------
 
 
-def test_all_methods_get_the_rate_that_one_of_them_needs() -> None:
+def test_grid_is_extended_for_all_methods() -> None:
     tried: list[tuple[str, float]] = []
 
     def trials(pairs: Sequence[tuple[str, float]]) -> list[tuple[float, float]]:
@@ -366,22 +366,22 @@ def test_all_methods_get_the_rate_that_one_of_them_needs() -> None:
     found = tune(["low", "mid"], [1.0, 2.0, 4.0], trials, extensions=5)
     assert found.best == {"low": 0.25, "mid": 2.0}
     assert found.at_edge == ()
-    assert found.trials == 6  # 0.125 and 0.25 and 0.5 beside the three
+    assert found.trials == 6  # the initial three rates plus 0.125, 0.25 and 0.5
     assert len(tried) == len(set(tried)) == 12
 
 
-def test_an_optimum_that_stays_at_an_edge_is_told() -> None:
+def test_optimum_at_the_grid_edge_is_reported() -> None:
     found = tune(["a"], [1.0, 2.0], lambda pairs: [(-r, 0.0) for _, r in pairs], extensions=2)
     assert found.at_edge == ("a",) and found.best == {"a": 8.0}
 
 
-def test_trials_that_diverge_are_never_the_best_and_ties_go_by_loss() -> None:
+def test_diverged_trials_rank_last_and_loss_breaks_ties() -> None:
     scores = {1.0: (float("nan"), 0.0), 2.0: (0.3, 0.5), 4.0: (0.3, 0.4), 8.0: (0.5, float("nan"))}
     found = tune(["a"], list(scores), lambda pairs: [scores[r] for _, r in pairs], extensions=0)
     assert found.best == {"a": 4.0}
 
 
-def test_means_with_their_errors() -> None:
+def test_mean_and_standard_error() -> None:
     assert standard_error([5.0]) == 0.0
     assert standard_error([1.0, 3.0]) == pytest.approx(1.0)
     assert format_mean_error([]) is None

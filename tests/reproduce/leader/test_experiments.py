@@ -1,4 +1,4 @@
-"""The experiments of the leader claims themselves, at sizes that take seconds."""
+"""The Leader SGD experiments with small settings."""
 
 from __future__ import annotations
 
@@ -37,9 +37,11 @@ from shoal.simulation.training import OptimizerConfig
 from shoal.sync import EASGD, Independent, Leader
 from shoal.workloads.load import load_workload
 
+pytestmark = pytest.mark.slow
 
-def told(_: str) -> None:
-    """Progress of no interest."""
+
+def ignore_progress(_: str) -> None:
+    """Discard progress updates."""
 
 
 def small(rule: object, **changes: object) -> SimulationConfig:
@@ -54,7 +56,7 @@ def small(rule: object, **changes: object) -> SimulationConfig:
     return SimulationConfig(workload=load_workload("digits_tiny"), rule=rule, **(values | changes))  # type: ignore[arg-type]
 
 
-def test_the_exact_problems_come_out_as_in_the_notes() -> None:
+def test_analytic_problems_match_known_results() -> None:
     parts = [
         landscapes.run_wells(),
         landscapes.run_rings(trials=300),
@@ -69,9 +71,7 @@ def test_the_exact_problems_come_out_as_in_the_notes() -> None:
             assert any(CONTROL in row for row in table.rows)
 
 
-def test_theorem_2_is_met_at_the_edge_of_its_conditions_and_the_fleet_at_rest_is_below_its_bound() -> (
-    None
-):
+def test_theorem_2_and_4_bounds_hold() -> None:
     ratios = [theorems.decrease_ratio(*theorems.random_case(seed)) for seed in range(20)]
     assert 0.1 < max(ratios) <= 1
     part = theorems.run_noisy_choice(steps=1300)
@@ -87,7 +87,7 @@ def test_theorem_5_at_a_few_points() -> None:
     assert shares[50, 10.0, 100.0] < 0.1
 
 
-def test_a_fleet_s_models_are_those_of_its_rule() -> None:
+def test_reported_models_depend_on_the_rule() -> None:
     led, averaged = train(small(Leader(sync_every=4))), train(small(Independent()))
     elastic = train(small(EASGD(sync_every=4, beta=0.43, synchronous=True)))
     assert error_columns(led)[0] is None and error_columns(averaged)[0] is None
@@ -99,7 +99,7 @@ def test_a_fleet_s_models_are_those_of_its_rule() -> None:
     assert all(cell is not None for cell in error_columns(led)[1:])
 
 
-def test_a_fleet_that_diverges_is_measured_all_the_same() -> None:
+def test_diverged_fleet_is_still_evaluated() -> None:
     broken = {worker: (WorkerFault(kind="nan"),) for worker in range(4)}
     found = train(small(Leader(sync_every=4), faults=broken))
     assert found.record.ended == "diverged"
@@ -107,7 +107,7 @@ def test_a_fleet_that_diverges_is_measured_all_the_same() -> None:
     assert error is not None and error > 50
 
 
-def test_workers_that_do_not_communicate_are_independent_however_often_they_are_looked_at() -> None:
+def test_periodic_evaluation_keeps_workers_independent() -> None:
     one = train(small(PeriodicIndependent(sync_every=8)))
     led = train(small(Leader(sync_every=8, pull=0.0)))
     assert one.workers == led.workers
@@ -144,19 +144,17 @@ def test_a_comparison_has_every_method_in_every_cell(comparison: compare.MethodC
     assert all(len(scores) == 2 for scores in comparison.tuned.scores.values())
 
 
-def test_bytes_of_a_comparison_are_the_formula_s(comparison: compare.MethodComparison) -> None:
+def test_comparison_traffic_matches_the_formula(comparison: compare.MethodComparison) -> None:
     for p, tau in comparison.cells:
         for run in comparison.runs[LSGD][p, tau]:
             assert run.rounds == 64 // tau
-            assert run.bytes == run.rounds * round_bytes(p, comparison.message)
-        per_step = 2 * (p - 1) * comparison.message
+            assert run.bytes == run.rounds * round_bytes(p, comparison.model_bytes)
+        per_step = 2 * (p - 1) * comparison.model_bytes
         assert comparison.runs[SYNC][p, tau][0].bytes == 64 * per_step
     assert round_bytes(4, 1000) == 3 * 1000 + 12 * 4 * 3
 
 
-def test_a_kept_comparison_is_read_and_not_run_again(
-    tmp_path: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cached_comparison_is_not_rerun(tmp_path: object, monkeypatch: pytest.MonkeyPatch) -> None:
     from pathlib import Path
 
     settings = compare.ComparisonSettings(
@@ -179,18 +177,18 @@ def test_a_kept_comparison_is_read_and_not_run_again(
     assert again.runs == first.runs and again.tuned == first.tuned
 
 
-def test_own_losses_on_fixed_shards_lock_a_worker_in_and_set_off_the_alarm() -> None:
-    found = lock_in.run_lock_in(told, seeds=(5,), steps=240)
+def test_training_loss_on_fixed_shards_triggers_the_lock_in_alarm() -> None:
+    found = lock_in.run_lock_in(ignore_progress, seeds=(5,), steps=240)
     assert found.alarms == 1 and found.shares[5] > 0.8
     shares = {(row[0], row[1]): row[-2] for row in found.table.rows}
     redrawn = shares["LSGD, own loss", "shared"]
     assert isinstance(redrawn, float) and redrawn < 0.6
 
 
-def test_bad_workers_and_liars(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_faulty_and_misreporting_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     chosen = {name: faulty_worker.SCENARIOS[name] for name in ("clean", "flip", "nan")}
     monkeypatch.setattr(faulty_worker, "SCENARIOS", chosen)
-    part = faulty_worker.run_faulty_worker(told, seeds=(5,), steps=320)
+    part = faulty_worker.run_faulty_worker(ignore_progress, seeds=(5,), steps=320)
     rows = {(row[0], row[1]): row for row in part.tables[0].rows}
     assert len(rows) == 3 * 4 + 3
     assert rows["flip", "LSGD"][6] == rows["nan", "LSGD"][6] == 0
@@ -203,13 +201,13 @@ def test_bad_workers_and_liars(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_stragglers_wait_under_the_fixed_trigger_only(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "STRAGGLER_ROUNDS", 3)
-    part = cluster.run_stragglers(told)
+    part = cluster.run_stragglers(ignore_progress)
     idle = part.raw["E12"]
     assert isinstance(idle, dict)
     assert idle["fixed 4x"] > 0.6 > 0.05 > idle["total-count 4x"] >= idle["background 4x"] == 0
 
 
-def test_inter_node_bytes_are_the_formula_s() -> None:
+def test_inter_node_traffic_matches_the_formula() -> None:
     workload = load_workload("digits_mlp")
     for method in cluster.group_methods():
         setup = replace(cluster.group_setup(workload, method, 0.1, 1), samples=16 * 4 * 4 * 8)
@@ -219,17 +217,17 @@ def test_inter_node_bytes_are_the_formula_s() -> None:
         assert (expected == 0) == isinstance(method.rule, Independent)
 
 
-def test_exactness_and_faults_come_out() -> None:
+def test_equivalence_and_fault_claims_are_shown() -> None:
     assert equivalence.run_equivalence().claims[0].verdict is ClaimVerdict.SHOWN
-    part = faults.run_faults(told)
+    part = faults.run_faults(ignore_progress)
     assert part.claims[0].verdict is ClaimVerdict.SHOWN
     lost = {row[0]: row[5] for row in part.tables[0].rows}
     assert lost["leader killed in its broadcast"] == 1
     assert lost["follower killed in a broadcast"] == 0
 
 
-def test_a_paused_fleet_is_not_its_beginning() -> None:
-    """A check that a pause could pass by doing nothing would be none."""
+def test_checkpoint_differs_from_the_initial_state() -> None:
+    """Otherwise the resume check could pass without restoring anything."""
     check = equivalence.check_resume(load_workload("digits_tiny"))
     start = equivalence.PlainFleet(
         workload=load_workload("digits_tiny"),
@@ -240,7 +238,7 @@ def test_a_paused_fleet_is_not_its_beginning() -> None:
     assert check.holds and not torch.equal(check.left, start.x)
 
 
-def test_the_mixture_is_learnable_and_always_the_same() -> None:
+def test_gaussian_mixture_is_learnable_and_deterministic() -> None:
     one, other = gaussian_mixture(), gaussian_mixture()
     assert torch.equal(one.split("train")[0], other.split("train")[0])
     found = train(
@@ -258,7 +256,7 @@ def test_the_mixture_is_learnable_and_always_the_same() -> None:
     assert error is not None and 1 < error < 10
 
 
-def test_what_is_tuned() -> None:
+def test_tuned_configurations() -> None:
     found = cases((4, 16), (16, 64), (SYNC, CONTROL))
     assert len(found) == len(set(found)) == 2 * (3 * 2 + 2)
     assert MethodConfig(method=LSGD, workers=4, sync_every=16).name == "LSGD p 4 tau 16"

@@ -1,4 +1,4 @@
-"""E13 and E14 in real processes: one real fleet, and every judge on accounts that are made up."""
+"""E13r and E14r on a real fleet and on synthetic worker outputs."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from shoal.sync import Independent
 STEPS = criteria.ROUNDING_STEPS
 
 
-def told(_: str) -> None:
-    """Progress of no interest."""
+def ignore_progress(_: str) -> None:
+    """Discard progress updates."""
 
 
 @pytest.fixture(scope="module")
@@ -35,17 +35,17 @@ def replayed() -> tuple[dict[str, list[list[int]]], torch.Tensor]:
     trained = {
         f"w{rank}": torch.randint(0, 1024, (STEPS, 4), generator=draw).tolist() for rank in range(3)
     }
-    accounts = {name: {"trained": steps} for name, steps in trained.items()}
-    return trained, processes.replay(accounts, process_worker.leader(), STEPS).x
+    outputs = {name: {"trained": steps} for name, steps in trained.items()}
+    return trained, processes.replay(outputs, process_worker.leader(), STEPS).x
 
 
-def ran(accounts: Mapping[str, Mapping[str, Any]], **changes: Any) -> ProcessRunResult:
+def ran(outputs: Mapping[str, Mapping[str, Any]], **changes: Any) -> ProcessRunResult:
     rounds = tuple(
         {"kind": "round", "step": step, "scores": [1.0, 2.0, 2.0], "leader": "w0"}
         for step in (5, 10, 15, 20)
     )
     whole = ProcessRunResult(
-        exit_code=0, seconds=9.0, rounds=rounds, accounts=accounts, stderr="the end"
+        exit_code=0, seconds=9.0, rounds=rounds, outputs=outputs, stderr="the end"
     )
     return replace(whole, **changes)
 
@@ -54,25 +54,25 @@ def test_e13r_compares_weights_with_one_process(
     replayed: tuple[dict[str, list[list[int]]], torch.Tensor],
 ) -> None:
     trained, x = replayed
-    accounts = {n: {"trained": trained[n], "weights": x[k]} for k, n in enumerate(sorted(trained))}
-    assert processes.judge_weights(ran(accounts)).verdict is ClaimVerdict.SHOWN
-    off = accounts | {"w1": {"trained": trained["w1"], "weights": x[1] * 1.0001}}
+    outputs = {n: {"trained": trained[n], "weights": x[k]} for k, n in enumerate(sorted(trained))}
+    assert processes.judge_weights(ran(outputs)).verdict is ClaimVerdict.SHOWN
+    off = outputs | {"w1": {"trained": trained["w1"], "weights": x[1] * 1.0001}}
     assert processes.judge_weights(ran(off)).verdict is ClaimVerdict.NOT_SHOWN
-    # Workers that never met have other weights: the comparison is one of the rule's rounds.
-    alone = processes.replay(accounts, Independent(), STEPS).x
+    # Independent workers end with other weights, so the check depends on the rounds.
+    alone = processes.replay(outputs, Independent(), STEPS).x
     apart = {n: {"trained": trained[n], "weights": alone[k]} for k, n in enumerate(sorted(trained))}
     assert processes.judge_weights(ran(apart)).verdict is ClaimVerdict.NOT_SHOWN
 
 
-def test_a_fleet_that_did_not_end_in_order_shows_nothing(
+def test_e13r_fails_after_an_abnormal_exit(
     replayed: tuple[dict[str, list[list[int]]], torch.Tensor],
 ) -> None:
     trained, x = replayed
-    accounts = {n: {"trained": trained[n], "weights": x[k]} for k, n in enumerate(sorted(trained))}
+    outputs = {n: {"trained": trained[n], "weights": x[k]} for k, n in enumerate(sorted(trained))}
     for broken in (
-        ran(accounts, exit_code=None, stderr="slow"),
-        ran(accounts, exit_code=1),
-        ran({name: accounts[name] for name in ("w0", "w1")}),
+        ran(outputs, exit_code=None, stderr="slow"),
+        ran(outputs, exit_code=1),
+        ran({name: outputs[name] for name in ("w0", "w1")}),
     ):
         claim = processes.judge_weights(broken)
         assert claim.verdict is ClaimVerdict.NOT_SHOWN
@@ -97,7 +97,7 @@ def survivors() -> dict[str, ProcessRunResult]:
     }
 
 
-def test_e14r_holds_where_everything_took_place_and_ended_well() -> None:
+def test_e14r_holds_when_all_faults_occur_and_runs_finish() -> None:
     assert processes.judge_survival(survivors()).verdict is ClaimVerdict.SHOWN
 
 
@@ -121,31 +121,31 @@ def test_e14r_does_not_hold_otherwise(name: str, changes: dict[str, Any]) -> Non
     assert processes.judge_survival(found).verdict is ClaimVerdict.NOT_SHOWN
 
 
-def test_rounds_lost_are_those_that_are_missing_between_two() -> None:
+def test_lost_rounds_are_counted_from_gaps() -> None:
     steps = (5, 10, 20, 25, 40)
     held = tuple({"step": step, "scores": [1.0], "leader": "w0"} for step in steps)
     assert ran({}, rounds=held).lost == 1 + 2
     assert ran({}, rounds=()).lost == 0
 
 
-def test_without_a_fleet_both_claims_are_not_run_and_say_why(
+def test_claims_are_not_run_when_workers_cannot_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     refused = ran({}, exit_code=2, stderr="a line\nsync = Leader; it cannot be had")
     monkeypatch.setattr(processes, "missing", lambda: None)
-    monkeypatch.setattr(processes, "start", lambda launch, directory: refused)
-    part = processes.run_processes(told)
+    monkeypatch.setattr(processes, "start", lambda scenario, directory: refused)
+    part = processes.run_processes(ignore_progress)
     assert [claim.verdict for claim in part.claims] == [ClaimVerdict.NOT_RUN] * 2
     assert "it cannot be had" in part.reasons["E13r"] == part.reasons["E14r"]
     monkeypatch.setattr(processes, "missing", lambda: "needs torchft")
-    assert processes.run_processes(told).reasons["E14r"] == "needs torchft"
+    assert processes.run_processes(ignore_progress).reasons["E14r"] == "needs torchft"
 
 
-def test_a_fleet_that_does_not_end_is_ended(tmp_path: Path) -> None:
+def test_fleet_is_killed_on_timeout(tmp_path: Path) -> None:
     found = processes.start(
         ProcessScenario(name="slow", steps=10**6, pace_seconds=0.01), tmp_path, timeout=1.0
     )
-    assert found.exit_code is None and found.accounts == {}
+    assert found.exit_code is None and found.outputs == {}
 
 
 @pytest.mark.processes

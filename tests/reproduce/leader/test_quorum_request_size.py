@@ -1,4 +1,4 @@
-"""What the coordinator's column of E7 counts, beside a real call of a real coordinator."""
+"""E7's estimate of coordinator traffic against a real quorum."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from shoal.testing.links import Board, BoardLink
 
 
 @pytest.mark.processes
-def test_a_ballot_is_as_long_as_real_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Numbers of more digits and longer addresses make some difference, so it is not asked for the byte."""
+def test_estimated_request_size_matches_real_requests(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The size varies with the length of numbers and addresses, so allow a tolerance."""
     lighthouse = pytest.importorskip("torchft.coordination", reason="torchft has no wheel here")
     from shoal.distributed.elastic import quorum
     from shoal.distributed.elastic.world import ElasticWorld
@@ -56,5 +58,5 @@ def test_a_ballot_is_as_long_as_real_ones(tmp_path: Path, monkeypatch: pytest.Mo
     assert max(lengths) == pytest.approx(QUORUM_REQUEST_BYTES, rel=0.1)
 
 
-def test_everybodys_ballot_goes_to_the_coordinator_and_all_come_back_to_each() -> None:
+def test_coordinator_traffic_counts_requests_and_replies() -> None:
     assert coordinator_bytes(4) == (4 + 16) * QUORUM_REQUEST_BYTES

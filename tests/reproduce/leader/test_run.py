@@ -1,4 +1,4 @@
-"""``shoal reproduce leader`` from the command line to its files, at a size that takes seconds."""
+"""``shoal reproduce leader`` end to end, with small settings."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ from shoal.reproduce.harness import (
 from shoal.reproduce.leader import criteria, landscapes, long, run
 from shoal.workloads.load import load_workload
 
+pytestmark = pytest.mark.slow
+
 runner = CliRunner()
 
 SETTINGS = long.LeaderLongSettings(
@@ -31,7 +33,7 @@ CELLS = CASES * 2 + CASES * 3
 
 
 def call(*arguments: str) -> tuple[int, str, str]:
-    """Everything in this process, where the small settings are."""
+    """Run the command in this process, where the patches apply."""
     app = typer.Typer()
     register(app)
     result = runner.invoke(app, ["reproduce", "leader", "--processes", "1", *arguments])
@@ -42,7 +44,7 @@ def call(*arguments: str) -> tuple[int, str, str]:
 
 @functools.cache
 def matrices() -> ExperimentResult:
-    """E3 in small, measured once for all tests that look at what comes after."""
+    """Run a small E3 once."""
     return landscapes.run_matrices(instances=1)
 
 
@@ -61,7 +63,7 @@ def short(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     return monkeypatch
 
 
-def test_everything_is_written_and_shown(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_command_writes_files_and_prints_results(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
     out = tmp_path / "d"
     code, shown, logs = call("--quick", "--out", str(out))
     assert code == 0
@@ -101,7 +103,7 @@ def test_strict_exits_3_exactly_when_a_claim_is_not_shown(
     assert call("--json", "--out", str(tmp_path))[0] == 0
 
 
-def test_long_stops_in_order_and_goes_on(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_long_run_stops_at_the_limit_and_resumes(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
     code, _, logs = call("--long", "--long-cells", "5", "--out", str(tmp_path))
     assert code == 75
     assert f"5 of at least {CELLS} long runs are finished" in logs
@@ -125,13 +127,11 @@ def test_long_stops_in_order_and_goes_on(short: pytest.MonkeyPatch, tmp_path: Pa
     bytes_ = next(claim["value"] for claim in document["claims"] if claim["id"] == "L3")
     assert bytes_["as_the_formula_says"] == 1.0
     assert 0.5 < bytes_["largest_share_of_local_sgd"] < 0.52
-    # An optimum at an edge of two rates is certain, and no claim about accuracy survives it.
+    # With two rates the optimum is always at an edge, which fails the accuracy claims.
     assert verdicts["L1"] == verdicts["L2"] == "not shown"
 
 
-def test_sigterm_in_a_long_run_keeps_what_is_finished(
-    short: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_sigterm_keeps_finished_runs(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
     real, started = long.run_trial, []
 
     def killed_in_the_third(*arguments: object) -> object:
@@ -148,7 +148,7 @@ def test_sigterm_in_a_long_run_keeps_what_is_finished(
     assert len(list((tmp_path / "long").iterdir())) == 2
 
 
-def test_cells_of_other_settings_are_refused(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_cache_with_other_settings_is_rejected(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
     call("--long", "--long-cells", "1", "--out", str(tmp_path))
     other = replace(SETTINGS, rounds=3)
     short.setattr(long, "LeaderLongSettings", lambda: other)
@@ -165,7 +165,7 @@ def test_cells_of_other_settings_are_refused(short: pytest.MonkeyPatch, tmp_path
         (("--processes", "0"), "--processes must"),
     ],
 )
-def test_a_mistake_is_one_line_and_writes_nothing(
+def test_invalid_option_prints_one_line_and_writes_nothing(
     tmp_path: Path, arguments: tuple[str, ...], said: str
 ) -> None:
     code, shown, logs = call(*arguments, "--out", str(tmp_path / "d"))
@@ -174,7 +174,7 @@ def test_a_mistake_is_one_line_and_writes_nothing(
     assert shown == "" and not (tmp_path / "d").exists()
 
 
-def test_quick_is_a_named_part_of_the_whole() -> None:
+def test_experiments_cover_all_claims_and_quick_is_a_subset() -> None:
     quick = {spec.id for e in run.EXPERIMENTS if e.when == "always" for spec in e.claims}
     whole = {spec.id for e in run.EXPERIMENTS if e.when != "long" for spec in e.claims}
     judged = {statement.id for statement in criteria.ALL}

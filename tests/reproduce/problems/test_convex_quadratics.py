@@ -39,7 +39,7 @@ def test_points_below_fill_the_ellipsoid() -> None:
     assert losses.mean().item() == pytest.approx(1.2, rel=0.03)
 
 
-def test_expected_loss_after_a_step_is_the_mean_of_many() -> None:
+def test_expected_loss_matches_sampling() -> None:
     task = ConvexQuadratic.random(dimensions=4, condition=5.0, noise=0.7)
     x, leader = (torch.randn(1, 4, generator=draw(s), dtype=torch.float64) for s in (1, 2))
     many = x.repeat(200_000, 1)
@@ -92,7 +92,7 @@ def test_far_beyond_its_conditions_theorem_2_fails() -> None:
 
 
 def test_a_frozen_leader_holds_workers_within_its_bound() -> None:
-    """0 violations in 500; the point of rest is one of the descent too."""
+    """Check 500 cases, and that the minimizer is a fixed point of the update."""
     ratios = []
     for task, _, leader, fraction in random_cases(500):
         penalty = 10 ** (4 * fraction - 2)
@@ -105,7 +105,7 @@ def test_a_frozen_leader_holds_workers_within_its_bound() -> None:
 
 
 def test_most_leaders_turn_the_step_the_right_way_for_a_small_pull_only() -> None:
-    """Theorem 5 at 5 points each, and where it fails (the whole of 20 x 4000 is the reproduction's)."""
+    """Check theorem 5 at five points per quadratic."""
     candidates = 1000
     noise = 3 * 0.5 / sqrt(candidates)
     for dimensions, condition in ((2, 10.0), (10, 100.0), (50, 10.0)):

@@ -19,7 +19,7 @@ def task() -> DigitsTask:
     return load_digits_task()
 
 
-def test_split_has_the_stated_sizes_and_shares_nothing(task: DigitsTask) -> None:
+def test_splits_are_disjoint_with_expected_sizes(task: DigitsTask) -> None:
     assert task.train_images.shape == (1437, 8, 8)
     assert task.test_images.shape == (360, 8, 8)
     assert float(task.train_images.max()) == 1.0
@@ -38,7 +38,7 @@ def test_shifts_move_pixels_and_fill_with_zeros(task: DigitsTask) -> None:
     assert not up[-1].any()
 
 
-def test_a_seed_sees_the_same_samples_however_the_stream_is_cut(task: DigitsTask) -> None:
+def test_sample_stream_is_independent_of_chunking(task: DigitsTask) -> None:
     whole, labels = task.epoch((7, 8), 0, 600)
     pieces = [task.epoch((8,), start, 200) for start in (0, 200, 400)]
     assert torch.equal(torch.cat([x for x, _ in pieces], dim=1)[0], whole[1])
@@ -71,7 +71,7 @@ def test_weights_of_a_seed_do_not_depend_on_its_neighbours() -> None:
         assert torch.equal(ours[1], theirs[0])
 
 
-def test_a_member_computes_the_same_as_its_row(task: DigitsTask) -> None:
+def test_unstacked_model_matches_its_row(task: DigitsTask) -> None:
     model = StackedMLP((4, 5, 6))
     inputs, labels = task.epoch((4, 5, 6), 0, 16)
     stacked = model(inputs)

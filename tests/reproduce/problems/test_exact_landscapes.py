@@ -1,4 +1,4 @@
-"""Double well and rings: where the rules end, against the figures of the notes (E1, E2)."""
+"""Known results on the double well and the sinc landscape (E1, E2)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from shoal.sync.descent import Objective, descend
 
 
 @pytest.mark.parametrize("task", [DoubleWell(), SincLandscape()])
-def test_gradients_are_those_of_the_losses(task: Objective) -> None:
+def test_gradients_match_the_losses(task: Objective) -> None:
     points = torch.randn(50, 2, generator=torch.Generator().manual_seed(0), dtype=torch.float64) * 3
     points.requires_grad_()
     (expected,) = torch.autograd.grad(task.losses(points).sum(), points)
@@ -38,8 +38,8 @@ LR, PENALTY = 0.1, 0.2
 IN_BOTH_WELLS = torch.tensor([[-1.3], [0.8]], dtype=torch.float64)
 
 
-def test_the_leader_is_stationary_and_its_follower_is_where_theory_says() -> None:
-    # The pull comes after the step: this fraction has the penalty's own point of rest.
+def test_leader_and_follower_reach_their_fixed_points() -> None:
+    # Applied after the step, this pull has the fixed point of the penalized objective.
     pull = LR * PENALTY / (1 + LR * PENALTY)
     rule = Leader(sync_every=1, global_sync_every=1, pull=pull)
     found = descend(rule, DoubleWell(), IN_BOTH_WELLS, lr=LR, steps=2000).x
@@ -51,7 +51,7 @@ def test_the_leader_is_stationary_and_its_follower_is_where_theory_says() -> Non
 
 
 @pytest.mark.parametrize("beta", [0.43, 0.9])
-def test_elastic_averaging_rests_where_nobody_is_stationary(beta: float) -> None:
+def test_elastic_averaging_converges_to_nonstationary_points(beta: float) -> None:
     rule = EASGD(sync_every=1, alpha=LR * PENALTY, beta=beta, synchronous=True)
     found = descend(rule, DoubleWell(), IN_BOTH_WELLS, lr=LR, steps=3000)
     assert found.x.flatten().tolist() == pytest.approx([-0.894427, 0.894427], abs=1e-6)
@@ -71,7 +71,7 @@ def test_above_a_quarter_the_follower_joins_its_leader() -> None:
 # E2 -------------------------------------------------------------------------------------------------
 
 
-def test_the_deepest_ring_is_where_it_is_said_to_be() -> None:
+def test_global_minimum_location() -> None:
     task = SincLandscape()
     point = torch.tensor([[rings.GLOBAL_RADIUS, 0.0]], dtype=torch.float64)
     assert abs(task.gradients(point)).max().item() < 1e-12
@@ -114,7 +114,7 @@ def test_elastic_averaging_of_the_figure_ends_in_the_second_ring() -> None:
     torch.testing.assert_close(centers[0], center, rtol=1e-10, atol=1e-10)
 
 
-def test_random_starts_run_at_once_are_the_rules_own_runs() -> None:
+def test_vectorized_descent_matches_the_sync_rules() -> None:
     task = SincLandscape()
     starts = task.random_starts(trials=3, workers=4, seed=5)
     by_rule = [
@@ -143,7 +143,7 @@ def shares(workers: int, trials: int) -> tuple[float, float, float]:
     )
 
 
-def test_four_workers_that_follow_their_leader_get_there_far_more_often() -> None:
+def test_leader_reaches_the_global_minimum_more_often() -> None:
     leader, elastic, alone = shares(4, trials=400)
     assert leader - max(elastic, alone) >= 0.25
     assert (leader, elastic, alone) == pytest.approx((0.425, 0.082, 0.041), abs=0.08)

@@ -1,4 +1,4 @@
-"""Low-rank matrices, against the figures of the notes (E3)."""
+"""Known results on low-rank matrices (E3)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PULL = LR * PENALTY
         (MatrixCompletion.random(rows=6, columns=4, rank=2, seen_share=0.5), 20),
     ],
 )
-def test_gradients_are_those_of_the_losses(task: Objective, numbers: int) -> None:
+def test_gradients_match_the_losses(task: Objective, numbers: int) -> None:
     x = torch.randn(4, numbers, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     x.requires_grad_()
     if isinstance(task, MatrixFactorization):
@@ -40,7 +40,7 @@ def test_gradients_are_those_of_the_losses(task: Objective, numbers: int) -> Non
     torch.testing.assert_close(task.gradients(x.detach()), expected, rtol=1e-9, atol=1e-10)
 
 
-def test_tiny_losses_do_not_drown_in_cancellation() -> None:
+def test_small_losses_avoid_cancellation() -> None:
     task = MatrixFactorization.random(size=200, rank=2)
     off = 1e-9 * torch.ones(1, 400, dtype=torch.float64)
     x = task.factor.reshape(1, -1) + off
@@ -76,7 +76,7 @@ def test_averaging_leaves_a_floor_and_the_leader_none(rank: int) -> None:
     assert elastic_floor(rank) == pytest.approx(0.0125 * rank)
     for run in found:
         assert run["leader"] < 1e-10
-        # No communication does as well: the leader does no harm here, and no good.
+        # Independent workers do equally well.
         assert run["independent"] == pytest.approx(run["leader"], rel=0.1)
 
 
@@ -98,7 +98,7 @@ def test_completion_finds_the_entries_it_has_not_seen() -> None:
 
 
 def pictures(source: str) -> torch.Tensor:
-    """A hundred of Fashion-MNIST, or made-up ones of rank 5."""
+    """Return 100 Fashion-MNIST images or synthetic images of rank 5."""
     if source == "made up":
         draw = torch.Generator().manual_seed(0)
         shapes, shares = torch.rand(5, 784, generator=draw), torch.rand(100, 5, generator=draw)

@@ -18,7 +18,7 @@ from shoal.reproduce.problems.quadratic_study import (
 )
 
 BATCHES = [4**k for k in range(1, 11)]
-# Section 5.3 of the notes, computed there by other code on 120 learning rates, and 40 x 15 for momentum.
+# From an independent implementation: 120 learning rates, and 40 x 15 settings for momentum.
 SGD_STEPS = [1513608, 378337, 96518, 25808, 10496, 7884, 7203, 7064, 7031, 7023]
 SGD_LR = [0.0141, 0.0532, 0.222, 0.758, 1.55, 1.90, 1.90, 1.90, 1.90, 1.90]
 MOMENTUM_STEPS = [1504149, 377520, 88912, 20395, 5332, 1380, 362, 202, 192, 188]
@@ -61,14 +61,14 @@ def test_closed_form_is_the_moment_recursion(setting: RiskModel) -> None:
 
 
 @pytest.mark.parametrize("lr, momentum", [(4 * 0.1**2, 0.81), (1.5**2, 0.25)])
-def test_roots_that_meet_cost_little_accuracy(lr: float, momentum: float) -> None:
+def test_repeated_roots_are_accurate(lr: float, momentum: float) -> None:
     """At h = 1/4, and at h = 1 from the negative side."""
     exact = recursion(setting := HeavyBallRisk(SMALL, lr, momentum), SMALL, 1, 300)
     for step in (1, 2, 10, 300):
         assert sum(setting.risk(step)) == pytest.approx(exact[step], rel=2e-5)
 
 
-def test_the_noise_limit_is_where_the_noise_ends() -> None:
+def test_noise_converges_to_its_limit() -> None:
     for setting in (SgdRisk(SMALL, 0.5), HeavyBallRisk(SMALL, 0.5, 0.8)):
         assert setting.risk(50_000)[1] == pytest.approx(setting.noise_limit, rel=1e-9)
     assert math.isinf(SgdRisk(SMALL, 2.0).noise_limit)
@@ -84,7 +84,7 @@ def test_steps_are_the_first_below_the_goal(batch: int) -> None:
         assert steps_to_goal(SMALL, setting, batch) == first
 
 
-def test_a_goal_below_the_start_is_met_at_step_0_and_out_of_reach_never() -> None:
+def test_trivial_and_unreachable_goals() -> None:
     easy = QuadraticTask(coordinates=3, goal=10.0)
     assert steps_to_goal(easy, SgdRisk(easy, 0.1), 1) == 0
     hard = QuadraticTask(coordinates=3, goal=1e-6)
@@ -95,7 +95,7 @@ def test_a_goal_below_the_start_is_met_at_step_0_and_out_of_reach_never() -> Non
         QuadraticTask(goal=0.0)
 
 
-def test_ruling_settings_out_early_loses_no_optimum() -> None:
+def test_pruning_keeps_the_optimum() -> None:
     """The pruned search against every learning rate at every batch."""
     [*optima] = sgd_optima(SMALL, [4, 64, 4096], learning_rates=60)
     odds = np.geomspace(1e-3 / 1.999, 1.999 / 1e-3, 60)

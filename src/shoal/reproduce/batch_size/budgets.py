@@ -45,7 +45,9 @@ class RepeatSummary:
 
 def summarize_repeats(values: Mapping[int, Sequence[float]]) -> RepeatSummary:
     """Summarize repeats, skipping batch sizes with a missing value."""
-    whole = {batch: row for batch, row in sorted(values.items()) if row and all(map(_finite, row))}
+    whole = {
+        batch: row for batch, row in sorted(values.items()) if row and all(map(math.isfinite, row))
+    }
     pooled = pooled_spread(whole.values())
     return RepeatSummary(
         means={batch: float(np.mean(row)) for batch, row in whole.items()},
@@ -184,7 +186,3 @@ def perfect_to(main: AnalyzedStudy) -> float | None:
     """Return heavy ball's fitted end of perfect scaling, B_ps, if it is usable."""
     found = main.analysis.main.regimes[HEAVY].perfect_to
     return None if found is None else found.value
-
-
-def _finite(value: float) -> bool:
-    return math.isfinite(value)

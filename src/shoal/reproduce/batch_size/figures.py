@@ -53,8 +53,8 @@ def draw_steps(analysis: StudyAnalysis, path: Path) -> None:
     """Plot S with its range over repeats and its fit. Open markers are censored searches."""
     figure, axes = _axes()
     goal = analysis.main
-    for place, curve in enumerate(goal.curves):
-        color, mark = STYLES.get(curve, (OTHERS[place % len(OTHERS)], "o"))
+    for index, curve in enumerate(goal.curves):
+        color, mark = STYLES.get(curve, (OTHERS[index % len(OTHERS)], "o"))
         cells = goal.cells_of(curve)
         known = [c for c in cells if c.centre is not None and c.steps]
         if known:
@@ -85,13 +85,13 @@ def draw_steps(analysis: StudyAnalysis, path: Path) -> None:
 def draw_rates(analysis: StudyAnalysis, path: Path) -> None:
     """Plot the best effective learning rates against the linear and square-root rules."""
     figure, axes = _axes()
-    for place, curve in enumerate(analysis.main.curves):
-        color, mark = STYLES.get(curve, (OTHERS[place % len(OTHERS)], "o"))
+    for index, curve in enumerate(analysis.main.curves):
+        color, mark = STYLES.get(curve, (OTHERS[index % len(OTHERS)], "o"))
         rows = [o for o in analysis.main.optima if o.curve == curve]
         x = np.array([o.global_batch for o in rows], dtype=np.float64)
         y = [o.effective_lr for o in rows]
         axes.plot(x, y, mark + "-", color=color, linewidth=1, label=curve.replace("_", " "))
-        if place == 0 and rows:
+        if index == 0 and rows:
             axes.plot(x, y[0] * x / x[0], "--", color=GRAY, linewidth=1, label="linear")
             axes.plot(x, y[0] * np.sqrt(x / x[0]), "-.", color=GRAY, linewidth=1, label="root")
     _finish(figure, axes, path, "best lr / (1 - momentum)")

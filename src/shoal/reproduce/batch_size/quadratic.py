@@ -188,19 +188,19 @@ def build_table(study: QuadraticStudy) -> ResultTable:
         (
             f"{one.global_batch:,}",
             one.steps,
-            REFERENCE_SGD[place],
+            REFERENCE_SGD[index],
             one.lr,
-            study.cautious_sgd[place].steps,
+            study.cautious_sgd[index].steps,
             two.steps,
-            REFERENCE_MOMENTUM[place],
+            REFERENCE_MOMENTUM[index],
             two.effective_lr,
             two.momentum,
-            study.cautious_momentum[place].steps,
+            study.cautious_momentum[index].steps,
         )
-        for place, (one, two) in enumerate(zip(study.sgd, study.momentum, strict=True))
+        for index, (one, two) in enumerate(zip(study.sgd, study.momentum, strict=True))
     )
     fits = {name: fit(getattr(study, name)) for name in ("sgd", "momentum")}
-    words = "; ".join(
+    text = "; ".join(
         f"{name}: S_min {found.s_min:,.0f}, E_min {found.e_min:.3g}, B_crit {found.b_crit:,.0f}, rms "
         f"{found.rms:.2f}"
         for name, found in fits.items()
@@ -221,7 +221,7 @@ def build_table(study: QuadraticStudy) -> ResultTable:
         ),
         rows=rows,
         note=(
-            f"h = 1/i, i = 1..10^4, gradient variance h/B. Fits: {words}. The reference is an "
+            f"h = 1/i, i = 1..10^4, gradient variance h/B. Fits: {text}. The reference is an "
             "independent implementation with coarser grids."
         ),
     )

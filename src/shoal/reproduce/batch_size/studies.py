@@ -24,7 +24,6 @@ SGD, HEAVY, NESTEROV = "sgd", "heavy_ball", "nesterov"
 BATCHES = tuple(2**k for k in range(11))
 QUICK_BATCHES = tuple(2**k for k in range(1, 9))
 FULL_STEPS = 1_000
-TRAIN_SAMPLES = 1024
 
 _RATES = Log(min=3e-3, max=8.0)
 _MOMENTA = ReverseLog(min=0.0, max=0.99)

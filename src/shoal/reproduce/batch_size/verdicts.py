@@ -155,10 +155,10 @@ def _judge_goals(analysis: StudyAnalysis, seeds: Sequence[int]) -> ClaimResult:
         value[f"{curve} B_crit spread"] = spread
         steps = [mean_steps(analysis, curve, goal) for goal in order]
         rising = all(
-            steps[place][b] >= steps[place + 1][b]
-            for place in range(len(GOALS) - 1)
-            for b in steps[place]
-            if b in steps[place + 1]
+            steps[index][b] >= steps[index + 1][b]
+            for index in range(len(GOALS) - 1)
+            for b in steps[index]
+            if b in steps[index + 1]
         )
         holds = holds and spread <= criteria.BORDERS_WITHIN and rising
     return criteria.P8.judge(holds=holds, value=value, seeds=seeds)
@@ -169,8 +169,8 @@ def _judge_edges(
 ) -> ClaimResult:
     left = [f"{curve} at {batch}" for curve, batch in at_boundary(analysis) if curve != NESTEROV]
     moved = sum(curve != NESTEROV for curve, _ in recentred)
-    words = f"{moved} points recentred; at a boundary now: {', '.join(left) or 'none'}"
-    return criteria.P10.judge(holds=not left, value=words, seeds=seeds)
+    text = f"{moved} points recentred; at a boundary now: {', '.join(left) or 'none'}"
+    return criteria.P10.judge(holds=not left, value=text, seeds=seeds)
 
 
 def judge_quick(analysis: StudyAnalysis, seeds: Sequence[int]) -> tuple[ClaimResult, ClaimResult]:

@@ -53,12 +53,12 @@ def draw_accuracies(rows: DigitsResults, path: Path) -> None:
     figure = new_figure(9, 4.6)
     axes = figure.subplots()
     names = [method.name for method in METHODS]
-    for place, name in enumerate(names):
+    for index, name in enumerate(names):
         values = np.sort(rows.main[name].accuracy)
         color = {LINEAR: ORANGE, DYNAMIC: BLUE}.get(name, GRAY)
-        spread = place + np.linspace(-0.22, 0.22, len(values))
+        spread = index + np.linspace(-0.22, 0.22, len(values))
         axes.plot(values, spread, "o", color=color, markersize=4.5, alpha=0.75)
-        axes.plot([values.mean()] * 2, [place - 0.36, place + 0.36], color=color, linewidth=2.4)
+        axes.plot([values.mean()] * 2, [index - 0.36, index + 0.36], color=color, linewidth=2.4)
     axes.set_yticks(range(len(names)), names)
     axes.invert_yaxis()
     axes.set_xlabel("test accuracy, % (dot: one seed, bar: mean)")

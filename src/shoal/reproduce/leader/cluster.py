@@ -17,7 +17,13 @@ from shoal.reproduce.leader.methods import (
     format_number,
     standard_error,
 )
-from shoal.reproduce.leader.training import ERROR, TrainedFleet, error_columns, model_bytes, train
+from shoal.reproduce.leader.training import (
+    ERROR,
+    TrainedFleet,
+    count_model_bytes,
+    error_columns,
+    train,
+)
 from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.simulation.clock import StepTimeModel
 from shoal.simulation.config import SimulationConfig
@@ -292,7 +298,7 @@ def inter_formula(setup: SimulationConfig, method: GroupMethod, rounds: int) -> 
     nodes = {worker: setup.resolved_network.node(worker) for worker in everyone}
     scores = link_bytes(TransferRecord(kind="scores", workers=everyone, size=12), nodes)["inter"]
     broadcasts = rounds if method.global_every is None else rounds // method.global_every
-    return rounds * scores + broadcasts * (GROUPS - 1) * model_bytes(setup)
+    return rounds * scores + broadcasts * (GROUPS - 1) * count_model_bytes(setup.workload)
 
 
 def judge_groups(found: Mapping[str, GroupRuns], seeds: Sequence[int]) -> ClaimResult:

@@ -27,8 +27,8 @@ from shoal.reproduce.leader.training import (
     ERROR,
     LOSS,
     TrainedFleet,
+    count_model_bytes,
     leader_shares,
-    model_bytes,
     train,
 )
 from shoal.reproduce.leader.tuning import Score, TuningResult, tune
@@ -197,12 +197,12 @@ class MethodComparison:
     """All runs of the digits comparison.
 
     Attributes:
-        message: model size N in bytes.
+        model_bytes: model size N in bytes.
         runs: results by method, (p, tau) and seed. Methods without a period appear under every tau.
     """
 
     settings: ComparisonSettings
-    message: int
+    model_bytes: int
     tuned: TuningResult[MethodConfig]
     runs: Mapping[str, Mapping[tuple[int, int], tuple[RunMetrics, ...]]]
 
@@ -263,8 +263,8 @@ def run_comparison(settings: ComparisonSettings, pool: JobPool) -> MethodCompari
             found.setdefault(case.method, {})[case.workers, tau] = tuple(
                 RunMetrics.from_values(values[case, at, seed]) for seed in settings.seeds
             )
-    message = model_bytes(make_setup(wanted[0], settings, digits(), 0.1, 0))
-    return MethodComparison(settings=settings, message=message, tuned=tuned, runs=found)
+    model_bytes = count_model_bytes(digits())
+    return MethodComparison(settings=settings, model_bytes=model_bytes, tuned=tuned, runs=found)
 
 
 def run_tuning_jobs(

@@ -50,35 +50,35 @@ INDISTINGUISHABLE = 2.0
 """Standard errors within which two methods are called indistinguishable."""
 
 
-def differences(found: MethodComparison) -> dict[tuple[int, int], Array]:
+def differences(results: MethodComparison) -> dict[tuple[int, int], Array]:
     """Return the test error of LSGD's leader minus synchronous SGD's, by (p, tau) and seed."""
     return {
-        cell: found.output_errors(LSGD, cell) - found.output_errors(SYNC, cell)
-        for cell in found.cells
+        cell: results.output_errors(LSGD, cell) - results.output_errors(SYNC, cell)
+        for cell in results.cells
     }
 
 
-def bytes_exact(found: MethodComparison) -> bool:
+def bytes_exact(results: MethodComparison) -> bool:
     """Return whether every LSGD run sent exactly the predicted number of bytes."""
     exact = True
-    for p, tau in found.cells:
-        for run in found.runs[LSGD][p, tau]:
+    for p, tau in results.cells:
+        for run in results.runs[LSGD][p, tau]:
             rounds = run.steps / tau
             exact = exact and rounds == run.rounds
-            exact = exact and run.bytes == run.rounds * round_bytes(p, found.message)
+            exact = exact and run.bytes == run.rounds * round_bytes(p, results.model_bytes)
     return exact
 
 
-def judge_accuracy(found: MethodComparison) -> tuple[ClaimResult, ClaimResult]:
+def judge_accuracy(results: MethodComparison) -> tuple[ClaimResult, ClaimResult]:
     """Judge E7 for each (p, tau), and E7m on their average."""
-    seeds = found.settings.seeds
-    by_cell = differences(found)
+    seeds = results.settings.seeds
+    by_cell = differences(results)
     within = {
         cell: float(d.mean()) <= criteria.STANDARD_ERRORS_EQUAL * standard_error(d)
         for cell, d in by_cell.items()
     }
     worst = max(by_cell.values(), key=lambda d: float(d.mean()))
-    exact = bytes_exact(found)
+    exact = bytes_exact(results)
     each = criteria.E7.judge(
         holds=exact and all(within.values()),
         value={
@@ -101,36 +101,37 @@ def judge_accuracy(found: MethodComparison) -> tuple[ClaimResult, ClaimResult]:
     return each, together
 
 
-def accuracy_table(found: MethodComparison) -> ResultTable:
+def accuracy_table(results: MethodComparison) -> ResultTable:
     """Tabulate the test errors."""
     rows: list[tuple[TableCell, ...]] = []
-    for cell in found.cells:
+    for cell in results.cells:
         for method in METHODS:
-            models = (format_mean_error(found.errors(method, cell, model)) for model in MODELS)
-            rows.append((*cell, method, format_number(found.lr(method, cell)), *models))
-    count = len(found.settings.seeds)
+            models = (format_mean_error(results.errors(method, cell, model)) for model in MODELS)
+            rows.append((*cell, method, format_number(results.lr(method, cell)), *models))
+    count = len(results.settings.seeds)
     return ResultTable(
         title=f"E7: digits, test error in percent, mean (standard error) of {count} seeds",
         columns=("p", "tau", "method", "lr", *MODELS),
         rows=tuple(rows),
         note=(
-            f"{found.tuned.trials} learning rates x {len(found.settings.tuning_seeds)} seeds tried for each "
-            f"method and cell; {found.settings.samples} samples each. {MODELS_NOTE}"
+            f"{results.tuned.trials} learning rates x {len(results.settings.tuning_seeds)} seeds tried "
+            f"for each "
+            f"method and cell; {results.settings.samples} samples each. {MODELS_NOTE}"
         ),
     )
 
 
-def bytes_table(found: MethodComparison) -> ResultTable:
+def bytes_table(results: MethodComparison) -> ResultTable:
     """Tabulate measured and predicted bytes per step."""
     rows: list[tuple[TableCell, ...]] = []
-    for p, tau in found.cells:
+    for p, tau in results.cells:
         for method in METHODS:
-            runs = found.runs[method][p, tau]
+            runs = results.runs[method][p, tau]
             counted = runs[0].bytes / runs[0].steps
-            error = float(found.output_errors(method, (p, tau)).mean())
+            error = float(results.output_errors(method, (p, tau)).mean())
             row: tuple[TableCell, ...] = (p, tau, method, format_number(counted))
             if method == LSGD:
-                formula = round_bytes(p, found.message) / tau
+                formula = round_bytes(p, results.model_bytes) / tau
                 scores = SCORE_BYTES * p * (p - 1) / tau
                 row += (
                     format_number(formula),
@@ -138,10 +139,10 @@ def bytes_table(found: MethodComparison) -> ResultTable:
                     format_number(coordinator_bytes(p) / tau),
                 )
             else:
-                row += (format_number(_formula(method, p, tau, found.message)), None, None)
+                row += (format_number(_formula(method, p, tau, results.model_bytes)), None, None)
             rows.append((*row, round(error, 2)))
     return ResultTable(
-        title=f"E7: bytes per step of the fleet, N = {found.message}",
+        title=f"E7: bytes per step of the fleet, N = {results.model_bytes}",
         columns=(
             "p",
             "tau",
@@ -168,57 +169,62 @@ def coordinator_bytes(workers: int) -> int:
     return QUORUM_REQUEST_BYTES * (workers + workers * workers)
 
 
-def _formula(method: str, workers: int, tau: int, message: int) -> float:
+def _formula(method: str, workers: int, tau: int, model_bytes: int) -> float:
     if method == CONTROL:
         return 0.0
-    return 2 * (workers - 1) * message / (tau if method in PERIODIC else 1)
+    return 2 * (workers - 1) * model_bytes / (tau if method in PERIODIC else 1)
 
 
-def describe_ties(found: MethodComparison) -> str:
+def describe_ties(results: MethodComparison) -> str:
     """Describe the settings in which no method is distinguishable from independent workers."""
-    alone = [cell for cell in found.cells if not _differs_from_control(found, cell)]
+    alone = [cell for cell in results.cells if not _differs_from_control(results, cell)]
     listed = ", ".join(f"p {p} tau {tau}" for p, tau in alone)
     return (
-        f"E7: in {len(alone)} of {len(found.cells)} cells{' (' + listed + ')' if alone else ''} no method that "
-        f"communicates differs by more than {INDISTINGUISHABLE:g} standard errors from the best worker of "
+        f"E7: in {len(alone)} of {len(results.cells)} cells{' (' + listed + ')' if alone else ''} no method "
+        f"that communicates differs by more than {INDISTINGUISHABLE:g} standard errors from the best worker of "
         "those that do not: there the methods are indistinguishable by accuracy."
     )
 
 
-def _differs_from_control(found: MethodComparison, cell: tuple[int, int]) -> bool:
-    control = np.array(found.errors(CONTROL, cell, "best worker"))
+def _differs_from_control(results: MethodComparison, cell: tuple[int, int]) -> bool:
+    control = np.array(results.errors(CONTROL, cell, "best worker"))
     for method in METHODS[:-1]:
-        difference = found.output_errors(method, cell) - control
+        difference = results.output_errors(method, cell) - control
         if abs(difference.mean()) > INDISTINGUISHABLE * standard_error(difference):
             return True
     return False
 
 
-def edges(found: MethodComparison) -> tuple[str, ...]:
+def edges(results: MethodComparison) -> tuple[str, ...]:
     """Return a caveat if a tuned learning rate is at the edge of the grid."""
-    if not found.tuned.at_edge:
+    if not results.tuned.at_edge:
         return ()
-    named = ", ".join(case.name for case in found.tuned.at_edge)
+    named = ", ".join(case.name for case in results.tuned.at_edge)
     return (f"E7: the best learning rate is at an edge of those tried for {named}.",)
 
 
 def summarize(
-    found: MethodComparison, shares_locked: Mapping[int, float], alarms: int
+    results: MethodComparison, shares_locked: Mapping[int, float], alarms: int
 ) -> ExperimentResult:
     """Judge E7-E9, given the top leader's share by seed and the alarm count on fixed shards."""
     return ExperimentResult(
         claims=(
-            *judge_accuracy(found),
-            judge_speed(found),
-            judge_leaders(found, shares_locked, alarms),
+            *judge_accuracy(results),
+            judge_speed(results),
+            judge_leaders(results, shares_locked, alarms),
         ),
-        tables=(accuracy_table(found), bytes_table(found), time_table(found), leader_table(found)),
-        raw={"digits": _raw(found)},
+        tables=(
+            accuracy_table(results),
+            bytes_table(results),
+            time_table(results),
+            leader_table(results),
+        ),
+        raw={"digits": _raw(results)},
         figures=(
             FigureSpec(
                 name="errors",
                 caption="E7: test error of every method's output model, mean and standard error",
-                draw=lambda path: figures.draw_errors(_bars(found), path),
+                draw=lambda path: figures.draw_errors(_bars(results), path),
             ),
             FigureSpec(
                 name="curves",
@@ -226,10 +232,10 @@ def summarize(
                     "E8: validation error of the mean at p = 16, tau = 64, mean over seeds "
                     "(seconds are simulated)"
                 ),
-                draw=lambda path: figures.draw_curves(_curves(found), path),
+                draw=lambda path: figures.draw_curves(_curves(results), path),
             ),
         ),
-        caveats=(describe_ties(found), *edges(found)),
+        caveats=(describe_ties(results), *edges(results)),
     )
 
 
@@ -238,24 +244,26 @@ def time_to(run: RunMetrics, model: str) -> tuple[float, float]:
     return run.reached.get(model) or (run.steps, run.seconds)
 
 
-def log_ratios(found: MethodComparison, other: str, which: int) -> Array:
+def log_ratios(results: MethodComparison, other: str, which: int) -> Array:
     """Return mean ln(LSGD's time / the other's time) by seed, in steps (``which`` = 0) or seconds (1)."""
     by_cell = [
         [
-            log(time_to(mine, "mean")[which] / time_to(theirs, "mean")[which])
-            for mine, theirs in zip(found.runs[LSGD][cell], found.runs[other][cell], strict=True)
+            log(time_to(lsgd_run, "mean")[which] / time_to(baseline, "mean")[which])
+            for lsgd_run, baseline in zip(
+                results.runs[LSGD][cell], results.runs[other][cell], strict=True
+            )
         ]
-        for cell in found.cells
+        for cell in results.cells
     ]
     return np.mean(np.array(by_cell), axis=0)
 
 
-def judge_speed(found: MethodComparison) -> ClaimResult:
+def judge_speed(results: MethodComparison) -> ClaimResult:
     """Judge E8."""
     holds, value = True, dict[str, float]()
     for other in (ELASTIC, CONTROL):
         for which, unit in enumerate(("steps", "seconds")):
-            ratios = log_ratios(found, other, which)
+            ratios = log_ratios(results, other, which)
             mean, error = float(ratios.mean()), standard_error(ratios)
             holds = holds and mean < -criteria.STANDARD_ERRORS_FASTER * error
             value |= {
@@ -264,27 +272,27 @@ def judge_speed(found: MethodComparison) -> ClaimResult:
             }
     # These baselines are context for the claim and do not affect its verdict.
     for other in (LOCAL, SYNC):
-        ratio = float(np.exp(log_ratios(found, other, 0).mean()))
+        ratio = float(np.exp(log_ratios(results, other, 0).mean()))
         value[f"for comparison, time ratio to {other}, steps"] = ratio
-    return criteria.E8.judge(holds=holds, value=value, seeds=found.settings.seeds)
+    return criteria.E8.judge(holds=holds, value=value, seeds=results.settings.seeds)
 
 
-def time_table(found: MethodComparison) -> ResultTable:
+def time_table(results: MethodComparison) -> ResultTable:
     """Tabulate the time to the target."""
     rows: list[tuple[TableCell, ...]] = []
-    for cell in found.cells:
+    for cell in results.cells:
         for method in METHODS:
-            runs = found.runs[method][cell]
+            runs = results.runs[method][cell]
             steps = (_reached(runs, model, 0) for model in MODELS)
             rows.append((*cell, method, *steps, _reached(runs, "mean", 1)))
     return ResultTable(
-        title=f"E8: steps to {found.settings.target:.0%} validation error (simulated clock)",
+        title=f"E8: steps to {results.settings.target:.0%} validation error (simulated clock)",
         columns=("p", "tau", "method", *MODELS, "virtual s, mean"),
         rows=tuple(rows),
         note=(
             "Mean over the seeds that reached the target, with their count in parentheses. "
             "Models are evaluated once per round, or every 1,024 samples if rounds are "
-            f"shorter. Synchronous SGD uses the interval of tau = {found.settings.periods[0]}. "
+            f"shorter. Synchronous SGD uses the interval of tau = {results.settings.periods[0]}. "
             "Only LSGD has a leader during training."
         ),
     )
@@ -294,18 +302,18 @@ def _reached(runs: tuple[RunMetrics, ...], model: str, which: int) -> TableCell:
     known = [run.reached[model] for run in runs if model in run.reached]
     if not known:
         return None
-    there = [found[which] for found in known if found is not None]
+    there = [results[which] for results in known if results is not None]
     mean = format_number(float(np.mean(there))) if there else "never"
     return f"{mean} ({len(there)})"
 
 
 def judge_leaders(
-    found: MethodComparison, shares_locked: Mapping[int, float], alarms: int
+    results: MethodComparison, shares_locked: Mapping[int, float], alarms: int
 ) -> ClaimResult:
     """Judge E9."""
     shares = [
         max(run.shares.values())
-        for (p, _), runs in found.runs[LSGD].items()
+        for (p, _), runs in results.runs[LSGD].items()
         if p == 4
         for run in runs
     ]
@@ -319,27 +327,27 @@ def judge_leaders(
             "of": len(shares_locked),
             "least_share_fixed_shards": min(shares_locked.values()),
         },
-        seeds=(*found.settings.seeds, *shares_locked),
+        seeds=(*results.settings.seeds, *shares_locked),
     )
 
 
-def leader_table(found: MethodComparison) -> ResultTable:
+def leader_table(results: MethodComparison) -> ResultTable:
     """Tabulate the leader distribution and switch rate."""
     rows: list[tuple[TableCell, ...]] = []
-    for (p, tau), runs in found.runs[LSGD].items():
+    for (p, tau), runs in results.runs[LSGD].items():
         shares = [max(run.shares.values()) for run in runs]
         switches = [run.switches / max(run.rounds - 1, 1) for run in runs]
         entropies = [run.entropy / log(p) for run in runs]
         models = (
-            round(float(np.mean(found.errors(LSGD, (p, tau), m) or [np.nan])), 2) for m in MODELS
+            round(float(np.mean(results.errors(LSGD, (p, tau), m) or [np.nan])), 2) for m in MODELS
         )
         numbers = (float(np.mean(shares)), max(shares), np.mean(switches), np.mean(entropies))
         cells = (None if np.isnan(model) else model for model in models)
         rows.append((p, tau, *cells, *(round(float(n), 3) for n in numbers)))
     control: list[tuple[TableCell, ...]] = []
-    for p in found.settings.workers:
-        cell = (p, found.settings.periods[-1])
-        errors = (found.errors(CONTROL, cell, m) for m in MODELS)
+    for p in results.settings.workers:
+        cell = (p, results.settings.periods[-1])
+        errors = (results.errors(CONTROL, cell, m) for m in MODELS)
         means = (round(float(np.mean(e)), 2) if e else None for e in errors)
         control.append((p, CONTROL, *means, None, None, None, None))
     return ResultTable(
@@ -357,29 +365,29 @@ def leader_table(found: MethodComparison) -> ResultTable:
     )
 
 
-def _bars(found: MethodComparison) -> dict[tuple[int, int], dict[str, tuple[float, float]]]:
+def _bars(results: MethodComparison) -> dict[tuple[int, int], dict[str, tuple[float, float]]]:
     return {
         cell: {
             method: (
-                float(found.output_errors(method, cell).mean()),
-                standard_error(found.output_errors(method, cell)),
+                float(results.output_errors(method, cell).mean()),
+                standard_error(results.output_errors(method, cell)),
             )
             for method in METHODS
         }
-        for cell in found.cells
+        for cell in results.cells
     }
 
 
-def _curves(found: MethodComparison) -> dict[str, Mapping[str, tuple[Array, Array]]]:
+def _curves(results: MethodComparison) -> dict[str, Mapping[str, tuple[Array, Array]]]:
     """Return the mean model's validation curves by x-axis quantity and method."""
-    cell = found.cells[-1]
+    cell = results.cells[-1]
     places: Mapping[str, Callable[[Any], float]] = {
         "samples": lambda at: at[0],
         "bytes": lambda at: at[1],
         "virtual seconds (simulated)": lambda at: at[2],
     }
     return {
-        quantity: {method: _curve(found.runs[method][cell], where) for method in METHODS}
+        quantity: {method: _curve(results.runs[method][cell], where) for method in METHODS}
         for quantity, where in places.items()
     }
 
@@ -391,12 +399,12 @@ def _curve(runs: tuple[RunMetrics, ...], where: Callable[[Any], float]) -> tuple
     return at, np.mean(np.array(errors), axis=0)
 
 
-def _raw(found: MethodComparison) -> Mapping[str, object]:
+def _raw(results: MethodComparison) -> Mapping[str, object]:
     return {
-        "tuned": {case.name: lr for case, lr in found.tuned.best.items()},
+        "tuned": {case.name: lr for case, lr in results.tuned.best.items()},
         "trials": {
             case.name: {f"{lr:g}": list(score) for lr, score in scores.items()}
-            for case, scores in found.tuned.scores.items()
+            for case, scores in results.tuned.scores.items()
         },
         "runs": {
             f"{method} p {p} tau {tau}": [
@@ -411,7 +419,7 @@ def _raw(found: MethodComparison) -> Mapping[str, object]:
                 }
                 for run in runs
             ]
-            for method, by_cell in found.runs.items()
+            for method, by_cell in results.runs.items()
             for (p, tau), runs in by_cell.items()
         },
     }
@@ -424,8 +432,8 @@ def run_digits(context: ExperimentContext) -> ExperimentResult:
     # Cache under --long, so that resuming the long runs does not repeat these.
     cache = open_cache(options.directory / "digits", settings) if options.is_long else None
     with JobPool(context.processes, cache, on_result=lambda job, _: context.tick(job.name)) as pool:
-        found = run_comparison(settings, pool)
+        results = run_comparison(settings, pool)
     locked = run_lock_in(context.tick)
-    part = summarize(found, locked.shares, locked.alarms)
+    part = summarize(results, locked.shares, locked.alarms)
     raw = {**part.raw, "E9": {"fixed_shards_shares": locked.shares, "alarms": locked.alarms}}
     return replace(part, tables=(*part.tables, locked.table), raw=raw)

@@ -43,10 +43,10 @@ def base_setup() -> SimulationConfig:
     )
 
 
-def scenarios(quiet: TrainedFleet) -> dict[str, dict[str, Any]]:
+def scenarios(baseline: TrainedFleet) -> dict[str, dict[str, Any]]:
     """Return each scenario's overrides, using the fault-free run to pick the victim and the time."""
-    struck = quiet.rounds[FAULT_ROUND]
-    end, leader = float(struck["virtual_seconds"]), int(struck["leader"])
+    fault_round = baseline.rounds[FAULT_ROUND]
+    end, leader = float(fault_round["virtual_seconds"]), int(fault_round["leader"])
     follower = (leader + 1) % WORKERS
 
     def kill(worker: int, at: float) -> dict[str, Any]:
@@ -81,11 +81,11 @@ class RecoveryResult:
 def run_faults(tick: Callable[[str], None]) -> ExperimentResult:
     """Run E14, including a fault-free baseline and the control."""
     base = base_setup()
-    quiet = train(base)
+    baseline = train(base)
     tick(f"E14, {BASELINE}")
-    found: dict[str, RecoveryResult] = {BASELINE: _summarize(quiet, base)}
-    trained: dict[str, TrainedFleet] = {BASELINE: quiet}
-    for name, changes in scenarios(quiet).items():
+    found: dict[str, RecoveryResult] = {BASELINE: _summarize(baseline, base)}
+    trained: dict[str, TrainedFleet] = {BASELINE: baseline}
+    for name, changes in scenarios(baseline).items():
         setup = replace(base, **changes)
         trained[name] = train(setup)
         found[name] = _summarize(trained[name], setup)
@@ -95,12 +95,12 @@ def run_faults(tick: Callable[[str], None]) -> ExperimentResult:
         (
             name,
             *error_columns(trained[name]),
-            survived.lost,
+            recovery.lost,
             len(trained[name].rounds),
-            survived.ended,
-            format_number(survived.seconds),
+            recovery.ended,
+            format_number(recovery.seconds),
         )
-        for name, survived in found.items()
+        for name, recovery in found.items()
     )
     alone = (CONTROL, *error_columns(control), None, None, control.record.ended)
     table = ResultTable(

@@ -52,9 +52,9 @@ def run_lock_in(
     rows: list[tuple[TableCell, ...]] = []
     shares: dict[int, float] = {}
     alarms = 0
-    for place, (name, rule, shards) in enumerate(methods):
+    for index, (name, rule, shards) in enumerate(methods):
         runs = [train(_setup(rule, shards, seed, steps)) for seed in seeds]
-        if place == 0:
+        if index == 0:
             shares = {s: max(leader_shares(r).values()) for s, r in zip(seeds, runs, strict=True)}
             alarms = sum(_alarmed(run) for run in runs)
         rows.append((name, shards, *_models(runs), _largest(runs), sum(map(_alarmed, runs))))

@@ -44,7 +44,7 @@ from shoal.reproduce.leader.methods import (
     make_rule,
     standard_error,
 )
-from shoal.reproduce.leader.training import ERROR, LOSS, model_bytes, round_bytes, train
+from shoal.reproduce.leader.training import ERROR, LOSS, count_model_bytes, round_bytes, train
 from shoal.reproduce.leader.tuning import TuningResult, tune
 from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.simulation.clock import StepTimeModel
@@ -107,24 +107,19 @@ def open_cache(directory: Path, settings: LeaderLongSettings, workload: Workload
     return ResultCache(directory=directory, settings=known)
 
 
-def count_model_bytes(workload: Workload) -> int:
-    """Return the model size N in bytes."""
-    return sum(p.numel() * p.element_size() for p in workload.build(0).parameters())
-
-
 @dataclass(kw_only=True)
 class LeaderLongResults:
     """The finished part of the experiment.
 
     Attributes:
-        message: model size N in bytes.
+        model_bytes: model size N in bytes.
         tuned: the learning rates, or None until tuning ends.
         finished: results of the final runs, by configuration and seed.
         trials: number of finished tuning runs.
     """
 
     settings: LeaderLongSettings
-    message: int
+    model_bytes: int
     tuned: TuningResult[MethodConfig] | None = None
     finished: dict[tuple[MethodConfig, int], JobResult] = field(
         default_factory=dict[tuple[MethodConfig, int], JobResult]
@@ -166,10 +161,10 @@ def run_trial(case: MethodConfig, settings: LeaderLongSettings, lr: float) -> di
     """Run one tuning trial and return the output model's validation error and loss."""
     started = time.perf_counter()
     trained = train(make_setup(case, settings, load_images(settings), lr, settings.tuning_seed))
-    found = trained.validation[OUTPUT_MODEL[case.method]]
+    results = trained.validation[OUTPUT_MODEL[case.method]]
     return {
-        "error": found[ERROR],
-        "loss": found[LOSS],
+        "error": results[ERROR],
+        "loss": results[LOSS],
         "seconds": round(time.perf_counter() - started, 1),
     }
 
@@ -186,7 +181,6 @@ def run_final(
         evaluate_every_samples=settings.evaluate_every,
     )
     outcome = extract_metrics(train(setup), setup)
-    assert model_bytes(setup) == count_model_bytes(workload)
     return {
         "lr": lr,
         "errors": dict(outcome.errors),
@@ -207,41 +201,41 @@ def run_long(context: ExperimentContext) -> ExperimentResult:
     settings = LeaderLongSettings()
     workload = load_images(settings)
     cache = open_cache(context.options.directory / "long", settings, workload)
-    found = LeaderLongResults(settings=settings, message=count_model_bytes(workload))
+    results = LeaderLongResults(settings=settings, model_bytes=count_model_bytes(workload))
     finals: dict[tuple[MethodConfig, int], TrainingJob] = {}
-    with context.resumable_jobs(cache, found.min_runs) as pool:
+    with context.resumable_jobs(cache, results.min_runs) as pool:
         trials = partial(run_tuning_jobs, pool, run_trial, settings)
-        found.tuned = tune(settings.cases, settings.rates, trials, extensions=settings.extensions)
+        results.tuned = tune(settings.cases, settings.rates, trials, extensions=settings.extensions)
         for seed in settings.seeds:
-            for case, lr in found.tuned.best.items():
+            for case, lr in results.tuned.best.items():
                 finals[case, seed] = TrainingJob(
                     name=f"final {case.name} lr {lr:g} seed {seed}",
                     run=partial(run_final, case, settings, lr, seed),
                 )
         pool.run(list(finals.values()))
-        found.is_complete = True
-    found.finished = {
+        results.is_complete = True
+    results.finished = {
         key: pool.finished[job.name] for key, job in finals.items() if job.name in pool.finished
     }
-    found.trials = len(pool.finished) - len(found.finished)
-    return summarize(found)
+    results.trials = len(pool.finished) - len(results.finished)
+    return summarize(results)
 
 
 METHODS = (LSGD, SYNC, LOCAL, ELASTIC, DOWNPOUR, CONTROL)
 TARGET_PERCENT = 20.0
 
 
-def summarize(found: LeaderLongResults) -> ExperimentResult:
+def summarize(results: LeaderLongResults) -> ExperimentResult:
     """Summarize the finished runs."""
-    done = found.trials + len(found.finished)
-    status = f"{done} of at least {found.min_runs} long runs are finished."
+    done = results.trials + len(results.finished)
+    status = f"{done} of at least {results.min_runs} long runs are finished."
     return ExperimentResult(
-        claims=judge_long(found) if found.is_complete else (),
-        tables=(build_table(found), trial_table(found)) if found.tuned is not None else (),
-        raw={"long": {f"{c.name} seed {s}": dict(v) for (c, s), v in found.finished.items()}},
-        figures=_figures(found),
-        unfinished=None if found.is_complete else status,
-        caveats=_edges(found),
+        claims=judge_long(results) if results.is_complete else (),
+        tables=(build_table(results), trial_table(results)) if results.tuned is not None else (),
+        raw={"long": {f"{c.name} seed {s}": dict(v) for (c, s), v in results.finished.items()}},
+        figures=_figures(results),
+        unfinished=None if results.is_complete else status,
+        caveats=_edges(results),
     )
 
 
@@ -251,32 +245,32 @@ def make_case(method: str, workers: int, tau: int) -> MethodConfig:
     return MethodConfig(method=method, workers=workers, sync_every=every)
 
 
-def get_runs(found: LeaderLongResults, case: MethodConfig) -> list[Mapping[str, Any]]:
+def get_runs(results: LeaderLongResults, case: MethodConfig) -> list[Mapping[str, Any]]:
     """Return a configuration's finished runs in seed order."""
-    keys = [(case, seed) for seed in found.settings.seeds]
-    return [found.finished[key] for key in keys if key in found.finished]
+    keys = [(case, seed) for seed in results.settings.seeds]
+    return [results.finished[key] for key in keys if key in results.finished]
 
 
-def get_errors(found: LeaderLongResults, case: MethodConfig, model: str) -> Array:
+def get_errors(results: LeaderLongResults, case: MethodConfig, model: str) -> Array:
     """Return test errors in percent by seed; empty if the method has no such model."""
-    runs = get_runs(found, case)
+    runs = get_runs(results, case)
     return np.array([run["errors"][model] for run in runs if model in run["errors"]], dtype=float)
 
 
-def _cells(found: LeaderLongResults) -> list[tuple[int, int]]:
-    return [(p, tau) for p in found.settings.workers for tau in found.settings.periods]
+def _cells(results: LeaderLongResults) -> list[tuple[int, int]]:
+    return [(p, tau) for p in results.settings.workers for tau in results.settings.periods]
 
 
-def judge_long(found: LeaderLongResults) -> tuple[ClaimResult, ...]:
+def judge_long(results: LeaderLongResults) -> tuple[ClaimResult, ...]:
     """Judge L1-L3. L1 and L2 fail if a tuned learning rate is at the edge of the grid."""
-    seeds = found.settings.seeds
-    assert found.tuned is not None
-    inside = not found.tuned.at_edge
+    seeds = results.settings.seeds
+    assert results.tuned is not None
+    inside = not results.tuned.at_edge
     accuracy = np.mean(
         [
-            get_errors(found, make_case(LSGD, p, tau), "leader")
-            - get_errors(found, make_case(SYNC, p, tau), "mean")
-            for p, tau in _cells(found)
+            get_errors(results, make_case(LSGD, p, tau), "leader")
+            - get_errors(results, make_case(SYNC, p, tau), "mean")
+            for p, tau in _cells(results)
         ],
         axis=0,
     )
@@ -286,53 +280,57 @@ def judge_long(found: LeaderLongResults) -> tuple[ClaimResult, ...]:
         value={"difference_points": mean, "standard_error": error, "optima_inside": float(inside)},
         seeds=seeds,
     )
-    return (first, _judge_elastic(found, inside), _judge_bytes(found))
+    return (first, _judge_elastic(results, inside), _judge_bytes(results))
 
 
-def _judge_elastic(found: LeaderLongResults, inside: bool) -> ClaimResult:
-    most = max(found.settings.workers)
+def _judge_elastic(results: LeaderLongResults, inside: bool) -> ClaimResult:
+    most = max(results.settings.workers)
     holds, value = inside, {"optima_inside": float(inside)}
     for other in (ELASTIC, CONTROL):
         difference = np.mean(
             [
-                get_errors(found, make_case(LSGD, most, tau), "mean")
-                - get_errors(found, make_case(other, most, tau), "mean")
-                for tau in found.settings.periods
+                get_errors(results, make_case(LSGD, most, tau), "mean")
+                - get_errors(results, make_case(other, most, tau), "mean")
+                for tau in results.settings.periods
             ],
             axis=0,
         )
         mean, error = float(difference.mean()), standard_error(difference)
         holds = holds and mean < -criteria.STANDARD_ERRORS_FASTER * error
         value |= {f"less {other}, points": mean, f"less {other}, standard error": error}
-    return criteria.L2.judge(holds=holds, value=value, seeds=found.settings.seeds)
+    return criteria.L2.judge(holds=holds, value=value, seeds=results.settings.seeds)
 
 
-def _judge_bytes(found: LeaderLongResults) -> ClaimResult:
+def _judge_bytes(results: LeaderLongResults) -> ClaimResult:
     holds, worst = True, 0.0
-    for p, tau in _cells(found):
-        mine, theirs = (get_runs(found, make_case(method, p, tau)) for method in (LSGD, LOCAL))
-        for run, other in zip(mine, theirs, strict=True):
+    for p, tau in _cells(results):
+        lsgd_run, baseline = (
+            get_runs(results, make_case(method, p, tau)) for method in (LSGD, LOCAL)
+        )
+        for run, other in zip(lsgd_run, baseline, strict=True):
             scores = run["rounds"] * SCORE_BYTES * p * (p - 1)
             holds = holds and run["rounds"] == run["steps"] / tau
-            holds = holds and run["bytes"] == run["rounds"] * round_bytes(p, found.message)
+            holds = holds and run["bytes"] == run["rounds"] * round_bytes(p, results.model_bytes)
             holds = holds and run["bytes"] <= 0.5 * other["bytes"] + scores
             worst = max(worst, run["bytes"] / other["bytes"])
     value = {"largest_share_of_local_sgd": worst, "as_the_formula_says": float(holds)}
-    return criteria.L3.judge(holds=holds, value=value, seeds=found.settings.seeds)
+    return criteria.L3.judge(holds=holds, value=value, seeds=results.settings.seeds)
 
 
-def build_table(found: LeaderLongResults) -> ResultTable:
+def build_table(results: LeaderLongResults) -> ResultTable:
     """Tabulate the finished runs."""
     rows: list[tuple[TableCell, ...]] = []
-    assert found.tuned is not None
-    for p, tau in _cells(found):
+    assert results.tuned is not None
+    for p, tau in _cells(results):
         for method in METHODS:
             case = make_case(method, p, tau)
-            runs = get_runs(found, case)
-            models = (format_mean_error(get_errors(found, case, model)) for model in MODELS)
+            runs = get_runs(results, case)
+            models = (format_mean_error(get_errors(results, case, model)) for model in MODELS)
             reached = [_reached(runs, which, OUTPUT_MODEL[method]) for which in range(3)]
-            rows.append((p, tau, method, format_number(found.tuned.best[case]), *models, *reached))
-    count = len(found.settings.seeds)
+            rows.append(
+                (p, tau, method, format_number(results.tuned.best[case]), *models, *reached)
+            )
+    count = len(results.settings.seeds)
     return ResultTable(
         title=f"Fashion-MNIST, CNN, test error in percent, up to {count} seeds (simulated clock)",
         columns=("p", "tau", "method", "lr", *MODELS, "samples", "bytes", "virtual s"),
@@ -340,7 +338,7 @@ def build_table(found: LeaderLongResults) -> ResultTable:
         note=(
             "The last three columns give the cost for the output model to reach "
             f"{TARGET_PERCENT:g} % validation error, averaged over the seeds that did. "
-            f"Independent workers use their mean. Each method tried {found.tuned.trials} "
+            f"Independent workers use their mean. Each method tried {results.tuned.trials} "
             f"learning rates. {MODELS_NOTE}"
         ),
     )
@@ -358,13 +356,13 @@ def _reached(runs: Sequence[Mapping[str, Any]], which: int, model: str) -> Table
     return format_number(float(np.mean(there))) if there else None
 
 
-def trial_table(found: LeaderLongResults) -> ResultTable:
+def trial_table(results: LeaderLongResults) -> ResultTable:
     """Tabulate the tuning results."""
-    assert found.tuned is not None
-    rates = sorted(next(iter(found.tuned.scores.values())))
+    assert results.tuned is not None
+    rates = sorted(next(iter(results.tuned.scores.values())))
     rows = tuple(
         (case.name, *(f"{100 * scores[rate][0]:.1f}" for rate in rates))
-        for case, scores in found.tuned.scores.items()
+        for case, scores in results.tuned.scores.items()
     )
     return ResultTable(
         title="Fashion-MNIST, tuning: validation error in percent by learning rate, one seed",
@@ -374,17 +372,17 @@ def trial_table(found: LeaderLongResults) -> ResultTable:
     )
 
 
-def _edges(found: LeaderLongResults) -> tuple[str, ...]:
-    if found.tuned is None or not found.tuned.at_edge:
+def _edges(results: LeaderLongResults) -> tuple[str, ...]:
+    if results.tuned is None or not results.tuned.at_edge:
         return ()
-    named = ", ".join(case.name for case in found.tuned.at_edge)
+    named = ", ".join(case.name for case in results.tuned.at_edge)
     return (f"Fashion-MNIST: the best learning rate is at an edge of those tried for {named}.",)
 
 
-def _figures(found: LeaderLongResults) -> tuple[FigureSpec, ...]:
+def _figures(results: LeaderLongResults) -> tuple[FigureSpec, ...]:
     drawn: list[FigureSpec] = []
-    for p, tau in _cells(found):
-        curves = _curves(found, p, tau)
+    for p, tau in _cells(results):
+        curves = _curves(results, p, tau)
         if curves is not None:
             drawn.append(
                 FigureSpec(
@@ -400,13 +398,13 @@ def _figures(found: LeaderLongResults) -> tuple[FigureSpec, ...]:
 
 
 def _curves(
-    found: LeaderLongResults, workers: int, tau: int
+    results: LeaderLongResults, workers: int, tau: int
 ) -> dict[str, Mapping[str, tuple[Array, Array]]] | None:
     """Return validation curves by x-axis quantity and method, or None if no run is finished."""
     quantities = ("samples", "bytes", "virtual seconds (simulated)")
     curves: dict[str, dict[str, tuple[Array, Array]]] = {name: {} for name in quantities}
     for method in METHODS:
-        runs = get_runs(found, make_case(method, workers, tau))
+        runs = get_runs(results, make_case(method, workers, tau))
         if not runs:
             continue
         length = min(len(run["curve"]) for run in runs)

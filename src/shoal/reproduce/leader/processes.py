@@ -67,14 +67,14 @@ class ProcessRunResult:
     Attributes:
         exit_code: None after a timeout.
         rounds: the round events, in order.
-        accounts: each worker's saved batches and weights.
+        outputs: each worker's saved batches and weights.
         stderr: the last lines of stderr.
     """
 
     exit_code: int | None
     seconds: float
     rounds: tuple[Mapping[str, Any], ...]
-    accounts: Mapping[str, Mapping[str, Any]]
+    outputs: Mapping[str, Mapping[str, Any]]
     stderr: str
 
     @property
@@ -112,20 +112,20 @@ def missing() -> str | None:
 
 
 def start(
-    launch: ProcessScenario, directory: Path, *, timeout: float = TIMEOUT_SECONDS
+    scenario: ProcessScenario, directory: Path, *, timeout: float = TIMEOUT_SECONDS
 ) -> ProcessRunResult:
     """Run a scenario in an empty directory, killing it after ``timeout`` seconds."""
     directory.mkdir(parents=True, exist_ok=True)
-    command = [sys.executable, "-m", "shoal", "run", "--workers", launch.workers]
+    command = [sys.executable, "-m", "shoal", "run", "--workers", scenario.workers]
     command += ["--run-dir", str(directory / "run"), "--no-report", "--json"]
-    if launch.events:
-        (directory / "events.toml").write_text(launch.events, encoding="utf-8")
+    if scenario.events:
+        (directory / "events.toml").write_text(scenario.events, encoding="utf-8")
         command += ["--script", str(directory / "events.toml")]
-    command += [process_worker.__file__, str(directory), str(launch.steps)]
-    command += ["--pace", str(launch.pace_seconds)]
-    command += ["--misled", *launch.misled] if launch.misled else []
-    command += ["--await", launch.awaited] if launch.awaited else []
-    begun = time.monotonic()
+    command += [process_worker.__file__, str(directory), str(scenario.steps)]
+    command += ["--pace", str(scenario.pace_seconds)]
+    command += ["--misled", *scenario.misled] if scenario.misled else []
+    command += ["--await", scenario.awaited] if scenario.awaited else []
+    started = time.monotonic()
     try:
         done = subprocess.run(
             command,
@@ -140,9 +140,9 @@ def start(
         code, stderr = None, _text(error.stderr)
     return ProcessRunResult(
         exit_code=code,
-        seconds=time.monotonic() - begun,
+        seconds=time.monotonic() - started,
         rounds=_rounds(directory / "run" / "events.jsonl"),
-        accounts={
+        outputs={
             path.stem: torch.load(path, weights_only=True)
             for path in sorted(directory.glob("*.pt"))
         },
@@ -163,15 +163,13 @@ def _rounds(path: Path) -> tuple[Mapping[str, Any], ...]:
     return tuple(row for row in rows if row.get("kind") == "round")
 
 
-def replay(
-    accounts: Mapping[str, Mapping[str, Any]], rule: SyncRule[Any], steps: int
-) -> PlainFleet:
+def replay(outputs: Mapping[str, Mapping[str, Any]], rule: SyncRule[Any], steps: int) -> PlainFleet:
     """Repeat a fault-free run in this process, on the batches that its workers saved."""
-    names = sorted(accounts)
+    names = sorted(outputs)
     fleet = PlainFleet(
         workload=load_workload(process_worker.WORKLOAD),
         rule=rule,
-        batches=lambda worker, step: torch.tensor(accounts[names[worker]]["trained"][step]),
+        batches=lambda worker, step: torch.tensor(outputs[names[worker]]["trained"][step]),
         workers=len(names),
         lr=process_worker.LR,
         momentum=process_worker.MOMENTUM,
@@ -183,7 +181,7 @@ def replay(
 
 def stack_weights(ran: ProcessRunResult) -> Tensor:
     """Stack the workers' final weights in name order."""
-    return torch.stack([ran.accounts[name]["weights"] for name in sorted(ran.accounts)])
+    return torch.stack([ran.outputs[name]["weights"] for name in sorted(ran.outputs)])
 
 
 def run_processes(tick: Callable[[str], None]) -> ExperimentResult:
@@ -197,7 +195,7 @@ def run_processes(tick: Callable[[str], None]) -> ExperimentResult:
             )
             tick("E13r, undisturbed")
             if baseline.exit_code == UsageError.exit_code:
-                why = f"the fleet refused: {baseline.stderr.splitlines()[-1]}"
+                why = f"shoal run rejected the configuration: {baseline.stderr.splitlines()[-1]}"
             else:
                 return _run_faults_and_judge(baseline, directory, tick)
     reasons = dict.fromkeys((criteria.E13R.id, criteria.E14R.id), why)
@@ -210,13 +208,13 @@ def _run_faults_and_judge(
     baseline: ProcessRunResult, directory: Path, tick: Callable[[str], None]
 ) -> ExperimentResult:
     found: dict[str, ProcessRunResult] = {}
-    for number, launch in enumerate(fault_scenarios(), start=1):
-        found[launch.name] = start(launch, directory / str(number))
-        tick(f"E14r, {launch.name}")
+    for number, scenario in enumerate(fault_scenarios(), start=1):
+        found[scenario.name] = start(scenario, directory / str(number))
+        tick(f"E14r, {scenario.name}")
     workload = load_workload(process_worker.WORKLOAD)
     rows = [_row(name, ran, workload) for name, ran in {"undisturbed": baseline, **found}.items()]
-    if len(baseline.accounts) == WORKERS:
-        alone = replay(baseline.accounts, Independent(), criteria.ROUNDING_STEPS)
+    if len(baseline.outputs) == WORKERS:
+        alone = replay(baseline.outputs, Independent(), criteria.ROUNDING_STEPS)
         rows.append((CONTROL, *_models(alone.x, None, workload), None, None, None, None))
     table = ResultTable(
         title="E13r, E14r: real processes on loopback (real seconds, start included)",
@@ -241,12 +239,12 @@ def _run_faults_and_judge(
 
 def judge_weights(baseline: ProcessRunResult) -> ClaimResult:
     """Judge E13r by replaying the run in one process."""
-    whole = baseline.exit_code == 0 and len(baseline.accounts) == WORKERS
-    counts = [len(account["trained"]) for account in baseline.accounts.values()]
+    whole = baseline.exit_code == 0 and len(baseline.outputs) == WORKERS
+    counts = [len(saved["trained"]) for saved in baseline.outputs.values()]
     if not whole or any(count != criteria.ROUNDING_STEPS for count in counts):
         value = f"the fleet ended with {baseline.exit_code}: {baseline.stderr}"
         return criteria.E13R.judge(holds=False, value=value)
-    replayed = replay(baseline.accounts, process_worker.leader(), criteria.ROUNDING_STEPS)
+    replayed = replay(baseline.outputs, process_worker.leader(), criteria.ROUNDING_STEPS)
     difference = relative_difference(stack_weights(baseline), replayed.x)
     return criteria.E13R.judge(
         holds=difference <= criteria.ROUNDING,
@@ -263,7 +261,7 @@ def fault_occurred(name: str, ran: ProcessRunResult) -> bool:
     after = [event for event in ran.rounds if len(event["scores"]) == WORKERS - 1]
     victim = LEADER if name == LEADER_KILLED else FOLLOWERS[-1]
     led = bool(before) and before[-1]["leader"] == LEADER
-    return led and bool(after) and victim not in ran.accounts
+    return led and bool(after) and victim not in ran.outputs
 
 
 def judge_survival(found: Mapping[str, ProcessRunResult]) -> ClaimResult:
@@ -287,9 +285,9 @@ def judge_survival(found: Mapping[str, ProcessRunResult]) -> ClaimResult:
 
 def _row(name: str, ran: ProcessRunResult, workload: Workload) -> tuple[TableCell, ...]:
     models: tuple[TableCell, ...] = (None,) * len(MODELS)
-    if ran.accounts:
+    if ran.outputs:
         leader = str(ran.rounds[-1]["leader"]) if ran.rounds else None
-        names = sorted(ran.accounts)
+        names = sorted(ran.outputs)
         models = _models(
             stack_weights(ran), names.index(leader) if leader in names else None, workload
         )

@@ -20,6 +20,7 @@ from shoal.simulation.simulate import run_cluster
 from shoal.simulation.synchronous import SynchronousScheduler
 from shoal.sync.output_models import compute_output_weights
 from shoal.sync.traffic import SCORE_BYTES
+from shoal.workloads.study_workload import Workload
 
 ERROR = "classification_error"
 LOSS = "cross_entropy_error"
@@ -110,11 +111,11 @@ def leader_shares(trained: TrainedFleet) -> dict[int, float]:
     return {who: leaders.count(who) / len(leaders) for who in sorted(set(leaders))}
 
 
-def round_bytes(workers: int, message: int) -> int:
-    """Return the bytes of one Leader round, (p - 1) N + 12 p (p - 1), where N is ``message``."""
-    return (workers - 1) * message + SCORE_BYTES * workers * (workers - 1)
+def round_bytes(workers: int, model_bytes: int) -> int:
+    """Return the bytes of one Leader round, (p - 1) N + 12 p (p - 1), where N is ``model_bytes``."""
+    return (workers - 1) * model_bytes + SCORE_BYTES * workers * (workers - 1)
 
 
-def model_bytes(setup: SimulationConfig) -> int:
+def count_model_bytes(workload: Workload) -> int:
     """Return the model size N in bytes."""
-    return sum(p.numel() * p.element_size() for p in setup.workload.build(0).parameters())
+    return sum(p.numel() * p.element_size() for p in workload.build(0).parameters())

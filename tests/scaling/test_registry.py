@@ -1,4 +1,4 @@
-"""Which optimizers and ratios a rule accepts, the lookup by name, and the texts of the errors."""
+"""Rule lookup and the checks of optimizers and batch ratios."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ ACCEPTED = {
 }
 
 
-def test_the_table_of_accepted_optimizers_is_whole() -> None:
+def test_optimizer_table_covers_all_rules() -> None:
     assert {type(rule) for rule in ACCEPTED} == set(RULES.values())
 
 
@@ -75,7 +75,7 @@ def test_refusing_adamw_names_the_rules_that_work() -> None:
     assert "Unscaled or SquareRoot or Legw" in str(caught.value)
 
 
-def test_range_is_silent_up_to_the_tested_ratio_and_speaks_beyond() -> None:
+def test_range_warning_starts_beyond_the_tested_ratio() -> None:
     rule = Dynamic(reference_batch=64)
     assert [check_range(rule, batch) for batch in (4, 64, 1024)] == [None, None, None]
     above, below = check_range(rule, 1025), check_range(rule, 3)
@@ -86,7 +86,7 @@ def test_range_is_silent_up_to_the_tested_ratio_and_speaks_beyond() -> None:
     assert check_range(Unscaled(), 10**9) is None
 
 
-def test_by_name_builds_what_the_constructor_builds() -> None:
+def test_by_name_matches_direct_construction() -> None:
     assert by_name("dynamic", reference_batch=8, ramp_steps=5) == Dynamic(
         reference_batch=8, ramp_steps=5
     )
