@@ -63,7 +63,7 @@ def test_an_optimizer_is_accepted_or_refused_by_name(rule: Any, kind: str) -> No
         check_optimizer(rule, optimizer)
     text = str(caught.value)
     assert repr(rule.name) in text
-    assert kind in text
+    assert kind.removeprefix("sgd_with_") in text
     assert "Unscaled" in text
     assert "scaling" in text
     assert "\n" not in text
@@ -80,9 +80,9 @@ def test_range_warning_starts_beyond_the_tested_ratio() -> None:
     assert [check_range(rule, batch) for batch in (4, 64, 1024)] == [None, None, None]
     above, below = check_range(rule, 1025), check_range(rule, 3)
     assert above is not None and below is not None
-    assert "global_batch = 1025; that is 16.0156 times reference_batch = 64" in above
+    assert "1025 is 16.0156 times reference_batch (64)" in above
     assert "'dynamic' was tested only up to a ratio of 16" in above
-    assert "global_batch = 3; that is 1/21.3333 of reference_batch = 64" in below
+    assert "3 is 1/21.3333 of reference_batch (64)" in below
     assert check_range(Unscaled(), 10**9) is None
 
 
