@@ -235,13 +235,13 @@ def build_table(long: FashionStudyResults) -> ResultTable:
         analysis = long.studies[study.name].analysis if study.name in long.studies else None
         for curve in study.curves:
             cells = {c.global_batch: c for c in analysis.main.cells_of(curve)} if analysis else {}
-            words: list[str] = []
+            columns: list[str] = []
             for batch in BATCHES:
                 cell = cells.get(batch)
-                said = [str(s) for s in cell.steps] if cell else []
-                said += [f">{end}" for end in cell.censored_at] if cell else []
-                words.append(" ".join(said) or "-")
-            rows.append((study.name, curve, long.goals.get(study.name), *words))
+                steps = [str(s) for s in cell.steps] if cell else []
+                steps += [f">{end}" for end in cell.censored_at] if cell else []
+                columns.append(" ".join(steps) or "-")
+            rows.append((study.name, curve, long.goals.get(study.name), *columns))
     return ResultTable(
         title="Fashion-MNIST: steps to the goal, each of two searches",
         columns=("workload", "optimizer", "goal", *(str(b) for b in BATCHES)),

@@ -179,9 +179,9 @@ def replay(outputs: Mapping[str, Mapping[str, Any]], rule: SyncRule[Any], steps:
     return fleet
 
 
-def stack_weights(ran: ProcessRunResult) -> Tensor:
+def stack_weights(outcome: ProcessRunResult) -> Tensor:
     """Stack the workers' final weights in name order."""
-    return torch.stack([ran.outputs[name]["weights"] for name in sorted(ran.outputs)])
+    return torch.stack([outcome.outputs[name]["weights"] for name in sorted(outcome.outputs)])
 
 
 def run_processes(tick: Callable[[str], None]) -> ExperimentResult:
@@ -212,7 +212,10 @@ def _run_faults_and_judge(
         found[scenario.name] = start(scenario, directory / str(number))
         tick(f"E14r, {scenario.name}")
     workload = load_workload(process_worker.WORKLOAD)
-    rows = [_row(name, ran, workload) for name, ran in {"undisturbed": baseline, **found}.items()]
+    rows = [
+        _row(name, outcome, workload)
+        for name, outcome in {"undisturbed": baseline, **found}.items()
+    ]
     if len(baseline.outputs) == WORKERS:
         alone = replay(baseline.outputs, Independent(), criteria.ROUNDING_STEPS)
         rows.append((CONTROL, *_models(alone.x, None, workload), None, None, None, None))
@@ -227,8 +230,13 @@ def _run_faults_and_judge(
         ),
     )
     raw = {
-        name: {"exit": ran.exit_code, "seconds": ran.seconds, "lost": ran.lost, "said": ran.stderr}
-        for name, ran in {"undisturbed": baseline, **found}.items()
+        name: {
+            "exit": outcome.exit_code,
+            "seconds": outcome.seconds,
+            "lost": outcome.lost,
+            "said": outcome.stderr,
+        }
+        for name, outcome in {"undisturbed": baseline, **found}.items()
     }
     return ExperimentResult(
         claims=(judge_weights(baseline), judge_survival(found)),
@@ -253,46 +261,49 @@ def judge_weights(baseline: ProcessRunResult) -> ClaimResult:
     )
 
 
-def fault_occurred(name: str, ran: ProcessRunResult) -> bool:
+def fault_occurred(name: str, outcome: ProcessRunResult) -> bool:
     """Return whether the scenario's join or failure actually occurred."""
     if name == LATE_JOIN:
-        return any(len(event["scores"]) > WORKERS for event in ran.rounds)
-    before = [event for event in ran.rounds if len(event["scores"]) == WORKERS]
-    after = [event for event in ran.rounds if len(event["scores"]) == WORKERS - 1]
+        return any(len(event["scores"]) > WORKERS for event in outcome.rounds)
+    before = [event for event in outcome.rounds if len(event["scores"]) == WORKERS]
+    after = [event for event in outcome.rounds if len(event["scores"]) == WORKERS - 1]
     victim = LEADER if name == LEADER_KILLED else FOLLOWERS[-1]
     led = bool(before) and before[-1]["leader"] == LEADER
-    return led and bool(after) and victim not in ran.outputs
+    return led and bool(after) and victim not in outcome.outputs
 
 
 def judge_survival(found: Mapping[str, ProcessRunResult]) -> ClaimResult:
     """Judge E14r."""
     holds = all(
-        ran.exit_code == 0
-        and ran.lost <= criteria.LOST_ROUNDS_AT_MOST
-        and fault_occurred(name, ran)
-        for name, ran in found.items()
+        outcome.exit_code == 0
+        and outcome.lost <= criteria.LOST_ROUNDS_AT_MOST
+        and fault_occurred(name, outcome)
+        for name, outcome in found.items()
     )
-    value: dict[str, float] = {f"{name}, rounds lost": ran.lost for name, ran in found.items()}
-    value |= {
-        f"{name}, took place": float(fault_occurred(name, ran)) for name, ran in found.items()
+    value: dict[str, float] = {
+        f"{name}, rounds lost": outcome.lost for name, outcome in found.items()
     }
     value |= {
-        f"{name}, exit": -1 if ran.exit_code is None else ran.exit_code
-        for name, ran in found.items()
+        f"{name}, took place": float(fault_occurred(name, outcome))
+        for name, outcome in found.items()
+    }
+    value |= {
+        f"{name}, exit": -1 if outcome.exit_code is None else outcome.exit_code
+        for name, outcome in found.items()
     }
     return criteria.E14R.judge(holds=holds, value=value, seeds=(process_worker.SEED,))
 
 
-def _row(name: str, ran: ProcessRunResult, workload: Workload) -> tuple[TableCell, ...]:
+def _row(name: str, outcome: ProcessRunResult, workload: Workload) -> tuple[TableCell, ...]:
     models: tuple[TableCell, ...] = (None,) * len(MODELS)
-    if ran.outputs:
-        leader = str(ran.rounds[-1]["leader"]) if ran.rounds else None
-        names = sorted(ran.outputs)
+    if outcome.outputs:
+        leader = str(outcome.rounds[-1]["leader"]) if outcome.rounds else None
+        names = sorted(outcome.outputs)
         models = _models(
-            stack_weights(ran), names.index(leader) if leader in names else None, workload
+            stack_weights(outcome), names.index(leader) if leader in names else None, workload
         )
-    ended: TableCell = "timed out" if ran.exit_code is None else ran.exit_code
-    return (name, *models, len(ran.rounds), ran.lost, ended, round(ran.seconds, 1))
+    ended: TableCell = "timed out" if outcome.exit_code is None else outcome.exit_code
+    return (name, *models, len(outcome.rounds), outcome.lost, ended, round(outcome.seconds, 1))
 
 
 def _models(x: Tensor, leader: int | None, workload: Workload) -> tuple[TableCell, ...]:
