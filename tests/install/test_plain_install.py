@@ -1,0 +1,115 @@
+"""shoal trains through a kill and a join after a plain ``pip install``, without constraints.txt."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+import torch
+
+import shoal
+
+pytestmark = [pytest.mark.install, pytest.mark.processes, pytest.mark.timeout(900)]
+
+ROOT = Path(__file__).parents[2]
+KILL_AND_JOIN = "[[event]]\nat_step = 2\nkill = 1\n[[event]]\nat_step = 2\njoin = 1\n"
+
+
+def run(*command, cwd):
+    environment = os.environ | {"PYTHONPATH": str(ROOT / "tests" / "startup")}
+    done = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def pip_install(venv, *requirements):
+    run(venv / "bin/pip", "install", "--quiet", "--no-compile", *requirements, cwd=venv)
+
+
+def pin(package):
+    return f"{package}=={version(package).partition('+')[0]}"
+
+
+def create_venv(venv, requirement):
+    run(sys.executable, "-m", "venv", ".", cwd=venv)
+    pip_install(venv, pin("torch"))
+    pip_install(venv, requirement)
+
+
+@pytest.fixture(scope="module")
+def wheel_venv(tmp_path_factory):
+    dist, venv = tmp_path_factory.mktemp("dist"), tmp_path_factory.mktemp("venv")
+    run(sys.executable, "-m", "pip", "wheel", "--no-deps", ROOT, cwd=dist)
+    create_venv(venv, *dist.glob("*.whl"))
+    yield venv
+    shutil.rmtree(venv)
+
+
+@pytest.fixture(scope="module")
+def git_venv(tmp_path_factory):
+    """An install of the last commit, without uncommitted changes."""
+    venv = tmp_path_factory.mktemp("venv")
+    create_venv(venv, f"git+{ROOT.as_uri()}")
+    yield venv
+    shutil.rmtree(venv)
+
+
+def train(venv, directory, example, *arguments):
+    """Run an example on two workers through a kill and a join; return its last reported scores."""
+    shutil.copy(ROOT / "examples" / example, directory)
+    (directory / "events.toml").write_text(KILL_AND_JOIN)
+    # With a minimum of two, the survivor cannot finish a short run before the new worker has started.
+    options = ["--workers=2:2", "--script=events.toml", "--run-dir=run", "--json"]
+    summary = json.loads(
+        run(venv / "bin/shoal", "run", *options, example, *arguments, cwd=directory)
+    )
+    assert (directory / "run/metrics/w2.jsonl").stat().st_size > 0
+    assert "kill" in [event["kind"] for event in summary["events"]]
+    assert summary["samples_used"] == summary["samples_expected"]
+    assert summary["samples_repeated"] == summary["samples_missed"] == 0
+    assert summary["restarts_of_survivors"] == 0
+    return summary["evaluations"][-1]["scores"]
+
+
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_trains_without_extras(source, request, tmp_path):
+    venv = request.getfixturevalue(f"{source}_venv")
+    assert shoal.__version__ in run(venv / "bin/shoal", "--version", cwd=tmp_path)
+    scores = train(venv, tmp_path, "fashion_mnist.py", "--epochs=1", "--data=fashion-mnist")
+    assert scores["accuracy"] > 0.75
+
+
+def test_timm_reloads_the_classifier_with_the_reported_accuracy(wheel_venv, tmp_path):
+    import timm
+
+    pip_install(wheel_venv, pin("timm"), pin("torchvision"))
+    scores = train(wheel_venv, tmp_path, "timm_classifier.py", "--max-samples=6400")
+
+    saved = tmp_path / "classifier.safetensors"
+    model = timm.create_model(
+        "mobilenetv3_small_100", in_chans=1, num_classes=10, checkpoint_path=saved
+    )
+    images, labels = (tensor[:6400] for tensor in shoal.data.image_task("fashion-mnist").test)
+    with torch.no_grad():
+        accuracy = (model.eval()(images).argmax(1) == labels).float().mean().item()
+    assert accuracy == pytest.approx(scores["accuracy"], abs=1e-3)
+    assert accuracy > 0.6
+
+
+def test_transformers_reloads_gpt2_with_the_reported_loss(wheel_venv, tmp_path):
+    from examples.finetune_gpt2 import load_blocks
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    pip_install(wheel_venv, pin("transformers"))
+    pretrained = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
+    scores = train(wheel_venv, tmp_path, "finetune_gpt2.py", "--block-tokens=32", "--max-blocks=54")
+
+    tuned = AutoModelForCausalLM.from_pretrained(tmp_path / "runs/gpt2")
+    _, tokens = load_blocks(AutoTokenizer.from_pretrained(tmp_path / "runs/gpt2"), None, 32, 54)
+    before, after = (model(tokens, labels=tokens).loss.item() for model in (pretrained, tuned))
+    assert after == pytest.approx(scores["loss"], rel=1e-4)
+    assert after < before
