@@ -217,7 +217,7 @@ class ServedStore:
         self.links = [
             HttpSupervisorClient(self.address, TOKEN, name, "127.0.0.1") for name in self.names
         ]
-        return [link.board for link in self.links]
+        return [link.coordination for link in self.links]
 
     def call(self, verb, **body):
         client = ControlClient(self.address, TOKEN)
@@ -336,15 +336,15 @@ def test_leases_are_answered_in_order_and_accounted_for(serve):
         epoch=0, start=0, stop=40, outstanding=40
     )
     assert second.lease(0, 100, 40).result(30).start == 40
-    first.drew(12)
-    first.settle(10)
+    first.record_drawn(12)
+    first.commit(10)
     assert first.lease(0, 100, 40).result(30) == LeaseGrant(
         epoch=0, start=80, stop=100, outstanding=88
     )
-    second.drew(7)
-    until(lambda: third.account().result(30).drawn == 19, "what w1 drew")
+    second.record_drawn(7)
+    until(lambda: third.counts().result(30).drawn == 19, "what w1 drew")
     served.registry.record_exit("w1", -9)
-    assert third.account().result(30) == SampleCounts(
+    assert third.counts().result(30) == SampleCounts(
         drawn=19, used=10, discarded=7, pending=2, returned=33
     )
     assert third.lease(0, 100, 40).result(30) == LeaseGrant(
@@ -353,7 +353,7 @@ def test_leases_are_answered_in_order_and_accounted_for(serve):
     with pytest.raises(UsageError, match="epoch 0 has 100"):
         third.lease(0, 99, 40).result(30)
     with pytest.raises(UsageError, match="w2 has leased 33"):
-        third.settle(99).result(30)
+        third.commit(99).result(30)
 
 
 def test_retried_lease_request_is_idempotent(serve, monkeypatch):
@@ -405,8 +405,8 @@ def test_leases_are_restored_from_a_checkpoint_after_fleet_loss(serve):
     stores = served.stores()
     for store in stores[:2]:
         store.lease(0, 100, 20).result(30)
-    stores[0].settle(20).result(30)
-    mark = stores[0].mark().result(30)
+    stores[0].commit(20).result(30)
+    mark = stores[0].state_dict().result(30)
     stores[0].lease(0, 100, 20).result(30)
     assert stores[1].restore(mark).result(30) is False  # others train on
     for name in ("w0", "w1"):
@@ -417,7 +417,7 @@ def test_leases_are_restored_from_a_checkpoint_after_fleet_loss(serve):
     assert stores[2].lease(0, 100, 50).result(30) == LeaseGrant(
         epoch=0, start=20, stop=40, outstanding=20
     )
-    assert stores[2].account().result(30).used == 20
+    assert stores[2].counts().result(30).used == 20
     with pytest.raises(RequestRejected, match="'mark'"):
         served.call("restore", name="w2")
 
@@ -426,7 +426,7 @@ def test_close_delivers_or_fails_pending_requests(serve):
     served = serve()
     first, second, _ = served.stores()
     first.lease(0, 10, 10).result(30)
-    last = first.settle(10)
+    last = first.commit(10)
     served.links[0].close()
     assert last.result(0) is None
     served.server.close()

@@ -409,7 +409,7 @@ def test_worker_of_other_versions_is_refused(run):
     )
     one = run(other, "--workers", "2")
     assert one.wait() == 2
-    assert one.err.startswith("shoal: worker w")
+    assert one.err.startswith("shoal: Worker w")
     assert len(one.err.splitlines()) == 1
     assert "torchft 0.3.0 on the worker" in one.err
     assert not one.run_dir.exists()
@@ -445,5 +445,5 @@ def test_busy_port_or_directory_is_rejected(run, tmp_path):
             assert not free.exists()
     # The rejected launches did not affect the run.
     assert one.control("status")["workers"] == 1
-    with pytest.raises(RequestRejected, match="no verb 'destroy'"):
+    with pytest.raises(RequestRejected, match="Unknown route"):
         one.control("destroy")

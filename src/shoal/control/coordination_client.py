@@ -154,32 +154,32 @@ class CoordinationClient:
         }
         return self._submit("lease", body, _parse_lease)
 
-    def drew(self, drawn: int) -> None:
+    def record_drawn(self, drawn: int) -> None:
         """Report the total number of leased positions that this worker has drawn."""
         self._drawn = drawn
         if drawn != self._posted_drawn:
             self._wake.set()
 
-    def settle(self, drawn: int) -> Future[None]:
+    def commit(self, drawn: int) -> Future[None]:
         """Commit the first ``drawn`` positions that this worker has leased."""
         self._drawn = max(self._drawn, drawn)
         return self._submit("settle", {"drawn": drawn}, lambda _reply: None)
 
-    def account(self) -> Future[SampleCounts]:
+    def counts(self) -> Future[SampleCounts]:
         """Request the fleet's sample totals, after this worker's earlier requests."""
         return self._submit("account", {}, _parse_account)
 
-    def mark(self) -> Future[dict[str, object]]:
+    def state_dict(self) -> Future[dict[str, object]]:
         """Request the JSON-serializable lease state for a checkpoint."""
         return self._submit("mark", {}, dict)
 
-    def restore(self, mark: Row) -> Future[bool]:
+    def restore(self, state: Row) -> Future[bool]:
         """Restore the lease state from a checkpoint. The future tells whether it took effect.
 
         Every resuming worker may call this. Only a call that finds the store unused has an effect.
         """
         return self._submit(
-            "restore", {"mark": dict(mark)}, lambda reply: reply["restored"] is True
+            "restore", {"mark": dict(state)}, lambda reply: reply["restored"] is True
         )
 
     def close(self) -> None:

@@ -127,7 +127,7 @@ class HttpSupervisorClient:
         return _number(self._state, "patience_seconds")
 
     @property
-    def board(self) -> CoordinationClient:
+    def coordination(self) -> CoordinationClient:
         """The coordination client, started on first use."""
         if self._coordination is None:
             self._coordination = CoordinationClient(self._address, self._token, self._name)

@@ -98,14 +98,14 @@ class ElasticWorld:
         return self._link.token
 
     @property
-    def board(self) -> CoordinationClient:
+    def coordination(self) -> CoordinationClient:
         """The supervisor's coordination store. Raises ``ShoalError`` without a supervisor."""
-        board = getattr(self._link, "board", None)
-        if board is None:
+        coordination = getattr(self._link, "coordination", None)
+        if coordination is None:
             raise ShoalError(
                 "The coordination store needs a supervisor. Start the script with `shoal run`."
             )
-        return board
+        return coordination
 
     @property
     def timing(self) -> ElasticTimeouts:

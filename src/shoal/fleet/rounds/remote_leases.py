@@ -29,19 +29,19 @@ class LeaseStore(StatusStore, Protocol):
         """Request up to ``count`` positions."""
         ...
 
-    def drew(self, drawn: int) -> None:
+    def record_drawn(self, drawn: int) -> None:
         """Report the total drawn, without blocking."""
         ...
 
-    def settle(self, drawn: int) -> Future[None]:
+    def commit(self, drawn: int) -> Future[None]:
         """Commit the first ``drawn`` samples."""
         ...
 
-    def account(self) -> Future[Any]:
+    def counts(self) -> Future[Any]:
         """Request the global sample counts."""
         ...
 
-    def mark(self) -> Future[dict[str, object]]:
+    def state_dict(self) -> Future[dict[str, object]]:
         """Request a lease checkpoint."""
         ...
 
@@ -104,7 +104,7 @@ class RemoteLeaseClient:
         """Wait for the current lease state, for a final checkpoint."""
         if not self._to_restore:
             self._checkpoint, self._checkpoint_request = (
-                dict(wait_for_reply(self._board.mark(), self._timeout_seconds)),
+                dict(wait_for_reply(self._board.state_dict(), self._timeout_seconds)),
                 None,
             )
 
@@ -113,13 +113,13 @@ class RemoteLeaseClient:
         request = self._checkpoint_request
         if request is not None and request.done() and request.exception() is None:
             self._checkpoint = dict(request.result())
-        self._checkpoint_request = self._board.mark()
+        self._checkpoint_request = self._board.state_dict()
         return bool(self._checkpoint)
 
     def record_drawn(self, samples: int) -> None:
         """Report the samples of a completed step."""
         self._drawn += samples
-        self._board.drew(self._drawn)
+        self._board.record_drawn(self._drawn)
         # Learning rate schedules follow the global sample count, not this worker's.
         if self._counts_request is not None and self._counts_request.done():
             request, self._counts_request = self._counts_request, None
@@ -128,16 +128,16 @@ class RemoteLeaseClient:
 
     def commit_durable(self, count_durable: Callable[[int], int]) -> None:
         """Commit the samples whose updates would survive this worker's failure, without blocking."""
-        self._board.settle(count_durable(self._drawn))
-        self._counts_request = self._board.account()
+        self._board.commit(count_durable(self._drawn))
+        self._counts_request = self._board.counts()
 
     def commit(self) -> None:
         """Commit all drawn samples and wait for the acknowledgment."""
-        wait_for_reply(self._board.settle(self._drawn), self._timeout_seconds)
+        wait_for_reply(self._board.commit(self._drawn), self._timeout_seconds)
 
     def commit_shared(self) -> None:
         """Commit all drawn samples after a sync point has shared their updates."""
-        self._board.settle(self._drawn)
+        self._board.commit(self._drawn)
         self.unshared = 0
 
     def commit_and_refresh(self, count_durable: Callable[[int], int], *, is_writer: bool) -> None:
@@ -155,8 +155,8 @@ class RemoteLeaseClient:
             self._to_restore = False
         committed = count_durable(self._drawn)
         self.unshared = self._drawn - committed
-        wait_for_reply(self._board.settle(committed), self._timeout_seconds)
-        account = wait_for_reply(self._board.account(), self._timeout_seconds)
+        wait_for_reply(self._board.commit(committed), self._timeout_seconds)
+        account = wait_for_reply(self._board.counts(), self._timeout_seconds)
         self.accounted = account.used + account.discarded
         lost, self._discarded = account.discarded - self._discarded, account.discarded
         if is_writer:

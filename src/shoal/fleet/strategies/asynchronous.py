@@ -97,7 +97,7 @@ class AsyncStrategy(LocalStepStrategy):
         self._elastic = world = cast("ElasticWorld", session.world)
         self._own, self._trigger_name = own, "background"
         self._leases = RemoteLeaseClient(
-            world.board,
+            world.coordination,
             world.name,
             self.accounts,
             self.executor,

@@ -149,7 +149,7 @@ class StrategyFactory:
         session = self.make_session(replica)
         lost = "again" if options.lost == "again" else "discard"
         trigger = (
-            TotalCountTrigger(elastic and elastic.board)
+            TotalCountTrigger(elastic and elastic.coordination)
             if options.trigger == "total-count"
             else FixedTrigger()
         )
@@ -184,11 +184,11 @@ def _async_rounds(rounds: SyncDriver, world: ElasticWorld) -> AsyncRounds:
     assert isinstance(transport, HttpTransport)
     if rounds.rule.center_at == "server":
         return ParameterServerClient(
-            rounds, transport, world.board, world.name, world.secret, idle_seconds=idle
+            rounds, transport, world.coordination, world.name, world.secret, idle_seconds=idle
         )
     fetcher = BackgroundFetcher(world.secret, idle_seconds=idle)
     return AsyncLeaderFollower(
-        rounds, world.board, transport.server, fetcher, world.name, transport.count
+        rounds, world.coordination, transport.server, fetcher, world.name, transport.count
     )
 
 
