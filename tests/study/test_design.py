@@ -181,6 +181,7 @@ def test_address_depends_only_on_training_inputs() -> None:
     assert draw_trials(indifferent, KEY, 3, 4)[0].address == base
 
 
+@pytest.mark.slow
 def test_trials_are_the_same_in_another_process_and_version() -> None:
     trial = draw_trials(_spec(), KEY, 3, 4)[0]
     here = {"unit": trial.unit, "seed": trial.seed, "address": trial.address}

@@ -102,7 +102,7 @@ def test_late_divergence_excludes_only_that_trial(tables):
     for data in others:
         other = audits[data.key]
         assert other.steps == other.steps_of_lasting and other.lasting == 8
-    assert any(f"fewer: {first.key} (7)." in note for note in list_warnings(found))
+    assert any(f"fewer trials: {first.key} (7)." in note for note in list_warnings(found))
     assert [str(first.key), f"{row.steps:,}", f"{second:,}", "7 of 8"] in tabulate_late_divergence(
         found
     ).rows

@@ -81,6 +81,7 @@ def test_repeats_needed_is_minimal():
     assert repeats_needed(math.log(MARGIN), 10.0) is None
 
 
+@pytest.mark.slow
 def test_verdicts_have_nominal_error_rates():
     random = np.random.default_rng(1)
     false_different = false_equal = 0

@@ -24,7 +24,7 @@ from shoal.trials.space import Log, Space
 from tests.study.planted import METRIC, Planted, Truth
 
 # Keep the module on one worker so its fixtures are built once.
-pytestmark = pytest.mark.xdist_group("compare_studies")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("compare_studies")]
 
 BASE = Planted(
     truths={"sgd": Truth(s_min=60.0, luck=0.02)},
@@ -79,7 +79,7 @@ def test_different_goals_compare_only_b_crit(base: StudyAnalysis) -> None:
     assert [c.what for c in found.comparisons] == ["B_crit"]
     assert found.comparisons[0].verdict is RatioVerdict.DIFFERENT
     (reason,) = found.refusals
-    assert "0.1" in reason and "0.12" in reason and "one goal" in reason
+    assert "0.1" in reason and "0.12" in reason and "same goal" in reason
     assert f"  not compared: {reason}" in found.lines()
 
 
@@ -87,10 +87,10 @@ def test_unequal_searches_are_refused_by_name(base: StudyAnalysis) -> None:
     longer = replace(BASE, budget=replace(BASE.budget, steps=30_000))
     found = compared(base, analysed(longer))
     assert [c.what for c in found.comparisons] == ["B_crit"]
-    assert "max_steps = 20000 and 30000" in found.refusals[0]
+    assert "max_steps of 20000 and 30000" in found.refusals[0]
     fewer = replace(BASE, budget=replace(BASE.budget, feasible=6))
     none = compared(base, analysed(fewer))
-    assert none.comparisons == () and "trials = 12 and 6" in none.refusals[0]
+    assert none.comparisons == () and "12 and 6 trials" in none.refusals[0]
     assert none.refusals[1].startswith("B_crit")
 
 

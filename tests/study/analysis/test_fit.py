@@ -90,6 +90,7 @@ def test_sampling_without_replacement_is_corrected_for():
         fit_curve(rows, train_samples=1000)
 
 
+@pytest.mark.slow
 def test_profile_intervals_have_nominal_coverage():
     batches = [1, 4, 16, 64, 256, 1024]
     hits, studies = {"b_crit": 0, "s_min": 0, "e_min": 0}, 30
@@ -226,6 +227,7 @@ def test_the_least_spread_is_a_quarter_of_the_grid():
     assert profile_threshold(6) > 3.841
 
 
+@pytest.mark.slow
 def test_a_planted_study_is_recovered_through_the_whole_search():
     planted = Planted(truths={"sgd": Truth(luck=0.05, width=2.5)}, repeats=3)
     settings = planted.settings

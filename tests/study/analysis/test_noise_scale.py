@@ -166,6 +166,7 @@ def task(workload: Workload) -> Task:
     return Task(workload=workload, curve=curve, global_batch=4)
 
 
+@pytest.mark.slow
 def test_replay_matches_direct_gradients(workload):
     key = SearchKey(curve="sgd", global_batch=4, repeat=0)
     trial = Trial(search=key, id=7, unit=(0.5,), parameters={"lr": 0.05}, seed=11, address="")

@@ -20,7 +20,7 @@ from tests.study import rederive, rederive_fits
 from tests.study.planted import METRIC, MOMENTUM_SPACE, TEST, Planted, Truth
 
 # Keep the module on one worker so its fixtures are built once.
-pytestmark = pytest.mark.xdist_group("rederive")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("rederive")]
 
 TRIALS = 16
 STUDY = Planted(

@@ -20,6 +20,8 @@ from shoal.trials.records import Budget
 from tests.study import rederive, rederive_fits
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
+pytestmark = pytest.mark.slow
+
 TRIALS, RESAMPLES = 10, 16
 STUDY = Planted(
     truths={
@@ -87,6 +89,7 @@ def test_profile_intervals(analysis, profiles):
             assert (estimate.value, *estimate.profile) == pytest.approx(mine, rel=5e-3)
 
 
+@pytest.mark.slow
 def test_bootstrap_intervals(analysis, terms):
     for curve, fit in analysis.main.fits.items():
         rows = terms[curve]

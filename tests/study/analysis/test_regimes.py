@@ -93,6 +93,7 @@ def test_finding_reports_unresolved_regimes():
     assert lead == "No search reached the goal within 500 steps."
 
 
+@pytest.mark.slow
 def test_unresolved_finding_agrees_with_measurements():
     """The summary stays consistent when B_crit is outside the measured batch sizes."""
     said = []

@@ -18,7 +18,7 @@ from shoal.testing.synthetic_trials import SyntheticWorkload
 from shoal.trials.records import Goal
 
 # Keep the module on one worker so its fixtures are built once.
-pytestmark = pytest.mark.xdist_group("archive_analysis")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("archive_analysis")]
 
 BATCHES = [1, 4, 16, 64, 256, 1024, 4096]
 

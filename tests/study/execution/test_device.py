@@ -150,13 +150,15 @@ def test_unknown_device_is_a_one_line_error(
     ids=["matmul", "conv"],
 )
 def test_precision_set_by_the_workload_is_overridden_and_restored(
-    monkeypatch, operation, precision
+    monkeypatch, request, operation, precision
 ):
     monkeypatch.setattr(torch.cuda, "device", lambda _: nullcontext())
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    original = operation.fp32_precision
+    request.addfinalizer(lambda: setattr(operation, "fp32_precision", original))
 
     def load_workload():
-        monkeypatch.setattr(operation, "fp32_precision", precision)
+        operation.fp32_precision = precision
 
     with exact_arithmetic(torch.device("cuda", 0), setup=load_workload):
         assert operation.fp32_precision == "ieee"

@@ -69,7 +69,7 @@ def test_engine_from_another_platform_is_verified_and_reused(
     first, here = (choice for _, choice in sorted(notes(tmp_path).items()))
     assert (first.made_with, here.made_with) == ("another torch", HERE)
     assert bool(here.candidate.sizes) is (engine == "layers"), "found by the check"
-    monkeypatch.setattr("shoal.study.execution.engine_factory.kept", None)
+    monkeypatch.setattr("shoal.study.execution.engine_factory.revalidate", None)
     assert engine_of(tmp_path, study()) == engine, "and is not looked at again"
 
 
@@ -86,7 +86,7 @@ def test_concurrent_choice_from_another_platform_is_verified(
             made_with=HERE,
         )
 
-    monkeypatch.setattr("shoal.study.execution.engine_factory.contest", slower)
+    monkeypatch.setattr("shoal.study.execution.engine_factory.autotune", slower)
     assert engine_of(tmp_path, study(nn.Dropout(0.5))) == "pool"
     first, here = (choice for _, choice in sorted(notes(tmp_path).items()))
     assert (first.made_with, here.made_with) == ("another torch", HERE)

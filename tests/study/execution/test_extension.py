@@ -25,6 +25,8 @@ from shoal.trials.records import CONFIRM, SearchKey
 from tests.study.execution.test_search_integration import never, results, study, work
 from tests.study.search_worlds import World, at_random, carry_out, everybody, worlds
 
+pytestmark = pytest.mark.slow
+
 
 def larger(spec: StudySpec, **budget: Any) -> StudySpec:
     return dataclasses.replace(spec, budget=dataclasses.replace(spec.budget, **budget))

@@ -36,6 +36,8 @@ from shoal.trials.records import CONFIRM, Curve, SearchKey, Trial
 from tests.study import rederive
 from tests.study.brute_force import steps as brute_force_steps
 
+pytestmark = pytest.mark.slow
+
 CURVES = SyntheticCurves(
     smallest_steps=40,
     fewest_samples=400,

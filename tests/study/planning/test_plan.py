@@ -254,7 +254,7 @@ def test_steps_too_few_to_resolve() -> None:
 
 def test_gaps_between_batch_sizes() -> None:
     made = _plan(_spec(global_batches=(4, 8, 17)))
-    assert _says(made, "8 to 17 is more than a factor 2") and _says(made, "add 16")
+    assert _says(made, "8 to 17 is more than a factor 2") and _says(made, "Add 16")
     assert not _says(made, "4 to 8")
 
 
