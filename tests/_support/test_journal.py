@@ -145,6 +145,7 @@ def test_nonfinite_paths_are_unambiguous():
 
 
 @given(st.dictionaries(st.text().filter(lambda key: key != "_nonfinite"), json_values, max_size=4))
+@pytest.mark.slow
 def test_encode_and_decode_are_inverse(row):
     line = encode(row)
     assert "\n" not in line

@@ -36,7 +36,7 @@ def _free_shared_memory(groups: set[int]) -> None:
     # This interpreter runs without site-packages and cannot import shoal.
     leftovers = runpy.run_path(str(_LEFTOVERS))
     deadline = time.monotonic() + _EXIT_TIMEOUT_SECONDS
-    while any(map(leftovers["born"], groups)) and time.monotonic() < deadline:
+    while any(map(leftovers["start_ticks"], groups)) and time.monotonic() < deadline:
         time.sleep(0.05)
     leftovers["sweep"]()
 
