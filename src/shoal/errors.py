@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+import atexit
+import os
+import sys
+from types import TracebackType
+
 
 class ShoalError(Exception):
     """Base class of shoal's errors. ``exit_code`` is the process's exit code."""
 
     exit_code: int = 1
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*args)
+        # An argument of shoal.init(), such as Leader(pull=2), can fail before init installs the hook.
+        if "shoal.fleet.init" in sys.modules:
+            install_excepthook()
 
 
 class UsageError(ShoalError, ValueError):
@@ -29,3 +40,22 @@ class ResumableStop(ShoalError):
 
 class ExchangeFailed(ShoalError):
     """A peer failed during a collective. The step is discarded and its samples are drawn again."""
+
+
+def install_excepthook() -> None:
+    """Make an uncaught :class:`ShoalError` print one line and set the exit status."""
+    previous = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if not isinstance(error, ShoalError):
+            previous(kind, error, trace)
+            return
+        # torch.distributed wraps this hook and replaces sys.stderr with a buffer.
+        print(f"shoal: {error}", file=sys.__stderr__ or sys.stderr, flush=True)
+        sys.stdout.flush()
+        # Returning would always exit with status 1.
+        atexit._run_exitfuncs()
+        os._exit(error.exit_code)
+
+    if getattr(previous, "__module__", "") != __name__:
+        sys.excepthook = hook

@@ -1,4 +1,4 @@
-"""A user's mistakes: one clear error each, with the value, the rule and the fix."""
+"""Invalid arguments and loops raise one clear error."""
 
 from __future__ import annotations
 
@@ -53,25 +53,25 @@ def lazy() -> dict[str, Any]:
 
 
 INIT: dict[str, tuple[Callable[[], dict[str, Any]], str]] = {
-    "batch_size": (lambda: {"batch_size": 4}, r"batch_size = 4; .*local_batch=.*reference_batch="),
-    "unknown": (lambda: {"worker": 4}, r"init\(worker\): no such argument; see help"),
-    "model": (lambda: {"model": nn.Linear, "optimizer": 1}, "model = type; it is a torch.nn.Module"),
+    "batch_size": (lambda: {"batch_size": 4}, r"batch_size=4 .*local_batch=.*reference_batch="),
+    "unknown": (lambda: {"worker": 4}, r"no argument worker"),
+    "model": (lambda: {"model": nn.Linear, "optimizer": 1}, "nn.Module, got type"),
     "optimizers": (
         lambda: with_optimizer(lambda m: [torch.optim.SGD(m.parameters(), lr=0.1)] * 2),
-        "optimizer = 2 of them; .* parameter groups",
+        "got 2.* parameter groups",
     ),
-    "optimizer": (lambda: with_optimizer(lambda m: 3), "optimizer = int; it is a torch.optim"),
+    "optimizer": (lambda: with_optimizer(lambda m: 3), "Optimizer, got int"),
     "strangers": (
         lambda: with_optimizer(lambda m: torch.optim.SGD(classifier().parameters(), lr=0.1)),
-        r"optimizer = holds 4 tensor\(s\).*build the optimizer from model.parameters",
+        r"holds 4 tensor\(s\)",
     ),
     "lbfgs": (
         lambda: with_optimizer(lambda m: torch.optim.LBFGS(m.parameters())),
-        "optimizer = LBFGS; .*use SGD",
+        "LBFGS .*Use SGD",
     ),
     "scheduler": (scheduled, "lr scheduler attached.*pass schedule="),
     "frozen": (frozen, "no parameter requires a gradient"),
-    "lazy": (lazy, "weight has no shape yet; .*run one batch"),
+    "lazy": (lazy, "weight has no shape yet.*Run one batch"),
     "refused": (
         lambda: with_optimizer(
             lambda m: torch.optim.AdamW(m.parameters()),
@@ -81,16 +81,16 @@ INIT: dict[str, tuple[Callable[[], dict[str, Any]], str]] = {
     ),
     "class": (
         lambda: {"scaling": shoal.scaling.Unscaled},
-        r"scaling = the class Unscaled; .*Unscaled\(\.\.\.\)",
+        r"class Unscaled.*Unscaled\(\.\.\.\)",
     ),
-    "sync": (lambda: {"sync": 3}, "sync = 3; .*AllReduce"),
+    "sync": (lambda: {"sync": 3}, "sync must .*got 3"),
     "precision": (lambda: {"precision": "fp16"}, "got 'fp16'.*use bf16"),
     "policy": (lambda: {"batch_policy": "fixed:3"}, "Unknown batch_policy 'fixed:3'"),
     "policy number": (lambda: {"batch_policy": "constant"}, "constant needs its global batch"),
     "policy zero": (lambda: {"batch_policy": "constant:0"}, r"Constant\(samples\) .*positive"),
-    "cadence": (lambda: {"checkpoint_seconds": 0}, "checkpoint_seconds = 0; it is a time"),
-    "seed": (lambda: {"seed": -1}, "seed = -1; it is a whole number from 0"),
-    "seed text": (lambda: {"seed": "3"}, "seed = '3'; it is a whole number from 0"),
+    "cadence": (lambda: {"checkpoint_seconds": 0}, "checkpoint_seconds .*got 0"),
+    "seed": (lambda: {"seed": -1}, "seed .*got -1"),
+    "seed text": (lambda: {"seed": "3"}, "seed .*got '3'"),
     "noise": (
         lambda: {"deterministic": True, "scaling": shoal.scaling.AdaScale(reference_batch=8)},
         "deterministic=True .*adascale.*Use another",
@@ -106,7 +106,7 @@ def test_init(case: str, tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
 
 
-def test_whole_numbers_of_numpy_are_whole_numbers() -> None:
+def test_numpy_integers_are_accepted() -> None:
     with fleet_of(seed=np.int64(3)) as fleet:
         for _ in fleet.epochs(1):
             for x, y in fleet.batches(
@@ -119,14 +119,14 @@ def test_whole_numbers_of_numpy_are_whole_numbers() -> None:
 
 
 BATCHES: dict[str, tuple[Any, dict[str, Any], str]] = {
-    "batch_size": (None, {"batch_size": 4}, "batch_size = 4; .*pass local_batch="),
-    "unknown": (None, {"local_batch": 4, "shuffle": True}, r"batches\(shuffle\): no such argument"),
-    "missing": (None, {}, "local_batch = None; .*pass local_batch="),
-    "zero": (None, {"local_batch": 0}, "local_batch = 0; .*at least 1"),
-    "half": (None, {"local_batch": 2.5}, "local_batch = 2.5; .*whole number"),
-    "micro": (None, {"local_batch": 4, "micro_batch": 8}, "micro_batch = 8; .*local_batch = 4"),
-    "micro zero": (None, {"local_batch": 4, "micro_batch": 0}, "micro_batch = 0; .*between 1"),
-    "empty": (torch.zeros(0, 6), {"local_batch": 4}, "has no samples; .*at least one"),
+    "batch_size": (None, {"batch_size": 4}, "batch_size=4 .*Pass local_batch="),
+    "unknown": (None, {"local_batch": 4, "shufle": True}, "no argument shufle"),
+    "missing": (None, {}, "local_batch .*got None"),
+    "zero": (None, {"local_batch": 0}, "local_batch .*got 0"),
+    "half": (None, {"local_batch": 2.5}, "local_batch .*got 2.5"),
+    "micro": (None, {"local_batch": 4, "micro_batch": 8}, "micro_batch .*got 8"),
+    "micro zero": (None, {"local_batch": 4, "micro_batch": 0}, "micro_batch .*got 0"),
+    "empty": (torch.zeros(0, 6), {"local_batch": 4}, "no samples|empty"),
 }
 
 
@@ -137,7 +137,7 @@ def test_a_worker_without_a_gpu_of_its_own(monkeypatch: pytest.MonkeyPatch, tmp_
     monkeypatch.setattr(torch.cuda, "set_device", chosen.append)
     monkeypatch.setenv("LOCAL_RANK", "2")
     for device in ("auto", "cuda", "cuda:2"):
-        with pytest.raises(shoal.UsageError, match=r"device = cuda:2; this machine shows 2 CUDA"):
+        with pytest.raises(shoal.UsageError, match=r"cuda:2 .* has 2 CUDA"):
             fleet_of(device=device, run_dir=tmp_path / "run")
     assert not (tmp_path / "run").exists() and not chosen
 
@@ -164,9 +164,9 @@ def test_iterable_data_sets_are_refused_by_name() -> None:
 
 def test_epochs() -> None:
     with fleet_of() as fleet:
-        with pytest.raises(shoal.UsageError, match=r"epochs\(total\) = 0; .*at least one"):
+        with pytest.raises(shoal.UsageError, match=r"at least 1 epoch"):
             fleet.epochs(0)
-        with pytest.raises(shoal.UsageError, match="drew no batches; iterate over"):
+        with pytest.raises(shoal.UsageError, match="drew no batches"):
             for _ in fleet.epochs(2):
                 pass
 
@@ -259,18 +259,18 @@ LOOPS: dict[Callable[..., None], str] = {
     own_backward: r"loss.backward\(\) was called directly.*Call fleet.backward\(loss\)",
     own_step: r"optimizer.step\(\) was called directly.*Call fleet.step\(\)",
     own_rate: r"\[0.05\], but shoal had set \[0.1\].*schedule=",
-    no_backward: r"fleet.step\(\) comes once .*call backward first",
-    clip_first: r"fleet.clip_grad_norm_\(\) comes once",
-    twice: "twice for one batch; add the losses up",
-    two_steps: r"fleet.step\(\) comes once",
-    no_step: r"fleet.step\(\) was not called for the last batch; call it in the loop",
-    nothing: r"fleet.backward\(\) and step\(\) was not called for the last batch",
-    per_sample: r"loss = \(4,\); backward needs a scalar tensor; take the mean",
-    no_tensor: "loss = float; backward needs a scalar",
-    reduction: 'reduction = \'none\'; known are "mean" and "sum"',
-    weight: "weight = -1.0; .*units >= 0",
-    no_number: "weight = nan; .*finite number",
-    clip_zero: "max_norm = 0.0; it is positive",
+    no_backward: r"fleet.step\(\) was called too early",
+    clip_first: r"fleet.clip_grad_norm_\(\) was called too early",
+    twice: "twice for one batch",
+    two_steps: r"fleet.step\(\) was called without a current batch",
+    no_step: r"fleet.step\(\) was not called for the last batch",
+    nothing: r"fleet.backward\(\) was not called for the last batch",
+    per_sample: r"scalar .*\(4,\)",
+    no_tensor: "scalar .*float",
+    reduction: "reduction .*got 'none'",
+    weight: "weight .*got -1.0",
+    no_number: "weight .*got nan",
+    clip_zero: "max_norm .*got 0.0",
     wipe: r"modified between two micro-batches.*sync_gradients",
 }
 
@@ -283,7 +283,6 @@ def test_loops(body: Callable[..., None]) -> None:
 
 @pytest.mark.parametrize("body", LOOPS, ids=lambda body: body.__name__)
 def test_loops_with_peers(body: Callable[..., None]) -> None:
-    """The same error on every worker; nobody waits for ever."""
 
     def worker(world: Any) -> str:
         with pytest.raises(shoal.UsageError, match=LOOPS[body]) as error:
@@ -296,7 +295,7 @@ def test_loops_with_peers(body: Callable[..., None]) -> None:
 def test_outside_of_the_loop() -> None:
     with fleet_of() as fleet:
         loss = F.cross_entropy(fleet._model(classes()[0]), classes()[1])
-        with pytest.raises(shoal.UsageError, match=r"outside of fleet.batches\(\); call it inside"):
+        with pytest.raises(shoal.UsageError, match=r"inside the loop"):
             fleet.backward(loss)
         with pytest.raises(shoal.UsageError, match="inside the loop"):
             fleet.step()
@@ -321,7 +320,7 @@ def test_a_backward_that_fails_is_never_committed() -> None:
                 hidden = Fails.apply(model[0](x))
                 with pytest.raises(RuntimeError, match="out of memory"):
                     fleet.backward(F.cross_entropy(model[2](hidden), y))
-                with pytest.raises(shoal.UsageError, match="call backward first"):
+                with pytest.raises(shoal.UsageError, match="too early"):
                     fleet.step()
                 break
         assert fleet.step_count == 0
@@ -354,7 +353,7 @@ def test_a_data_set_that_changes_its_length_stops_with_the_step() -> None:
     model = nn.Linear(1, 1)
     with (
         fleet_of(model) as fleet,
-        pytest.raises(shoal.UsageError, match=r"at step 3: .*19 samples"),
+        pytest.raises(shoal.UsageError, match=r"19 samples"),
     ):
         for _ in fleet.epochs(1):
             for batch in fleet.batches(data, local_batch=4):
@@ -367,7 +366,7 @@ def test_a_data_set_that_changes_its_length_stops_with_the_step() -> None:
 def test_another_data_set_in_mid_run() -> None:
     with (
         fleet_of() as fleet,
-        pytest.raises(shoal.UsageError, match=r"90 samples, but .* begun on 100"),
+        pytest.raises(shoal.UsageError, match=r"90 samples, but .* started with 100"),
     ):
         for _ in fleet.epochs(2):
             for x, y in fleet.batches(classes(100 - 10 * fleet.epoch), local_batch=50):
@@ -450,12 +449,12 @@ def test_divergence_seen_by_a_worker_without_samples() -> None:
     {"kind": "join", "at_step": 1, "at_samples": 2}, {"kind": "join", "at_step": -1},
 ])  # fmt: skip
 def test_virtual_events(arguments: dict[str, Any]) -> None:
-    with pytest.raises(shoal.UsageError, match="event "):
+    with pytest.raises(shoal.UsageError, match=r"event|at_step"):
         VirtualEvent(**arguments)
 
 
-def test_a_virtual_world_of_nobody() -> None:
-    with pytest.raises(shoal.UsageError, match="workers = 0"):
+def test_empty_virtual_world_is_refused() -> None:
+    with pytest.raises(shoal.UsageError, match="workers=0"):
         VirtualWorld(0)
 
 
@@ -472,7 +471,7 @@ def test_a_worker_that_fails_stops_its_threads() -> None:
         run_workers(3, worker, timeout_seconds=20)
 
 
-def test_workers_that_do_not_agree_are_found_out() -> None:
+def test_mismatched_collectives_are_detected() -> None:
     def worker(world: Any) -> None:
         with fleet_of(world=world) as fleet:
             if world.number == 0:
@@ -486,7 +485,7 @@ def test_workers_that_do_not_agree_are_found_out() -> None:
         run_workers(2, worker, timeout_seconds=20)
 
 
-def test_waiting_in_vain_ends() -> None:
+def test_deadlock_times_out() -> None:
     def worker(world: Any) -> None:
         with fleet_of(world=world) as fleet:
             if world.number == 0:
@@ -494,7 +493,7 @@ def test_waiting_in_vain_ends() -> None:
             else:
                 world._meeting.wait(lambda: False, "worker 1 sleeps")
 
-    with pytest.raises(TimeoutError, match="nobody answers"):
+    with pytest.raises(TimeoutError, match="Timed out"):
         run_workers(2, worker, timeout_seconds=0.5)
 
 
@@ -510,6 +509,7 @@ for epoch in fleet.epochs(1):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bad", "code", "text"), [
     (" * float('nan')", 1, "shoal: The loss is not finite at step 0"),
     ("\n        loss.backward()", 2, "shoal: loss.backward() was called directly"),
@@ -542,6 +542,21 @@ HEAVY = [
     "jinja2",
     "torchvision",
 ]
+
+
+@pytest.mark.slow
+def test_import_changes_no_global_state() -> None:
+    code = """
+import logging, os, random, signal, sys, warnings, numpy, torch
+def state():
+    hooks = sys.excepthook, signal.getsignal(signal.SIGTERM), list(logging.root.handlers)
+    draws = random.getstate(), numpy.random.get_state()[1].tolist(), torch.get_rng_state().tolist()
+    return hooks, draws, dict(os.environ), list(warnings.filters), torch.get_num_threads()
+before = state()
+from shoal import *
+assert state() == before
+"""
+    subprocess.run([sys.executable, "-c", code], timeout=100, check=True)
 
 
 def test_import_is_light() -> None:

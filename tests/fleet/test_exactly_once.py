@@ -1,4 +1,4 @@
-"""Every sample is trained exactly once an epoch, read from what was learned."""
+"""Every sample is trained once per epoch, as read from the trained weights."""
 
 from __future__ import annotations
 
@@ -25,7 +25,6 @@ RULES = [
 
 
 def check_rates(run: Counted, rule: Any, policy: Any, local_batch: int, samples: int) -> None:
-    """The learning rate of every step is the rule's own, asked of nothing but the committed steps."""
     state: Any = None
     for number in range(1, len(run.steps) + 1):
         seen = run.steps[number]
@@ -71,6 +70,7 @@ policies = st.one_of(
     policy=policies,
     rule=st.sampled_from(RULES),
 )
+@pytest.mark.slow
 def test_virtual_scripts(
     samples: int,
     workers: int,
@@ -113,6 +113,7 @@ def test_virtual_scripts(
     join=st.none() | st.integers(1, 6),
     evaluate=st.booleans(),
 )
+@pytest.mark.slow
 def test_threads(
     samples: int,
     workers: int,

@@ -1,4 +1,4 @@
-"""Leaving: by break, as announced, or all together; the others go on with every sample once."""
+"""When a worker leaves, the others still train every sample once."""
 
 from __future__ import annotations
 
@@ -68,7 +68,6 @@ def breaking(world: Any, where: str, who: set[int], *, epochs: int = 2) -> dict[
 
 @pytest.mark.parametrize("where", WHERE)
 def test_one_breaks_and_the_others_go_on(where: str) -> None:
-    """At the end of an epoch the others evaluate; the one that broke takes part or says goodbye."""
 
     def worker(world: Any) -> dict[str, Any]:
         if where == "end of epoch":
@@ -305,7 +304,7 @@ def test_going_on_after_an_error_in_an_exchange_is_refused(where: str) -> None:
     assert first == third == 144
     caught, text = second
     assert caught == 1
-    assert text.startswith(f"fleet.{where} = ended by OSError (truncated), and the loop went on")
+    assert f"fleet.{where}() raised OSError('truncated')" in text
 
 
 def test_an_epoch_cut_short_by_an_error_does_not_count_as_trained() -> None:
@@ -314,7 +313,7 @@ def test_an_epoch_cut_short_by_an_error_does_not_count_as_trained() -> None:
         x, y = classes(48)
         readable = [(a, b) for a, b in zip(x, y, strict=True)]
         broken = SometimesBroken(readable)
-        with pytest.raises(shoal.UsageError, match=r"ended by OSError .*, and the loop went on"):
+        with pytest.raises(shoal.UsageError, match=r"raised OSError.* caught it"):
             train_on(fleet, model, broken, epochs=2)
         assert fleet.samples_seen < 48
         broken.is_broken = False  # put right, in a notebook say
@@ -431,7 +430,6 @@ def test_one_leaves_the_outer_loop_after_an_evaluation(epoch: int) -> None:
 @pytest.mark.parametrize("epoch", [1, 2])
 @pytest.mark.parametrize("how", ["break", "error"])
 def test_one_leaves_where_the_others_evaluate(epoch: int, how: str) -> None:
-    """No goodbye fits there: the others see a lost worker, and go on."""
 
     def worker(world: Any) -> tuple[int, list[Any]]:
         def upset(e: int, when: str) -> bool:
@@ -460,7 +458,7 @@ def test_the_last_exchange_may_fail(failing: set[int]) -> None:
         assert run_workers(3, worker, script, timeout_seconds=20) == good, f"exchange {exchange}"
 
 
-def test_a_joiner_that_comes_for_the_end() -> None:
+def test_worker_joins_at_the_final_barrier() -> None:
     def worker(world: Any) -> tuple[int, list[Any]]:
         return scored(world, lambda e, when: False)
 

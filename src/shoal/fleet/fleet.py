@@ -152,12 +152,17 @@ class Fleet:
         return self._batches(source)
 
     def _batches(self, source: BatchSource) -> Iterator[Any]:
+        if self._batch_index is not None:
+            raise UsageError(
+                "fleet.batches() was called twice in one epoch. Finish the first loop."
+            )
         try:
             while (step := self.begin_step(source)) is not None:
                 for index, batch in enumerate(step.micro_batches):
                     self._batch_index = index
                     yield batch
                     if self._batch_index is not None:
+                        self._batch_index = None
                         missing = "backward" if step.backward_calls == index else "step"
                         raise UsageError(
                             f"fleet.{missing}() was not called for the last batch. Call it, or call "

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import atexit
 import os
-import sys
 import threading
-import types
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -17,7 +14,7 @@ from torch import nn
 
 from shoal.distributed.base import World
 from shoal.distributed.single import SingleWorld
-from shoal.errors import ShoalError, UsageError
+from shoal.errors import UsageError, install_excepthook
 from shoal.fleet.arguments import (
     check_model_and_optimizer,
     check_scaling,
@@ -114,7 +111,7 @@ def init(
         >>> fleet.samples_seen
         16
     """
-    _install_excepthook()
+    install_excepthook()
     reject_unknown("shoal.init", unknown)
     check_model_and_optimizer(model, optimizer)
     scaling = check_scaling(scaling if scaling is not None else Unscaled())
@@ -260,28 +257,3 @@ def _check_resume(checkpoints: Checkpointer, directory: Path, resume: bool | Non
             f"run_dir {directory} holds checkpoints of an earlier run. Pass resume=True to continue it, "
             "or choose another directory."
         )
-
-
-_previous_hook = sys.excepthook
-
-
-def _install_excepthook() -> None:
-    """Make an uncaught ShoalError print one line and set the exit status."""
-    if sys.excepthook is not _hook and threading.current_thread() is threading.main_thread():
-        global _previous_hook
-        _previous_hook = sys.excepthook
-        sys.excepthook = _hook
-
-
-def _hook(
-    kind: type[BaseException], error: BaseException, trace: types.TracebackType | None
-) -> None:
-    if not isinstance(error, ShoalError):
-        _previous_hook(kind, error, trace)
-        return
-    # torch.distributed wraps this hook and replaces sys.stderr with a buffer.
-    print(f"shoal: {error}", file=sys.__stderr__ or sys.stderr, flush=True)
-    sys.stdout.flush()
-    # Returning would always exit with status 1.
-    atexit._run_exitfuncs()
-    os._exit(error.exit_code)

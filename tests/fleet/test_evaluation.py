@@ -1,4 +1,4 @@
-"""Evaluation and prediction by all workers together."""
+"""Distributed evaluation and prediction."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def test_modes_come_back_after_an_error() -> None:
         assert fleet._model.training and torch.is_grad_enabled()
 
 
-def test_an_evaluation_that_broke_off_leaves_nothing_for_the_next() -> None:
+def test_failed_evaluation_does_not_affect_the_next() -> None:
     calls: list[int] = []
 
     def fails_late(model: nn.Module, batch: Tensor) -> dict[str, tuple[Any, int]]:
@@ -193,7 +193,6 @@ def test_a_planned_leave_in_an_evaluation() -> None:
 
 
 def test_a_joiner_waits_for_the_next_training_step() -> None:
-    """Evaluations between epochs; the joiner knocks during one and enters at the next epoch."""
     workers_seen: list[tuple[int, int]] = []
 
     def worker(world: Any) -> Run:
@@ -223,7 +222,7 @@ def test_a_joiner_waits_for_the_next_training_step() -> None:
 
 
 def test_a_joiner_that_evaluates_first_does_not_mix_it_up_with_training(
-    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Its baseline is not known: the others are training. It says so, and trains with them."""
 
@@ -241,7 +240,7 @@ def test_a_joiner_that_evaluates_first_does_not_mix_it_up_with_training(
     (a, n), (b, m), (late, k) = run_workers(3, worker, ThreadScript(joins={2: 3}))  # type: ignore[misc]
     assert a == b and n == m == k == 48
     assert list(late) == ["accuracy", "loss"] and all(v != v for v in late.values())
-    assert "not known here" in capsys.readouterr().err
+    assert "scores are NaN" in caplog.text
 
 
 def test_a_worker_that_misses_the_last_round_still_has_the_answer() -> None:
@@ -266,30 +265,29 @@ def test_a_worker_that_misses_the_last_round_still_has_the_answer() -> None:
 
 
 @pytest.mark.parametrize("wrong", [None, 3.0, [1], {"a": 1.0}, {"a": (1, 2, 3)}])
-def test_a_metric_that_is_no_pair_of_sum_and_count(wrong: Any) -> None:
-    with fresh() as fleet, pytest.raises(shoal.UsageError, match="metric_fn returned"):
+def test_malformed_metric_is_refused(wrong: Any) -> None:
+    with fresh() as fleet, pytest.raises(shoal.UsageError, match="sum, count"):
         fleet.evaluate(classes(), lambda m, b: wrong)
 
 
 @pytest.mark.parametrize("wrong", [lambda b: b[:-1], lambda b: b.sum(), lambda b: "x"])
-def test_predictions_that_are_not_one_row_a_sample(wrong: Any) -> None:
+def test_malformed_predictions_are_refused(wrong: Any) -> None:
     with fresh() as fleet, pytest.raises(shoal.UsageError, match="one row for each sample"):
         fleet.predict(torch.arange(10), lambda m, b: wrong(b))
 
 
-def test_inside_the_loop_it_is_refused() -> None:
-    with fresh() as fleet:
-        for _ in fleet.epochs(1):
-            for x, y in fleet.batches(classes(), local_batch=50):
-                fleet.backward(F.cross_entropy(fleet._model(x), y))
-                fleet.step()
-                with pytest.raises(shoal.UsageError, match="not inside it"):
-                    fleet.evaluate(classes(), accuracy)
+def test_evaluation_in_the_middle_of_a_step_is_refused() -> None:
+    model = classifier()
+    with shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1)) as fleet:
+        for _ in fleet.batches(classes(), local_batch=8):
+            with pytest.raises(shoal.UsageError, match="middle of an optimizer step"):
+                fleet.evaluate(classes(), accuracy)
+            break
 
 
 @pytest.mark.parametrize("size", [0, -1, 2.5])
 def test_chunk_sizes(size: Any) -> None:
-    with fresh() as fleet, pytest.raises(shoal.UsageError, match="local_batch = "):
+    with fresh() as fleet, pytest.raises(shoal.UsageError, match="local_batch"):
         fleet.evaluate(classes(), accuracy, local_batch=size)
 
 

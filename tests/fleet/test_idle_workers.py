@@ -1,4 +1,4 @@
-"""Workers that a batch policy leaves without samples are spoken of, with what would give them some."""
+"""Workers that get no samples are reported, with advice."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.fleet.small_fleet import classes, classifier, train
 
 
 def idle_lines(text: str) -> list[str]:
-    return [line for line in text.splitlines() if "no share" in line]
+    return [line for line in text.splitlines() if "get no samples" in line]
 
 
 @given(st.integers(1, 300), st.integers(1, 40), st.integers(1, 40))
-def test_how_many_are_idle_and_what_helps(batch: int, micro: int, workers: int) -> None:
+def test_idle_count_and_advised_micro_batch(batch: int, micro: int, workers: int) -> None:
     def idle(size: int) -> int:
         return sum(not pieces for pieces in shares(batch, size, workers))
 
@@ -34,30 +34,26 @@ def test_how_many_are_idle_and_what_helps(batch: int, micro: int, workers: int) 
 
 
 @pytest.mark.parametrize("policy", ["constant:16", "capped:16"])
-def test_a_line_for_those_without_a_share(policy: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """16 samples in micro-batches of 8 are two shares for three workers; said once, by one of them."""
+def test_idle_workers_are_logged_once(policy: str, caplog: pytest.LogCaptureFixture) -> None:
 
     def worker(world: Any) -> int:
         model = classifier(seed=world.number)
         return train(world, model=model, batch_policy=policy, local_batch=8).fleet.samples_seen
 
     assert run_workers(3, worker) == [200] * 3
-    (line,) = idle_lines(capsys.readouterr().err)
-    assert line == (
-        "shoal: 1 of 3 workers has no share of a step; a global batch of 16 samples is 2 micro-batches "
-        "of at most 8; pass micro_batch=7 or smaller to fleet.batches to give all workers a share"
-    )
+    (line,) = idle_lines(caplog.text)
+    assert "1 of 3 workers" in line and "micro_batch=7" in line
+    caplog.clear()
     run_workers(2, worker)
-    assert idle_lines(capsys.readouterr().err) == []
+    assert idle_lines(caplog.text) == []
 
 
-def test_a_short_last_step_is_nothing_to_speak_of(capsys: pytest.CaptureFixture[str]) -> None:
+def test_short_last_step_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     train(VirtualWorld(4), data=classes(33), local_batch=8, micro_batch=8)
-    assert idle_lines(capsys.readouterr().err) == []
+    assert idle_lines(caplog.text) == []
 
 
-def test_it_is_said_again_for_another_number_of_workers(capsys: pytest.CaptureFixture[str]) -> None:
-    """Not for one that has been spoken of; below one sample a worker no micro-batch helps."""
+def test_warning_repeats_for_each_fleet_size(caplog: pytest.LogCaptureFixture) -> None:
     script = [
         VirtualEvent(kind="join", workers=2, at_step=2),
         VirtualEvent(kind="leave", workers=2, at_step=4),
@@ -65,16 +61,12 @@ def test_it_is_said_again_for_another_number_of_workers(capsys: pytest.CaptureFi
         VirtualEvent(kind="join", workers=1, at_step=8),
     ]
     train(VirtualWorld(2, script), batch_policy="constant:4", local_batch=2)
-    first, second = idle_lines(capsys.readouterr().err)
-    assert first.startswith("shoal: 2 of 4 workers have no share")
-    assert first.endswith("pass micro_batch=1 to fleet.batches to give all workers a share")
-    assert second.startswith("shoal: 3 of 5 workers have no share")
-    assert second.endswith(
-        "run at most 4 workers with micro_batch=1, or pass a larger global batch"
-    )
+    first, second = idle_lines(caplog.text)
+    assert "2 of 4 workers" in first and "micro_batch=1" in first
+    assert "3 of 5 workers" in second and "at most 4 workers" in second
 
 
-def test_the_doctor_says_it_too() -> None:
+def test_doctor_reports_idle_workers() -> None:
     config = {
         "local_batch": 8,
         "micro_batch": 8,

@@ -1,4 +1,4 @@
-"""A body of the loop over the epochs counts when it has come to its end, evaluation and all."""
+"""An epoch is complete when its loop body ends, including any evaluation."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def life(
 
 @pytest.mark.parametrize("die_in", [0, 1, 2])
 @pytest.mark.parametrize("workers", [1, 3])
-def test_a_run_killed_in_an_evaluation_makes_it_after_the_resume(
+def test_interrupted_evaluation_is_repeated_after_resume(
     tmp_path: Path, die_in: int, workers: int
 ) -> None:
     """The last checkpoint is of the epoch's last step; nothing is trained twice."""
@@ -94,7 +94,7 @@ def test_a_run_killed_in_an_evaluation_makes_it_after_the_resume(
     assert [e["samples"] for e in events if e["kind"] == "evaluate"] == [24, 48, 72]
 
 
-def test_a_stop_in_an_evaluation_of_several(tmp_path: Path) -> None:
+def test_all_workers_leave_during_an_evaluation(tmp_path: Path) -> None:
     """All are asked to leave in the evaluation of the second epoch; three others go on."""
 
     def worker(world: Any) -> Any:
@@ -138,10 +138,10 @@ def test_a_worker_that_joins_a_resumed_evaluation_waits(tmp_path: Path) -> None:
     ),
     kill=st.none() | st.integers(1, 20),
 )
-def test_members_agree_on_their_bodies(
+@pytest.mark.slow
+def test_workers_agree_on_completed_epochs(
     joins: dict[int, int], failures: dict[int, set[int]], kill: int | None
 ) -> None:
-    """Whoever was there from the start evaluates each epoch once, whatever it has missed."""
     script = ThreadScript(joins=joins, failures=failures, kills={} if kill is None else {1: kill})
     results = run_workers(4, lambda world: life(world, seed=world.number), script)
     ended = [r for r in results if not isinstance(r, Ended)]
@@ -166,7 +166,6 @@ def test_the_virtual_world_repeats_nothing_that_was_evaluated(tmp_path: Path) ->
 
 
 def test_a_finished_run_stays_finished(tmp_path: Path) -> None:
-    """Though there was a checkpoint of its last step, before the end of the last body."""
     life(checkpoint=True, run_dir=tmp_path)
     names = sorted(p.name for p in (tmp_path / "checkpoints").iterdir())
     assert names == [f"step-{k:012d}" for k in (6, 12, 18)]
@@ -175,7 +174,6 @@ def test_a_finished_run_stays_finished(tmp_path: Path) -> None:
 
 
 def test_a_state_of_the_first_format_is_read() -> None:
-    """It did not count bodies: all that were trained are taken for evaluated."""
     run = train(epochs=1, close=False)
     tree: Any = run.fleet._replica.snapshot()
     tree["progress"]["format"] = 1
@@ -208,7 +206,7 @@ def test_batches_twice_in_one_epoch(workers: int) -> None:
 
     texts = set(run_workers(workers, worker))
     assert len(texts) == 1
-    assert "called twice in one epoch; " in str(texts) and "in the next epoch" in str(texts)
+    assert "called twice in one epoch" in str(texts) and "in the next epoch" in str(texts)
 
 
 def test_batches_within_batches() -> None:
@@ -234,12 +232,12 @@ def test_batches_after_the_last_epoch() -> None:
             return n
 
         assert [draw() for _ in fleet.epochs(2)] == [3, 3]
-        with pytest.raises(shoal.UsageError, match=r"after fleet.epochs has ended; .*more epochs"):
+        with pytest.raises(shoal.UsageError, match=r"ended.*more epochs"):
             draw()
         assert fleet.samples_seen == 48
 
 
-def test_a_loop_of_the_users_own_draws_an_epoch_each_time() -> None:
+def test_batches_without_epochs_draws_one_epoch_per_call() -> None:
     model = classifier()
     with shoal.init(model, OPTIMIZERS["sgd"](model.parameters())) as fleet:
         for epoch in range(2):

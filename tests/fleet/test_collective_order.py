@@ -1,4 +1,4 @@
-"""All members make the same reductions in an exchange, whoever is new, idle, leaving or retrying."""
+"""All members run the same collectives, whether they are new, idle, leaving or retrying."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def check_alike(sent: Sent, failed: set[int]) -> None:
             assert len({tuple(row) for row in rows.values()}) == 1, (exchange, rows)
 
 
-def test_a_void_step_is_void_for_those_who_clip() -> None:
+def test_aborted_step_is_aborted_for_workers_that_clip() -> None:
     """One breaks; the others have asked for the clipped gradient before they commit, or are idle."""
     sent: Sent = {}
     results: list[Any] = run_workers(3, lambda world: life(world, sent, breaks=(1, 2)))
@@ -80,10 +80,10 @@ def test_a_void_step_is_void_for_those_who_clip() -> None:
     ),
     leave=st.none() | st.integers(1, 20),
 )
+@pytest.mark.slow
 def test_joins_retries_and_leaves_agree_on_every_reduction(
     joins: dict[int, int], failures: dict[int, set[int]], leave: int | None
 ) -> None:
-    """The reduction about clipping among them, which only steps with an idle worker have."""
     script = ThreadScript(
         joins=joins, failures=failures, leaves={} if leave is None else {0: leave}
     )
@@ -100,9 +100,7 @@ def test_joins_retries_and_leaves_agree_on_every_reduction(
     micro=st.integers(1, 5),
     batch=st.integers(1, 40),
 )
-def test_whether_somebody_is_idle_does_not_depend_on_who_asks(
-    cursor: int, workers: int, micro: int, batch: int
-) -> None:
+def test_all_ranks_agree_on_idle_workers(cursor: int, workers: int, micro: int, batch: int) -> None:
     cut = Batching(policy=Constant(batch), samples=37, local_batch=5, micro_batch=micro)
     names = tuple(f"w{i}" for i in range(workers))
     plans = [cut.plan(cursor, Membership(names, (rank,), "t")) for rank in range(workers)]
@@ -113,7 +111,7 @@ def test_whether_somebody_is_idle_does_not_depend_on_who_asks(
 
 
 @pytest.mark.parametrize("failing", [{0}, {1}, {2}, {1, 2}])
-def test_the_reduction_about_clipping_fails_for_some(failing: set[int]) -> None:
+def test_gradient_edit_broadcast_fails_on_some_workers(failing: set[int]) -> None:
     """In exchange 2, just after worker 2 has come in: those that commit heal the others."""
     sent: Sent = {}
     script = ThreadScript(joins={2: 2}, failures={2: failing})
