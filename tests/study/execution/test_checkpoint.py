@@ -13,6 +13,8 @@ from shoal.study.execution.checkpoint import (
     load_checkpoint,
     save_checkpoint,
 )
+from shoal.study.execution.runner_pool import is_full_disk
+from tests.study.runner_processes import no_file_beyond
 
 
 def paused(segment: int, value: float) -> SearchCheckpoint:
@@ -71,3 +73,10 @@ def test_a_full_disk_leaves_the_old_one(tmp_path: Path, monkeypatch: pytest.Monk
     back = load_checkpoint(tmp_path)
     assert back is not None and back.segment == 0
     assert [path.name for path in tmp_path.iterdir()] == ["0.safetensors"]
+
+
+def test_checkpoint_over_the_file_size_limit_counts_as_a_full_disk(tmp_path):
+    checkpoint = SearchCheckpoint(segment=0, facts={}, tensors={"w": torch.zeros(1_000_000)})
+    with pytest.raises(OSError) as caught, no_file_beyond(1_000_000):
+        save_checkpoint(tmp_path, checkpoint)
+    assert is_full_disk(caught.value)

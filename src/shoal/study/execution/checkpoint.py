@@ -67,8 +67,8 @@ def load_checkpoint(directory: Path) -> SearchCheckpoint | None:
 
 
 def delete_checkpoints(directory: Path) -> None:
-    """Delete the checkpoints of a finished search."""
-    for _, path in _files(directory):
+    """Delete the checkpoints of a finished search, including partial ones of killed runners."""
+    for path in directory.glob(f"*{_SUFFIX}*"):
         with contextlib.suppress(OSError):
             path.unlink()
 

@@ -170,5 +170,5 @@ def is_full_disk(error: OSError) -> bool:
     """Return whether a write hit a full disk, a quota or a file size limit."""
     # Errors from the journal and from safetensors carry no errno.
     numbers = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-    told = str(error)
-    return error.errno in numbers or "No space left" in told or "disk full" in told
+    phrases = ("disk full", "No space left", *map(os.strerror, numbers))
+    return error.errno in numbers or any(phrase in str(error) for phrase in phrases)
