@@ -331,7 +331,7 @@ def test_gradients_that_arrive_in_parts() -> None:
     """Reentrant checkpointing of one layer twice: the bucket could leave half full."""
     from torch.utils.checkpoint import checkpoint
 
-    model = nn.Linear(6, 6)
+    model = nn.Sequential(nn.Linear(6, 64), nn.Linear(64, 6))
 
     def loss(m: nn.Module, batch: Any, reentrant: bool) -> Tensor:
         x = batch[0].requires_grad_()
@@ -343,7 +343,7 @@ def test_gradients_that_arrive_in_parts() -> None:
         train(
             model=model,
             loss=lambda m, b: loss(m, b, True),
-            sync=shoal.sync.AllReduce(bucket_bytes=4),
+            sync=shoal.sync.AllReduce(bucket_bytes=1024),
         )
     assert train(model=nn.Linear(6, 6), loss=lambda m, b: loss(m, b, False)).fleet.step_count == 26
 

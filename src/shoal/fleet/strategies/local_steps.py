@@ -190,6 +190,9 @@ class LocalStepStrategy(SyncStrategy):
         if not any(self._gathered("has_loop_state")):
             return
         stale = {name for name in self.sync_points.known if sync_point.notes[name].get("stale")}
+        if self._trigger_name == "fixed":  # a worker that came early skips to its peers' step
+            steps = {n: read_int(sync_point.notes[n], "step") for n in self.sync_points.known}
+            stale |= {name for name, step in steps.items() if step < max(steps.values())}
         if any(self._gathered("in_step")):
             stale |= newcomers  # their state was taken before the rest of the loop body ran
         staying = set(membership.names) - sync_point.leaving
