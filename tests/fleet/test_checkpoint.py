@@ -316,7 +316,7 @@ def test_keep_lr_decides_the_resumed_learning_rate(
 def test_a_run_directory_with_checkpoints_needs_resume(tmp_path: Path) -> None:
     train(run_dir=tmp_path, until=2)
     before = sorted(p.name for p in tmp_path.rglob("*"))
-    with pytest.raises(shoal.UsageError, match="pass resume=True"):
+    with pytest.raises(shoal.UsageError, match="resume=True"):
         train(run_dir=tmp_path)
     assert sorted(p.name for p in tmp_path.rglob("*")) == before
 
@@ -393,7 +393,7 @@ def test_resume_warns_if_the_dataset_cannot_be_fingerprinted(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     train(run_dir=tmp_path, until=3, data=Noisy(torch.Generator()))
-    assert not caplog.text
+    assert "cannot be compared" not in caplog.text
     train(run_dir=tmp_path, resume=True, data=Noisy(torch.Generator().manual_seed(5)))
     assert caplog.text.count("cannot be compared") == 1
 

@@ -148,7 +148,7 @@ def test_register_rejects_invalid_objects() -> None:
         run.fleet.register("other", object())  # type: ignore[arg-type]
     odd = Meter()
     odd.values = {"deep": [{"set": {1}}]}
-    with pytest.raises(shoal.UsageError, match=r"deep\[0\]\.set.* set"):
+    with pytest.raises(shoal.UsageError, match=r"deep\.0\.set.* set"):
         run.fleet.register("odd", odd)
     assert "odd" not in run.fleet._replica.snapshot()["extra"]  # type: ignore[operator]
     run.fleet.close()
@@ -288,7 +288,7 @@ def test_a_joiner_takes_the_base_lr_of_the_run(
     fleet.close()
 
 
-def test_one_line_per_membership_change(capsys: pytest.CaptureFixture[str]) -> None:
+def test_one_line_per_membership_change(caplog: pytest.LogCaptureFixture) -> None:
     """Printed, and stored with step, samples, workers, batch, lr now and target, ramp end."""
     script = [
         VirtualEvent(kind="join", workers=3, at_step=2),
@@ -316,7 +316,7 @@ def test_one_line_per_membership_change(capsys: pytest.CaptureFixture[str]) -> N
     assert [e["lr_target"] for e in changes] == pytest.approx([0.2, 0.1, 0.05])
     assert changes[0]["lr"] == pytest.approx(0.05) and changes[0]["ramp_end_step"] == 10
     assert [e["names"] for e in changes] == [["v1", "v2", "v3"], ["v2", "v3"], ["v1"]]
-    lines = capsys.readouterr().err.splitlines()
+    lines = [r.getMessage() for r in caplog.records if r.name.startswith("shoal")]
     assert [line.split()[0] for line in lines] == ["join", "kill", "leave"]
     assert "workers 1 -> 4" in lines[0] and "lr 0.05 -> 0.2, ramp ends at step 10" in lines[0]
 

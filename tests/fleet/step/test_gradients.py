@@ -136,6 +136,9 @@ def test_one_worker_with_a_resume(name: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", RECIPES)
 def test_several_workers_with_a_join_and_a_kill(name: str) -> None:
     recipe, script = RECIPES[name], ThreadScript(joins={2: 3}, kills={0: 4})
+    if name == "sync_batch_norm":
+        # A thread that is killed inside the forward pass would still run the loop's cleanup.
+        script = ThreadScript(joins={2: 3}, failures={1: {1}}, leaves={0: 4})
     _, survivor, joiner = run_workers(3, partial(recipe.train, local_batch=4), script)
     assert_same_state(survivor, joiner)
     assert_same_state(joiner, recipe.train_plain(), 2e-5)

@@ -192,9 +192,11 @@ class BatchNormSynchronizer:
     """
 
     def __init__(self, world: World, layers: Sequence[_BatchNorm], device: torch.device) -> None:
-        self._world, self._device = world, device
+        self._world = world
         self._indices = {layer: i for i, layer in enumerate(layers)}
-        self._size = 2 * max(layer.num_features for layer in layers) + 3
+        # Two sums per feature, the count, the layer index and the number of contributors.
+        size = 2 * max(layer.num_features for layer in layers) + 3
+        self._zeros = torch.zeros(size, dtype=torch.float64, device=device)
         self._outputs: list[Tensor] = []
         self.is_active = self.failed = False
         self.on_wait: Callable[[bool], None] = lambda waiting: None
@@ -208,12 +210,12 @@ class BatchNormSynchronizer:
         outputs, self._outputs = self._outputs, []
         if skipped and outputs:
             torch.autograd.backward(outputs, [torch.zeros_like(y) for y in outputs])
-        self._outputs = []
+            self._outputs = []  # Activation checkpointing repeats the forward pass.
 
     def end(self) -> None:
         """Contribute zeros until every worker has finished its micro-batches."""
         while self.is_active and not self.failed:
-            self.is_active = bool(self._all_reduce(self._zeros())[-1])
+            self.is_active = bool(self._all_reduce(self._zeros.clone())[-1])
         self.is_active, self._outputs = False, []
 
     def normalize(
@@ -238,9 +240,10 @@ class BatchNormSynchronizer:
     def _sum(self, layer_index: int, values: Tensor) -> Tensor:
         if self.failed or not self.is_active:
             return values
-        packed = self._zeros()
+        packed = self._zeros.clone()
         packed[: len(values)] = values
-        packed[-2], packed[-1] = layer_index, 1
+        packed[-2].fill_(layer_index)
+        packed[-1].fill_(1)
         index_sum, contributors = self._all_reduce(packed)[-2:].tolist()
         if self.failed:
             return values
@@ -251,9 +254,6 @@ class BatchNormSynchronizer:
                 'with batch_norm="worker".'
             )
         return packed[: len(values)]
-
-    def _zeros(self) -> Tensor:
-        return torch.zeros(self._size, dtype=torch.float64, device=self._device)
 
     def _all_reduce(self, packed: Tensor) -> Tensor:
         self.on_wait(True)
