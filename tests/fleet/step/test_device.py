@@ -13,7 +13,7 @@ from torch.nn.utils.rnn import pack_sequence
 
 import shoal
 from shoal.fleet.rounds.parameter_server import ParameterServer
-from shoal.fleet.step.device import to_device
+from shoal.fleet.step.device import to_device, warm_up
 from shoal.scaling import AdaScale
 from shoal.sync import Lookahead, PowerSGD
 from shoal.testing.threads import run_workers
@@ -162,3 +162,11 @@ def test_a_transferred_server_variable_stays_on_the_host() -> None:
         seat.inherit(VariableState(value=2 * there, visits=1), met=0)
         assert seat.add("somebody", 1, torch.ones(1, 3)) == 2
         assert seat.value is not None and seat.value.tolist() == [[3.0, 3.0, 3.0]]
+
+
+def test_warm_up_preserves_the_generators_and_gradient_mode() -> None:
+    before = torch.get_rng_state()
+    with torch.no_grad():
+        warm_up(torch.device("cpu"))
+        assert not torch.is_grad_enabled()
+    assert torch.equal(torch.get_rng_state(), before)
