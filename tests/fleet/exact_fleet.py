@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Sequence
-from typing import Any
+import contextlib
+import time
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import nn
@@ -14,29 +14,35 @@ from shoal.distributed.base import World
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.testing import processes
-from tests.fleet.real_fleet import HOLD_SECONDS, ReadyLink, dawdle
+from shoal.testing.links import BoardLink
+from shoal.transfer.serialization import state_hash
 
 SAMPLES, EPOCHS, GLOBAL_BATCH, MICRO_BATCH = 297, 3, 24, 3
+ENDLESS = 10_000
+# By step: the number of workers, the samples seen, and a hash of weights, buffers and momentum.
+History = dict[int, tuple[int, int, str]]
 
 
-def in_turn(board: str, slot: int, sizes: Sequence[int], slow_seconds: float) -> None:
-    """Be part of fleets of ``sizes`` workers one after the other; tells ``(size, what it learned)``.
-
-    The board of the fleet of k workers is ``{board}{k}``; smaller fleets than ``slot`` + 1 go by without
-    this worker. The last fleet, on ``board``, changes: the test says when this worker enters it.
-    """
-    timing = ElasticTimeouts(patience_seconds=60.0)
+def in_turn(board: str, slot: int, sizes: Sequence[int]) -> History:
+    """Train in fixed fleets of the given sizes, then in a changing fleet until asked to leave."""
+    timing = ElasticTimeouts(patience_seconds=120.0)
     for size in sizes:
         if slot < size:
-            link = ReadyLink(f"{board}{size}", slot=slot)
-            processes.tell((size, learn(ElasticWorld(link, timing=timing, min_workers=size))))
-    processes.tell("waiting")
-    processes.hear(120.0)
-    world = ElasticWorld(ReadyLink(board, slot=slot), timing=timing)
-    processes.tell(("changing", learn(world, board, slow_seconds)))
+            link = BoardLink(f"{board}{size}", slot=slot)
+            processes.tell(learn(ElasticWorld(link, timing=timing, min_workers=size)))
+    processes.hear()
+
+    def report(fleet: shoal.Fleet) -> None:
+        if slot == 0:
+            processes.tell((fleet.step_count, fleet.workers))
+        time.sleep(0.02)  # Limits the number of steps that the test has to replay.
+
+    return learn(ElasticWorld(BoardLink(board, slot=slot), timing=timing), ENDLESS, report)
 
 
-def learn(world: World, board: str = "", slow_seconds: float = 0.0) -> dict[str, Any]:
+def learn(
+    world: World, epochs: int = EPOCHS, on_step: Callable[[shoal.Fleet], None] = lambda _: None
+) -> History:
     """Train a small classifier with BatchNorm, dropout, momentum and clipping, in exact sums.
 
     Of a step's 8 micro-batches three workers get 3, 3 and 2. An epoch ends with a step of 9 samples, 3
@@ -59,37 +65,23 @@ def learn(world: World, board: str = "", slow_seconds: float = 0.0) -> dict[str,
         schedule=shoal.schedules.cosine(warmup_samples=100),
         world=world,
     )
-    before = digest(model.state_dict())
-    members: list[int] = []
-    for _ in fleet.epochs(EPOCHS):
-        batches = fleet.batches((x, y), local_batch=GLOBAL_BATCH, micro_batch=MICRO_BATCH)
-        for inputs, labels in batches:
-            fleet.backward(nn.functional.cross_entropy(model(inputs), labels))
-            fleet.clip_grad_norm_(1.0)
-            if board and isinstance(world, ElasticWorld):
-                late = fleet.samples_seen > SAMPLES * EPOCHS // 2
-                dawdle(board, world, slow_seconds, HOLD_SECONDS if late else 0.0)
-            if fleet.step():
-                members.append(fleet.workers)
-                if board:
-                    processes.tell((fleet.step_count, fleet.workers))
-    learned = {
-        "weights": digest(model.state_dict()),
-        "momentum": digest(
-            {str(i): s["momentum_buffer"] for i, s in enumerate(optimizer.state.values())}
-        ),
-        "members": members,
-        "trained": digest(model.state_dict()) != before,
-        "samples": fleet.samples_seen,
-    }
+    history: History = {}
+
+    def record() -> None:
+        momentum = [optimizer.state[p]["momentum_buffer"] for p in model.parameters()]
+        digest = state_hash([list(model.state_dict().values()), momentum])
+        history[fleet.step_count] = fleet.workers, fleet.samples_seen, digest
+
+    with contextlib.suppress(SystemExit, shoal.ResumableStop):
+        for _ in fleet.epochs(epochs):
+            batches = fleet.batches((x, y), local_batch=GLOBAL_BATCH, micro_batch=MICRO_BATCH)
+            for inputs, labels in batches:
+                fleet.backward(nn.functional.cross_entropy(model(inputs), labels))
+                fleet.clip_grad_norm_(1.0)
+                if fleet.step():
+                    record()
+                    on_step(fleet)
+        record()
     fleet.close()
     torch.use_deterministic_algorithms(False)
-    return learned
-
-
-def digest(tensors: dict[str, torch.Tensor]) -> str:
-    """A hash of every bit."""
-    word = hashlib.sha256()
-    for name, tensor in tensors.items():
-        word.update(name.encode() + tensor.detach().contiguous().numpy().tobytes())
-    return word.hexdigest()
+    return history

@@ -145,7 +145,7 @@ def train(
             if leave_at is not None and fleet.step_count >= leave_at:
                 world.request_leave()
             late = fleet.samples_seen > samples * epochs // 2
-            dawdle(board, world, slow_seconds, HOLD_SECONDS if late else 0.0)
+            throttle(board, world, slow_seconds, HOLD_SECONDS if late else 0.0)
             time.sleep(pause_seconds)
             before = fleet._progress.row
             if fleet.step():
@@ -182,32 +182,33 @@ def steps_file(board: str, slot: int | str) -> Path:
     return Path(f"{board}.steps-{slot}")
 
 
-def hurried(board: str) -> bool:
+def is_released(board: str) -> bool:
     """Return whether the test has released the run."""
     return os.path.exists(board + ".hurry")
 
 
-def dawdle(board: str, world: ElasticWorld, seconds: float, hold_seconds: float = 0.0) -> None:
-    """Take ``seconds``, or less once the test has nothing more to do.
-
-    With ``hold_seconds`` take so much longer, unless somebody wants to come or go: a run that has not
-    much left waits for the test, however long a newcomer takes to start.
-    """
+def throttle(board: str, world: ElasticWorld, seconds: float, hold_seconds: float = 0.0) -> None:
+    """Sleep ``seconds``, then up to ``hold_seconds`` more, to save steps for the test's script."""
     begun = time.monotonic()
-    while not hurried(board):
+    while not is_released(board):
         waited = time.monotonic() - begun
-        if waited >= seconds and (waited >= seconds + hold_seconds or stirred(world)):
+        if waited >= seconds and (waited >= seconds + hold_seconds or step_is_needed(world)):
             return
         time.sleep(min(0.005, max(seconds, 0.001)))
 
 
-def stirred(world: ElasticWorld) -> bool:
-    """Whether somebody knocks, or a member was asked to leave: the next steps take care of it."""
+def step_is_needed(world: ElasticWorld) -> bool:
+    """Return whether another step would advance a join or a leave."""
     rendezvous, link = world._rendezvous, world._link
     assert isinstance(link, BoardLink) and rendezvous.membership is not None
     members = {f"w{slot}": slot for slot in range(link._board.workers)}
     leavers = (link._board.leave_asked(members[name]) for name in rendezvous.membership.names)
-    return link.joins() != rendezvous.joins_seen or any(leavers)
+    if any(leavers):
+        return True
+    background = world._protocol._background
+    if background is not None:
+        return background.is_ready or background.has_failed
+    return rendezvous.has_join_request and time.monotonic() >= world._protocol._defer_until
 
 
 def first_of_step(fleet: shoal.Fleet, batch: torch.Tensor, samples: int) -> float:
@@ -278,7 +279,7 @@ def train_mlp(
             fleet.clip_grad_norm_(2.0)
             if board is not None:
                 late = fleet.samples_seen > len(data[0]) * epochs // 2
-                dawdle(board, world, slow_seconds, HOLD_SECONDS if late else 0.0)
+                throttle(board, world, slow_seconds, HOLD_SECONDS if late else 0.0)
             if fleet.step():
                 members.append((fleet.step_count, fleet.workers))
                 if fleet.step_count == 20:

@@ -325,49 +325,46 @@ def test_exact_sums_give_the_same_bits_for_any_number_of_processes(tmp_path: Pat
         for name in ("4", "3", "2", "1", ""):
             boards[name] = Board.create(board + name, workers=4, coordinator=lighthouse.address)
         workers = [
-            herd.start(exact_fleet.in_turn, board, slot, (4, 3, 2, 1), 0.02, name=f"w{slot}")
+            herd.start(exact_fleet.in_turn, board, slot, (4, 3, 2, 1), name=f"w{slot}")
             for slot in range(4)
         ]
-        learned: dict[Any, list[dict[str, Any]]] = {size: [] for size in (4, 3, 2, 1)}
-        for worker in workers:
-            while (said := worker.message(100)) != "waiting":
-                if isinstance(said, tuple):
-                    learned[said[0]].append(said[1])
+        fixed = [(size, w.message(120)) for size in (4, 3, 2, 1) for w in workers[:size]]
 
-        def until(workers_now: int, step: int = 0) -> None:
+        def wait_for(size: int, min_step: int = 0) -> int:
             while True:
-                said = workers[0].message(60)
-                if isinstance(said, tuple) and said[0] >= step and said[1] == workers_now:
-                    return
+                step, current = workers[0].message(60)
+                if step >= min_step and current == size:
+                    return step
 
+        # This fleet trains until it is told to leave, so a change may take any number of steps.
         for slot in (0, 1):
             workers[slot].send("enter")
-        until(2, step=3)
+        wait_for(2, min_step=3)
         workers[2].send("enter")
-        until(3)
+        wait_for(3, min_step=19)
         boards[""].ask_to_leave(1)
-        until(2)
+        wait_for(2)
         workers[3].send("enter")
-        until(3)
-        Path(f"{board}.hurry").touch()
-        learned["changing"] = [_told(workers[slot], "changing") for slot in (0, 2, 3)]
-        assert workers[1].wait(60) == 0
+        scripted_steps = wait_for(3, min_step=wait_for(3) + 13)
+        for slot in (0, 2, 3):
+            boards[""].ask_to_leave(slot)
+        changing = [worker.result(60) for worker in workers]
+
     alone = exact_fleet.learn(SingleWorld())
-    assert alone["trained"]
-    for size, results in learned.items():
-        assert len(results) == (3 if size == "changing" else size)
-        for result in results:
-            assert result["samples"] == alone["samples"] == 3 * exact_fleet.SAMPLES
-            assert (result["weights"], result["momentum"]) == (alone["weights"], alone["momentum"])
-        if size != "changing":
-            assert {tuple(set(r["members"])) for r in results} == {(size,)}
-    sizes = [size for size, _ in itertools.groupby(learned["changing"][0]["members"])]
-    assert sizes[-4:] == [2, 3, 2, 3]
+    assert alone[max(alone)][1] == exact_fleet.EPOCHS * exact_fleet.SAMPLES
+    assert len({digest for *_, digest in alone.values()}) == len(alone)
+    for size, history in fixed:
+        assert max(history) == max(alone)
+        assert history == {step: (size, *alone[step][1:]) for step in history}
 
+    world, last_step = SingleWorld(), max(max(history) for history in changing)
 
-def _told(worker: Child, name: str) -> dict[str, Any]:
-    """Skip a worker's step messages and return its result for the fleet ``name``."""
-    while True:
-        said = worker.message(60)
-        if isinstance(said, tuple) and said[0] == name:
-            return said[1]
+    def leave_at_last_step(fleet: shoal.Fleet) -> None:
+        if fleet.step_count >= last_step:
+            world.request_leave()
+
+    alone = exact_fleet.learn(world, exact_fleet.ENDLESS, leave_at_last_step)
+    for history in changing:
+        assert [step for step, row in history.items() if row[1:] != alone[step][1:]] == []
+    sizes = (row[0] for step, row in changing[0].items() if step <= scripted_steps)
+    assert [size for size, _ in itertools.groupby(sizes)][-4:] == [2, 3, 2, 3]
