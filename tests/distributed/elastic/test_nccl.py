@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -18,6 +19,7 @@ from shoal.distributed.elastic import nccl
 from shoal.distributed.elastic.nccl import NcclCommunicator, NcclReduction, connect, is_wanted
 from shoal.distributed.elastic.process_group import ElasticProcessGroup
 from shoal.errors import UsageError
+from tests.distributed.elastic.test_process_group import Attempt
 
 GPU = torch.device("cuda", 0)
 
@@ -199,3 +201,49 @@ def test_close_stops_running_kernels_before_returning(
     beside[0]()
     assert backend.message == (["aborted", "passed"] if is_busy else ["aborted"])
     assert engine.aborted
+
+
+class GpuTensor(Tensor):
+    is_cuda = True
+
+
+@pytest.fixture
+def groups() -> Iterator[list[ElasticProcessGroup]]:
+    """Two members with real Gloo connections, whose NCCL kernels always complete."""
+    attempt = Attempt(dist.HashStore(), 2, 30.0)
+    attempt.join()
+    groups = [
+        ElasticProcessGroup(
+            engine, attempt.connections(), 0, lambda _: NcclCommunicator(FakeNcclGroup(), GPU)
+        )
+        for engine in attempt.engines
+    ]
+    for group in groups:
+        group.connect_gpus()
+    yield groups
+    for group in groups:
+        group.close()
+
+
+def test_completed_kernel_fails_if_a_peer_aborted(groups: list[ElasticProcessGroup]) -> None:
+    wait, _ = (group.all_reduce(GpuTensor([1.0]), 30.0) for group in groups)
+    groups[1].abort()
+    for _ in range(2):
+        with pytest.raises(RuntimeError):
+            wait()
+
+
+def test_members_may_wait_in_different_orders(groups: list[ElasticProcessGroup]) -> None:
+    def exchange(group: ElasticProcessGroup) -> list[list[float]]:
+        tensors = [GpuTensor([1.0]), GpuTensor([2.0]), torch.tensor([3.0]), GpuTensor([4.0])]
+        waits = []
+        for tensor in tensors:
+            waits.append(group.all_reduce(tensor, 30.0))
+            if group is groups[0]:
+                waits[-1]()
+        for wait in reversed(waits):
+            wait()
+        return [tensor.tolist() for tensor in tensors]
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(exchange, groups)) == [[[2.0], [4.0], [6.0], [8.0]]] * 2

@@ -20,6 +20,7 @@ import os
 import socket
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
@@ -129,6 +130,7 @@ class ElasticProcessGroup:
         self.port = port
         self._options = dist.AllreduceOptions()
         self._limit = 0.0
+        self._unconfirmed: deque[PollableWork] = deque()
 
     @property
     def has_gpus(self) -> bool:
@@ -153,10 +155,24 @@ class ElasticProcessGroup:
     def all_reduce(self, tensor: Tensor, limit_seconds: float) -> Callable[[], object]:
         """Start an in-place sum and return a function that waits for it. Both raise RuntimeError."""
         if self._nccl is not None and tensor.is_cuda:
-            return partial(
-                wait_for_reduction, self._nccl.all_reduce(tensor, limit_seconds), self.broken
-            )
+            pending = self._nccl.all_reduce(tensor, limit_seconds)
+            self._unconfirmed.append(pending)
+            return partial(self._confirm, pending, limit_seconds)
+        if self._unconfirmed:
+            # Gloo needs one order of operations, even if members wait at different points.
+            self._confirm(self._unconfirmed[-1], limit_seconds)
         return self._gloo_all_reduce(tensor, limit_seconds)
+
+    def _confirm(self, pending: PollableWork, limit_seconds: float) -> None:
+        """Wait for the NCCL reductions up to ``pending``, each followed by a Gloo barrier.
+
+        A peer's aborted kernel skips its copies but still signals its neighbors, so the local kernel
+        can complete with garbage. That peer never enters the barrier.
+        """
+        while pending in self._unconfirmed:
+            wait_for_reduction(self._unconfirmed[0], self.broken)
+            self._gloo_all_reduce(torch.zeros(1, device="cpu"), limit_seconds)()
+            self._unconfirmed.popleft()
 
     def _gloo_all_reduce(self, tensor: Tensor, limit_seconds: float) -> Callable[[], object]:
         if limit_seconds != self._limit:
