@@ -214,6 +214,7 @@ def train(
     waits_at: int = -2,
     join_request_at: int = -2,
     has_gpus: bool = False,
+    device: str = "cpu",
 ) -> dict[str, object]:
     """Train until the cursor reaches ``until``.
 
@@ -230,7 +231,7 @@ def train(
     )
     link = BoardLink(directory / "board", slot=slot)
     toy = Toy(seed=slot + 1, offer=offer, ballast=ballast)
-    world = ElasticWorld(link, timing=timing, min_workers=min_workers)
+    world = ElasticWorld(link, timing=timing, min_workers=min_workers, device=device)
     world._rendezvous._versions.update(pretend or {})
     trainer = Trainer(world, toy, directory / f"w{slot}.steps", pause_seconds)
     connected: list[bool] = []

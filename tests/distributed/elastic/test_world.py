@@ -670,3 +670,16 @@ def test_random_membership_changes(fleet: Fleet, seed: int, rounds: int) -> None
             fleet.until_width(worker, len(alive), beyond=after)
     fleet.finish(*alive)
     fleet.agree()
+
+
+@pytest.mark.parametrize(("ours", "theirs"), [("cuda", "cpu"), ("cpu", "cuda")])
+def test_joiner_on_another_device_type_is_rejected(fleet: Fleet, ours: str, theirs: str) -> None:
+    fleet.shut()
+    workers = [fleet.start(until=10**6, device=f"{ours}:{i}", has_gpus=True) for i in range(2)]
+    fleet.open()
+    fleet.until_width(workers[0], 2)
+    with pytest.raises(ChildFailed, match=f"UsageError: .* on {theirs} .* fleet trains on {ours}"):
+        fleet.start(until=10**6, device=theirs).result(60)
+    fleet.until_width(workers[0], 2, beyond=fleet.commits(workers[0]) + 20)
+    assert fleet.changes(workers[0]) == []
+    assert [result["failures"] for result in fleet.finish(*workers)] == [0, 0]

@@ -13,6 +13,8 @@ from shoal.distributed.elastic.quorum import QuorumRequest
 from shoal.distributed.election import ElectionResult, elect, rank_order
 from shoal.errors import UsageError
 
+DEVICE = "device"
+
 
 @dataclass(frozen=True, kw_only=True)
 class PendingMembership:
@@ -103,6 +105,13 @@ def select_members(
     """
     reference = _reference_worker(peers)
     if reference is not None and me.last == "" and dict(me.versions) != dict(reference.versions):
+        ours, theirs = me.versions.get(DEVICE), reference.versions.get(DEVICE)
+        if ours != theirs:
+            raise UsageError(
+                f"Worker {me.name!r} trains on {ours}, but the fleet trains on {theirs}. Check the "
+                "GPU driver and torch build on each machine with `shoal doctor`, or pass the same "
+                "device type to shoal.init() on every worker."
+            )
         raise UsageError(
             f"Worker {me.name!r} runs {_format_versions(me.versions)}, but worker "
             f"{reference.name!r} runs {_format_versions(reference.versions)}. Install the "

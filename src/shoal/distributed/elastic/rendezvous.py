@@ -13,7 +13,9 @@ from shoal.control.base import SupervisorClient
 from shoal.control.client import versions
 from shoal.control.http import join_address, split_address
 from shoal.distributed.base import Change, Membership, StateHolder
+from shoal.distributed.elastic import nccl
 from shoal.distributed.elastic.membership import (
+    DEVICE,
     PendingMembership,
     changes_between,
     check_background_change,
@@ -83,6 +85,9 @@ class Rendezvous:
         self.joins_seen = 0
         self.departed: frozenset[str] = frozenset()
         self._versions = {name: found or "(none)" for name, found in versions().items()}
+        # Workers on different backends issue different collectives, which makes Gloo abort.
+        backend = "NCCL" if nccl.is_wanted(self._resources.device) else "Gloo"
+        self._versions[DEVICE] = f"{self._resources.device.type} ({backend})"
 
     @property
     def coordinator_reachable(self) -> bool:
