@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import logging
 import mmap
 import os
@@ -37,6 +36,9 @@ from shoal.transfer.serialization import DTYPES, SharedLocation, TensorBytes
 
 MODE = 0o600
 _SPARE_BYTES = 2**31
+with contextlib.suppress(ImportError):  # Windows has no fcntl and never gets to lock a file.
+    import fcntl
+
 _log = logging.getLogger(__name__)
 # Smaller tensors transfer as fast over loopback.
 MIN_SHARED_BYTES = 2**20
@@ -116,6 +118,8 @@ def check_free_space(length_bytes: int) -> None:
 
     DataLoader workers crash when it is full, and containers have only 64 MB by default.
     """
+    if not FOLDER.is_dir():
+        raise FileNotFoundError(f"{FOLDER} does not exist")
     usage = os.statvfs(FOLDER)
     spare = min(_SPARE_BYTES, usage.f_blocks * usage.f_frsize // 2)
     is_limited = usage.f_blocks > 0
