@@ -683,3 +683,31 @@ def test_joiner_on_another_device_type_is_rejected(fleet: Fleet, ours: str, thei
     fleet.until_width(workers[0], 2, beyond=fleet.commits(workers[0]) + 20)
     assert fleet.changes(workers[0]) == []
     assert [result["failures"] for result in fleet.finish(*workers)] == [0, 0]
+
+
+SHORT_EXCHANGES = replace(FAST, exchange_floor_seconds=1.0, exchange_factor=1.0)
+
+
+def test_short_join_timeout_evicts_a_busy_member(fleet: Fleet) -> None:
+    fleet.shut()
+    workers = [fleet.start(until=10**6, timing=SHORT_EXCHANGES, waits_at=at) for at in (-2, -2, 20)]
+    fleet.open()
+    fleet.until_width(workers[0], 2, beyond=20)
+    (fleet.directory / "go").touch()
+    fleet.until_width(workers[2], 3, beyond=30)
+    fleet.finish(*workers)
+    fleet.agree()
+
+
+def test_waiting_for_a_busy_member_does_not_stop_the_run(fleet: Fleet) -> None:
+    """One of two workers is no majority, so it waits even beyond the join timeout."""
+    timing = replace(SHORT_EXCHANGES, quorum_request_seconds=1.0, patience_seconds=4.0)
+    fleet.shut()
+    workers = [fleet.start(until=100, timing=timing, waits_at=at) for at in (-2, 20)]
+    fleet.open()
+    fleet.until(workers[0], lambda row: "failed" in row)
+    with pytest.raises(ChildFailed, match="timed out waiting"):
+        workers[0].wait(1.5 * timing.patience_seconds)
+    (fleet.directory / "go").touch()
+    assert fleet.results(*workers)[0]["failures"] >= 1
+    assert fleet.changes(workers[0]) == []

@@ -70,14 +70,19 @@ def has_new_request(member: PeerInfo, secret: str, answer_seconds: float) -> boo
     return status is not None and status.get("nonce", member.nonce) != member.nonce
 
 
-def first_alive(members: Sequence[PeerInfo], secret: str, answer_seconds: float) -> str:
-    """Return the first member that responds and has not left, or ""."""
+def first_alive(
+    members: Sequence[PeerInfo], secret: str, answer_seconds: float, *, busy: bool = False
+) -> str:
+    """Return the first member that responds and has not left, or "".
+
+    With ``busy``, skip the members that are waiting in a rendezvous.
+    """
     if not members:
         return ""
 
     def is_there(member: PeerInfo) -> bool:
         status = fetch_status(member.state, secret, answer_seconds)
-        return status is not None and "left" not in status
+        return status is not None and "left" not in status and not (busy and "waiting" in status)
 
     # Poll in parallel, because each worker of a lost host takes the full timeout.
     with ThreadPoolExecutor(len(members)) as threads:

@@ -130,14 +130,20 @@ class Rendezvous:
         def should_extend() -> bool:
             if self._is_waited_for():
                 return True
-            is_meeting = bool(note) and self._coordinator.reachable
-            return is_meeting and self._find_missing_peer(peers or {}, answer_seconds) != ""
+            if not self._coordinator.reachable:
+                return False
+            if note:
+                return self._find_missing_peer(peers or {}, answer_seconds) != ""
+            # Keep waiting for a member that is busy in user code. The supervisor kills hung ones.
+            return peers is None and bool(
+                first_alive(self.peers, self._link.token, timing.connect_seconds, busy=True)
+            )
 
         deadline = WaitDeadline(timing.patience_seconds, should_extend)
         while True:
             joins_seen = self._link.joins()
             request = self._build_request(shrink_only=shrink_only, intact=intact, note=note)
-            self.server.set_status({"nonce": request.nonce})
+            self.server.set_status({"nonce": request.nonce, "waiting": "yes"})
             stays = intact
             peers = self._coordinator.request_quorum(
                 request,
@@ -170,6 +176,7 @@ class Rendezvous:
                             # Every joiner so far is now a member or will repeat its request.
                             self.joins_seen = self._link.joins()
                         self.notes = {name: peer.note for name, peer in peers.items()}
+                        self.restore_status()
                         return healing
                 elif refused != last_reason:
                     _log.warning("Waiting for a quorum: %s.", refused)

@@ -21,8 +21,8 @@ _MIN_STEPS = 4
 class ElasticTimeouts:
     """Timeouts and intervals. All must be positive.
 
-    The lighthouse must be started with the same heartbeat timeout. Its join timeout must exceed the
-    longest gap between a worker's steps, or slow workers are evicted.
+    The lighthouse must be started with the same heartbeat timeout. Each repeated request restarts
+    its join timeout, so that evicts a busy member only if it is below ``quorum_request_seconds``.
 
     Args:
         heartbeat_seconds: Interval between heartbeats.
