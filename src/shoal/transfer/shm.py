@@ -25,7 +25,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -36,9 +36,6 @@ from shoal.transfer.serialization import DTYPES, SharedLocation, TensorBytes
 
 MODE = 0o600
 _SPARE_BYTES = 2**31
-with contextlib.suppress(ImportError):  # Windows has no fcntl and never gets to lock a file.
-    import fcntl
-
 _log = logging.getLogger(__name__)
 # Smaller tensors transfer as fast over loopback.
 MIN_SHARED_BYTES = 2**20
@@ -251,7 +248,7 @@ class _PoolFile:
     def lock(self) -> bool:
         """Take the exclusive lock. Return False if the file has readers."""
         try:
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _flock(self._descriptor, "exclusive")
         except BlockingIOError:
             return False
         return True
@@ -267,7 +264,7 @@ class _PoolFile:
             generation = secrets.token_bytes(_GENERATION_BYTES)
             self._memory[:_GENERATION_BYTES] = generation
         finally:
-            fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+            _flock(self._descriptor, "unlock")
         return SharedTensorHandle(
             boot=boot_identity(),
             name=self.name,
@@ -290,7 +287,7 @@ def map_shared_tensor(handle: SharedTensorHandle) -> Tensor:
     length = _HEAD_BYTES + handle.length_bytes
     descriptor = open_shared_file(handle.boot, handle.name, length)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        _flock(descriptor, "shared")
         if os.pread(descriptor, _GENERATION_BYTES, 0).hex() != handle.generation:
             raise OSError(f"{handle.name} has been overwritten.")
         # torch needs writable memory. A private mapping copies a page only if it is written.
@@ -308,5 +305,12 @@ def map_shared_tensor(handle: SharedTensorHandle) -> Tensor:
 def _unlock(descriptor: int, owner: int) -> None:
     # Forked children share the lock, so closing is not enough and only the owner may unlock.
     if os.getpid() == owner:
-        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        _flock(descriptor, "unlock")
         os.close(descriptor)
+
+
+def _flock(descriptor: int, mode: Literal["exclusive", "shared", "unlock"]) -> None:
+    import fcntl  # Missing on Windows, which has no /dev/shm either.
+
+    operations = {"exclusive": fcntl.LOCK_EX, "shared": fcntl.LOCK_SH, "unlock": fcntl.LOCK_UN}
+    fcntl.flock(descriptor, operations[mode] | fcntl.LOCK_NB)
