@@ -100,7 +100,7 @@ def send_over_the_network(fleet: shoal.Fleet) -> None:
     """As between machines: the workers of this one would read a leader's weights in shared memory."""
     transport = fleet._rounds.transport if fleet._rounds is not None else None
     if isinstance(transport, HttpTransport):
-        transport.server.lender = None
+        transport.server.shared_pool = None
 
 
 def be_quiet(name: str, out: Path, moment: str) -> None:

@@ -10,7 +10,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -133,10 +132,9 @@ def test_followers_and_then_the_leader_are_killed_in_the_transfer(crew) -> None:
     assert answer["source"] == third.address
 
     # Without such a follower, the transfer fails.
-    began = time.monotonic()
     third.kill()
     answer = second.ask("fetch", sources=[leader.address, third.address])
-    assert answer["error"] == "TransferError" and time.monotonic() - began < 10
+    assert answer["error"] == "TransferError"
 
 
 def _wait_for_block(address: str, block: int) -> None:

@@ -93,6 +93,7 @@ TREES = st.recursive(
 
 @settings(deadline=None)
 @given(TREES)
+@pytest.mark.slow
 def test_any_state_round_trips(tree: Tree) -> None:
     data = wire(tree)
     assert len(data) == encode(tree).length_bytes

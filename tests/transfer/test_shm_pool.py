@@ -40,10 +40,10 @@ def vector(seed: int = 0) -> Tensor:
 
 
 @pytest.fixture
-def lender() -> Iterator[SharedTensorPool]:
-    lender = SharedTensorPool(TOKEN)
-    yield lender
-    lender.close()
+def shared_pool() -> Iterator[SharedTensorPool]:
+    shared_pool = SharedTensorPool(TOKEN)
+    yield shared_pool
+    shared_pool.close()
     assert not files()
 
 
@@ -66,8 +66,8 @@ def files() -> list[Path]:
     return [path for path in Path("/dev/shm").glob("shoal-weights-*") if mark in path.name]
 
 
-def lend(lender: SharedTensorPool, tensor: Tensor) -> tuple[SharedTensorHandle, Tensor]:
-    found = lender.lend(tensor)
+def share(shared_pool: SharedTensorPool, tensor: Tensor) -> tuple[SharedTensorHandle, Tensor]:
+    found = shared_pool.share(tensor)
     assert found is not None
     return found
 
@@ -95,37 +95,37 @@ def test_followers_read_the_leaders_copy_and_receive_nothing(crew) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64, torch.int64])
-def test_every_dtype_can_be_shared(lender: SharedTensorPool, dtype: torch.dtype) -> None:
+def test_every_dtype_can_be_shared(shared_pool: SharedTensorPool, dtype: torch.dtype) -> None:
     weights = (vector() * 100).to(dtype).view(-1, 1)
-    location, held = lend(lender, weights)
+    location, held = share(shared_pool, weights)
     assert torch.equal(held, weights)
     assert torch.equal(map_shared_tensor(SharedTensorHandle.from_json(location.to_json())), weights)
 
 
-def test_a_copy_that_is_read_is_never_written_over(lender: SharedTensorPool) -> None:
-    location, held = lend(lender, vector(0))
+def test_a_copy_that_is_read_is_never_written_over(shared_pool: SharedTensorPool) -> None:
+    location, held = share(shared_pool, vector(0))
     reader = map_shared_tensor(location)[1:]  # a view is enough
     del held
     for seed in range(1, 7):
-        lend(lender, vector(seed))
+        share(shared_pool, vector(seed))
     assert torch.equal(reader, vector(0)[1:])
     assert len(files()) == 2, "one mapped file and one reused file"
     del reader
-    assert lend(lender, vector(7))[0].name == location.name
+    assert share(shared_pool, vector(7))[0].name == location.name
 
 
-def test_stale_handle_is_rejected(lender: SharedTensorPool) -> None:
-    stale, _ = lend(lender, vector(0))
+def test_stale_handle_is_rejected(shared_pool: SharedTensorPool) -> None:
+    stale, _ = share(shared_pool, vector(0))
     _ = None
-    fresh, _ = lend(lender, vector(1))
+    fresh, _ = share(shared_pool, vector(1))
     assert fresh.name == stale.name
     with pytest.raises(OSError, match="overwritten"):
         map_shared_tensor(stale)
     assert torch.equal(map_shared_tensor(fresh), vector(1))
 
 
-def test_reader_writes_stay_private(lender: SharedTensorPool) -> None:
-    location, held = lend(lender, vector())
+def test_reader_writes_stay_private(shared_pool: SharedTensorPool) -> None:
+    location, held = share(shared_pool, vector())
     map_shared_tensor(location).zero_()
     assert torch.equal(held, vector()) and torch.equal(map_shared_tensor(location), vector())
 
@@ -140,8 +140,8 @@ def test_reader_writes_stay_private(lender: SharedTensorPool) -> None:
         {"generation": "00" * 16},
     ],
 )
-def test_invalid_handle_is_rejected(lender: SharedTensorPool, harm: dict[str, Any]) -> None:
-    location, _ = lend(lender, vector())
+def test_invalid_handle_is_rejected(shared_pool: SharedTensorPool, harm: dict[str, Any]) -> None:
+    location, _ = share(shared_pool, vector())
     with pytest.raises(OSError):
         map_shared_tensor(replace(location, **harm))
 
@@ -155,38 +155,38 @@ def test_missing_shared_memory_falls_back_to_the_network(crew, monkeypatch, tmp_
     assert torch.equal(fetch([leader.address], "k", TOKEN, idle_seconds=2.0).tensors["x"], held)
 
 
-def test_full_shared_memory_leaves_no_file(lender: SharedTensorPool, monkeypatch) -> None:
+def test_full_shared_memory_leaves_no_file(shared_pool: SharedTensorPool, monkeypatch) -> None:
     def full(descriptor: int, start: int, length: int) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(shm.os, "posix_fallocate", full)
-    assert lender.lend(vector()) is None and not files()
+    assert shared_pool.share(vector()) is None and not files()
 
 
 @pytest.mark.parametrize(("free", "fits"), [(0.45, False), (0.95, True)])
 def test_space_is_reserved_for_data_loaders(
-    free: float, fits: bool, lender: SharedTensorPool, monkeypatch: pytest.MonkeyPatch
+    free: float, fits: bool, shared_pool: SharedTensorPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blocks = 4 * MIN_SHARED_BYTES // 4096
     there = SimpleNamespace(f_frsize=4096, f_blocks=blocks, f_bavail=int(free * blocks))
     monkeypatch.setattr(os, "statvfs", lambda _: there)
-    assert (lender.lend(vector()) is not None) == fits
+    assert (shared_pool.share(vector()) is not None) == fits
     flat = TensorBytes([vector()])
     with nullcontext() if fits else pytest.raises(OSError, match="too little free"):
         shm.SharedFile(flat, TOKEN).remove()
 
 
-def test_idle_files_are_released(lender: SharedTensorPool) -> None:
-    lend(lender, vector())
+def test_idle_files_are_released(shared_pool: SharedTensorPool) -> None:
+    share(shared_pool, vector())
     for _ in range(shm._MAX_IDLE_ROUNDS):
-        lender.turn()
+        shared_pool.turn()
     assert len(files()) == 1
-    lender.turn()
+    shared_pool.turn()
     assert not files()
 
 
-def test_many_sizes_do_not_pile_up(lender: SharedTensorPool) -> None:
-    held = [lend(lender, vector()[: NUMBERS - size])[1] for size in range(8)]
+def test_many_sizes_do_not_pile_up(shared_pool: SharedTensorPool) -> None:
+    held = [share(shared_pool, vector()[: NUMBERS - size])[1] for size in range(8)]
     assert len(files()) == shm._MAX_FILES
     assert all(torch.equal(one, vector()[: len(one)]) for one in held)
 
@@ -196,16 +196,16 @@ def test_locks_and_files_of_killed_processes_are_gone() -> None:
     """Kill a follower that holds a mapping, and a leader just before it writes the generation."""
     with own_shared_memory():
         reader, writer = Worker(), Worker()
-        lender = SharedTensorPool(TOKEN)
+        shared_pool = SharedTensorPool(TOKEN)
         try:
-            location, held = lend(lender, vector())
+            location, held = share(shared_pool, vector())
             reader.ask("borrow", handle=location.to_json())
             del held
-            other, _ = lend(lender, vector(1))
+            other, _ = share(shared_pool, vector(1))
             assert other.name != location.name, "it is read"
             _ = None
             reader.kill()
-            names = {lend(lender, vector(seed))[0].name for seed in range(2)}
+            names = {share(shared_pool, vector(seed))[0].name for seed in range(2)}
             assert names == {location.name}
 
             first = SharedTensorHandle.from_json(writer.ask("lend", numbers=NUMBERS)["lent"])
@@ -216,38 +216,39 @@ def test_locks_and_files_of_killed_processes_are_gone() -> None:
                 map_shared_tensor(first)
             assert first.name in leftovers.sweep(TOKEN)
         finally:
-            lender.close()
+            shared_pool.close()
             reader.close()
             writer.close()
 
 
-def test_a_forked_child_keeps_no_lock(lender: SharedTensorPool) -> None:
-    location, held = lend(lender, vector())
+def test_a_forked_child_keeps_no_lock(shared_pool: SharedTensorPool) -> None:
+    location, held = share(shared_pool, vector())
     child = os.fork()
     if child == 0:
         signal.pause()
         os._exit(0)
     try:
         del held
-        assert lend(lender, vector(1))[0].name == location.name
+        assert share(shared_pool, vector(1))[0].name == location.name
     finally:
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)
 
 
 @pytest.mark.parametrize("is_lent", [True, False])
+@pytest.mark.slow
 def test_slow_copy_does_not_time_out_readers(
     is_lent: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     idle = 0.5
     leader, follower = (WeightServer("127.0.0.1", TOKEN, idle_seconds=idle) for _ in range(2))
-    lend = SharedTensorPool.lend
+    share = SharedTensorPool.share
 
-    def late(lender: SharedTensorPool, tensor: Tensor) -> Any:
+    def late(shared_pool: SharedTensorPool, tensor: Tensor) -> Any:
         time.sleep(2 * idle)
-        return lend(lender, tensor) if is_lent else None
+        return share(shared_pool, tensor) if is_lent else None
 
-    monkeypatch.setattr(SharedTensorPool, "lend", late)
+    monkeypatch.setattr(SharedTensorPool, "share", late)
     with ThreadPoolExecutor(1) as training:
         held = training.submit(leader.publish_copy, "k", "x", vector())
         found = map_from_publisher(follower, "k", "x", leader.address, TOKEN, idle_seconds=idle)[0]

@@ -65,6 +65,7 @@ def visit(server: WeightServer | FaultyServer) -> VariableClient:
     return VariableClient(server.address, TOKEN, wire="fp32", idle_seconds=IDLE_SECONDS)
 
 
+@pytest.mark.slow
 def test_slow_variable_checksum_does_not_time_out(
     server: WeightServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -75,6 +76,7 @@ def test_slow_variable_checksum_does_not_time_out(
     assert (view.value.tolist(), view.visits, view.counted) == ([[1.0] * 4], 1, {"a": 3})
 
 
+@pytest.mark.slow
 def test_slow_snapshot_checksum_does_not_time_out(
     server: WeightServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,7 +24,7 @@ from shoal.transfer.shm import SharedTensorHandle, SharedTensorPool, map_shared_
 
 TOKEN = "the run's secret"
 IN_SHARED_MEMORY = (leftovers, shm)
-_lender = SharedTensorPool(TOKEN)
+_pool = SharedTensorPool(TOKEN)
 _held: list[torch.Tensor] = []
 
 
@@ -63,7 +63,7 @@ def _obey(server: WeightServer, command: dict[str, object]) -> dict[str, object]
             if more.get("dies"):
                 _held.clear()
                 secrets.token_bytes = lambda _: os.kill(os.getpid(), signal.SIGKILL)  # pyright: ignore
-            found = _lender.lend(vector(numbers)["w"])
+            found = _pool.share(vector(numbers)["w"])
             assert found is not None
             _held.append(found[1])
             return {"lent": found[0].to_json()}

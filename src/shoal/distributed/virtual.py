@@ -47,7 +47,7 @@ class VirtualEvent:
         marks = [m for m in (self.at_step, self.at_samples) if m is not None]
         if len(marks) != 1 or marks[0] < 0:
             raise UsageError(
-                "Set exactly one of at_step and at_samples to a non-negative value, got "
+                "An event needs exactly one non-negative at_step or at_samples, got "
                 f"at_step={self.at_step} and at_samples={self.at_samples}."
             )
 

@@ -63,7 +63,7 @@ def relay(
         UsageError: ``server`` is closed or already serves ``key``.
     """
     passing: list[Snapshot] = []
-    server.shelf.expect(checked_key(key))
+    server.snapshots.expect(checked_key(key))
 
     def on_manifest(manifest: SnapshotManifest, flat: TensorBytes) -> None:
         passing.append(server.publish_arriving(manifest, flat, keep=keep))
@@ -82,8 +82,8 @@ def relay(
     except BaseException:
         for snapshot in passing:
             snapshot.fail()
-        if passing or not server.shelf.serves(key):
-            server.shelf.take_down(key, MissingSnapshot.FAILED)
+        if passing or not server.snapshots.serves(key):
+            server.snapshots.remove(key, MissingSnapshot.FAILED)
         raise
 
 

@@ -105,7 +105,7 @@ class WeightServer:
     Attributes:
         address: The ``HOST:PORT`` that peers fetch from.
         idle_seconds: Idle timeout of a transfer, and the longest wait for an unknown key.
-        lender: Shared memory for peers on this host. Set it to None to use only the network.
+        shared_pool: Shared memory for peers on this host. Set it to None to use only the network.
         variable: An optional variable that peers pull from and push to.
 
     Raises:
@@ -117,9 +117,9 @@ class WeightServer:
             raise UsageError(f"idle_seconds must be positive, got {idle_seconds}.")
         sweep()
         self._token = token
-        self.lender: SharedTensorPool | None = SharedTensorPool(token)
+        self.shared_pool: SharedTensorPool | None = SharedTensorPool(token)
         self.idle_seconds = idle_seconds
-        self.shelf = SnapshotStore()
+        self.snapshots = SnapshotStore()
         self.variable: ServedVariable | None = None
         self._lock = threading.Condition()
         self._sending = self._payload = self._requests = 0
@@ -165,15 +165,15 @@ class WeightServer:
         snapshot = Snapshot(
             checked_key(key), lambda: _prepare_snapshot(key, wire, parts, held, token)
         )
-        self.shelf.put(snapshot, own=True, keep=keep)
+        self.snapshots.put(snapshot, own=True, keep=keep)
         return snapshot
 
     def publish_copy(self, key: str, name: str, tensor: Tensor, *, keep: int = 2) -> Tensor:
         """Serve and return a read-only CPU copy of a contiguous tensor. Local peers can map it."""
-        with self.shelf.making(key):
+        with self.snapshots.making(key):
             handle = None
-            if self.lender is not None and tensor.nbytes >= MIN_SHARED_BYTES:
-                handle = self.lender.lend(tensor.detach())
+            if self.shared_pool is not None and tensor.nbytes >= MIN_SHARED_BYTES:
+                handle = self.shared_pool.share(tensor.detach())
             if handle is None:
                 held = tensor.detach().to("cpu", copy=True)
                 self.publish(key, {name: held}, keep=keep)
@@ -194,24 +194,24 @@ class WeightServer:
         """Serve a tensor that is in shared memory. ``own=False`` counts it as relayed."""
         parts = describe_tensors({name: tensor}, "fp32")
         make = partial(_prepare_snapshot, key, "fp32", parts, [tensor], None)
-        self.shelf.put(Snapshot(checked_key(key), make, handle), own=own, keep=keep)
+        self.snapshots.put(Snapshot(checked_key(key), make, handle), own=own, keep=keep)
 
     def publish_arriving(
         self, manifest: SnapshotManifest, flat: TensorBytes, *, keep: int = 2
     ) -> Snapshot:
         """Serve a snapshot that is still downloading. Call its ``arrived`` for each block."""
         snapshot = Snapshot.arriving(manifest, flat)
-        self.shelf.put(snapshot, own=False, keep=keep)
+        self.snapshots.put(snapshot, own=False, keep=keep)
         return snapshot
 
     def withdraw(self, key: str) -> None:
         """Stop serving ``key``, if present. Transfers in progress finish."""
-        self.shelf.take_down(key)
+        self.snapshots.remove(key)
 
     @property
     def latest(self) -> str | None:
         """The newest published key that is still served."""
-        return self.shelf.latest
+        return self.snapshots.latest
 
     def served(self) -> ServerStats:
         """Return the traffic so far."""
@@ -226,9 +226,9 @@ class WeightServer:
 
     def close(self) -> None:
         """Stop serving and break all connections. Idempotent."""
-        self.shelf.close()
-        if self.lender is not None:
-            self.lender.close()
+        self.snapshots.close()
+        if self.shared_pool is not None:
+            self.shared_pool.close()
         self._server.close(disconnect=True)
 
     def _get_snapshot(self, request: HttpRequest) -> bytes | None:
@@ -240,7 +240,7 @@ class WeightServer:
         if re.fullmatch(r"\d{1,6}(\.\d{1,6})?", requested):
             wait_seconds = min(float(requested), wait_seconds)
         with self._server.keep_alive(request):
-            snapshot = self.shelf.find(key, wait_seconds)
+            snapshot = self.snapshots.find(key, wait_seconds)
             if isinstance(snapshot, MissingSnapshot):
                 raise HttpError(_STATUS[snapshot], f"{key}: {snapshot.value}")
             if resource == "lent":

@@ -177,7 +177,7 @@ class SharedTensorPool:
         self._lock = threading.Lock()
         self._warned = False
 
-    def lend(self, tensor: Tensor) -> tuple[SharedTensorHandle, Tensor] | None:
+    def share(self, tensor: Tensor) -> tuple[SharedTensorHandle, Tensor] | None:
         """Copy a tensor into the pool. Return its handle and a mapping, or None without space.
 
         The copy is not overwritten while any mapping of it is alive.

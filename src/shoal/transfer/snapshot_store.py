@@ -164,7 +164,7 @@ class SnapshotStore:
         for old in dropped:
             old.drop()
 
-    def take_down(self, key: str, why: MissingSnapshot = MissingSnapshot.SUPERSEDED) -> None:
+    def remove(self, key: str, why: MissingSnapshot = MissingSnapshot.SUPERSEDED) -> None:
         """Remove ``key``, if present, and record the reason for clients."""
         with self._changed:
             snapshot = self._forget(key, why) if key in self._snapshots else None

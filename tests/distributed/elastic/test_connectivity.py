@@ -84,6 +84,7 @@ def test_unreachable_joiner_exits_without_blocking_members(hosts, blocked, text)
 
 
 @pytest.mark.parametrize("busy", ["w0", "x1"])
+@pytest.mark.slow
 def test_busy_worker_counts_as_reachable(hosts, busy):
     """A busy process still accepts connections, unlike a firewall."""
     at = {"w0": "127.0.0.1", "x1": "127.0.0.2"}

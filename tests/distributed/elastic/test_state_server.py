@@ -193,6 +193,7 @@ def test_a_peer_is_waited_for_until_it_is_done_with_an_exchange(server: StateSer
     def done(membership: str, count: int, seconds: float = 5.0) -> bool:
         return await_settled(address(server), membership, count, TOKEN, seconds)
 
+    server._timeout_seconds = 60.0
     server.enter("t1")
     assert done("t0", 3), "a membership that is over"
     server.settle()

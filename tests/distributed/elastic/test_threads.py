@@ -18,6 +18,7 @@ start(lambda: time.sleep(300), "stuck")
 """
 
 
+@pytest.mark.slow
 def test_exit_joins_threads_but_not_stuck_ones(tmp_path: Path) -> None:
     source = Path(shoal.__file__).parent / "distributed/elastic/threads.py"
     command = [sys.executable, "-c", SCRIPT, str(source), str(tmp_path / "done")]
@@ -66,6 +67,7 @@ except ResumableStop:
 """
 
 
+@pytest.mark.slow
 def test_leaving_during_a_quorum_exits_cleanly(tmp_path: Path) -> None:
     """A torchft reply during interpreter shutdown would abort the process."""
     pytest.importorskip("torchft")

@@ -410,16 +410,16 @@ def _at_sum(world: ElasticWorld, number: int, act: Callable[[], Any]) -> None:
 
 def _die_lending(number: int) -> None:
     """Die after writing a broadcast to shared memory, before marking it complete."""
-    lend, calls = SharedTensorPool.lend, 0
+    share, calls = SharedTensorPool.share, 0
 
     def deadly(self: SharedTensorPool, tensor: torch.Tensor) -> Any:
         nonlocal calls
         calls += 1
         if calls == number:
             shm.secrets.token_bytes = lambda _: os.kill(os.getpid(), signal.SIGKILL)  # type: ignore
-        return lend(self, tensor)
+        return share(self, tensor)
 
-    SharedTensorPool.lend = deadly  # type: ignore[method-assign]
+    SharedTensorPool.share = deadly  # type: ignore[method-assign]
 
 
 def _die_in_transfer(number: int) -> None:
@@ -428,7 +428,7 @@ def _die_in_transfer(number: int) -> None:
 
     def deadly(self: HttpTransport, row: Any, line: Any, meeting: Any, key: str) -> Any:
         nonlocal calls
-        self.server.lender = None
+        self.server.shared_pool = None
         is_source = list(line).index(meeting.membership.ranks[0]) == 0
         calls += is_source
         if is_source and calls == number:

@@ -187,8 +187,8 @@ class HttpTransport:
         for key in self._keys:
             self.server.withdraw(key)
         self._keys, self._passed = [], None
-        if self.server.lender is not None:
-            self.server.lender.turn()
+        if self.server.shared_pool is not None:
+            self.server.shared_pool.turn()
 
     def broadcast(self, row: Tensor, line: Sequence[int], sync_point: Meeting, key: str) -> Tensor:
         """Publish the row on the source, and download and relay it on the others."""
@@ -209,7 +209,7 @@ class HttpTransport:
             except ConnectionStalled:
                 sources.remove(first)
             if not sources:
-                self.server.shelf.take_down(key, MissingSnapshot.FAILED)
+                self.server.snapshots.remove(key, MissingSnapshot.FAILED)
                 raise TransferError(f"{first} is not responding")
             if held is None:
                 fetched = relay(
