@@ -135,9 +135,11 @@ def test_break_completes_the_run_and_resume_continues_it(run, tmp_path, sync, op
     script = TRAIN.format(sync=sync)
     stopped = run(script, "--workers", "2", *options)
     assert stopped.wait(280) == 0, stopped.out + stopped.err
-    assert not list(tmp_path.glob("*-w2")), stopped.out
+    # With groups, w2 may receive the final state in the last exchange and end with the others.
+    for action in ("trained", "saved") if options else ("trained", "saved", "left"):
+        assert not (tmp_path / f"{action}-w2").exists(), stopped.out
     assert (tmp_path / "saved-w0").exists() and (stopped.run_dir / "model.safetensors").exists()
-    assert len(stopped.events("finish")) == 1
+    assert [event["worker"] for event in stopped.events("finish")].count("w0") == 1
     before = json.loads((stopped.run_dir / "summary.json").read_text())
     assert 0 < before["samples_used"] <= 2 * 64
 
