@@ -55,7 +55,7 @@ def plot_steps(study: StudyAnalysis) -> list[PageFigure]:
                     "or the range if there is no interval. Hollow markers are lower bounds. A "
                     "plus shows S_conf, the best setting rerun with new seeds. The dashed line "
                     f"is perfect scaling{_anchor(goal, curve)}, the solid line is the fit, and "
-                    "shading marks diminishing returns."
+                    "shading marks the range between perfect scaling and no gain."
                 ),
                 draw=partial(_draw_steps, goal, curve, styles[curve]),
                 rows=_steps_rows(goal, curve),

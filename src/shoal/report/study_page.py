@@ -126,9 +126,9 @@ def _explain_headline(goal: GoalAnalysis) -> str:
     if all(found.worth_to is None for found in goal.regimes.values()):
         return words
     return (
-        f"{words} Perfect scaling: doubling the batch roughly halves the steps. A larger batch "
-        "is worthwhile as long as doubling it saves a quarter of the steps. Beyond the last "
-        "number, less than a tenth of the steps can be saved."
+        f"{words} Perfect scaling: doubling the batch roughly halves the steps. Diminishing "
+        "returns: doubling it still saves at least a quarter. No gain: less than a tenth of the "
+        "steps is left to save."
     )
 
 

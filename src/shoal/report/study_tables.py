@@ -166,7 +166,7 @@ def tabulate_fits(goal: GoalAnalysis) -> PageTable:
             "E_min (samples)",
             "B_crit",
             "Perfect to",
-            "Worthwhile to",
+            "Diminishing to",
             "No gain beyond",
             "Observed: perfect to",
             "Observed: minimum from",
@@ -176,12 +176,12 @@ def tabulate_fits(goal: GoalAnalysis) -> PageTable:
         rows=rows,
         note=" ".join(
             [
-                f"{_format_formula(goal)} Scaling is perfect up to 1.2 B0 + 0.2 B_crit (20 % more samples "
-                "than at the smallest batch). A larger batch is worthwhile up to 2 B_crit (the "
-                "last doubling that saves a quarter of the steps). Beyond 10 B_crit, steps are "
-                "within 10 % of their minimum. Parentheses give 95 % profile intervals. The "
-                "observed columns use no fit, so noise can change them by factors of two or "
-                "more.",
+                f"{_format_formula(goal)} Scaling is perfect up to 1.2 B0 + 0.2 B_crit (20 % "
+                "more samples than at the smallest batch). Diminishing returns extend to 2 "
+                "B_crit (the last doubling that saves a quarter of the steps). Beyond 10 "
+                "B_crit, steps are within 10 % of their minimum. Parentheses give 95 % profile "
+                "intervals. The observed columns use no fit, so noise can change them by "
+                "factors of two or more.",
                 *reasons,
             ]
         ),
