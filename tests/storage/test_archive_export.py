@@ -455,3 +455,11 @@ def test_csv_export_escapes_formulas_and_import_restores_the_names(tmp_path):
         assert "\n'=1+1,'-A1,8," in (tmp_path / "csv" / f"{name}.csv").read_text().replace('"', "")
     assert import_csv(tmp_path / "csv", tmp_path / "out").problems == []
     assert queries.load_columns(tmp_path / "out").searches == [("=1+1", "-A1", 8, 0, 1)]
+
+
+def test_rows_of_only_separators_are_skipped(tmp_path):
+    (tmp_path / "evaluations.csv").write_text(
+        "global_batch,trial,step,val/x\n,,,\n8,0,1,0.5\n,,,\n"
+    )
+    report = import_csv(tmp_path, tmp_path / "out")
+    assert (report.evaluations, report.values, report.problems) == (1, 1, [])

@@ -77,7 +77,7 @@ def import_archive(
 
 def finish_import(tables: Path, report: ImportReport) -> None:
     """Write ``views.sql`` and ``import.json``."""
-    (tables / "views.sql").write_text(archive_views.build_views_sql(tables))
+    (tables / "views.sql").write_text(archive_views.build_views_sql(tables), encoding="utf-8")
     facts = {
         "searches": report.searches,
         "trials": report.trials,

@@ -184,7 +184,7 @@ class ShardImporter:
         bounds = [(found.place, *bound) for found in trials for bound in found.bounds]
         path = self._temporary / "bounds.csv"
         # Loading a file is about a thousand times faster than inserting rows.
-        with path.open("w", newline="") as file:
+        with path.open("w", newline="", encoding="utf-8") as file:
             csv.writer(file).writerows(bounds)
         self._connection.execute(
             f"CREATE OR REPLACE TEMP TABLE bounds AS SELECT * FROM read_csv({sql_string(str(path))}, "
@@ -234,7 +234,7 @@ def _read_csv(path: Path, header: tuple[str, ...]) -> str:
 def _read_bounds(path: Path) -> tuple[list[tuple[int, str, float]], bool]:
     """Return the bounds on complete lines, and whether the last line was complete."""
     try:
-        content = path.read_text()
+        content = path.read_text(encoding="utf-8")
     except FileNotFoundError:
         return [], True
     whole, end, cut = content.rpartition("\n")

@@ -201,6 +201,10 @@ def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path
             f"read_csv({sql_string(str(file))}, header = true, all_varchar = true, delim = ',')"
         )
         connection.execute(f"CREATE TABLE given AS SELECT * FROM {source}")
+        # Spreadsheets save an empty row as a line of separators.
+        columns = connection.execute("DESCRIBE given").fetchall()
+        is_empty = " AND ".join(f"{sql_identifier(name)} IS NULL" for name, *_ in columns)
+        connection.execute(f"DELETE FROM given WHERE {is_empty}")
 
     form = detect_format(path, ("global_batch", "trial", "step"), _OPTIONAL_EVALUATION_COLUMNS)
     warning = ""
