@@ -203,7 +203,7 @@ def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None)
                 "groups": list(result.get("groups", ())),
                 "tree": "tree" in result,
                 "is_entry": is_entry,
-                "meeting": result.get("meeting"),
+                "sync_key": result.get("sync_key"),
                 "is_last": bool(result.get("is_last")),
             }
         )

@@ -96,7 +96,7 @@ def plan(*notes: dict[str, Any]) -> InterGroupPlan:
     names = tuple(f"g{note['group']:04d}.w{i}.1" for i, note in enumerate(notes))
     full = {
         name: {
-            "errand": "round",
+            "operation": "round",
             "starting": False,
             "patient": True,
             "expected": len(notes),
@@ -111,21 +111,21 @@ def plan(*notes: dict[str, Any]) -> InterGroupPlan:
 
 
 def test_plan_follows_from_the_metadata() -> None:
-    both = plan({"group": 0}, {"group": 12, "errand": "end"})
+    both = plan({"group": 0}, {"group": 12, "operation": "end"})
     assert both.has_round and not both.is_last and not both.newcomers
     assert both.groups == [0, 12] and both.cursors == {0: 10, 12: 10}
-    last = plan({"group": 0, "errand": "end"}, {"group": 1, "errand": "end"})
+    last = plan({"group": 0, "operation": "end"}, {"group": 1, "operation": "end"})
     assert last.is_last and not last.has_round
     welcome = plan(
-        {"group": 0, "errand": "end"},
-        {"group": 1, "errand": "entry", "starting": True, "at": [-1, ""]},
+        {"group": 0, "operation": "end"},
+        {"group": 1, "operation": "entry", "starting": True, "at": [-1, ""]},
     )
     assert not welcome.is_last and not welcome.has_round and not welcome.waits_for_more
     assert [group_number(name) for name in welcome.newcomers] == [1]
 
 
 def test_start_waits_for_all_groups_until_a_timeout() -> None:
-    start = {"errand": "entry", "starting": True, "at": [-1, ""]}
+    start = {"operation": "entry", "starting": True, "at": [-1, ""]}
     assert plan({"group": 0, "expected": 2, **start}).waits_for_more
     assert not plan({"group": 0, **start}, {"group": 1, **start}).waits_for_more
     assert plan({"group": 0, "expected": 3, **start}, {"group": 1, **start}).waits_for_more
@@ -280,13 +280,13 @@ def test_broadcast_in_a_group_of_one() -> None:
     world = SingleWorld(started=True)
     membership = Membership(("w0",), (0,), "t")
     blob = serialize_result({"x": torch.arange(5.0), "words": ["a", 1, None]})
-    status, flags = poll_operation(world, membership, running=True, was_seen=False, blob=blob)
-    assert status.running == (0,) and not status.was_seen and len(flags) == 0
+    status, flags = poll_operation(world, membership, running=True, blob=blob)
+    assert status.running == (0,) and len(flags) == 0
     assert status.blob is not None
     tree = deserialize_result(status.blob)
     assert torch.equal(tree["x"], torch.arange(5.0)) and tree["words"] == ["a", 1, None]
-    status, _ = poll_operation(world, membership, running=False, was_seen=True, blob=None)
-    assert status.running == () and status.was_seen and status.blob is None
+    status, _ = poll_operation(world, membership, running=False, blob=None)
+    assert status.running == () and status.blob is None
 
 
 @pytest.mark.parametrize(

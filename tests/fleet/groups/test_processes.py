@@ -178,9 +178,9 @@ def meetings(
     one: dict[str, Any], other: dict[str, Any]
 ) -> list[tuple[dict[str, Any], dict[str, Any]]]:
     """Rounds in which both took part."""
-    theirs = {row["meeting"]: row for row in rounds_of(other).values() if "round" in row["kinds"]}
+    theirs = {row["sync_key"]: row for row in rounds_of(other).values() if "round" in row["kinds"]}
     mine = rounds_of(one).values()
-    return [(row, theirs[row["meeting"]]) for row in mine if row["meeting"] in theirs]
+    return [(row, theirs[row["sync_key"]]) for row in mine if row["sync_key"] in theirs]
 
 
 def lost_of(result: dict[str, Any]) -> list[dict[str, Any]]:
@@ -216,7 +216,7 @@ def test_a_rank_0_that_dies_in_a_round_costs_its_group_that_round(
     if moment == "between":
         # The other group held that round with the one that died, of whom the heir knows nothing.
         assert theirs[8]["groups"] == [0, 1]
-        assert theirs[8]["meeting"] not in {row["meeting"] for row in mine.values()}
+        assert theirs[8]["sync_key"] not in {row["sync_key"] for row in mine.values()}
         if group == 0:  # whose weights may not have been fetched before it died
             was_lost = theirs[8]["kinds"] == ["lost_round"]
             there = theirs[8]["before"] if was_lost else pulled(theirs[8], lost["after"])
@@ -245,7 +245,7 @@ def test_a_group_that_was_lost_comes_back_with_the_leaders_weights(groups: Any) 
     found = run.finish()
     first, *_ = found[back]["rounds"]
     assert first["tree"] and first["groups"] == [0, 1]
-    (led,) = [r for r in rounds_of(found[ids[0]]).values() if r["meeting"] == first["meeting"]]
+    (led,) = [r for r in rounds_of(found[ids[0]]).values() if r["sync_key"] == first["sync_key"]]
     assert led["step"] >= 16
     assert first["after"] == led["before"] == led["after"]
     # It goes on where the others are in their parts, and follows in the next round.

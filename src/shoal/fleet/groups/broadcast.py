@@ -19,12 +19,10 @@ class OperationStatus:
 
     Attributes:
         running: The ranks running it; normally at most one.
-        was_seen: Whether any member knows that it was started.
         blob: Its serialized result, once finished.
     """
 
     running: tuple[int, ...]
-    was_seen: bool
     blob: Tensor | None
 
 
@@ -33,7 +31,6 @@ def poll_operation(
     membership: Membership,
     *,
     running: bool,
-    was_seen: bool,
     blob: Tensor | None,
 ) -> tuple[OperationStatus, Tensor]:
     """Share each member's status and any result. Also return the world's summed flags.
@@ -44,11 +41,10 @@ def poll_operation(
     workers, rank = membership.workers, membership.ranks[0]
     flags = torch.zeros(world.flag_slots)
     world.write_flags(flags)
-    head = torch.zeros(2 * workers + 1 + len(flags), dtype=torch.float64)
+    head = torch.zeros(2 * workers + len(flags), dtype=torch.float64)
     head[rank] = float(running)
     head[workers + rank] = 0.0 if blob is None else float(len(blob))
-    head[2 * workers] = float(was_seen)
-    head[2 * workers + 1 :] = flags
+    head[2 * workers :] = flags
     world.all_reduce(head).wait()
     holders = tuple(r for r in range(workers) if head[r] > 0)
     source = holders[0] if holders else 0
@@ -62,8 +58,8 @@ def poll_operation(
         found = transport.broadcast(row, line, Meeting(membership, {}), membership.token)
         # The source cannot otherwise know that the last rank has received it.
         world.all_reduce(torch.zeros(1)).wait()
-    status = OperationStatus(running=holders, was_seen=bool(head[2 * workers] > 0), blob=found)
-    return status, head[2 * workers + 1 :].float()
+    status = OperationStatus(running=holders, blob=found)
+    return status, head[2 * workers :].float()
 
 
 def deserialize_result(blob: Tensor) -> dict[str, Any]:

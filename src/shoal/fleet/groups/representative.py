@@ -280,7 +280,7 @@ class GroupRepresentative:
         note = {
             **own.metadata(),
             "group": self.link.group,
-            "errand": operation,
+            "operation": operation,
             "starting": not group_progress.entered,
             "at": encode_position(self._holder.position()),
             "cursor": group_progress.cursor,
@@ -335,7 +335,7 @@ class GroupRepresentative:
             "served": served,
             "is_last": plan.is_last,
             "stopped": any(note["stopped"] for note in plan.sync_point.notes.values()),
-            "meeting": plan.key,
+            "sync_key": plan.key,
             "groups": plan.groups,
             "cursors": plan.cursors,
             "held": plan.held + 1,
@@ -430,11 +430,13 @@ class InterGroupPlan:
             group: int(note["cursor"]) for group, note in zip(self.groups, self._notes, strict=True)
         }
         self.has_round = any(
-            note["errand"] == "round"
+            note["operation"] == "round"
             for name, note in zip(names, self._notes, strict=True)
             if name not in self.newcomers
         )
-        self.is_last = not self.has_round and all(note["errand"] == "end" for note in self._notes)
+        self.is_last = not self.has_round and all(
+            note["operation"] == "end" for note in self._notes
+        )
 
     @property
     def waits_for_more(self) -> bool:

@@ -242,7 +242,6 @@ class HierarchicalStrategy(AllReduceStrategy):
                 cast(MeetingWorld, session.world),
                 membership,
                 running=attempt is not None,
-                was_seen=attempt is None and was_started,
                 blob=attempt.blob if attempt is not None and attempt.wait(POLL_SECONDS) else None,
             )
         except ExchangeFailed:
