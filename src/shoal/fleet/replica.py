@@ -170,6 +170,7 @@ class Replica:
             "model": model,
             "model_metadata": _plain_metadata(model),
             "buffers": [name for name, _ in self._model.named_buffers(remove_duplicate=False)],
+            "reshaped_buffers": self.executor.buffers.reshaped(),
             "initially_nonfinite": self._initially_nonfinite,
             "initially_trainable": self._initially_trainable,
             "trainable": self._trainable(),
@@ -277,6 +278,7 @@ class Replica:
         state: Any = tree
         executor, progress = self.executor, self.progress
         self._check_run(state)
+        self._reshape_buffers(state)
         self._check_model(state["model"])
         if from_peer:
             _check_same_settings(self.settings, state["settings"])
@@ -325,6 +327,13 @@ class Replica:
         _check_unchanged("seed", self._seed, progress.seed)
         _check_unchanged("scaling rule", rule.name, state["rule"]["name"])
         _check_unchanged("scaling configuration", _rule_settings(rule), state["rule"]["settings"])
+
+    def _reshape_buffers(self, state: Mapping[str, Any]) -> None:
+        """Make room for the buffers that training has resized, here or in the saved state."""
+        reshaped = {*state.get("reshaped_buffers", ()), *self.executor.buffers.reshaped()}
+        for name, buffer in self._model.named_buffers() if reshaped else ():
+            if name in reshaped and name in state["model"]:
+                buffer.data = state["model"][name].to(buffer.device, copy=True)
 
     def _check_model(self, saved: Mapping[str, Any]) -> None:
         own, other = _shapes(self._model.state_dict()), _shapes(saved)

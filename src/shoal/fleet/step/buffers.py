@@ -201,7 +201,7 @@ class ModelBuffers:
         self.slots = len(self._base)
         self._edited: set[int] = set()
         self._first_rank: list[Tensor] = []
-        self._warned: set[int] = set()
+        self._reshaped: set[int] = set()
 
     def as_bytes(self) -> dict[str, Tensor]:
         """Return the raw bytes of each buffer, by name."""
@@ -228,6 +228,11 @@ class ModelBuffers:
         if first:
             self._first_rank = [buffer.clone() for buffer in self._current()]
         _copy_changed(self._current(), self._first_rank if last else self._base)
+
+    def reshaped(self) -> list[str]:
+        """Name the buffers whose shape or dtype has changed since ``shoal.init``."""
+        self._current()
+        return [self._names[i] for i in sorted(self._reshaped)]
 
     def changed(self) -> list[bool]:
         """Return this worker's header flags."""
@@ -268,11 +273,11 @@ class ModelBuffers:
             buffer = module._buffers.get(name)
             if buffer is None or buffer.shape != base.shape or buffer.dtype != base.dtype:
                 buffer = base
-                if i not in self._warned:
-                    self._warned.add(i)
+                if i not in self._reshaped:
+                    self._reshaped.add(i)
                     logger.warning(
                         "Buffer %s changed its shape or dtype after shoal.init, so it is not "
-                        "synchronized and joining workers cannot load it. Register it with its "
+                        "synchronized after each step. Register it with its "
                         "final shape, or with persistent=False if it is a cache.",
                         self._names[i],
                     )

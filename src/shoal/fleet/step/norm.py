@@ -117,9 +117,9 @@ def _run_synchronized(
         if as_eval:
             options["training"] = True
             if layer.track_running_stats:
-                layer.num_batches_tracked.add_(1)
+                count = layer.get_buffer("num_batches_tracked").add_(1)
                 if layer.momentum is None:
-                    options["momentum"] = 1.0 / float(layer.num_batches_tracked)
+                    options["momentum"] = 1.0 / float(count)
             else:
                 mean = var = None
         if options["training"] and synchronizer is not None and synchronizer.is_active:

@@ -31,7 +31,7 @@ class ManagedOptimizer:
                 "Remove the scheduler and pass schedule= with one from shoal.schedules."
             )
         self._optimizer, self._parameters = optimizer, parameters
-        self._indices = {p: i for i, p in enumerate(parameters)}
+        self._indices: dict[Tensor, int] = {p: i for i, p in enumerate(parameters)}
         self.initial_groups = len(optimizer.param_groups)
         self._base_lrs, self._expected_lrs = self._current_lrs(), self._current_lrs()
         self._stepping = self._needs_strides = False
