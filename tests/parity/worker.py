@@ -4,6 +4,7 @@ import contextlib
 import os
 import shutil
 from dataclasses import dataclass, field
+from functools import partial
 
 import numpy as np
 import torch
@@ -57,7 +58,7 @@ def train_reference(case, dataset, steps, *, ddp):
     step_hook, forward = case.make_step_hook(optimizer), case.wrap(model)
     if ddp:
         forward = nn.parallel.DistributedDataParallel(
-            forward, find_unused_parameters=True, broadcast_buffers=False
+            forward, find_unused_parameters=True, forward_sync_buffers=False
         )
     for draws in steps:
         for number, (indices, torch_state, numpy_state) in enumerate(draws, 1):
@@ -132,9 +133,9 @@ class WorkerCrash(Exception):
     pass
 
 
-def crash(fleet):
+def crash(world, fleet):
     if fleet.step_count == INTERRUPT_STEP:
-        fleet.close()  # Drops the connections; the exception alone would be a graceful leave.
+        world.close()  # Drops the connections; the exception alone would be a graceful leave.
         raise WorkerCrash
 
 
@@ -177,8 +178,9 @@ def compare(case, directory):
         if rank == 0:
             joined = train_with_shoal(case, dataset, world=connect(0))
         else:
+            world = connect(1)
             with contextlib.suppress(WorkerCrash):
-                train_with_shoal(case, dataset, world=connect(1), on_step=crash)
+                train_with_shoal(case, dataset, world=world, on_step=partial(crash, world))
             joined = train_with_shoal(case, dataset, seed=2, world=connect(2))
     mismatches += compare_models("joined", joined.model, whole.model)
     return mismatches, whole.eval_loss
