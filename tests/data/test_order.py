@@ -251,7 +251,7 @@ def test_positions_outside_are_refused(n: int) -> None:
     ("bad", "said"),
     [
         ({"n": 0}, "n must.*got 0"),
-        ({"n": 2**40 + 1}, "1 to 2\\*\\*40"),
+        ({"n": 2**40 + 1}, "1 and 2\\*\\*40"),
         ({"seed": -1}, "seed must.*got -1"),
         ({"seed": 2**64}, "seed must.*got "),
         ({"epoch": -1}, "epoch must.*got -1"),

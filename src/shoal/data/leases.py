@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from shoal.data.allocator import (
     END,
@@ -328,7 +328,7 @@ def _parse_spans(value: object) -> list[Span]:
 def _parse_list(value: object) -> list[object]:
     if not isinstance(value, list | tuple):
         raise TypeError(f"expected a list, got {value!r}")
-    return list(value)
+    return list(cast("Sequence[object]", value))
 
 
 def _parse_count(value: object) -> int:

@@ -88,13 +88,6 @@ def take_part(address: str, name: str, task: Task, directory: str) -> dict[str, 
     return result
 
 
-def stand_by(life: Callable[..., Any], address: str, name: str, task: Task, directory: str) -> Any:
-    """Finish the slow imports, then run ``life`` once the test adds this worker."""
-    torch.optim.SGD(nn.Linear(1, 1).parameters())
-    until((Path(directory) / f"{name}.added").exists, "the test to add this worker", 240.0)
-    return life(address, name, task, directory)
-
-
 def pace(here: Path, steps: int, *, is_slow: bool) -> None:
     """Slow the steps down, so that the scripted events fit into the first epoch."""
     if (here / "hurry").exists():
@@ -114,7 +107,6 @@ class SupervisedFleet:
         task: Task,
         workers: int,
         life: Callable[[str, str, Task, str], dict[str, Any]] = take_part,
-        spares: int = 0,
     ) -> None:
         self.directory, self.task, self._life = directory, task, life
         self.registry = WorkerRegistry(start=workers)
@@ -127,22 +119,16 @@ class SupervisedFleet:
         addresses: Any = coordinator.message(60)
         (self.registry.coordinator,) = addresses
         self.workers: dict[str, Child] = {}
-        # Start later joiners now, or the others could train the whole epoch while they import torch.
-        self._spares = {f"w{n}": self._spawn(f"w{n}") for n in range(workers, workers + spares)}
         self.add(workers)
-
-    def _spawn(self, name: str) -> Child:
-        address = f"127.0.0.1:{self.server.port}"
-        return self.herd.start(
-            stand_by, self._life, address, name, self.task, str(self.directory), name=name
-        )
 
     def add(self, count: int = 1) -> None:
         """Start workers."""
+        address = f"127.0.0.1:{self.server.port}"
         for _ in range(count):
             name = self.registry.add().name
-            (self.directory / f"{name}.added").touch()
-            self.workers[name] = self._spares.pop(name, None) or self._spawn(name)
+            self.workers[name] = self.herd.start(
+                self._life, address, name, self.task, str(self.directory), name=name
+            )
 
     def rows(self, name: str) -> torch.Tensor:
         """Numbers of the samples that a worker has trained so far."""

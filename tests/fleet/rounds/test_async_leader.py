@@ -277,7 +277,7 @@ def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
         lost="again",
         patience_seconds=1.0,
     )
-    own.met(["w0", "w1"], token="t", global_batch=2 * size)
+    own.begin_period(["w0", "w1"], token="t", global_batch=2 * size)
     cut = Batching(
         policy=batch_policy("proportional"), samples=samples, local_batch=size, micro_batch=size
     )

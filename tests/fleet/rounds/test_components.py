@@ -219,7 +219,7 @@ def test_no_parameters_and_mixed_dtypes_are_rejected() -> None:
         FlatWeights(model)
     mixed = small()
     mixed[2].double()
-    with pytest.raises(UsageError, match=r"one vector; bring them to one device and one dtype"):
+    with pytest.raises(UsageError, match=r"one device and one dtype"):
         FlatWeights(mixed)
 
 

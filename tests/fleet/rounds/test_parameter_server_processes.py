@@ -29,7 +29,7 @@ def test_pushes_count_once_through_membership_changes_and_failover(
     tmp_path: Path,
 ) -> None:
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", slow=("w2",), samples=4000)
-    with SupervisedFleet(tmp_path, task, workers=3, life=server_fleet.take_part, spares=1) as place:
+    with SupervisedFleet(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
         place.until_steps(2 * PERIOD, "w0", "w1", "w2")
         place.workers["w2"].suspend()
         place.until_steps(3 * PERIOD, "w0", "w1")  # nobody waits for it
@@ -99,7 +99,7 @@ def test_no_updates_are_lost_if_the_primary_dies_at_a_sync_point(
     tmp_path: Path,
 ) -> None:
     task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=1000)
-    with SupervisedFleet(tmp_path, task, workers=2, life=server_fleet.take_part, spares=1) as place:
+    with SupervisedFleet(tmp_path, task, workers=2, life=server_fleet.take_part) as place:
         place.until_steps(2 * PERIOD, "w0", "w1")
         (tmp_path / "w1.holds").touch()
         until((tmp_path / "w1.held").exists, "a long step")

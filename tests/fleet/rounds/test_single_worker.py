@@ -105,7 +105,7 @@ def test_outer_optimizer_rules_differ_from_plain_sgd() -> None:
 
 @pytest.mark.parametrize("trigger", ["fixed", "total-count"])
 def test_degenerate_rule_is_logged(
-    trigger: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    trigger: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     fleet, _, _ = train(
         1, sync=Leader(sync_every=5, global_sync_every=5), trigger=trigger, run_dir=tmp_path
@@ -114,8 +114,8 @@ def test_degenerate_rule_is_logged(
     rows = events(tmp_path)
     (said,) = [row for row in rows if row["kind"] == "alone"]
     assert said["rule"] == "leader" and said["comes_to"] == Leader.alone
-    printed = capsys.readouterr().err
-    assert f"shoal: Leader with one worker is {Leader.alone}\n" in printed
+    printed = caplog.text
+    assert f"Leader with one worker is {Leader.alone}\n" in printed
     (pull,) = [row for row in rows if row["kind"] == "pull"]
     assert pull["penalty_weight"] == pull["fraction"] / pull["lr"]
     assert f"pull fraction 0.1 = penalty weight {pull['penalty_weight']:g}" in printed
@@ -129,7 +129,7 @@ def events(directory: Path) -> list[dict[str, Any]]:
 
 def test_output_statistics_are_recomputed_on_the_probe_set(tmp_path: Path) -> None:
     rule = Leader(sync_every=5, global_sync_every=5, statistics_policy="recompute")
-    with pytest.raises(UsageError, match="statistics are measured anew; call fleet"):
+    with pytest.raises(UsageError, match="needs a probe set"):
         train(1, sync=rule)
     model, optimizer = task()
     fleet = shoal.init(model, optimizer, sync=rule)
@@ -339,9 +339,9 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
         {"deterministic": True},
         "deterministic.*Leader.*AllReduce",
     ),
-    "batch_norm": ({"batch_norm": "sync"}, 'batch_norm = "sync" with sync = Leader.*"worker"'),
+    "batch_norm": ({"batch_norm": "sync"}, 'batch_norm="sync".*Leader.*"worker"'),
     "sync": ({"sync": "leader"}, "sync.*'leader'"),
-    "sync class": ({"sync": Leader}, "it is a rule of shoal.sync, for example"),
+    "sync class": ({"sync": Leader}, "must be a rule"),
     "world": ({"world": VirtualWorld(2)}, "Leader cannot run in a VirtualWorld.*shoal simulate"),
 }
 
@@ -381,7 +381,7 @@ def loss_sum(model: nn.Module, batch: Any) -> tuple[torch.Tensor, int]:
 def test_probes() -> None:
     model, optimizer = task()
     plain = shoal.init(model, optimizer)
-    with pytest.raises(UsageError, match="replicas are equal there"):
+    with pytest.raises(UsageError, match="replicas are equal"):
         plain.probe(data(), loss_sum)
     plain.close()
     model, optimizer = task()
@@ -392,17 +392,15 @@ def test_probes() -> None:
         fleet.probe(data(), loss_sum, indices=[1, 2, 3, 4], test=[3, 4, 5])
     with pytest.raises(UsageError, match="probe set is empty"):
         fleet.probe(data(), loss_sum, indices=[], test=[3])
-    with pytest.raises(UsageError, match="local_batch = 0"):
+    with pytest.raises(UsageError, match=r"local_batch.*0"):
         fleet.probe(data(), loss_sum, local_batch=0)
-    with pytest.raises(UsageError, match="test = 2 samples without indices"):
+    with pytest.raises(UsageError, match="2 test samples without indices"):
         fleet.probe(data(), loss_sum, test=[3, 4])
     fleet.close()
 
 
 def test_fixed_shards_need_a_probe() -> None:
-    with pytest.raises(
-        UsageError, match=r"shards = 'fixed': by its own loss.*call fleet.probe"
-    ) as raised:
+    with pytest.raises(UsageError, match=r"with shards.*call fleet.probe") as raised:
         train(1, sync=Leader(sync_every=4, global_sync_every=4), shards="fixed")
     assert "\n" not in str(raised.value)
     own = Leader(sync_every=4, global_sync_every=4, score="own")
@@ -453,7 +451,7 @@ def test_scoring_leaves_the_models_buffers_alone() -> None:
 
 @pytest.mark.parametrize("rule", [Leader(verify=True), Leader(score="probe")], ids=repr)
 def test_a_rule_that_needs_a_probe_asks_for_it(rule: Leader) -> None:
-    with pytest.raises(UsageError, match=r"call fleet.probe\(dataset, loss_fn\) before"):
+    with pytest.raises(UsageError, match=r"call fleet.probe\(dataset, loss_fn\)"):
         train(1, sync=rule)
 
 

@@ -20,7 +20,7 @@ PERIOD = 4
 def test_training_survives_joins_leaves_hangs_and_kills(tmp_path: Path, trigger: str) -> None:
     rule = Leader(sync_every=PERIOD, global_sync_every=PERIOD)
     task = Task(sync=rule, trigger=trigger, slow=("w0",))
-    with SupervisedFleet(tmp_path, task, workers=3, spares=1) as place:
+    with SupervisedFleet(tmp_path, task, workers=3) as place:
         place.until_steps(2 * PERIOD, "w0", "w1", "w2")
         place.workers["w2"].suspend()
         if trigger == "background":  # Rounds do not wait for a stalled worker.
@@ -66,9 +66,7 @@ def test_leave_without_rounds_does_not_wait_for_the_epoch_end(tmp_path: Path) ->
 
 def test_membership_changes_do_not_wait_for_a_round(tmp_path: Path) -> None:
     rule = Leader(sync_every=1000, global_sync_every=1000)
-    with SupervisedFleet(
-        tmp_path, Task(sync=rule, trigger="background"), workers=2, spares=1
-    ) as place:
+    with SupervisedFleet(tmp_path, Task(sync=rule, trigger="background"), workers=2) as place:
         place.until_steps(2, "w0", "w1")
         place.add()
         place.until_steps(2, "w0", "w1", "w2")

@@ -45,7 +45,7 @@ class LeaseStore(StatusStore, Protocol):
         """Request a lease checkpoint."""
         ...
 
-    def restore(self, mark: Any) -> Future[bool]:
+    def restore(self, state: Any) -> Future[bool]:
         """Load a lease checkpoint."""
         ...
 
