@@ -7,6 +7,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -26,6 +27,7 @@ from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.remote_leases import RemoteLeaseClient, wait_for_reply
 from shoal.fleet.rounds.transport import ChainTransport
 from shoal.fleet.step.buffers import RunningStatistics
+from shoal.fleet.step.local import LocalProgress
 from shoal.fleet.step.plan import Batching
 from shoal.sync import Independent, Leader
 from shoal.sync.traffic import SCORE_BYTES
@@ -315,3 +317,28 @@ def test_divergence_is_not_declared_before_all_workers_post(fleet: Any) -> None:
     second.rounds.observe(lr=0.1, loss=float("nan"), samples=1)
     with pytest.raises(DivergedError, match="No worker has a finite score"):
         second.follower.run_round(["w0", "w1"])
+
+
+def test_late_sample_counts_do_not_shift_a_lone_workers_schedule() -> None:
+    progress = TrainingProgress(samples=1000)
+    clock, store = LocalProgress(progress), Mock()
+    store.counts.return_value = Future()
+    store.counts.return_value.set_result(Mock(drawn=16))
+    leases = RemoteLeaseClient(
+        store,
+        "w0",
+        Mock(),
+        Mock(clock=clock),
+        progress,
+        Mock(),
+        period=4,
+        lost="again",
+        patience_seconds=1.0,
+    )
+    leases.begin_period(["w0"], token="t", global_batch=4)
+    for step in range(1, 9):
+        clock.commit(token="t")
+        leases.record_drawn(4)
+        if step == 4:
+            leases.commit_durable(lambda drawn: drawn)
+        assert clock.cursor == 4 * step

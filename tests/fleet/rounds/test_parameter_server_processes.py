@@ -108,7 +108,7 @@ def test_no_updates_are_lost_if_the_primary_dies_at_a_sync_point(
 
         def waits() -> bool:
             (first,) = [member for member in place.registry.alive() if member.name == "w0"]
-            return first.row.get("phase") == "quorum" and monotonic() - first.progressed > 0.5
+            return first.row.get("phase") == "quorum" and monotonic() - first.phase_started_at > 0.5
 
         until(waits, "w0 in the meeting")
         place.kill("w0")

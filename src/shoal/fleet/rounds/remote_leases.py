@@ -129,7 +129,8 @@ class RemoteLeaseClient:
     def commit_durable(self, count_durable: Callable[[int], int]) -> None:
         """Commit the samples whose updates would survive this worker's failure, without blocking."""
         self._board.commit(count_durable(self._drawn))
-        self._counts_request = self._board.counts()
+        # A lone worker's estimate is exact, and a late reply would make its schedule depend on timing.
+        self._counts_request = self._board.counts() if len(self.stay) > 1 else None
 
     def commit(self) -> None:
         """Commit all drawn samples and wait for the acknowledgment."""
