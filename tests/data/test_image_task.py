@@ -10,6 +10,7 @@ from shoal.data import image_task, image_tasks, load_digits
 from shoal.errors import UsageError
 
 
+@pytest.mark.slow
 def test_digits_are_the_bundled_ones() -> None:
     data = load_digits()
     assert data.images.shape == (1797, 8, 8) and data.images.dtype == torch.uint8

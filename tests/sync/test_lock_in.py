@@ -30,13 +30,11 @@ def test_names_the_dominant_worker_not_the_latest_leader():
 
 @pytest.mark.processes
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize(("groups", "group"), [("1", None), ("2", 1)])
+@pytest.mark.parametrize(("groups", "group"), [("1", 0), ("2", 1)])
 def test_names_the_dominant_worker_not_the_reporter(tmp_path, groups, group):
     run = Run(tmp_path, SCRIPT, "--workers", "2", "--groups", groups)
     try:
         assert run.wait(200.0) == 0, run.out + run.err
-        assert [(row["worker"], row.get("group")) for row in run.events("lock_in")] == [
-            ("w1", group)
-        ]
+        assert [(row["worker"], row["group"]) for row in run.events("lock_in")] == [("w1", group)]
     finally:
         run.close()
