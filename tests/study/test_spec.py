@@ -221,7 +221,7 @@ def test_which_orders_matter() -> None:
     )
     assert here.hash != other.hash and not here.grows_into(other)
     assert here.difference(other) == [
-        "the order of the searched parameters: it decides what a draw means"
+        "the order of the searched parameters, which determines the trials"
     ]
 
 
