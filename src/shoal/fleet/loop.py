@@ -246,9 +246,12 @@ class TrainingLoop:
         state, self._state_at_leave, self._results_pending = self._state_at_leave, None, False
         is_primary, recorder = strategy.is_primary, session.recorder
         if strategy.is_writer:
-            recorder.event({"kind": "finish", "step": progress.step, "samples": progress.cursor})
+            if strategy.is_run_over:
+                recorder.event(
+                    {"kind": "finish", "step": progress.step, "samples": progress.cursor}
+                )
             session.write_checkpoint(wait=True, state=state)
-        if is_primary and recorder.run_dir is not None:
+        if is_primary and strategy.is_run_over and recorder.run_dir is not None:
             path = recorder.run_dir / "model.safetensors"
             try:
                 write_final_weights(strategy.model_for_save(None), path)

@@ -44,6 +44,11 @@ class SyncStrategy(ABC):
         return self.is_writer
 
     @property
+    def is_run_over(self) -> bool:
+        """Whether the whole run has ended, given that this worker's world has."""
+        return True
+
+    @property
     def rule_driver(self) -> SyncDriver | None:
         """The sync rule's driver, or None if replicas are always equal."""
         return None

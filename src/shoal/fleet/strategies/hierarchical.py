@@ -116,6 +116,10 @@ class HierarchicalStrategy(AllReduceStrategy):
         return self.is_writer and self._is_first_group
 
     @property
+    def is_run_over(self) -> bool:
+        return self._ended
+
+    @property
     def _is_first_group(self) -> bool:
         return self._link.group == min(self._groups, default=self._link.group)
 
