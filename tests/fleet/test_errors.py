@@ -353,7 +353,7 @@ def test_a_data_set_that_changes_its_length_stops_with_the_step() -> None:
     model = nn.Linear(1, 1)
     with (
         fleet_of(model) as fleet,
-        pytest.raises(shoal.UsageError, match=r"19 samples"),
+        pytest.raises(shoal.UsageError, match=r"at step 3.*19 samples"),
     ):
         for _ in fleet.epochs(1):
             for batch in fleet.batches(data, local_batch=4):

@@ -195,7 +195,7 @@ def test_host_copy_is_independent_and_plain() -> None:
     ("tree", "where"),
     [
         ({"a": {"b": object()}}, "'a.b' has type object"),
-        ({"a": [1, b"bytes"]}, "'a.1' has type bytes"),
+        ({"a": [1, object()]}, "'a.1' has type object"),
         ({1.5: 1}, "key 1.5"),
         (torch.eye(2).to_sparse(), "dense tensors"),
     ],

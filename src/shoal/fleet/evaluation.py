@@ -8,25 +8,26 @@ added in chunk order, which gives the same bits for any number of workers.
 
 from __future__ import annotations
 
-import json
+import copy
+import io
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
-from safetensors.torch import load as tensors_from_bytes
-from safetensors.torch import save as tensors_to_bytes
 from torch import Tensor, nn
 
 from shoal.data.draws import Draws
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.consistency import gather_messages
+from shoal.fleet.metrics import MetricMerger, is_torchmetric
 from shoal.fleet.progress import GatherMessage, MessageKind
 from shoal.fleet.rounds.output_model import Which
 from shoal.fleet.step.device import to_device
 from shoal.fleet.strategies.base import SyncStrategy
 from shoal.fleet.weights import eval_mode
+from shoal.transfer.serialization import decode, encode
 
 _log = logging.getLogger(__name__)
 
@@ -53,22 +54,32 @@ class Evaluator:
         self._model = strategy.model_for_eval(which)
         self._is_local = self._session.is_detached or strategy.evaluates_locally(which)
 
-    def evaluate(self, metric_fn: BatchFunction) -> dict[str, float]:
+    def evaluate(self, metric_fn: Any, metrics: Any) -> dict[str, Any]:
+        if is_torchmetric(metric_fn):
+            metric_fn, metrics = None, metric_fn
+        merger = MetricMerger(metrics) if metrics is not None or metric_fn is None else None
+
         def compute(start: int, stop: int) -> bytes:
-            return _encode_metrics(self._call(metric_fn, start, stop))
+            if merger is None:
+                return _to_bytes([_check_sums(self._call(metric_fn, start, stop)), None])
+            merger.reset()
+            sums = self._call(metric_fn or merger.update, start, stop)
+            return _to_bytes([_check_sums({} if sums is None else sums), merger.state()])
 
         with eval_mode(self._model):
             parts = self._run(compute)
-            if parts is not None:
-                return _merge_metrics(parts)
+            sums, states = zip(*map(_from_bytes, parts or [compute(0, 1)]), strict=True)
+            scores = _average(sums) | (merger.scores(states) if merger else {})
+        if parts is None:
             _log.warning("The other workers are past this evaluation, so its scores are NaN here.")
-            return dict.fromkeys(json.loads(compute(0, 1)), math.nan)
+            return dict.fromkeys(scores, math.nan)
+        return scores
 
     def predict(self, predict_fn: BatchFunction | None) -> Any:
         def compute(start: int, stop: int) -> bytes:
-            return _encode_predictions(
-                self._call(predict_fn or _forward, start, stop), stop - start
-            )
+            predicted = self._call(predict_fn or _forward, start, stop)
+            _concatenate([predicted], [stop - start])  # fail at the first malformed batch
+            return _to_bytes([predicted, stop - start])
 
         with eval_mode(self._model):
             parts = self._run(compute)
@@ -77,7 +88,8 @@ class Evaluator:
                 "fleet.predict() was called by a worker that joined while the others were training. Call "
                 "it after an epoch, not before the first one."
             )
-        return _merge_predictions(parts)
+        chunks, sizes = zip(*map(_from_bytes, parts), strict=True)
+        return _concatenate(list(chunks), list(sizes))
 
     def _call(self, function: BatchFunction, start: int, stop: int) -> Any:
         session = self._session
@@ -101,6 +113,51 @@ class Evaluator:
             return GatherMessage(MessageKind.CHUNK, start, stop, total, payload)
 
         return run_rounds(self._strategy, "evaluate", message)
+
+
+def gather_values(strategy: SyncStrategy, value: Any) -> list[Any]:
+    """Return the ``value`` of each worker that makes this call, in rank order."""
+    session, payload = strategy.session, _to_bytes(value)
+    strategy.complete_leave()
+    if strategy.evaluates_locally(None):
+        raise UsageError(
+            "fleet.gather() and fleet.all_reduce() cannot run inside an epoch under this sync rule, whose "
+            "workers do not step together. Call them after the loop over fleet.batches()."
+        )
+    parts = [payload]
+    if strategy.membership.workers > 1 and not (session.is_alone or session.is_detached):
+        message = GatherMessage(MessageKind.VALUE, payload=payload)
+        parts = run_rounds(strategy, "gather", lambda _: message)
+        if parts is None:
+            _log.warning(
+                "The other workers are past this gather, so it has only this worker's value."
+            )
+    return [_from_bytes(part) for part in parts or [payload]]
+
+
+def reduce_values(strategy: SyncStrategy, value: Any, op: str) -> Any:
+    """Reduce numbers, tensors or torchmetrics objects over the workers that make this call."""
+    if op not in ("sum", "mean", "min", "max"):
+        raise UsageError(f'op must be "sum", "mean", "min" or "max", got {op!r}.')
+    if not is_torchmetric(value):
+        return _reduce(value, gather_values(strategy, value), op)
+    merger = MetricMerger(copy.deepcopy(value))
+    results = merger.merge(gather_values(strategy, merger.state()))
+    return results if hasattr(value, "items") else results.popitem()[1]
+
+
+def _reduce(own: Any, values: list[Any], op: str) -> Any:
+    if isinstance(own, Mapping):
+        return {key: _reduce(own[key], [v[key] for v in values if key in v], op) for key in own}
+    if isinstance(own, list | tuple):
+        items = [_reduce(item, [value[i] for value in values], op) for i, item in enumerate(own)]
+        return tuple(items) if isinstance(own, tuple) else items
+    if isinstance(own, Tensor):
+        stacked = torch.stack(values).to(own.device)
+        total = {"min": torch.amin, "max": torch.amax}.get(op, torch.sum)(stacked, 0)
+    else:
+        total = {"min": min, "max": max}.get(op, sum)(values)
+    return total / len(values) if op == "mean" else total
 
 
 def run_rounds(
@@ -153,7 +210,7 @@ def _forward(model: nn.Module, batch: Any) -> Any:
     return model(batch[0] if isinstance(batch, list | tuple) else batch)
 
 
-def _encode_metrics(scores: Any) -> bytes:
+def _check_sums(scores: Any) -> dict[str, list[float]]:
     if not isinstance(scores, Mapping):
         raise UsageError(
             f"metric_fn must return a dict of name: (sum, count), got {type(scores).__name__}. For "
@@ -165,44 +222,58 @@ def _encode_metrics(scores: Any) -> bytes:
                 f"Metric {name!r} must be a pair (sum, count), got {value!r}. Return the sum over the "
                 "batch and the batch's length, so that uneven batches are weighted correctly."
             )
-    return json.dumps({str(name): list(map(float, pair)) for name, pair in scores.items()}).encode()
+    return {str(name): list(map(float, pair)) for name, pair in scores.items()}
 
 
-def _merge_metrics(parts: list[bytes]) -> dict[str, float]:
+def _average(parts: Sequence[Mapping[str, list[float]]]) -> dict[str, float]:
     sums: dict[str, list[float]] = {}
     for part in parts:
-        for name, (total, count) in json.loads(part).items():
+        for name, (total, count) in part.items():
             pair = sums.setdefault(name, [0.0, 0.0])
             pair[0] += total
             pair[1] += count
     return {name: total / count if count else math.nan for name, (total, count) in sums.items()}
 
 
-def _encode_predictions(predicted: Any, samples: int) -> bytes:
-    if isinstance(predicted, Mapping):
-        named = {str(key): value for key, value in predicted.items()}
-    elif isinstance(predicted, tuple | list):
-        named = {str(index): value for index, value in enumerate(predicted)}
-    else:
-        named = {"": predicted}
-    for name, value in named.items():
-        if not isinstance(value, Tensor) or value.dim() < 1 or len(value) != samples:
-            got = tuple(value.shape) if isinstance(value, Tensor) else type(value).__name__
-            raise UsageError(
-                f"predict_fn must return tensors with one row for each sample, but "
-                f"{name or 'its result'} is {got} for {samples} samples."
+def _concatenate(chunks: list[Any], sizes: list[int]) -> Any:
+    """Join predictions along the samples. Parts whose shapes differ become one list item per sample."""
+    first = chunks[0]
+    if first is None:
+        return None
+    if isinstance(first, Mapping):
+        return {key: _concatenate([chunk[key] for chunk in chunks], sizes) for key in first}
+    pairs = list(zip(chunks, sizes, strict=True))
+    if isinstance(first, list | tuple) and all(len(chunk) == len(first) for chunk in chunks):
+        is_batched = all(
+            _has_rows(part, size) and (isinstance(first, tuple) or isinstance(part, Tensor))
+            for chunk, size in pairs
+            for part in chunk
+        )
+        if first and is_batched:  # several outputs, rather than one item per sample
+            return tuple(_concatenate(list(parts), sizes) for parts in zip(*chunks, strict=True))
+    for chunk, size in pairs:
+        if not _has_rows(chunk, size):
+            got = (
+                f"shape {tuple(chunk.shape)}" if isinstance(chunk, Tensor) else type(chunk).__name__
             )
-    # safetensors refuses tensors that share memory.
-    return tensors_to_bytes(
-        {name: value.detach().to("cpu", copy=True).contiguous() for name, value in named.items()}
-    )
+            raise UsageError(
+                f"predict_fn must return tensors or lists with one row for each sample, got {got} for "
+                f"{size} samples."
+            )
+    if isinstance(first, Tensor) and all(chunk.shape[1:] == first.shape[1:] for chunk in chunks):
+        return torch.cat(chunks)
+    return [row for chunk in chunks for row in chunk]
 
 
-def _merge_predictions(parts: list[bytes]) -> Any:
-    chunks = [tensors_from_bytes(part) for part in parts]
-    merged = {name: torch.cat([chunk[name] for chunk in chunks]) for name in chunks[0]}
-    if list(merged) == [""]:
-        return merged[""]
-    if all(name.isdigit() for name in merged):
-        return tuple(merged[name] for name in sorted(merged, key=int))
-    return merged
+def _has_rows(value: Any, rows: int) -> bool:
+    if isinstance(value, Tensor):
+        return value.shape[:1] == (rows,)
+    return isinstance(value, list | tuple) and len(value) == rows
+
+
+def _to_bytes(value: Any) -> bytes:
+    return b"".join(encode(value).chunks())
+
+
+def _from_bytes(data: bytes) -> Any:
+    return decode(io.BytesIO(data).readinto, len(data))

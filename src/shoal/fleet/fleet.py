@@ -16,8 +16,9 @@ from torch import Tensor, nn
 from shoal.errors import UsageError
 from shoal.fleet.arguments import check_batch_sizes, check_count, reject_unknown
 from shoal.fleet.batch_policy import BatchPolicy
-from shoal.fleet.evaluation import Evaluator
+from shoal.fleet.evaluation import Evaluator, gather_values, reduce_values
 from shoal.fleet.loop import TrainingLoop
+from shoal.fleet.metrics import warn_about_local_metrics
 from shoal.fleet.replica import Stateful
 from shoal.fleet.rounds.output_model import Which, check_which
 from shoal.fleet.rounds.score import LossSum, ProbeScorer
@@ -51,6 +52,7 @@ class Fleet:
         self._closed = False
         self._earlier_error = getattr(sys, "last_value", None)
         self._session.on_exit = self.close
+        self.on_membership_change(lambda: warn_about_local_metrics(not self._session.is_alone))
         atexit.register(self.close)
 
     @property
@@ -344,18 +346,22 @@ class Fleet:
     def evaluate(
         self,
         dataset: Any,
-        metric_fn: Callable[[nn.Module, Any], Mapping[str, Any]],
+        metric_fn: Callable[[nn.Module, Any], Any] | Mapping[str, Any] | None = None,
         *,
+        metrics: Any = None,
         local_batch: int = 256,
         collate: Collate | None = None,
         name: str = "evaluate",
         which: Which | None = None,
-    ) -> dict[str, float]:
+    ) -> dict[str, Any]:
         """Average metrics over ``dataset``, each sample once. Call it on all workers, between steps.
 
         Args:
             metric_fn: ``metric_fn(model, batch)`` returns ``{name: (sum, count)}``. The model is in
                 evaluation mode, and gradients are off.
+            metrics: a torchmetrics ``Metric``, a ``MetricCollection`` or a dict of metrics. ``metric_fn``
+                updates them; without it they get ``model(batch[0]), batch[1]``. They are reset first, and
+                afterwards hold the state of the whole data set.
             local_batch: samples per forward pass.
             name: labels the scores in the run's events.
             which: the model to use where replicas differ: ``"leader"``, ``"mean"``, ``"near"`` (the mean
@@ -364,15 +370,18 @@ class Fleet:
                 otherwise the mean.
 
         Returns:
-            ``{name: total sum / total count}``, with the same bits for any number of workers.
+            ``{name: total sum / total count}`` and the metrics' values, equal for any number of workers.
         """
         if self._rounds is not None and self._rounds.score.probe is not None and self.is_primary:
             self._rounds.score.probe.warn_if_tested_on(dataset)
-        scores = self._evaluator(dataset, local_batch, collate, which).evaluate(metric_fn)
+        scores = self._evaluator(dataset, local_batch, collate, which).evaluate(metric_fn, metrics)
         if self._strategy.is_writer:
+            numbers = {
+                key: value for key, value in scores.items() if isinstance(value, int | float)
+            }
             where = {"step": self.step_count, "samples": self.samples_seen, "epoch": self.epoch}
             self._session.recorder.event(
-                {"kind": "evaluate", "name": name, **where, "scores": scores}
+                {"kind": "evaluate", "name": name, **where, "scores": numbers}
             )
         return scores
 
@@ -388,21 +397,45 @@ class Fleet:
         """Return predictions for all of ``dataset``, in order, on every worker's CPU.
 
         Args:
-            predict_fn: ``predict_fn(model, batch)`` returns a tensor with one row per sample, or a dict or
-                tuple of them. The default is ``model(batch)``, or ``model(batch[0])`` for a tuple or list.
+            predict_fn: ``predict_fn(model, batch)`` returns a tensor or list with one row per sample, or a
+                dict or tuple of them. Rows of unequal shape come back as a list. The default is
+                ``model(batch)``, or ``model(batch[0])`` for a tuple or list.
             which: as for :meth:`evaluate`.
         """
         return self._evaluator(dataset, local_batch, collate, which).predict(predict_fn)
 
-    def _evaluator(
-        self, dataset: Any, local_batch: int, collate: Collate | None, which: Which | None
-    ) -> Evaluator:
+    def gather(self, value: Any) -> list[Any]:
+        """Return every worker's ``value``, in rank order, with tensors on the CPU.
+
+        Call it on all workers, between steps. A worker that had no batch in the step does not run the loop
+        body, so it contributes nothing there. With groups, this covers the worker's own group.
+
+        Args:
+            value: tensors, numbers, strings and None, nested in lists, tuples and dicts.
+        """
+        self._check_between_steps("gather")
+        return gather_values(self._strategy, value)
+
+    def all_reduce(self, value: Any, op: str = "sum") -> Any:
+        """Return the ``"sum"``, ``"mean"``, ``"min"`` or ``"max"`` of what :meth:`gather` would return.
+
+        ``value`` is not changed. For a torchmetrics object the result is its value over all workers.
+        """
+        self._check_between_steps("all_reduce")
+        return reduce_values(self._strategy, value, op)
+
+    def _check_between_steps(self, call: str) -> None:
         step = self._loop.step
         if step is not None and step.state is not StepState.ENDED:
             raise UsageError(
-                "Cannot evaluate in the middle of an optimizer step. Evaluate after it: "
-                "`if fleet.step() and fleet.step_count % 100 == 0: fleet.evaluate(...)`."
+                f"Cannot call fleet.{call}() in the middle of an optimizer step. Call it after the update: "
+                f"`if fleet.step() and fleet.step_count % 100 == 0: fleet.{call}(...)`."
             )
+
+    def _evaluator(
+        self, dataset: Any, local_batch: int, collate: Collate | None, which: Which | None
+    ) -> Evaluator:
+        self._check_between_steps("evaluate")
         check_which(which, self._rounds.rule if self._rounds else None)
         chunk = check_count("local_batch", local_batch)
         return Evaluator(self._strategy, dataset, local_batch=chunk, collate=collate, which=which)
@@ -477,6 +510,7 @@ class Fleet:
             return
         self._closed = True
         atexit.unregister(self.close)
+        warn_about_local_metrics(False)
         session, error = self._session, sys.exception()
         if error is None and getattr(sys, "last_value", None) is not self._earlier_error:
             error = sys.last_value  # an uncaught exception is ending the process

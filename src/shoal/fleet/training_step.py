@@ -81,6 +81,8 @@ class TrainingStep:
                     self._strategy.abort_step()
                 self.state = StepState.ENDED
                 self._strategy.fail("batches", error)
+                if isinstance(error, UsageError):
+                    error.args = (f"Cannot read the data at step {session.progress.step}. {error}",)
                 raise
             self._fetched += 1
             if index == self.backward_calls:

@@ -174,6 +174,8 @@ def _flatten(value: Any, path: str, tensors: dict[str, Tensor]) -> dict[str, Any
     if isinstance(value, list | tuple):
         node = {"list": [_flatten(item, f"{path}.{i}", tensors) for i, item in enumerate(value)]}
         return {**node, "tuple": True} if isinstance(value, tuple) else node
+    if isinstance(value, bytes):
+        return {"bytes": value.hex()}
     scalar = _to_scalar(value)
     if scalar is None and value is not None:
         raise UsageError(
@@ -194,6 +196,8 @@ def _to_scalar(value: object) -> bool | int | float | str | None:
 
 def _unflatten(node: Any, get_tensor: Callable[[str, torch.dtype, list[int]], Tensor]) -> Any:
     match node:
+        case {"bytes": str(digits)}:
+            return bytes.fromhex(digits)
         case {"tensor": str(name), "dtype": str(dtype), "shape": list(shape)} if isinstance(
             vars(torch).get(dtype), torch.dtype
         ):

@@ -1,0 +1,117 @@
+"""torchmetrics, ragged predictions and the user's own values, against one plain process."""
+
+import pytest
+import torch
+
+import shoal
+from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.fleet.small_fleet import classes, classifier
+
+X, Y = classes(50)
+
+
+def on_workers(function, script=None, **options):
+    def worker(world):
+        model = classifier()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with shoal.init(model, optimizer, world=world, **options) as fleet:
+            return function(fleet)
+
+    return [result for result in run_workers(3, worker, script) if not isinstance(result, Ended)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", [None, ThreadScript(kills={0: 1}, failures={2: {1}})])
+def test_a_metric_collection_sees_each_sample_once(script):
+    import torchmetrics as tm
+
+    def make():
+        kinds = (tm.Accuracy, tm.F1Score, tm.AUROC, tm.ConfusionMatrix)
+        return tm.MetricCollection([kind("multiclass", num_classes=3) for kind in kinds])
+
+    def evaluate(fleet):
+        metrics = make()
+
+        def update(model, batch):
+            metrics.update(model(batch[0]), batch[1])
+
+        scores = fleet.evaluate((X, Y), update, metrics=metrics, local_batch=7)
+        assert scores == fleet.evaluate((X, Y), metrics, local_batch=7)
+        return scores
+
+    expected = {name: value.tolist() for name, value in make()(classifier()(X), Y).items()}
+    for scores in on_workers(evaluate, script):
+        torch.testing.assert_close(scores, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:pycocotools")
+@pytest.mark.parametrize("iou_type", ["bbox", "segm"])
+def test_mean_average_precision(iou_type):
+    from torchmetrics.detection import MeanAveragePrecision
+
+    def image(index, shift):
+        boxes = torch.tensor([[shift + k, 0.0, 8 + k, 8] for k in range(index % 3)]).reshape(-1, 4)
+        masks = (torch.arange(12) >= boxes[:, :1, None]).expand(-1, 12, -1).clone()
+        scores, labels = torch.full((len(boxes),), 1 / (index + 1)), torch.arange(len(boxes))
+        return {"boxes": boxes, "masks": masks, "scores": scores, "labels": labels}
+
+    def update(metric, indices):
+        metric.update([image(i, i % 4) for i in indices], [image(i, 0) for i in indices])
+
+    def evaluate(fleet):
+        metric = MeanAveragePrecision(iou_type=iou_type)
+        return fleet.evaluate(
+            torch.arange(11), lambda _, b: update(metric, b.tolist()), metrics=metric, local_batch=2
+        )["map"]
+
+    update(plain := MeanAveragePrecision(iou_type=iou_type), range(11))
+    assert 0 < (expected := plain.compute()["map"].item()) < 1
+    assert on_workers(evaluate) == [expected] * 3
+
+
+@pytest.mark.slow
+def test_a_local_metric_warns_and_all_reduce_merges_it(caplog):
+    import torchmetrics as tm
+
+    original = tm.Metric.sync
+
+    def correlate(fleet):
+        metric = tm.PearsonCorrCoef()
+        metric.update(X[fleet.rank :: 3, 0], X[fleet.rank :: 3, 1])
+        metric.compute()
+        return fleet.all_reduce(metric).item()
+
+    assert on_workers(correlate) == pytest.approx([X.T.corrcoef()[0, 1].item()] * 3, abs=1e-5)
+    assert "only this worker's samples" in caplog.text
+    assert tm.Metric.sync is original
+
+
+def test_ragged_predictions():
+    def predict(model, batch):
+        return {
+            "detections": [{"boxes": torch.ones(n, 4)} for n in batch.tolist()],
+            "padded": torch.ones(len(batch), int(batch.max())),
+            "text": [str(n) for n in batch.tolist()],
+        }
+
+    for found in on_workers(lambda fleet: fleet.predict(torch.arange(5), predict, local_batch=2)):
+        assert [len(image["boxes"]) for image in found["detections"]] == [0, 1, 2, 3, 4]
+        assert [len(row) for row in found["padded"]] == [1, 1, 3, 3, 4]
+        assert found["text"] == list("01234")
+
+
+@pytest.mark.parametrize(("op", "value"), [("sum", 3), ("mean", 1), ("min", 0), ("max", 2)])
+def test_all_reduce(op, value):
+    def reduce(fleet):
+        return fleet.all_reduce({"a": fleet.rank, "b": [torch.tensor([fleet.rank])]}, op)
+
+    assert on_workers(reduce) == [{"a": value, "b": [torch.tensor([value])]}] * 3
+
+
+def test_gather_between_steps_leaves_out_idle_workers():
+    def sizes(fleet):
+        batches = fleet.batches(X[:17], local_batch=4)
+        return [fleet.gather(len(batch)) for batch in batches if fleet.skip()]
+
+    assert on_workers(sizes) == [[[4, 4, 4], [4, 1]]] * 2 + [[[4, 4, 4]]]
