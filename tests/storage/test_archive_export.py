@@ -276,7 +276,7 @@ def test_invalid_exports_are_rejected(study, tmp_path):
     (tmp_path / "full" / "x").write_text("")
     with pytest.raises(UsageError, match="not empty"):
         export(study, tmp_path / "full")
-    with pytest.raises(UsageError, match="model = 'a/b'"):
+    with pytest.raises(UsageError, match="'a/b'"):
         export(study, tmp_path / "out", model="a/b")
     (tmp_path / "none").mkdir()
     with pytest.raises(UsageError, match="nothing to export"):

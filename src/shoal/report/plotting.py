@@ -156,7 +156,7 @@ def format_tick(value: float) -> str:
     """Format a tick label.
 
     Example:
-        >>> plain(65536.0), plain(0.5), plain(1e-4)
+        >>> format_tick(65536.0), format_tick(0.5), format_tick(1e-4)
         ('65,536', '0.5', '0.0001')
     """
     if value >= 1:

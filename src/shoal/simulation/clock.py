@@ -96,7 +96,7 @@ class WorkerClock:
     """The step times of one worker. ``slowdown`` > 0 multiplies them.
 
     Example:
-        >>> clock = WorkerClock(Pace(step_seconds=0.5, jitter=0.0), worker=3, slowdown=2.0)
+        >>> clock = WorkerClock(StepTimeModel(step_seconds=0.5, jitter=0.0), worker=3, slowdown=2.0)
         >>> clock.ends(10.0, first=7, steps=3).tolist()
         [11.0, 12.0, 13.0]
     """
