@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
@@ -99,3 +100,20 @@ def bounded(
         of_bound=of_bound,
         note=f"{said}; {note}" if note else said,
     )
+
+
+def format_row(row: dict[str, object]) -> str:
+    """One row for a person."""
+    text = f"{row['name']:<22} {row['ours']:>12.5g}"
+    if row.get("ratio") is not None:
+        interval = row.get("interval")
+        text += f"  against {row['theirs']:.5g} ({row['peer']})  ratio {row['ratio']:.3f}"
+        if interval:
+            text += f" [{interval[0]:.3f}, {interval[1]:.3f}] over {row['pairs']} pairs"  # type: ignore[index]
+    text += f"  {row['unit']}"
+    return text + (f"; {row['note']}" if row.get("note") else "")
+
+
+def print_row(row: Row) -> None:
+    """Print a row to stderr, to show progress during a long benchmark."""
+    print(format_row(row.as_dict()), file=sys.stderr, flush=True)

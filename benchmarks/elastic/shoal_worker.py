@@ -21,8 +21,8 @@ import torch
 from torch.nn import functional
 
 import shoal
+from benchmarks.models import LAYERS, LOCAL_BATCH, data, mlp
 from shoal.distributed.elastic.reconfiguration import BackgroundReconfiguration
-from step_worker import LAYERS, LOCAL_BATCH, data, mlp
 
 
 class Signals:

@@ -18,9 +18,9 @@ import torch
 from torch.nn import functional
 
 import shoal
-from benchmarks.own_network import loopback_bytes
-from benchmarks.step_worker import LAYERS, data, mlp
-from benchmarks.sync_launches import WORKERS
+from benchmarks.models import LAYERS, data, mlp
+from benchmarks.sync.network_namespace import loopback_bytes
+from benchmarks.sync.rule_job import WORKERS
 from shoal import sync
 from shoal.fleet.rounds.transport import HttpTransport
 from shoal.fleet.socket_meter import SocketMeter

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-from benchmarks.pairing import Row, paired
+from benchmarks.pairing import Row, paired, print_row
 from shoal.engines.autotuning import EngineChoice, autotune
 from shoal.engines.registry import EngineConfig, build_engine
 from shoal.engines.task import Task
@@ -42,14 +42,14 @@ SIDE_SECONDS = 1.0
 """About what the plain loop takes in one pair."""
 
 
-def rows(name: str, quick: bool, say: Callable[[Row], None] = lambda _: None) -> list[Row]:
+def rows(name: str, quick: bool) -> list[Row]:
     """Two rows for each batch size of a model; ``say`` is called with each when it is measured."""
     workload_name, batches = MODELS[name]
     workload = load_workload(workload_name)
     found: list[Row] = []
     for batch in batches:
         for row in _compare(name, workload, batch, pairs=5 if quick else 11):
-            say(row)
+            print_row(row)
             found.append(row)
     return found
 

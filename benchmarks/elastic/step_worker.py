@@ -7,7 +7,6 @@ thread, the same bucket size, data, model and optimizer, and alternate in short 
 from __future__ import annotations
 
 import argparse
-import itertools
 import json
 import os
 import resource
@@ -16,35 +15,11 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from torch import nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
 import shoal
-
-LAYERS = {
-    "13k": (64, 128, 32, 10),
-    "351k": (256, 512, 384, 64, 10),
-    "3m": (784, 1400, 1200, 150, 10),
-}
-LOCAL_BATCH = 32
-BUCKET_BYTES = shoal.sync.AllReduce().bucket_bytes
-
-
-def mlp(sizes: tuple[int, ...]) -> nn.Module:
-    """A perceptron with ReLU between its layers."""
-    torch.manual_seed(0)
-    layers: list[nn.Module] = []
-    for a, b in itertools.pairwise(sizes):
-        layers += [nn.Linear(a, b), nn.ReLU()]
-    return nn.Sequential(*layers[:-1])
-
-
-def data(features: int, samples: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Noise with labels: only the time of a step matters here."""
-    generator = torch.Generator().manual_seed(1)
-    x = torch.randn(samples, features, generator=generator)
-    return x, torch.randint(0, 10, (samples,), generator=generator)
+from benchmarks.models import BUCKET_BYTES, LAYERS, LOCAL_BATCH, data, mlp
 
 
 class Shoal:

@@ -27,10 +27,10 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks import ledger_pandas
-from benchmarks.ledger_analysis import archive
-from benchmarks.ledger_tables import budgets, goals, key, trials_asked, write_tables
 from benchmarks.pairing import Row, measured, paired
+from benchmarks.storage import pandas_baseline as ledger_pandas
+from benchmarks.storage.analysis_worker import archive
+from benchmarks.storage.archive_tables import budgets, goals, key, trials_asked, write_tables
 from shoal._support.journal import JournalTail
 from shoal.storage.archive import import_archive
 from shoal.storage.compaction import compact
@@ -124,7 +124,7 @@ def analysis(place: Path, quick: bool) -> list[Row]:
     made = archive(quick)
     values = write_tables(made, place)
     repeats = 5
-    command = [sys.executable, "-m", "benchmarks.ledger_analysis", str(place)]
+    command = [sys.executable, "-m", "benchmarks.storage.analysis_worker", str(place)]
     command += ["quick" if quick else "full", str(repeats)]
     ours: list[float] = []
     theirs: list[float] = []
@@ -209,7 +209,7 @@ def writers(place: Path, quick: bool) -> list[Row]:
     processes = [
         subprocess.Popen(
             [
-                sys.executable, "-m", "benchmarks.ledger_writer",
+                sys.executable, "-m", "benchmarks.storage.journal_worker",
                 str(path), str(i), str(RATE), str(seconds),
             ],
             stdin=subprocess.PIPE,

@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from benchmarks.elastic_launches import environment, set_pause
+from benchmarks.launch import environment, set_pause
 
 HERE = Path(__file__).parent
 
@@ -29,7 +29,7 @@ class Torchrun:
         self._workers = workers
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
         command += ["--nproc-per-node", str(workers), "--max-restarts", "1000"]
-        command.append(str(HERE / "elastic_ddp_worker.py"))
+        command.append(str(HERE / "ddp_worker.py"))
         variables = {"SHOAL_BENCH_SIZE": size, "SHOAL_BENCH_PLACE": str(place)}
         # By default in torch 2.13 restarted workers find addresses of dead ones in the shared store, and
         # one restart in two hung until its time limit here.

@@ -17,10 +17,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from benchmarks.own_network import prefix
-from benchmarks.pairing import Row
-from benchmarks.sync_launches import WORKERS, measured, print_row
-from benchmarks.sync_rules_worker import RULES
+from benchmarks.pairing import Row, print_row
+from benchmarks.sync.network_namespace import prefix
+from benchmarks.sync.rule_job import WORKERS, measured
+from benchmarks.sync.rule_worker import RULES
 
 PERIOD = 16
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import duckdb
 import numpy as np
 
-from benchmarks.ledger_pandas import BUDGETS
+from benchmarks.storage.pandas_baseline import BUDGETS
 from shoal.storage import archive_views
 from shoal.storage.archive import ImportReport, finish_import
 from shoal.storage.statements import sql_identifier, sql_string

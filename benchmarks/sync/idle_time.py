@@ -20,9 +20,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.pairing import Row, bounded
+from benchmarks.pairing import Row, bounded, print_row
 from benchmarks.pairing import measured as plain_row
-from benchmarks.sync_launches import measured, print_row
+from benchmarks.sync.rule_job import measured
 
 PERIOD, ROUNDS, SLOW, BOUND = 64, 3, "w3", 0.05
 UNIT = "share of worker time"

@@ -23,7 +23,7 @@ from torch import nn
 from torch.nn import functional
 
 import shoal
-from benchmarks.step_worker import data, mlp
+from benchmarks.models import data, mlp
 
 LAYERS = {"3m": (784, 1400, 1200, 150, 10), "25m": (784, 4200, 4100, 1100, 10)}
 PEERS = ("torchft_local_sgd", "torchft_diloco", "torch_averager")

@@ -13,8 +13,12 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks import sync_bytes, sync_round, sync_still, sync_virtual, sync_waiting
 from benchmarks.pairing import Row
+from benchmarks.sync import idle_time as sync_waiting
+from benchmarks.sync import round_time as sync_round
+from benchmarks.sync import simulated_idle_time as sync_still
+from benchmarks.sync import simulator_speed as sync_virtual
+from benchmarks.sync import traffic as sync_bytes
 
 GROUPS = ("virtual", "still", "bytes", "waiting", "round")
 _ALONE = {"virtual": sync_virtual.rows, "still": sync_still.rows}

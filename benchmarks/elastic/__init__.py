@@ -12,8 +12,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.elastic_changes import coordinator_rows, kill_and_join_rows, leave_rows
-from benchmarks.elastic_launches import shoal_run
+from benchmarks.elastic.membership import coordinator_rows, kill_and_join_rows, leave_rows
+from benchmarks.launch import shoal_run
 from benchmarks.order import run as order_rows
 from benchmarks.pairing import Row, paired
 

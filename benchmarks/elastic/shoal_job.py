@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.elastic_launches import set_pause, shoal_run
+from benchmarks.launch import set_pause, shoal_run
 from shoal.distributed.election import rank_order
 
 HERE = Path(__file__).parent
@@ -55,7 +55,7 @@ class Watched:
         self.place.mkdir()
         self._tails: dict[str, Tail] = {}
         self.process = shoal_run(
-            str(HERE / "endless_worker.py"),
+            str(HERE / "shoal_worker.py"),
             directory=directory,
             workers=workers,
             variables={"SHOAL_BENCH_SIZE": size, "SHOAL_BENCH_PLACE": str(self.place)},

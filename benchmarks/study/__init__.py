@@ -10,8 +10,9 @@ from collections.abc import Sequence
 
 import torch
 
-from benchmarks import study_engines, study_optuna
 from benchmarks.pairing import Row
+from benchmarks.study import engines as study_engines
+from benchmarks.study import search as study_optuna
 from shoal.engines.denormals import flushed_denormals
 
 ENGINES = {f"engine_{name}": name for name in study_engines.MODELS}
@@ -23,11 +24,6 @@ def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
 
     The process runs one thread. Numbers next to zero are taken as zero on both sides, as runners do.
     """
-    from benchmarks.__main__ import line  # it imports this module
-
-    def say(row: Row) -> None:
-        print(line(row.as_dict()), file=sys.stderr, flush=True)
-
     torch.set_num_threads(1)
     rows: list[Row] = []
     with flushed_denormals():
@@ -36,7 +32,7 @@ def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
                 continue
             print(f"study: {group} ...", file=sys.stderr, flush=True)
             if group in ENGINES:
-                rows += study_engines.rows(ENGINES[group], quick, say)
+                rows += study_engines.rows(ENGINES[group], quick)
             else:
-                rows += study_optuna.rows(group, quick, say)
+                rows += study_optuna.rows(group, quick)
     return [row.as_dict() for row in rows]

@@ -1,4 +1,4 @@
-"""The peer of ``endless_worker.py``: the same model and data under DistributedDataParallel and torchrun.
+"""The peer of ``shoal_worker.py``: the same model and data under DistributedDataParallel and torchrun.
 
 It keeps nothing over a restart, which is to its advantage: a real run would load a checkpoint. Signals lie
 in the directory ``SHOAL_BENCH_PLACE``: ``pause`` as there; ``pid-RANK`` is this process, ``first-RANK`` the
@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
-from step_worker import BUCKET_BYTES, LAYERS, LOCAL_BATCH, data, mlp
+from benchmarks.models import BUCKET_BYTES, LAYERS, LOCAL_BATCH, data, mlp
 
 
 def tell(path: Path, value: object) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 import time
@@ -11,22 +10,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.elastic_launches import environment
-from benchmarks.pairing import Row
+from benchmarks.launch import environment
 
 HERE = Path(__file__).parent
 WORKERS = 4
 LIMIT_SECONDS = 240
 
 
-def importable() -> dict[str, str]:
-    """What lets a worker import this package, wherever it is started."""
-    paths = [str(HERE.parent), os.environ.get("PYTHONPATH", "")]
-    return {"PYTHONPATH": os.pathsep.join(path for path in paths if path)}
-
-
 def measured(out: Path, *arguments: str, before: Sequence[str] = ()) -> dict[str, dict[str, Any]]:
-    """What each worker of ``sync_rules_worker.py`` found, by name.
+    """What each worker of ``rule_worker.py`` found, by name.
 
     Args:
         out: an empty folder.
@@ -39,10 +31,10 @@ def measured(out: Path, *arguments: str, before: Sequence[str] = ()) -> dict[str
     out.mkdir(parents=True)
     command = [*before, sys.executable, "-m", "shoal", "run", "--workers", str(WORKERS)]
     command += ["--no-report", "--run-dir", str(out / "run")]
-    command += [str(HERE / "sync_rules_worker.py"), "--out", str(out), *arguments]
+    command += [str(HERE / "rule_worker.py"), "--out", str(out), *arguments]
     run = subprocess.Popen(
         command,
-        env=environment(importable()),
+        env=environment(),
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )
@@ -60,11 +52,3 @@ def measured(out: Path, *arguments: str, before: Sequence[str] = ()) -> dict[str
         except subprocess.TimeoutExpired:
             run.kill()
             run.wait()
-
-
-def print_row(row: Row) -> None:
-    """As it comes: the whole takes minutes."""
-    # The command line's own import of this package's benchmarks is under way when this one is imported.
-    from benchmarks.__main__ import line
-
-    print(line(row.as_dict()), file=sys.stderr, flush=True)

@@ -1,7 +1,7 @@
 """Time without progress at changes of membership: kills, joins, planned leaves, a coordinator's restart.
 
 Three workers under ``shoal run`` with the defaults that users get train without an end
-(``endless_worker.py``); the times are those of their commits.
+(``shoal_worker.py``); the times are those of their commits.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ import sys
 import time
 from pathlib import Path
 
-from benchmarks.elastic_launches import environment, loopback_bytes_per_second
-from benchmarks.elastic_torchrun import Torchrun
-from benchmarks.elastic_watched import Watched
+from benchmarks.elastic.shoal_job import Watched
+from benchmarks.elastic.torchrun_job import Torchrun
+from benchmarks.launch import environment, loopback_bytes_per_second
+from benchmarks.models import LAYERS
 from benchmarks.pairing import Row, bounded, measured, paired
-from benchmarks.step_worker import LAYERS
 
 # Its gradients are 1.4 MB; half of a step on two cores is their reduction.
 KILL_SIZE = "351k"

@@ -22,8 +22,7 @@ from dataclasses import replace
 
 import torch
 
-from benchmarks.pairing import Row, paired
-from benchmarks.sync_launches import print_row
+from benchmarks.pairing import Row, paired, print_row
 from shoal.simulation.cluster import SimulatedCluster
 from shoal.simulation.config import SimulationConfig
 from shoal.simulation.simulate import run_cluster

@@ -14,10 +14,9 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.elastic_launches import shoal_run
+from benchmarks.launch import shoal_run
 from benchmarks.pairing import Row, paired
-from benchmarks.sync_launches import importable
-from benchmarks.sync_round_worker import PEERS
+from benchmarks.sync.round_worker import PEERS
 
 HERE = Path(__file__).parent
 WORKERS = 4
@@ -40,11 +39,10 @@ def row(out: Path, size: str, peer: str, *, pairs: int) -> Row:
     arguments += ["--workers", str(WORKERS), "--out", str(out)]
     directory = out / f"run-{size}-{peer}"
     run = shoal_run(
-        str(HERE / "sync_round_worker.py"),
+        str(HERE / "round_worker.py"),
         *arguments,
         directory=directory,
         workers=WORKERS,
-        variables=importable(),
     )
     code = run.wait(900)
     found = [json.loads(path.read_text()) for path in sorted(out.glob(f"{size}-{peer}-*.json"))]

@@ -23,14 +23,14 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from benchmarks.pairing import Row, paired
-from benchmarks.study_peer import Clock, competent, usual
+from benchmarks.pairing import Row, paired, print_row
+from benchmarks.study.optuna_baseline import Clock, competent, usual
 from shoal.engines.autotuning import EngineChoice
 from shoal.engines.registry import EngineConfig
 from shoal.study import (
@@ -133,7 +133,7 @@ def _workload(name: str, parameters: tuple[tuple[str, object], ...]) -> Workload
     return load_workload(name, dict(parameters))
 
 
-def rows(name: str, quick: bool, say: Callable[[Row], None] = lambda _: None) -> list[Row]:
+def rows(name: str, quick: bool) -> list[Row]:
     """All rows of a contest.
 
     Args:
@@ -147,7 +147,7 @@ def rows(name: str, quick: bool, say: Callable[[Row], None] = lambda _: None) ->
         _carry_out(warm, side, seed=0)
     found: list[Row] = []
     for row in _rows(name, contest):
-        say(row)
+        print_row(row)
         found.append(row)
     return found
 

@@ -22,7 +22,14 @@ for _ in range(int(sys.argv[2])):
 
 def environment(variables: Mapping[str, str] | None = None) -> dict[str, str]:
     """One thread per process on both sides."""
-    return {**os.environ, "OMP_NUM_THREADS": "1", "RUST_LOG": "warn", **(variables or {})}
+    paths = [str(Path(__file__).resolve().parents[1]), os.environ.get("PYTHONPATH", "")]
+    return {
+        **os.environ,
+        "OMP_NUM_THREADS": "1",
+        "RUST_LOG": "warn",
+        "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+        **(variables or {}),
+    }
 
 
 def shoal_run(

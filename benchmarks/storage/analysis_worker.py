@@ -7,7 +7,7 @@ import sys
 import time
 from pathlib import Path
 
-from benchmarks.ledger_tables import budgets, goals, trials_asked
+from benchmarks.storage.archive_tables import budgets, goals, trials_asked
 from shoal.storage import queries
 from shoal.testing.synthetic_archive import SyntheticArchive, released_archive, small_archive
 
