@@ -258,7 +258,7 @@ def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
     leases, samples, size = LeaseTable(), 1003, 8
     accounts, clock = (
         SimpleNamespace(lease=None),
-        SimpleNamespace(met=lambda token, global_batch: None),
+        SimpleNamespace(restart=lambda token, global_batch: None),
     )
 
     def lease(epoch: int, samples: int, count: int, *, again: bool) -> Future[Any]:
