@@ -125,7 +125,7 @@ class RunningStatistics:
     def end_micro_batch(self, share: float) -> Tensor:
         """Collect and undo a micro-batch's update, and return it times its ``share`` of the step."""
         update = self._values.read().sub_(self._values.base).mul_(share)
-        counted = self._counts.read().sub_(self._counts.base)
+        counted = self._counts.read().sub_(self._counts.base) * share
         self._update = update if self._update is None else self._update + update
         self._counted = counted if self._counted is None else self._counted + counted
         self._restore_base()
@@ -152,7 +152,10 @@ class RunningStatistics:
         if slots is not None:
             update = slots[: self.size] if exact_update is None else exact_update
             self._values.base.add_(update.to(self._values.base.dtype))
-            self._counts.base.add_((slots[self.size : -1] > 0).to(self._counts.base))
+            # A shared or checkpointed layer runs several times per micro-batch. Round the mean
+            # number of calls up, with a margin for the rounding error of the shares.
+            calls = (slots[self.size : -1] * (1 - 1e-4)).ceil()
+            self._counts.base.add_(calls.to(self._counts.base))
             self._restore_base()
         self._in_step, self._agreed = False, self._values.read()
 
