@@ -16,7 +16,6 @@ import shoal
 pytestmark = [pytest.mark.install, pytest.mark.processes, pytest.mark.timeout(900)]
 
 ROOT = Path(__file__).parents[2]
-KILL_AND_JOIN = "[[event]]\nat_step = 2\nkill = 1\n[[event]]\nat_step = 2\njoin = 1\n"
 
 
 def run(*command, cwd):
@@ -61,14 +60,13 @@ def git_venv(tmp_path_factory):
 def train(venv, directory, example, *arguments):
     """Run an example on two workers through a kill and a join; return its last reported scores."""
     shutil.copy(ROOT / "examples" / example, directory)
-    (directory / "events.toml").write_text(KILL_AND_JOIN)
-    # With a minimum of two, the survivor cannot finish a short run before the new worker has started.
-    options = ["--workers=2:2", "--script=events.toml", "--run-dir=run", "--json"]
+    shutil.copy(Path(__file__).with_name("kill_worker.py"), directory)
+    # With a minimum of two, the survivor cannot finish a short run before the replacement joins.
+    options = ["--workers=2:2", "--run-dir=run", "--json", "kill_worker.py"]
     summary = json.loads(
         run(venv / "bin/shoal", "run", *options, example, *arguments, cwd=directory)
     )
-    assert (directory / "run/metrics/w2.jsonl").stat().st_size > 0
-    assert "kill" in [event["kind"] for event in summary["events"]]
+    assert {"kill", "join"} <= {event["kind"] for event in summary["events"]}
     assert summary["samples_used"] == summary["samples_expected"]
     assert summary["samples_repeated"] == summary["samples_missed"] == 0
     assert summary["restarts_of_survivors"] == 0
