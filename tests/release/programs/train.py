@@ -39,6 +39,9 @@ def train(mode, interrupt=False):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
     average = torch.optim.swa_utils.AveragedModel(model[3])
     options = {"schedule": shoal.schedules.cosine(), "device": "cpu", **MODES[mode]}
+    if "trigger" in options and not interrupt:
+        # In the background, a schedule follows sample counts whose arrival depends on timing.
+        del options["schedule"]
     data, trained = make_data(), []
     with shoal.init(model, optimizer, run_dir="run", resume=not interrupt, **options) as fleet:
         if mode == "allreduce":
