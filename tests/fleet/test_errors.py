@@ -28,13 +28,6 @@ def fleet_of(model: nn.Module | None = None, **settings: Any) -> shoal.Fleet:
     return shoal.init(model, optimizer, **settings)
 
 
-def scheduled() -> dict[str, Any]:
-    model = classifier()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    torch.optim.lr_scheduler.StepLR(optimizer, 1)
-    return {"model": model, "optimizer": optimizer}
-
-
 def with_optimizer(make: Callable[[nn.Module], Any], **more: Any) -> dict[str, Any]:
     model = classifier()
     return {"model": model, "optimizer": make(model), **more}
@@ -58,7 +51,7 @@ INIT: dict[str, tuple[Callable[[], dict[str, Any]], str]] = {
     "model": (lambda: {"model": nn.Linear, "optimizer": 1}, "nn.Module, got type"),
     "optimizers": (
         lambda: with_optimizer(lambda m: [torch.optim.SGD(m.parameters(), lr=0.1)] * 2),
-        "got 2.* parameter groups",
+        "is in two optimizers",
     ),
     "optimizer": (lambda: with_optimizer(lambda m: 3), "Optimizer, got int"),
     "strangers": (
@@ -69,7 +62,6 @@ INIT: dict[str, tuple[Callable[[], dict[str, Any]], str]] = {
         lambda: with_optimizer(lambda m: torch.optim.LBFGS(m.parameters())),
         "LBFGS .*Use SGD",
     ),
-    "scheduler": (scheduled, "lr scheduler attached.*pass schedule="),
     "frozen": (frozen, "no parameter requires a gradient"),
     "lazy": (lazy, "weight has no shape yet.*Run one batch"),
     "refused": (
@@ -84,7 +76,7 @@ INIT: dict[str, tuple[Callable[[], dict[str, Any]], str]] = {
         r"class Unscaled.*Unscaled\(\.\.\.\)",
     ),
     "sync": (lambda: {"sync": 3}, "sync must .*got 3"),
-    "precision": (lambda: {"precision": "fp16"}, "got 'fp16'.*use bf16"),
+    "precision": (lambda: {"precision": "fp8"}, "got 'fp8'"),
     "policy": (lambda: {"batch_policy": "fixed:3"}, "Unknown batch_policy 'fixed:3'"),
     "policy number": (lambda: {"batch_policy": "constant"}, "constant needs its global batch"),
     "policy zero": (lambda: {"batch_policy": "constant:0"}, r"Constant\(samples\) .*positive"),
@@ -191,12 +183,6 @@ def own_step(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> None:
     fleet._session.executor.optimizer.step()
 
 
-def own_rate(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> None:
-    fleet.backward(value(fleet, x, y))
-    fleet.step()
-    fleet._session.executor.optimizer.param_groups[0]["lr"] *= 0.5
-
-
 def no_backward(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> None:
     fleet.step()
 
@@ -258,7 +244,6 @@ def wipe(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> None:
 LOOPS: dict[Callable[..., None], str] = {
     own_backward: r"loss.backward\(\) was called directly.*Call fleet.backward\(loss\)",
     own_step: r"optimizer.step\(\) was called directly.*Call fleet.step\(\)",
-    own_rate: r"\[0.05\], but shoal had set \[0.1\].*schedule=",
     no_backward: r"fleet.step\(\) was called too early",
     clip_first: r"fleet.clip_grad_norm_\(\) was called too early",
     twice: "twice for one batch",

@@ -241,7 +241,7 @@ def scaling_checks(config: Config) -> list[Check]:
     optimizer = get_section(config, "optimizer")
     kind = str(optimizer.get("kind"))
     results: list[Check] = []
-    if kind in rule.optimizers or "any" in rule.optimizers:
+    if set(kind.split("+")) <= rule.optimizers or "any" in rule.optimizers:
         results.append(ok("scaling rule", f"{rule.name} for {kind}"))
     else:
         fitting = [r.__name__ for r in RULES.values() if {kind, "any"} & r.optimizers]

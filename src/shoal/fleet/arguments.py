@@ -9,9 +9,12 @@ from typing import Any
 import torch
 from torch import nn
 from torch.nn.parameter import UninitializedParameter
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from shoal.errors import UsageError
-from shoal.scaling import Rule
+from shoal.fleet.step.combined import unwrap_optimizer
+from shoal.fleet.step.schedulers import unwrap_scheduler
+from shoal.scaling import Rule, Schedule, Unscaled, check_optimizer, schedules
 from shoal.sync import AllReduce, SyncRule
 
 
@@ -27,7 +30,13 @@ def reject_unknown(function: str, unknown: Mapping[str, Any]) -> None:
         )
 
 
-def check_model_and_optimizer(model: object, optimizer: object) -> None:
+def as_list(value: Any) -> list[Any]:
+    if isinstance(value, Mapping):
+        return list(value.values())
+    return list(value) if isinstance(value, list | tuple) else [value]
+
+
+def check_model(model: object) -> None:
     if not isinstance(model, nn.Module):
         raise UsageError(f"model must be a torch.nn.Module, got {type(model).__name__}.")
     lazy = [name for name, p in model.named_parameters() if isinstance(p, UninitializedParameter)]
@@ -35,10 +44,34 @@ def check_model_and_optimizer(model: object, optimizer: object) -> None:
         raise UsageError(
             f"Parameter {lazy[0]} has no shape yet. Run one batch through the model before shoal.init()."
         )
-    if isinstance(optimizer, list | tuple | dict):
-        raise UsageError(
-            f"Expected one optimizer, got {len(optimizer)}. Use one optimizer with parameter groups."
-        )
+
+
+def check_optimizers(
+    given: list[Any], model: nn.Module, precision: str
+) -> list[torch.optim.Optimizer]:
+    """Return the optimizers without Accelerate's wrappers."""
+    if not given:
+        raise UsageError("Expected at least one optimizer, got none.")
+    optimizers = [unwrap_optimizer(optimizer) for optimizer in given]
+    seen: set[torch.Tensor] = set()
+    for wrapper, optimizer in zip(given, optimizers, strict=True):
+        _check_optimizer(optimizer, model)
+        if wrapper is not optimizer and wrapper.scaler is not None and precision != "fp16":
+            raise UsageError(
+                'fleet.backward() does not use the loss scaler of Accelerate. Pass precision="fp16" '
+                "to shoal.init."
+            )
+        held = {p for group in optimizer.param_groups for p in group["params"]}
+        if shared := held & seen:
+            name = next(name for name, p in model.named_parameters() if p in shared)
+            raise UsageError(
+                f"Parameter {name} is in two optimizers, which step together. Give it to one of them."
+            )
+        seen |= held
+    return optimizers
+
+
+def _check_optimizer(optimizer: object, model: nn.Module) -> None:
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise UsageError(
             f"optimizer must be a torch.optim.Optimizer, got {type(optimizer).__name__}."
@@ -86,6 +119,49 @@ def check_scaling(rule: Rule[Any]) -> Rule[Any]:
             f"scaling=shoal.scaling.{rule.__name__}(...)."
         )
     return rule
+
+
+def check_schedule(
+    schedule: Any, rule: Rule[Any], optimizers: list[torch.optim.Optimizer]
+) -> Schedule:
+    """Return the run's schedule, after checking that it and the scaling rule fit the optimizers."""
+    for optimizer in optimizers:
+        check_optimizer(rule, optimizer)
+        has_lr = all(group.get("lr") is not None for group in optimizer.param_groups)
+        if not has_lr and (schedule is not None or not isinstance(rule, Unscaled)):
+            raise UsageError(
+                f"{type(optimizer).__name__} has no lr for schedule= and scaling= to act on. Omit "
+                "them, or give the optimizer an lr."
+            )
+    if schedule is None:
+        return schedules.constant()
+    if hasattr(schedule, "resolve"):
+        return schedule
+    if schedule in schedules.MAKERS.values() or not callable(schedule):
+        raise UsageError(
+            "schedule must be a schedule such as shoal.schedules.cosine(), or a function from samples "
+            f"to a factor, got {schedule!r}. Pass a torch scheduler as scheduler=."
+        )
+    return schedules.FunctionSchedule(schedule)
+
+
+def check_schedulers(given: object, optimizers: list[torch.optim.Optimizer]) -> list[Any] | None:
+    """Return the schedulers that shoal steps, or None if the script has not claimed the rates."""
+    if given is None:
+        return None
+    schedulers = [] if given == "manual" else [unwrap_scheduler(one) for one in as_list(given)]
+    for scheduler in schedulers:
+        name = type(scheduler).__name__
+        if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
+            raise UsageError(
+                f'scheduler must be "manual" or a torch scheduler whose step() needs no argument, got '
+                f"{name}. Step other schedulers in your loop, and pass functions as schedule=."
+            )
+        if unwrap_optimizer(scheduler.optimizer) not in optimizers:
+            raise UsageError(
+                f"The {name} belongs to another optimizer. Create it from the one passed to shoal.init."
+            )
+    return schedulers
 
 
 def check_seed(seed: object) -> int:

@@ -10,6 +10,7 @@ from typing import Any
 
 from shoal import __version__
 from shoal.fleet.progress import TrainingProgress
+from shoal.fleet.step.combined import split
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.plan import Batching
 from shoal.scaling.base import Rule, optimizer_kind
@@ -58,7 +59,7 @@ def describe(
             "batch_norm_layers": len(executor.norm.layers),
         },
         "optimizer": {
-            "kind": optimizer_kind(executor.optimizer),
+            "kind": "+".join(map(optimizer_kind, split(executor.optimizer))),
             "lr": list(executor.base_lrs),
             "momentum": group.get("momentum", 0.0),
             "weight_decay": group.get("weight_decay", 0.0),

@@ -89,7 +89,13 @@ class Fleet:
     def lr(self) -> float:
         """The first parameter group's learning rate in the last committed step."""
         last = self._session.last_step
-        return last.lr if last else self._session.executor.base_lrs[0]
+        return last.lr if last else self._session.executor.rates.unscaled()[0]
+
+    @property
+    def loss_scale(self) -> float:
+        """The loss scale of ``precision="fp16"``, or 1. It halves when a step skips its update."""
+        scale = self._session.executor.loss_scale
+        return 1.0 if scale is None else scale.value
 
     @property
     def sync_gradients(self) -> bool:

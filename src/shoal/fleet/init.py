@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
 
 from shoal.distributed.base import World
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError, install_excepthook
 from shoal.fleet.arguments import (
-    check_model_and_optimizer,
+    as_list,
+    check_model,
+    check_optimizers,
     check_scaling,
+    check_schedule,
+    check_schedulers,
     check_seed,
     check_sync,
     reject_unknown,
@@ -30,16 +36,17 @@ from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.combined import combine
 from shoal.fleet.step.device import check_precision, move_to_device, warm_up
 from shoal.fleet.step.norm import check_batch_norm
 from shoal.fleet.strategies.factory import RoundOptions, StrategyFactory
-from shoal.scaling import Rule, Schedule, Unscaled, check_optimizer, schedules
+from shoal.scaling import Rule, Schedule, Unscaled
 from shoal.sync import SyncRule
 
 
 def init(
     model: nn.Module,
-    optimizer: torch.optim.Optimizer,
+    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
     *,
     scaling: Rule[Any] | None = None,
     sync: SyncRule[Any] | None = None,
@@ -47,7 +54,8 @@ def init(
     wire: str = "full",
     lost: str = "again",
     shards: str = "shared",
-    schedule: Schedule | None = None,
+    schedule: Schedule | Callable[[int], float] | None = None,
+    scheduler: LRScheduler | Sequence[LRScheduler] | Literal["manual"] | None = None,
     batch_policy: BatchPolicy | str = "proportional",
     precision: str = "fp32",
     device: str | torch.device = "auto",
@@ -66,8 +74,8 @@ def init(
     Args:
         model: moved to ``device``. BatchNorm statistics are averaged over workers. Other persistent
             buffers follow rank 0.
-        optimizer: a torch optimizer over the model's parameters. Its lr is the base learning rate, tuned
-            for the scaling rule's reference batch.
+        optimizer: a torch optimizer over the model's parameters, or a list of them that step together.
+            Its lr is tuned for the scaling rule's reference batch. The script or a scheduler may change it.
         scaling: how the learning rate follows the global batch; ``Unscaled()`` by default.
         sync: how workers synchronize; ``AllReduce()`` by default. Under other rules each worker trains
             its own replica between rounds. With ``shoal run --groups`` the rule acts between groups. Each
@@ -80,10 +88,14 @@ def init(
             ``"again"``, or ``"discard"`` counts them as seen.
         shards: ``"shared"`` draws from one order. ``"fixed"`` gives each worker the same part of the data
             in every epoch; ``Leader`` then needs :meth:`Fleet.probe`.
-        schedule: a factor in [0, 1] over samples; 1 by default. It spans the run unless it has a length.
+        schedule: a factor on the lr as a function of the samples seen; 1 by default. One from
+            ``shoal.schedules`` spans the run unless it has a length.
+        scheduler: per-step torch schedulers for shoal to step, once per reference batch of samples. Without
+            a scaling rule that is the run's first global batch. ``"manual"`` declares that the script
+            writes the lr, so ``param_groups`` never shows a scaled one.
         batch_policy: how the global batch follows the workers: ``"proportional"``, ``"constant:N"``,
             ``"capped:N"``, or a policy object.
-        precision: ``"fp32"``, or ``"bf16"`` for autocast.
+        precision: ``"fp32"``, ``"bf16"`` for autocast, or ``"fp16"`` for autocast with loss scaling.
         device: ``"auto"`` is CUDA device ``LOCAL_RANK`` if CUDA is available, and otherwise the CPU. A
             CUDA device becomes the current one.
         batch_norm: ``"worker"``, ``"ghost:N"`` or ``"sync"``.
@@ -113,13 +125,17 @@ def init(
     """
     install_excepthook()
     reject_unknown("shoal.init", unknown)
-    check_model_and_optimizer(model, optimizer)
+    check_model(model)
+    given = as_list(optimizer)
+    optimizers = check_optimizers(given, model, precision)
+    optimizer = combine(optimizers)
     scaling = check_scaling(scaling if scaling is not None else Unscaled())
-    check_optimizer(scaling, optimizer)
+    checked_schedule = check_schedule(schedule, scaling, optimizers)
+    schedulers = check_schedulers(scheduler, optimizers)
     sync = check_sync(sync, deterministic=deterministic, batch_norm=batch_norm)
     options = RoundOptions(trigger=trigger, wire=wire, lost=lost, shards=shards)
     policy, seed = _policy(batch_policy), check_seed(seed)
-    check_precision(precision)
+    check_precision(precision, model)
     checkpoint_seconds = _checkpoint_interval(checkpoint_seconds)
     device = _device(device)
     if deterministic and device.type == "cuda":
@@ -149,11 +165,12 @@ def init(
             recorder=_recorder(world, directory),
             checkpoints=checkpoints,
             device=device,
-            schedule=schedule if schedule is not None else schedules.constant(),
+            schedule=checked_schedule,
             settings={**settings, "device": str(device), "schedule": repr(schedule)},
         ),
     ).build()
     replica, executor = strategy.session.replica, strategy.session.executor
+    executor.rates.configure(list(dict.fromkeys([*optimizers, *given])), schedulers)
     executor.prepare_model(batch_norm=batch_norm, precision=precision)
     if strategy.rule_driver is not None:
         executor.restrict_training_to(strategy.rule_driver.flat.parameters)

@@ -35,6 +35,7 @@ class TrainingLoop:
     def __init__(self, strategy: SyncStrategy) -> None:
         self.strategy, self.session = strategy, strategy.session
         self.step: TrainingStep | None = None
+        self._rates = self.session.executor.rates
         self._in_epoch = False
         self._evaluations_per_epoch = 0
         # Set by a `break`, until the script shows that no exception caused it.
@@ -84,14 +85,17 @@ class TrainingLoop:
             if self.step.state is not StepState.ENDED:
                 raise UsageError("The last step is still open. Call its commit() or abort() first.")
             self.step, session.in_step = None, False
+            self._rates.place = "between_steps"
             strategy.end_step(checkpoint=True)
         if not self._in_epoch and not self._start_epoch(source):
             return None
         while (plan := strategy.next_step()) is not None:
             session.epochs.follow_cursor()
+            self._rates.rewind(session.progress.completed_epochs)
             session.report("compute", plan)
             if plan.micro_batches:
                 self.step, session.in_step = TrainingStep(strategy, plan), True
+                self._rates.place = "in_step"
                 return self.step
             strategy.run_idle_step()
             strategy.end_step(checkpoint=True)
@@ -111,6 +115,7 @@ class TrainingLoop:
             return False
         if session.last_step is not None:
             self._evaluations_per_epoch = session.evaluations
+        self._rates.place = "between_steps"
         self.strategy.start_epoch()
         self._in_epoch = True
         return True
@@ -119,6 +124,10 @@ class TrainingLoop:
         session, progress = self.session, self.session.progress
         self._in_epoch = False
         session.epochs.follow_cursor()
+        self._rates.rewind(progress.completed_epochs)
+        if session.checkpoints is not None:
+            self._rates.search()
+        self._rates.end_batches(session.epochs.current)
         # Draws between epochs must not depend on the last micro-batch that this worker had.
         seed_numpy_and_random(sample_seed(progress.seed, progress.epoch, 0, EPOCH_END_STREAM))
         session.recorder.phase("user")

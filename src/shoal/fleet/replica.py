@@ -16,7 +16,10 @@ from shoal.distributed.base import Position, Tree
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import is_finite
 from shoal.fleet.progress import FORMAT, EvaluationState, TrainingProgress
+from shoal.fleet.step.combined import split
 from shoal.fleet.step.executor import StepExecutor
+from shoal.fleet.step.loss_scale import LossScale
+from shoal.fleet.step.schedulers import SchedulerState, is_scheduler, unwrap_scheduler
 from shoal.fleet.weights import load_model_state, unwrap_compiled
 from shoal.scaling.base import optimizer_kind
 from shoal.transfer.serialization import copy_to_host
@@ -122,6 +125,9 @@ class Replica:
                 f"Cannot register {name!r}: {type(obj).__name__} has no state_dict() and "
                 "load_state_dict(). Add both methods, or wrap it in an object that has them."
             )
+        if is_scheduler(obj) and hasattr(unwrap_scheduler(obj), "optimizer"):
+            self.executor.rates.track(name, obj)
+            obj = SchedulerState(obj)
         copy_to_host(obj.state_dict(), f"register({name!r})")
         self._registered[name] = obj
         if name in self._unclaimed:
@@ -161,6 +167,9 @@ class Replica:
         extra = {name: obj.state_dict() for name, obj in self._registered.items()}
         model = self._model.state_dict()
         optimizer = self.executor.managed_optimizer
+        if self.progress.step:
+            optimizer.rates.search()
+        loss_scale = self.executor.loss_scale
         tree = {
             "format": FORMAT,
             "coming": self._announced_kind,
@@ -176,6 +185,8 @@ class Replica:
             "trainable": self._trainable(),
             "bucket_layout": self.executor.reducer.layout,
             "optimizer_kind": _describe_optimizer(self.executor.optimizer),
+            "rates": optimizer.rates.state_dict(self.progress.completed_epochs),
+            "loss_scale": loss_scale and dataclasses.asdict(loss_scale),
             "optimizer": optimizer.state_dict(),
             "added_groups": optimizer.added_groups(),
             "base_lrs": list(self.executor.base_lrs),
@@ -214,18 +225,24 @@ class Replica:
         """Whether the user's loop is known to change anything in :meth:`loop_state`."""
         is_changed = self._trainable() != self._initially_trainable
         return bool(
-            is_changed or self._user_objects() or self.executor.managed_optimizer.added_groups()
+            is_changed
+            or self.executor.rates.is_user_owned
+            or self._user_objects()
+            or self.executor.managed_optimizer.added_groups()
         )
 
     def loop_state(self, *, with_weights: bool) -> dict[str, Any]:
         """Copy what the user's loop can change, for a worker whose replica may differ from this one."""
         managed = self.executor.managed_optimizer
+        rates = managed.rates.state_dict(self.progress.completed_epochs)
         optimizer = managed.state_dict()
+        settings = {key: optimizer[key] for key in ("param_groups", "owners") if key in optimizer}
         state = {
+            "rates": rates,
             "extra": {name: obj.state_dict() for name, obj in self._user_objects().items()},
             "trainable": self._trainable(),
             "optimizer_kind": _describe_optimizer(self.executor.optimizer),
-            "optimizer": optimizer if with_weights else {"param_groups": optimizer["param_groups"]},
+            "optimizer": optimizer if with_weights else settings,
             "added_groups": managed.added_groups(),
             "base_lrs": self.executor.base_lrs,
             "parameters": list(self._model.parameters()) if with_weights else [],
@@ -243,6 +260,7 @@ class Replica:
             parameter.copy_(value)
         for name, obj in self._user_objects().items():
             obj.load_state_dict(state["extra"][name])
+        managed.rates.load_state_dict(state["rates"], state["base_lrs"])
 
     def begin_training(self) -> None:
         """Undo setup code that ran over the state of a resumed or joined run.
@@ -258,6 +276,7 @@ class Replica:
             self._initially_trainable = self._trainable()
             return
         state, versions = early
+        self.executor.rates.undo_setup()
         self._resume_trainable(state)
         if versions != self._model_versions():
             load_model_state(self._model, state["model"], state.get("model_metadata"))
@@ -320,6 +339,9 @@ class Replica:
         for name, obj in self._registered.items():
             if name in self._unclaimed:
                 obj.load_state_dict(self._unclaimed.pop(name))
+        executor.rates.load_state_dict(state.get("rates"), state["base_lrs"])
+        if executor.loss_scale is not None and state.get("loss_scale"):
+            executor.loss_scale = LossScale(**state["loss_scale"])
 
     def _check_run(self, state: Mapping[str, Any]) -> None:
         progress, rule = TrainingProgress(), self.executor.rule
@@ -404,7 +426,7 @@ def _check_same_settings(own: Mapping[str, Any], peers: Mapping[str, Any]) -> No
 def _describe_optimizer(optimizer: torch.optim.Optimizer, sizes: list[int] | None = None) -> str:
     """Return the optimizer's kind and group sizes, such as ``heavy_ball [2, 2]``."""
     sizes = sizes or [len(group["params"]) for group in optimizer.param_groups]
-    return f"{optimizer_kind(optimizer)} {sizes}"
+    return f"{'+'.join(map(optimizer_kind, split(optimizer)))} {sizes}"
 
 
 def _rule_settings(rule: Any) -> dict[str, Any]:

@@ -160,7 +160,9 @@ class TrainingStep:
                 f"Call commit() once, after backward() for each of the step's {len(self)} micro-batches."
             )
         self.state = StepState.ENDED
-        return self._strategy.commit_step()
+        if not (is_committed := self._strategy.commit_step()):
+            self._session.executor.rates.hold(self._session.progress.completed_epochs)
+        return is_committed
 
     def abort(self) -> None:
         """Discard the step, on all workers that share it. Its samples are drawn again.

@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from inspect import signature
 from itertools import pairwise
-from math import cos, pi
-from typing import Protocol
+from math import cos, inf, pi
+from typing import Protocol, SupportsFloat
 
 from shoal.errors import UsageError
 from shoal.scaling.checks import number_in, whole_number
@@ -160,6 +160,25 @@ class Step:
         """Return the factor. A milestone applies once ``samples`` reaches it."""
         passed = sum(samples >= milestone for milestone in self.milestones_samples)
         return _warmup(samples, self.warmup_samples) * self.factor**passed
+
+
+@dataclass(frozen=True)
+class FunctionSchedule:
+    """A plain function from samples to a factor, which may exceed 1."""
+
+    function: Callable[..., object]
+
+    def resolve(self, total_samples: int) -> FunctionSchedule:
+        return self
+
+    def __call__(self, samples: float) -> float:
+        factor = self.function(int(samples))
+        if not isinstance(factor, SupportsFloat) or not 0 <= float(factor) < inf:
+            raise UsageError(
+                f"The schedule returned {factor!r} at {int(samples)} samples. Return a finite factor of "
+                "at least 0, which multiplies the optimizer's lr."
+            )
+        return float(factor)
 
 
 def constant(warmup_samples: int = 0) -> Constant:

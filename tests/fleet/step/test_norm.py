@@ -304,3 +304,25 @@ def test_unknown_modes(mode: str) -> None:
     model = seeded(0)
     with pytest.raises(shoal.UsageError, match="batch_norm must be"):
         shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), batch_norm=mode)
+
+
+@pytest.mark.parametrize("micro_batch", [2, 4])
+@pytest.mark.parametrize("after_forward", [False, True])
+def test_one_worker_can_skip_a_batch_under_synchronized_batch_norm(micro_batch, after_forward):
+    def worker(world):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Tanh(), nn.BatchNorm1d(4))
+        optimizer, data = torch.optim.SGD(model.parameters(), lr=0.1), torch.randn(32, 3)
+        with shoal.init(model, optimizer, world=world, batch_norm="sync") as fleet:
+            for i, x in enumerate(fleet.batches(data, local_batch=4, micro_batch=micro_batch)):
+                if i % 3 == world.number:
+                    if after_forward:
+                        model(x)
+                    fleet.skip()
+                else:
+                    fleet.backward(model(x).exp().mean())
+                    fleet.step()
+        assert fleet.step_count == 4
+        return model.state_dict()
+
+    torch.testing.assert_close(*run_workers(2, worker), rtol=0, atol=0)

@@ -16,6 +16,7 @@ from shoal.fleet.step.overrides import MethodOverrides
 
 logger = logging.getLogger(__name__)
 
+AUTOCAST_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 _ENTRY_POINTS = ("forward", "training_step", "validation_step", "test_step", "predict_step")
 _MATMUL_NODES = ("AddmmBackward", "MmBackward", "ConvolutionBackward")
 
@@ -63,50 +64,58 @@ def warm_up(device: torch.device) -> None:
         float(loss.detach())
 
 
-def check_precision(precision: str) -> None:
-    """Raise UsageError unless ``precision`` is ``"fp32"`` or ``"bf16"``."""
-    if precision not in ("fp32", "bf16"):
+def check_precision(precision: str, model: nn.Module) -> None:
+    """Raise UsageError unless ``model`` can train in ``precision``."""
+    if precision not in ("fp32", *AUTOCAST_DTYPES):
+        raise UsageError(f"precision must be 'fp32', 'bf16' or 'fp16', got {precision!r}.")
+    trained = {p.dtype for p in model.parameters() if p.requires_grad}
+    if precision == "fp16" and torch.float16 in trained:
         raise UsageError(
-            f"precision must be 'fp32' or 'bf16', got {precision!r}. float16 autocast needs loss "
-            "scaling, which shoal does not do, so use bf16 for mixed precision."
+            'precision="fp16" cannot unscale the gradients of float16 parameters. Keep the trainable '
+            "parameters in float32, for example with model.float()."
         )
 
 
-def install_autocast(model: nn.Module, device_type: str, overrides: MethodOverrides) -> None:
-    """Run ``forward`` and Lightning-style step methods in bfloat16 autocast, with float32 outputs.
+def install_autocast(
+    model: nn.Module, device_type: str, dtype: torch.dtype, overrides: MethodOverrides
+) -> None:
+    """Run ``forward`` and Lightning-style step methods under autocast, with float32 outputs.
 
     Parameters, gradients and their reduction keep their dtype.
     """
 
     def run(module: nn.Module, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        with torch.autocast(device_type, dtype=torch.bfloat16):
+        with torch.autocast(device_type, dtype=dtype):
             output = method(*args, **kwargs)
-        return _to_float32(output)
+        return _to_float32(output, dtype)
 
     for name in _ENTRY_POINTS:
         if callable(getattr(type(model), name, None)):
             overrides.add(model, name, run)
-    vars(model)["forward"].__func__.autocast_device_type = device_type
+    vars(model)["forward"].__func__.autocast = device_type, dtype
 
 
 def inherit_autocast(copied: nn.Module, model: nn.Module) -> None:
     """Make a copy of ``model`` compute in the same precision."""
-    if device_type := getattr(model.forward, "autocast_device_type", None):
-        install_autocast(copied, device_type, MethodOverrides())
+    if autocast := getattr(model.forward, "autocast", None):
+        device_type, dtype = autocast
+        install_autocast(copied, device_type, dtype, MethodOverrides())
 
 
-def warn_if_autocast_was_bypassed(loss: Tensor) -> None:
-    """Warn if the graph of ``loss`` has matrix products and nothing in bfloat16."""
-    nodes = list(walk_graph(loss))
+def warn_if_autocast_was_bypassed(loss: Tensor, precision: str) -> None:
+    """Warn if the graph of ``loss`` has matrix products and nothing in ``precision``."""
+    nodes, dtype = list(walk_graph(loss)), AUTOCAST_DTYPES[precision]
     if any(node.name().startswith(_MATMUL_NODES) for node in nodes) and not any(
-        "Compiled" in node.name() or any(m.dtype == torch.bfloat16 for m in node._input_metadata)
+        "Compiled" in node.name() or any(m.dtype == dtype for m in node._input_metadata)
         for node in nodes
     ):
         logger.warning(
-            'precision="bf16" had no effect on this loss, because it applies only inside '
+            'precision="%s" had no effect on this loss, because it applies only inside '
             "model(...) and model.training_step(...). Call submodules and other methods under "
-            "torch.autocast(%r, dtype=torch.bfloat16).",
+            "torch.autocast(%r, dtype=%s).",
+            precision,
             loss.device.type,
+            dtype,
         )
 
 
@@ -121,10 +130,10 @@ def walk_graph(loss: Tensor) -> Iterator[Any]:
             yield node
 
 
-def _to_float32(value: Any) -> Any:
+def _to_float32(value: Any, dtype: torch.dtype) -> Any:
     if isinstance(value, Tensor):
-        return value.float() if value.dtype == torch.bfloat16 else value
-    return _map_children(_to_float32, value)
+        return value.float() if value.dtype == dtype else value
+    return _map_children(lambda child: _to_float32(child, dtype), value)
 
 
 def _map_children(function: Callable[[Any], Any], value: Any) -> Any:

@@ -25,8 +25,14 @@ from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError, ExchangeFailed, UsageError
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.step.buffers import ModelBuffers, RunningStatistics
-from shoal.fleet.step.device import install_autocast, walk_graph, warn_if_autocast_was_bypassed
+from shoal.fleet.step.device import (
+    AUTOCAST_DTYPES,
+    install_autocast,
+    walk_graph,
+    warn_if_autocast_was_bypassed,
+)
 from shoal.fleet.step.exact import ExactGradients
+from shoal.fleet.step.loss_scale import LossScale
 from shoal.fleet.step.norm import BatchNormSynchronizer, install_norm
 from shoal.fleet.step.optimizer import ManagedOptimizer
 from shoal.fleet.step.overrides import MethodOverrides
@@ -35,12 +41,14 @@ from shoal.fleet.step.reducer import GradientReducer
 from shoal.fleet.weights import unwrap_compiled
 from shoal.scaling.base import At, GradientNoise, Rule
 from shoal.scaling.learning_rate import LearningRate
+from shoal.scaling.unscaled import Unscaled
 from shoal.sync import AllReduce
 
 logger = logging.getLogger(__name__)
 
 _SIGNALS, _FIXED_SLOTS = 8, 18
 _SAMPLES, _WEIGHT_LO, _WEIGHT_HI, _LOSS, _NONFINITE, _ABORTED, _SQUARES, _MICRO_BATCHES = range(8)
+_OVERFLOWS = _SQUARES  # Exact sums and noise estimates exclude each other.
 # float32 is exact for integers up to 2**24. Weights travel as two digits, which reach 2**36.
 _EXACT_FLOAT32 = 2**24
 _WEIGHT_RADIX = 4096.0
@@ -65,6 +73,7 @@ class StepExecutor:
 
     Attributes:
         launched: Whether this worker has sent its contribution to the current step.
+        overflowed: Whether the latest scaled gradients were not finite, which skips the update.
         signals: Numbers that the strategy may set after :meth:`begin`, to be summed over workers.
         defers_world_flags: Set after :meth:`begin` to keep planned membership changes out of a step.
         on_wait: Called with True before a forward or backward pass waits for peers, and with False
@@ -98,11 +107,11 @@ class StepExecutor:
         self.reducer = GradientReducer(
             model, bucket_bytes=sync.bucket_bytes, all_reduce=world.all_reduce
         )
-        try:
-            self.managed_optimizer = ManagedOptimizer(optimizer, self.reducer.parameters)
-        except UsageError:
-            self.reducer.close()
-            raise
+        self.managed_optimizer = ManagedOptimizer(optimizer, self.reducer.parameters)
+        self.rates = self.managed_optimizer.rates
+        self._reference_batch = None if rule == Unscaled() else rule.reference_batch
+        self.loss_scale: LossScale | None = None
+        self.overflowed = False
         self.launched = False
         self.on_wait: Callable[[bool], None] = lambda waiting: None
         self._buffers_start = _FIXED_SLOTS + len(self.reducer.parameters)
@@ -111,7 +120,7 @@ class StepExecutor:
         self._deterministic = deterministic
         self._overrides = MethodOverrides()
         self._norm_sync: BatchNormSynchronizer | None = None
-        self._verify_autocast = False
+        self._unverified_precision = ""
         self._checked_epoch = -1
         self._unsynchronized: dict[int, str] = {}
         self._plan: StepPlan | None = None
@@ -119,7 +128,7 @@ class StepExecutor:
 
     @property
     def base_lrs(self) -> list[float]:
-        """The learning rate of each parameter group before scheduling and scaling."""
+        """The initial learning rate of each parameter group."""
         return self.managed_optimizer.base_lrs
 
     @property
@@ -136,9 +145,11 @@ class StepExecutor:
         if self._norm_sync is not None:
             self._norm_sync.on_wait = lambda waiting: self.on_wait(waiting)
         self.norm.watch_loads(self._overrides)
-        if precision == "bf16":
-            install_autocast(model, self.reducer.device.type, self._overrides)
-            self._verify_autocast = True
+        if dtype := AUTOCAST_DTYPES.get(precision):
+            install_autocast(model, self.reducer.device.type, dtype, self._overrides)
+            self._unverified_precision = precision
+        if precision == "fp16":
+            self.loss_scale = LossScale()
         if any(p.requires_grad and p.dtype == torch.float16 for p in model.parameters()):
             logger.warning(
                 "The model trains float16 parameters without loss scaling, so small gradients "
@@ -164,6 +175,7 @@ class StepExecutor:
         if (epoch := plan.start // self._at.epoch_samples) != self._checked_epoch:
             self._check_for_new_parameters()
             self._checked_epoch = epoch
+            self.rates.mark_stepped()
         self._flag_slots = self.world.flag_slots
         overlap = not (self.rule.needs_noise or self._deterministic or self._norm_sync)
         self.reducer.begin(self._flags_start + self._flag_slots, overlap=overlap)
@@ -196,9 +208,12 @@ class StepExecutor:
             loss: The mean over ``weight`` units, or their sum if ``summed``.
         """
         assert self._plan is not None
-        if self._verify_autocast:
-            self._verify_autocast = False
-            warn_if_autocast_was_bypassed(loss)
+        if self._unverified_precision:
+            warn_if_autocast_was_bypassed(loss, self._unverified_precision)
+            self._unverified_precision = ""
+        scale = 1.0
+        if self.loss_scale is not None:
+            loss, scale = loss.float(), self.loss_scale.value
         total, sums = self._plan.stop - self._plan.start, self._local_sums
         value = float(loss.detach())
         is_finite = math.isfinite(value)
@@ -213,7 +228,7 @@ class StepExecutor:
             sums[_LOSS] += value if summed else value * weight
             sums[_NONFINITE] += not is_finite
         before = self._bucketed_gradients() if self.rule.needs_noise else None
-        factor = (1.0 if summed else weight) / total
+        factor = (1.0 if summed else weight) / total * scale
         self._backward(loss, factor, skip=is_empty or not is_finite, last=last)
         update = self.norm.end_micro_batch(samples / total) if self._averages_statistics else None
         if self.buffers.slots and len(self._plan.shares) > 1:
@@ -222,10 +237,10 @@ class StepExecutor:
             # The micro-batch's own gradient g entered the sum as weight / total * g.
             added = float(torch.linalg.vector_norm(self._bucketed_gradients() - before))
             added = math.hypot(added, _squared_norm(self.reducer.last_unbucketed.values()) ** 0.5)
-            sums[_SQUARES] += samples * (added * total / weight) ** 2 if weight else 0.0
+            sums[_SQUARES] += samples * (added / scale * total / weight) ** 2 if weight else 0.0
             sums[_MICRO_BATCHES] += 1
-        if self._exact is not None:
-            sums[_NONFINITE] += not self._exact.add_micro_batch(update)
+        if self._exact is not None and not self._exact.add_micro_batch(update):
+            sums[_NONFINITE if self.loss_scale is None else _OVERFLOWS] += 1
         if last:
             self.launch(abort=False)
             self.wait()
@@ -339,6 +354,10 @@ class StepExecutor:
         assert self._sums is not None
         total, weight = plan.stop - plan.start, self._weight
         assert total >= _EXACT_FLOAT32 or self._sums[_SAMPLES] == total, "each sample counts once"
+        if self.loss_scale is not None:
+            unscaled = [gradient.div_(self.loss_scale.value) for gradient in reducer.gradients()]
+            is_inexact = self._deterministic and bool(self._sums[_OVERFLOWS])
+            self.overflowed = is_inexact or not math.isfinite(_squared_norm(unscaled))
         if weight > 0 and weight != total and math.isfinite(weight):
             for gradient in reducer.gradients():
                 gradient.mul_(total / weight)
@@ -400,9 +419,14 @@ class StepExecutor:
                     "before."
                 )
         state, factor, multiplier, momentum_factor = self._schedule()
-        base_lrs = self.base_lrs
-        lrs = [base * factor * multiplier for base in base_lrs]
-        self.managed_optimizer.step(lrs, momentum_factor=momentum_factor)
+        reference_batch = self._reference_batch or self._plan.global_batch
+        self.rates.advance(self._at.samples, self.progress.samples, reference_batch)
+        if self.loss_scale is not None:
+            self.loss_scale = self.loss_scale.update(overflowed=self.overflowed)
+        if self.overflowed:
+            rate = self.rates.unscaled()[0]
+        else:
+            rate = self.managed_optimizer.step(factor, multiplier, momentum_factor=momentum_factor)
         self.reducer.update_layout(self._usage)
         if self._averages_statistics:
             exact = None if self._exact is None else self._exact.statistics_update()
@@ -413,8 +437,8 @@ class StepExecutor:
             plan=self._plan,
             loss=self._mean_loss,
             weight=self._weight,
-            lr=lrs[0],
-            lr_target=base_lrs[0] * factor * self.rule.target(state, self._at),
+            lr=rate * factor * multiplier,
+            lr_target=rate * factor * self.rule.target(state, self._at),
             multiplier=multiplier,
             ramp_end=self.rule.ramp_end(state, self._at),
             parent_row=self.progress.row,
@@ -427,8 +451,10 @@ class StepExecutor:
                 samples=round(self._sums[_SAMPLES]),
                 mean_square=self._mean_square,
             )
-        self.rule_state = self.rule.commit(state, self._at, noise)
+        if not self.overflowed:
+            self.rule_state = self.rule.commit(state, self._at, noise)
         self.progress.commit(token=self._plan.membership.token, cursor=self._plan.stop)
+        self.rates.advance(self.progress.cursor, self.progress.samples, reference_batch)
         self._end_step()
         return committed
 

@@ -135,7 +135,7 @@ class LocalStepExecutor(StepExecutor):
     def _skip(self) -> CommittedStep:
         assert self._plan is not None
         _, factor, multiplier, _ = self._schedule()
-        lr, parent_row = self.base_lrs[0] * factor * multiplier, self.progress.row
+        lr, parent_row = self.rates.unscaled()[0] * factor * multiplier, self.progress.row
         self.progress.commit(token="")
         return CommittedStep(
             plan=self._plan,

@@ -135,7 +135,10 @@ class PeriodicStrategy(LocalStepStrategy):
         self._request = {}
         if reduced is None:
             return False
-        if not bool(torch.isfinite(reduced).all()):
+        is_finite = bool(torch.isfinite(reduced).all())
+        if self.executor.loss_scale is not None:
+            self.executor.overflowed = not is_finite
+        elif not is_finite:
             raise DivergedError(
                 f"A worker's gradients are not finite at step {self.progress.step}. All workers stopped "
                 "before the update. Resume from the last checkpoint with a smaller lr and keep_lr=False."

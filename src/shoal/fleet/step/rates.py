@@ -1,0 +1,345 @@
+"""Share the learning rates between the script and shoal.
+
+A step uses ``rate x schedule x multiplier``. Until the script writes a rate or attaches a scheduler,
+``rate`` is the optimizer's initial one and ``param_groups`` shows the product. From then on the script
+owns ``param_groups``, which holds the product only during ``optimizer.step()``.
+
+A joiner, a resumed run and a retried step repeat code whose effect is already in the state, such as a
+``scheduler.step()`` before or after an epoch's batches. The rates are therefore *rewound* to their state
+inside the loop over the batches when such a worker gets there.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal
+from weakref import WeakValueDictionary
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from shoal.errors import UsageError
+from shoal.fleet.step.schedulers import SchedulerState, find_schedulers, unwrap_scheduler
+
+logger = logging.getLogger(__name__)
+
+# The entries of parameter groups and scheduler states that are proportional to the base rate.
+_RATE_KEYS = {
+    "lr",
+    "initial_lr",
+    "max_lr",
+    "min_lr",
+    "base_lrs",
+    "max_lrs",
+    "base_values",
+    "_last_lr",
+}
+
+
+class LearningRates:
+    """The rates of an optimizer's parameter groups, and the schedulers that change them.
+
+    Attributes:
+        is_user_owned: Whether ``param_groups`` holds the script's own rates between steps.
+        place: Where the script is relative to its loop over the batches.
+    """
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._optimizer = optimizer
+        self.is_user_owned = "initial_lr" in optimizer.param_groups[0]
+        self.place: Literal["outside", "between_steps", "in_step"] = "outside"
+        self._base: list[float] = []
+        self._shown: list[Any] = []
+        self._handles: Sequence[Optimizer] = ()
+        self._named: dict[str, Any] = {}
+        self._found: WeakValueDictionary[str, Any] = WeakValueDictionary()
+        self._searched_with: list[int] | None = None
+        self._driven: list[Any] = []
+        self._driven_steps = self._reference_batch = 0
+        # Each is an epoch with a result of `_capture`.
+        self._after_batches: tuple[int, dict[str, Any]] | None = None
+        self._rewind_to: tuple[int, dict[str, Any]] | None = None
+        self._loaded: dict[str, Any] | None = None
+        self._add_new_groups()
+
+    def configure(self, handles: Sequence[Optimizer], schedulers: Sequence[Any] | None) -> None:
+        """Set the optimizers and wrappers that the script holds, and the schedulers that shoal steps."""
+        self._handles = handles
+        if schedulers is not None:
+            self._hand_over()
+            self._driven = list(schedulers)
+            self._named = {f"shoal.{i}": scheduler for i, scheduler in enumerate(schedulers)}
+        self._driven_at = self._driven_positions()
+
+    def track(self, name: str, scheduler: Any) -> None:
+        """Take note of a registered scheduler, unless it belongs to another optimizer."""
+        scheduler = unwrap_scheduler(scheduler)
+        if getattr(scheduler, "optimizer", None) in self._handles:
+            self._named[name], self._searched_with = scheduler, None
+            self._hand_over()
+
+    @property
+    def base(self) -> list[float]:
+        """Each group's initial rate, or 0 if it has none."""
+        self._add_new_groups()
+        return self._base
+
+    def _add_new_groups(self) -> None:
+        for group in self._optimizer.param_groups[len(self._base) :]:
+            self._base.append(float(group.get("initial_lr", group.get("lr")) or 0.0))
+            self._shown.append(_read(group))
+
+    def unscaled(self) -> list[float]:
+        """Return each group's rate before the schedule and the scaling rule."""
+        self._detect_writes()
+        if self.is_user_owned:
+            return [float(group.get("lr") or 0.0) for group in self._optimizer.param_groups]
+        return self._base
+
+    def scale(self, factor: float, multiplier: float) -> list[float]:
+        """Write a step's rates into the groups. Pass the result to :meth:`unscale` after the step."""
+        if self._searched_with is None and factor * multiplier != 1 and not self.is_user_owned:
+            self.search()  # ReduceLROnPlateau leaves no mark, and must never read a scaled rate
+        rates = self.unscaled()
+        self._show([rate * factor * multiplier for rate in rates])
+        return rates
+
+    def unscale(self, rates: list[float]) -> None:
+        if self.is_user_owned:
+            self._show(rates)
+
+    def _show(self, rates: Sequence[float]) -> None:
+        self._add_new_groups()
+        for i, group in enumerate(self._optimizer.param_groups):
+            _write(group, rates[i])
+            self._shown[i] = _read(group)
+
+    def _written(self) -> list[bool]:
+        # Identity also detects a write that happens to equal the scaled rate.
+        return [
+            (lr := group.get("lr")) is not shown and not (isinstance(lr, Tensor) and lr == shown)
+            for group, _, shown in zip(
+                self._optimizer.param_groups, self.base, self._shown, strict=True
+            )
+        ]
+
+    def _detect_writes(self) -> None:
+        if not self.is_user_owned and (
+            any(self._written()) or "initial_lr" in self._optimizer.param_groups[0]
+        ):
+            self._hand_over()
+
+    def _hand_over(self) -> None:
+        if self.is_user_owned:
+            return
+        self.is_user_owned, self._searched_with = True, None
+        for i, is_written in enumerate(self._written()):
+            group, base, shown = self._optimizer.param_groups[i], self._base[i], self._shown[i]
+            if shown == base:
+                continue
+            if not is_written and "initial_lr" not in group:
+                _write(group, base)
+            elif _read(group) != base:
+                logger.warning(
+                    "The script set the lr of parameter group %d to %s while it showed the scaled rate "
+                    "%s. The new value is taken as unscaled. If it was computed from the old one, as in "
+                    '`lr *= 0.1`, it is now scaled twice: pass scheduler="manual" to shoal.init.',
+                    i,
+                    _read(group),
+                    shown,
+                )
+
+    def ignore_reload(self, *_: object) -> None:
+        """Do not count it as a write when ``optimizer.load_state_dict`` leaves the rates unchanged."""
+        if (current := [_read(group) for group in self._optimizer.param_groups]) == self._shown:
+            self._shown = current
+
+    # Schedulers
+
+    def search(self) -> None:
+        """Look for schedulers that the script did not register, if there may be new ones."""
+        if self._searched_with is not None and (
+            not self.is_user_owned or self._searched_with == self._reference_counts()
+        ):
+            return
+        candidates: dict[str, list[Any]] = {}
+        for scheduler in find_schedulers(self._handles):
+            self._hand_over()
+            if scheduler not in self._named.values():
+                index = self._handles.index(scheduler.optimizer)
+                name = f"{type(scheduler).__name__} of optimizer {index}"
+                candidates.setdefault(name, []).append(scheduler)
+        self._found.clear()
+        for name, (scheduler, *others) in candidates.items():
+            if others:
+                logger.warning(
+                    "There is more than one %s, so joiners and resumes cannot restore their state. "
+                    "Call fleet.register(name, scheduler) for each.",
+                    name,
+                )
+            else:
+                self._found[name] = scheduler
+        self._searched_with = self._reference_counts()
+
+    def _reference_counts(self) -> list[int]:
+        """Return numbers that change when a scheduler is created or dropped."""
+        return [len(self._found), *map(sys.getrefcount, self._handles)]
+
+    def advance(self, samples: int, epoch_samples: int | None, reference_batch: int) -> None:
+        """Step the schedulers of ``init(scheduler=)`` as often as a run at the reference batch would have.
+
+        The run keeps the ``reference_batch`` of its first call.
+        """
+        if not self._driven:
+            return
+        if self._driven_at != self._driven_positions():
+            raise UsageError(
+                "The script stepped a scheduler that shoal also steps. Remove either scheduler.step() "
+                "or scheduler= in shoal.init."
+            )
+        batch = self._reference_batch = self._reference_batch or reference_batch
+        epochs, rest = divmod(samples, epoch_samples) if epoch_samples else (0, samples)
+        steps_per_epoch = -(-(epoch_samples or 0) // batch)
+        while self._driven_steps < epochs * steps_per_epoch + rest // batch:
+            for scheduler in self._driven:
+                scheduler.step()
+            self._driven_steps += 1
+        self._driven_at = self._driven_positions()
+
+    def _driven_positions(self) -> list[object]:
+        return [getattr(scheduler, "last_epoch", None) for scheduler in self._driven]
+
+    def mark_stepped(self) -> None:
+        """Avoid torch's warning about the order of calls, after an update that it did not see."""
+        for handle in self._handles:
+            vars(handle)["_opt_called"] = True
+
+    # Rewinding
+
+    def hold(self, epoch: int) -> None:
+        """Arrange to undo what the rest of an aborted step's loop body does to the rates."""
+        self._rewind_to = epoch, self._capture()
+
+    def rewind(self, epoch: int) -> None:
+        """Undo repeated changes. Call it before a step and at the end of an epoch's batches."""
+        target, self._rewind_to, self._loaded = self._rewind_to, None, None
+        if target is not None and target[0] == epoch:
+            for name in self._restore(target[1]):
+                logger.warning(
+                    "The run has a scheduler (%s) that this worker lacks, so its learning rate may "
+                    "differ. Create all schedulers before the training loop.",
+                    name,
+                )
+
+    def end_batches(self, epoch: int | None) -> None:
+        """Keep the state for a worker that runs the rest of this epoch's body again."""
+        self.place = "outside"
+        self._after_batches = None if epoch is None else (epoch, self._capture())
+
+    def undo_setup(self) -> None:
+        """Load the run's state again, because creating a scheduler overwrites the rates."""
+        if self._loaded is not None:
+            self._restore(self._loaded)
+
+    # State
+
+    def state_dict(self, epoch: int) -> dict[str, Any]:
+        """Return the state. ``epoch`` is the first whose loop body has not ended."""
+        now = self._capture()
+        in_loop = self._after_batches if self.place == "outside" else (epoch, now)
+        return {"now": now, "in_loop": self._rewind_to or in_loop}
+
+    def load_state_dict(self, state: Mapping[str, Any] | None, saved_base: Sequence[float]) -> None:
+        """Load a state after the optimizer's. If :attr:`base` differs, the rates change in proportion."""
+        ratios = [
+            new / old if old else 1.0 for new, old in zip(self.base, saved_base, strict=False)
+        ]
+        if state is None:  # an older checkpoint
+            self._restore({"is_user_owned": False})
+            return
+        state = self._rescale(state, ratios)
+        self._loaded, self._after_batches = state["now"], state["in_loop"]
+        self._rewind_to = None if self.place == "in_step" else state["in_loop"]
+        self._restore(state["now"])
+
+    def _rescale(self, state: Mapping[str, Any], ratios: Sequence[float]) -> Mapping[str, Any]:
+        if all(ratio == 1 for ratio in ratios):
+            return state
+        state = copy.deepcopy(state)
+        for captured in (state["now"], *(state["in_loop"] or ())[1:]):
+            for group, ratio in zip(captured["groups"], ratios, strict=False):
+                _multiply_rates(group, [ratio])
+            for name, saved in captured["schedulers"].items():
+                _multiply_rates(saved, [ratios[i] for i in captured["scheduled_groups"][name]])
+        return state
+
+    def _capture(self) -> dict[str, Any]:
+        self._detect_writes()
+        if self.is_user_owned:
+            self.search()
+        schedulers = dict(sorted({**self._found, **self._named}.items()))
+        indices = {id(group): i for i, group in enumerate(self._optimizer.param_groups)}
+        return {
+            "is_user_owned": self.is_user_owned,
+            "groups": [
+                {key: copy.deepcopy(v) for key, v in group.items() if not key.startswith("param")}
+                for group in self._optimizer.param_groups
+            ],
+            "schedulers": {name: SchedulerState(s).state_dict() for name, s in schedulers.items()},
+            "scheduled_groups": {
+                name: [indices[id(group)] for group in s.optimizer.param_groups]
+                for name, s in schedulers.items()
+            },
+            "driven": [self._driven_steps, self._reference_batch],
+        }
+
+    def _restore(self, state: Mapping[str, Any]) -> list[str]:
+        """Load a result of :meth:`_capture`, and return the names of the schedulers that are missing."""
+        groups = self._optimizer.param_groups
+        for group, saved in zip(groups, state.get("groups", ()), strict=False):
+            for key, value in saved.items():
+                if isinstance(value, Tensor) and isinstance(group.get(key), Tensor):
+                    group[key].copy_(value)
+                else:
+                    group[key] = copy.deepcopy(value)
+        if not state["is_user_owned"]:
+            self._shown[: len(self.base)] = map(_read, groups)
+            if self.is_user_owned or "initial_lr" in groups[0]:
+                self._show(self._base)
+            return []
+        self.is_user_owned = True
+        self.mark_stepped()
+        if state["schedulers"].keys() - self._named.keys():
+            self.search()
+        schedulers = {**self._found, **self._named}
+        for name in schedulers.keys() & state["schedulers"].keys():
+            SchedulerState(schedulers[name]).load_state_dict(state["schedulers"][name])
+        self._driven_steps, self._reference_batch = state["driven"]
+        self._driven_at = self._driven_positions()
+        return [name for name in state["schedulers"] if name not in schedulers]
+
+
+def _read(group: Mapping[str, Any]) -> float | None:
+    lr = group.get("lr")
+    return float(lr) if isinstance(lr, Tensor) else lr
+
+
+def _write(group: dict[str, Any], rate: float) -> None:
+    if isinstance(lr := group.get("lr"), Tensor):
+        lr.fill_(rate)
+    elif lr is not None:
+        group["lr"] = rate
+
+
+def _multiply_rates(state: dict[str, Any], ratios: Sequence[float]) -> None:
+    """Multiply the rates of a parameter group or a scheduler by one ratio per group."""
+    for key in _RATE_KEYS & state.keys():
+        if isinstance(state[key], list):
+            state[key] = [rate * ratio for rate, ratio in zip(state[key], ratios, strict=False)]
+        elif state[key] is not None:
+            state[key] *= ratios[0]
+    for nested in state.get("_schedulers", ()):
+        _multiply_rates(nested, ratios)

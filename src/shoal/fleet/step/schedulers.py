@@ -1,0 +1,84 @@
+"""Find the script's learning-rate schedulers, and make their state serializable."""
+
+from __future__ import annotations
+
+import copy
+import gc
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+
+def is_scheduler(obj: object) -> bool:
+    """Recognize the schedulers of torch, transformers, timm and Accelerate, which share no base class."""
+    kind = type(obj)
+    return any("Scheduler" in base.__name__ for base in kind.__mro__) and all(
+        hasattr(kind, name) for name in ("step", "state_dict", "load_state_dict")
+    )
+
+
+def unwrap_scheduler(scheduler: Any) -> Any:
+    """Return the scheduler inside Accelerate's wrapper."""
+    return scheduler.scheduler if type(scheduler).__name__ == "AcceleratedScheduler" else scheduler
+
+
+def find_schedulers(optimizers: Sequence[object]) -> list[Any]:
+    """Return the outermost schedulers of ``optimizers``.
+
+    An optimizer has no reference to its schedulers, so this walks the heap, like a garbage collection.
+    """
+    holders = gc.get_referrers(*optimizers)
+    if attributes := [h for h in holders if type(h) is dict and "optimizer" in h]:
+        holders += gc.get_referrers(*attributes)
+    found = {
+        id(h): h for h in holders if is_scheduler(h) and getattr(h, "optimizer", None) in optimizers
+    }
+    nested = {id(inner) for outer in found.values() for inner in getattr(outer, "_schedulers", ())}
+    return [scheduler for key, scheduler in found.items() if key not in nested]
+
+
+class SchedulerState:
+    """A scheduler's state as plain data. Functions and other objects stay as the script built them."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+
+    def state_dict(self) -> dict[str, Any]:
+        return _to_plain(self._scheduler.state_dict())
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._scheduler.load_state_dict(_from_plain(state_dict, self._scheduler.state_dict()))
+
+
+def _is_data(value: object) -> bool:
+    if isinstance(value, Mapping):
+        return all(isinstance(key, str | int) for key in value)
+    return isinstance(value, Tensor | np.generic | int | float | str | list | tuple | None)
+
+
+def _to_plain(value: Any) -> Any:
+    if not _is_data(value):
+        return None
+    if isinstance(value, Mapping):
+        return {key: _to_plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return (list if isinstance(value, list) else tuple)(map(_to_plain, value))
+    return value.detach().clone() if isinstance(value, Tensor) else value
+
+
+def _from_plain(saved: Any, own: Any) -> Any:
+    if not _is_data(own):
+        return own
+    if isinstance(saved, dict) and isinstance(own, dict):
+        merged = copy.copy(own)  # keeps the type, such as MultiStepLR's Counter
+        merged.clear()
+        for key, item in saved.items():
+            merged[key] = _from_plain(item, own.get(key))
+        return merged
+    if isinstance(saved, list | tuple) and isinstance(own, list | tuple) and len(saved) == len(own):
+        return type(saved)(map(_from_plain, saved, own))
+    if isinstance(saved, Tensor) and isinstance(own, Tensor):
+        return saved.to(own.device, copy=True)
+    return copy.deepcopy(saved)
