@@ -29,6 +29,7 @@ from shoal.data.reading import (
     LoaderFailure,
     LoaderProcessSetup,
     RemoteReader,
+    Request,
     Span,
     SpanReader,
 )
@@ -36,6 +37,7 @@ from shoal.data.sources import Collate, source_of
 from shoal.errors import UsageError
 
 Upcoming = Callable[[], Iterable[Span]]
+_Requests = Callable[[], Iterable[Request]]
 
 
 class Draws:
@@ -130,13 +132,22 @@ class Draws:
         Raises:
             ValueError: The span is empty or crosses an epoch boundary, or the loader is closed.
         """
+        self._check_span((start, stop))
+        return self.read((start, stop), upcoming)
+
+    def read(self, request: Request, upcoming: _Requests | None = None) -> object:
+        """As :meth:`fetch`, for a valid span or a sampler's indices."""
         if self._closed:
             raise ValueError("Cannot fetch from a closed Draws. Create a new one.")
-        self._check_span((start, stop))
         if self._prefetcher is None:
-            batch = self._reader.read((start, stop))
+            batch = self._reader.read(request)
             return _pin(batch) if self._pins else batch
-        return self._prefetcher.fetch((start, stop), upcoming)
+        return self._prefetcher.fetch(request, upcoming)
+
+    def restart(self) -> None:
+        """Have the next fetch start new loader processes, which see changes to the dataset."""
+        if self._prefetcher is not None:
+            self._prefetcher.close()
 
     def divide(self, parts: int) -> None:
         """Use ``parts`` fixed shards, or 0 for a shared order. Call this before the first fetch."""
@@ -155,8 +166,7 @@ class Draws:
     def close(self) -> None:
         """Stop the loader processes. Safe to call twice."""
         self._closed = True
-        if self._prefetcher is not None:
-            self._prefetcher.close()
+        self.restart()
 
     def __enter__(self) -> Draws:
         return self
@@ -182,13 +192,13 @@ class _SpanSampler:
     """An endless sampler that pads with no-op spans, which keeps the loader processes alive."""
 
     def __init__(self) -> None:
-        self.todo: deque[Span] = deque()
-        self.in_flight: deque[Span] = deque()
+        self.todo: deque[Request] = deque()
+        self.in_flight: deque[Request] = deque()
 
-    def __iter__(self) -> Iterator[Span]:
+    def __iter__(self) -> Iterator[Request]:
         return self
 
-    def __next__(self) -> Span:
+    def __next__(self) -> Request:
         span = self.todo.popleft() if self.todo else NOTHING
         self.in_flight.append(span)
         return span
@@ -217,11 +227,11 @@ class _Prefetcher:
         self._user_init = user_init
         self._context = context
         self._feed = _SpanSampler()
-        self._prefetched: dict[Span, object] = {}
-        self._answers: Iterator[tuple[Span, object]] | None = None
+        self._prefetched: dict[Request, object] = {}
+        self._answers: Iterator[tuple[Request, object]] | None = None
         self._children: list[BaseProcess] = []
 
-    def fetch(self, span: Span, upcoming: Upcoming | None) -> object:
+    def fetch(self, span: Request, upcoming: _Requests | None) -> object:
         ahead = islice(upcoming(), self._processes * self._prefetch) if upcoming else ()
         wanted = dict.fromkeys((span, *ahead))
         self._prefetched = {s: batch for s, batch in self._prefetched.items() if s in wanted}
@@ -242,7 +252,7 @@ class _Prefetcher:
             batch.reraise()
         return batch
 
-    def _next_answer(self) -> tuple[Span, object]:
+    def _next_answer(self) -> tuple[Request, object]:
         assert self._answers is not None
         try:
             for child in self._children:
@@ -260,7 +270,7 @@ class _Prefetcher:
     def _start(self) -> None:
         on_main = threading.current_thread() is threading.main_thread()
         loader = DataLoader(
-            cast("torch.utils.data.Dataset[tuple[Span, object]]", self._reader),
+            cast("torch.utils.data.Dataset[tuple[Request, object]]", self._reader),
             batch_size=None,
             sampler=self._feed,
             num_workers=self._processes,

@@ -31,9 +31,11 @@ class ReplicatedLeases:
     Attributes:
         samples: Length of an epoch.
         period: Identifies the sync point that assigned the current leases; empty before the first.
+        skipped: Positions that were never leased because their epoch ended early.
     """
 
     def __init__(self, samples: int) -> None:
+        self.skipped = 0
         self.samples = samples
         self.period = ""
         self.allocator = SampleAllocator()
@@ -46,7 +48,7 @@ class ReplicatedLeases:
     @property
     def epoch(self) -> int:
         """The first epoch that still has samples to train."""
-        return self.cursor // self.samples
+        return (self.cursor + self.skipped) // self.samples
 
     @property
     def epoch_span(self) -> Span:
@@ -84,6 +86,12 @@ class ReplicatedLeases:
                 self.allocator.commit(name, count)
             self.allocator.release(name, lost=lost)
 
+    def skip_rest(self) -> None:
+        """End the epoch without counting its free positions as drawn. No lease may be open."""
+        end = self.epoch_span[1]
+        self.skipped += self.count_free()
+        self.allocator.free = clip_spans(self.allocator.free, (end, END))
+
     def resume(self, drawn: Mapping[str, int] | None = None, missed: int = 0) -> None:
         """End the leases stored in a checkpoint.
 
@@ -105,6 +113,7 @@ class ReplicatedLeases:
             "returned": [list(span) for span in returned],
             "leases": {name: [list(s) for s in spans] for name, spans in allocator.leases.items()},
             "period": self.period,
+            **({"skipped": self.skipped} if self.skipped else {}),
             "used": allocator.used,
             "discarded": allocator.discarded,
         }
@@ -117,6 +126,7 @@ class ReplicatedLeases:
         for name, spans in values["leases"].items():
             allocator.grant(str(name), _parse_spans(spans))
         leases = cls(int(values["samples"]))
+        leases.skipped = int(values.get("skipped", 0))
         leases.period, leases.allocator = str(values["period"]), allocator
         return leases
 

@@ -12,6 +12,7 @@ import random
 import struct
 from contextvars import ContextVar, Token
 from types import TracebackType
+from typing import Any
 
 import numpy as np
 import torch
@@ -85,11 +86,11 @@ class SampleRandomness:
         self._restores = restores
         self._index = -1
         self._calls = 0
-        self._before: _Global | None = None
+        self._before: GlobalRandomState | None = None
         self._token: Token[SampleRandomness | None] | None = None
 
     def __enter__(self) -> SampleRandomness:
-        self._before = _Global() if self._restores else None
+        self._before = GlobalRandomState() if self._restores else None
         self._token = _reading.set(self)
         return self
 
@@ -102,7 +103,7 @@ class SampleRandomness:
         assert self._token is not None
         _reading.reset(self._token)
         if self._before is not None:
-            self._before.put_back()
+            self._before.restore()
 
     def at(self, index: int) -> None:
         """Set the global generators for the sample that is read next."""
@@ -125,15 +126,26 @@ class SampleRandomness:
         return torch.Generator().manual_seed(value)
 
 
-class _Global:
+class GlobalRandomState:
     """The state of the three global generators at one moment."""
 
     def __init__(self) -> None:
         self._torch = torch.default_generator.get_state()
-        self._numpy = np.random.get_state()
+        self._numpy: Any = np.random.get_state()
         self._python = random.getstate()
 
-    def put_back(self) -> None:
+    def is_current(self) -> bool:
+        """Whether no generator has been used since."""
+        now: Any = np.random.get_state()
+        return (
+            random.getstate() == self._python
+            and now[2:] == self._numpy[2:]
+            and now[1].tobytes() == self._numpy[1].tobytes()
+            and torch.default_generator.get_state().numpy().tobytes()
+            == self._torch.numpy().tobytes()
+        )
+
+    def restore(self) -> None:
         torch.default_generator.set_state(self._torch)
         np.random.set_state(self._numpy)
         random.setstate(self._python)

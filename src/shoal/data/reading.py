@@ -1,7 +1,7 @@
 """Read micro-batches, in the training process or a loader process.
 
 A loader process receives only a span of positions within one epoch, and computes the sample indices
-itself.
+itself, unless a sampler has chosen them.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import signal
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
@@ -24,6 +25,17 @@ _WINDOW = 4096
 
 # An empty span is a no-op request to a loader process.
 NOTHING: Span = (0, 0)
+
+
+class IndexRequest(NamedTuple):
+    """The samples that a sampler has put at ``offset`` of an epoch."""
+
+    epoch: int
+    offset: int
+    indices: tuple[int, ...]
+
+
+Request = Span | IndexRequest
 
 
 class SpanReader:
@@ -48,8 +60,17 @@ class SpanReader:
         self.parts = 0
         self._window = _Window(-1, 0, np.empty(0, dtype=np.int64))
 
-    def read(self, span: Span) -> object:
+    def read(self, span: Request) -> object:
         """Return the collated batch. Dataset errors propagate, annotated with the sample index."""
+        if isinstance(span, IndexRequest):
+            samples = np.array(span.indices, dtype=np.int64)
+            return self._source.batch(
+                samples,
+                seed=self._seed,
+                epoch=span.epoch,
+                restores=self._restores,
+                offset=span.offset,
+            )
         start, stop = span
         epoch, offset = divmod(start, self._n)
         if self._shuffled:
@@ -94,7 +115,7 @@ class RemoteReader:
     def __init__(self, reader: SpanReader) -> None:
         self._reader = reader
 
-    def __getitem__(self, span: Span) -> tuple[Span, object]:
+    def __getitem__(self, span: Request) -> tuple[Request, object]:
         if span == NOTHING:
             return span, None
         try:

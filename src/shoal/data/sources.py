@@ -1,23 +1,25 @@
 """Adapt the user's dataset for reading by index.
 
 *Columns* are tensors or arrays with one row per sample, and are read with one gather. Other map-style
-datasets are read sample by sample, each with its own random state.
+datasets are read sample by sample, each with its own random state, or through ``__getitems__`` as long as
+that draws no random numbers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol, TypeAlias, cast
+from contextlib import suppress
+from typing import Any, Protocol, TypeAlias, cast
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset
 from torch.utils.data import default_collate as _collate  # pyright: ignore
 
 from shoal.data.order import Indices
-from shoal.data.randomness import SampleRandomness
+from shoal.data.randomness import GlobalRandomState, SampleRandomness
 from shoal.errors import UsageError
 
 Collate: TypeAlias = Callable[[list[object]], object]
@@ -39,11 +41,14 @@ class IndexedSource(Protocol):
         """Whether a batch is a single gather, which a loader process would only slow down."""
         ...
 
-    def batch(self, samples: Indices, *, seed: int, epoch: int, restores: bool) -> object:
+    def batch(
+        self, samples: Indices, *, seed: int, epoch: int, restores: bool, offset: int | None = None
+    ) -> object:
         """Read and collate these samples in order.
 
         ``seed`` and ``epoch`` determine each sample's randomness. ``restores`` preserves the global
-        generators.
+        generators. With ``offset``, randomness follows the position instead of the index, so a sample that
+        is drawn twice is augmented differently.
         """
         ...
 
@@ -86,21 +91,58 @@ class _Samples:
     def __init__(self, dataset: _Indexed, collate: Collate | None) -> None:
         self._dataset = dataset
         self._collate = cast("Collate", _collate) if collate is None else collate
+        self._reads_batches = _has_getitems(dataset)
 
     def __len__(self) -> int:
         return len(self._dataset)
 
-    def batch(self, samples: Indices, *, seed: int, epoch: int, restores: bool) -> object:
-        read: list[object] = []
+    def batch(
+        self, samples: Indices, *, seed: int, epoch: int, restores: bool, offset: int | None = None
+    ) -> object:
+        indices = cast("list[int]", samples.tolist())
+        keys = indices if offset is None else range(offset, offset + len(indices))
+        read = self._read_together(indices) if self._reads_batches else None
+        if read is not None and self._collate is _collate:
+            return self._collate(read)
         with SampleRandomness(seed, epoch, restores=restores) as randomness:
-            for index in cast("list[int]", samples.tolist()):
-                randomness.at(index)
+            if read is None and not _has_getitem(self._dataset):
+                randomness.at(keys[-1])
+                return self._collate(cast("Any", self._dataset).__getitems__(indices))
+            if read is not None:
+                randomness.at(keys[-1])
+                return self._collate(read)
+            read = []
+            for index, key in zip(indices, keys, strict=True):
+                randomness.at(key)
                 try:
                     read.append(self._dataset[index])
                 except Exception as error:
                     error.add_note(f"raised by sample {index} of the data set in epoch {epoch}")
                     raise
             return self._collate(read)
+
+    def _read_together(self, indices: list[int]) -> list[object] | None:
+        """Call ``__getitems__``, or return None if the samples need their own random states."""
+        before, read = GlobalRandomState(), None
+        # sample_generator() fails here. Other errors recur sample by sample, with the sample's index.
+        with suppress(Exception):
+            read = cast("Any", self._dataset).__getitems__(indices)
+        if read is not None and before.is_current():
+            return read
+        before.restore()
+        self._reads_batches = False
+        return None
+
+
+def _has_getitems(dataset: object) -> bool:
+    if isinstance(dataset, Subset) and type(dataset).__getitems__ is Subset.__getitems__:
+        return type(dataset).__getitem__ is Subset.__getitem__ and _has_getitems(dataset.dataset)
+    return callable(getattr(type(dataset), "__getitems__", None))
+
+
+def _has_getitem(dataset: Any) -> bool:
+    """Whether single samples can be read. A dataset may implement only ``__getitems__``."""
+    return not _has_getitems(dataset) or type(dataset).__getitem__ is not Dataset.__getitem__
 
 
 class _Columns:
@@ -119,7 +161,9 @@ class _Columns:
     def __len__(self) -> int:
         return len(self._columns[0])
 
-    def batch(self, samples: Indices, *, seed: int, epoch: int, restores: bool) -> object:
+    def batch(
+        self, samples: Indices, *, seed: int, epoch: int, restores: bool, offset: int | None = None
+    ) -> object:
         return self._build([_gather(column, samples) for column in self._columns])
 
 
@@ -136,7 +180,9 @@ class _Selected:
     def __len__(self) -> int:
         return len(self._subset.indices)
 
-    def batch(self, samples: Indices, *, seed: int, epoch: int, restores: bool) -> object:
+    def batch(
+        self, samples: Indices, *, seed: int, epoch: int, restores: bool, offset: int | None = None
+    ) -> object:
         rows = self._rows[samples]
         return self._columns.batch(rows, seed=seed, epoch=epoch, restores=restores)
 

@@ -22,12 +22,11 @@ from shoal.errors import UsageError
 from shoal.fleet.gather import all_gather_bytes
 from shoal.fleet.progress import GatherMessage
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.checksum import encode_checksum
 from shoal.fleet.weights import unwrap_compiled
 from shoal.transfer.serialization import decode, encode
 
 CHECKSUM_EVERY_STEPS = 256
-# Sums of squared 6-bit digits are exact in float32 for up to 4,096 workers.
-_DIGITS, _DIGIT_BITS = 4, 6
 # Different processors round an optimizer step differently. That drift is corrected, not reported.
 _ROUNDING_TOLERANCE = 1e-5
 
@@ -83,14 +82,7 @@ def is_checksum_step(step: int) -> bool:
 
 def checksum_signals(model: nn.Module) -> list[float]:
     """Return the digits of the model's checksum and their squares, to be summed over workers."""
-    crc = zlib.crc32(repr(_checksums(model)).encode())
-    digits = [float((crc >> (_DIGIT_BITS * i)) % 2**_DIGIT_BITS) for i in range(_DIGITS)]
-    return [*digits, *(digit**2 for digit in digits)]
-
-
-def checksums_agree(summed: Sequence[float], workers: int) -> bool:
-    """Whether each digit has zero variance. All workers get the same answer."""
-    return all(workers * summed[_DIGITS + i] == summed[i] ** 2 for i in range(_DIGITS))
+    return encode_checksum(zlib.crc32(repr(_checksums(model)).encode()))
 
 
 @torch.no_grad()

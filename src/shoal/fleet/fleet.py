@@ -13,17 +13,18 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from shoal.data.loaders import parse_loader
 from shoal.errors import UsageError
-from shoal.fleet.arguments import check_batch_sizes, check_count, reject_unknown
+from shoal.fleet.arguments import check_count, reject_unknown
 from shoal.fleet.batch_policy import BatchPolicy
 from shoal.fleet.evaluation import Evaluator, gather_values, reduce_values
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.metrics import warn_about_local_metrics
+from shoal.fleet.readers import DatasetReader, EpochReader
 from shoal.fleet.replica import Stateful
 from shoal.fleet.rounds.output_model import Which, check_which
 from shoal.fleet.rounds.score import LossSum, ProbeScorer
-from shoal.fleet.source import BatchSource, DatasetReader, DatasetSource
-from shoal.fleet.step.plan import Batching
+from shoal.fleet.source import BatchSource
 from shoal.fleet.strategies.base import SyncStrategy
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.fleet.weights import write_weights
@@ -46,7 +47,7 @@ class Fleet:
         self._replica, self._progress = self._session.replica, self._session.progress
         self._model, self._rounds = self._session.executor.model, strategy.rule_driver
         self._world = self._session.world
-        self._reader: DatasetReader | None = None
+        self._reader: EpochReader | None = None
         # The micro-batch that `batches` has yielded, until `step` is called for it.
         self._batch_index: int | None = None
         self._closed = False
@@ -289,34 +290,42 @@ class Fleet:
         micro_batch: int | None = None,
         num_workers: int = 0,
         collate: Collate | None = None,
+        shuffle: bool | None = None,
+        drop_last: bool | None = None,
+        limit_steps: int | None = None,
         **unknown: Any,
     ) -> BatchSource:
         """Describe the training data for :meth:`begin_step`. One source serves all epochs.
 
         Args:
-            dataset: tensors, a ``TensorDataset``, or anything with ``__getitem__`` and ``__len__``.
-            local_batch: samples per worker per step.
+            dataset: tensors, a map-style data set, or a ``DataLoader``, which supplies its sampler and
+                the defaults of the other arguments. It must be the same on all workers.
+            local_batch: samples per worker per step. If it exceeds a loader's ``batch_size``, that
+                becomes the micro-batch.
             micro_batch: samples per forward pass, at most ``local_batch`` (the default). A smaller value
                 saves memory by accumulating gradients.
             num_workers: loader processes, as in ``DataLoader``.
             collate: makes a batch from a list of samples; PyTorch's by default.
+            shuffle: whether each epoch has a new random order. The default for a data set is True.
+            drop_last: drop the incomplete batch at the end of an epoch. Under the proportional batch
+                policy, every worker must have a complete one, as in DDP.
+            limit_steps: end each epoch after this many optimizer steps.
         """
         reject_unknown("fleet.batches", unknown)
-        local_batch, micro_batch = check_batch_sizes(local_batch, micro_batch)
+        settings = parse_loader(
+            dataset, collate=collate, num_workers=num_workers, shuffle=shuffle, drop_last=drop_last
+        )
         reader = self._reader
-        if reader is None or not reader.matches(dataset, num_workers, collate):
+        if reader is None or not reader.settings.matches(settings):
             reader = DatasetReader(
-                dataset,
-                seed=self._progress.seed,
-                num_workers=num_workers,
-                collate=collate,
-                pin_memory=self._session.device.type == "cuda",
+                settings, self._progress, pin_memory=self._session.device.type == "cuda"
             )
             if self._reader is not None:
-                self._reader.draws.close()
+                reader.next_epoch = self._reader.next_epoch
+                self._reader.close()
             self._reader = reader
         sizes = {"local_batch": local_batch, "micro_batch": micro_batch}
-        return DatasetSource(reader, Batching(policy=self._policy, samples=reader.draws.n, **sizes))
+        return BatchSource(reader, self._policy, **sizes, limit_steps=limit_steps)
 
     def begin_step(self, source: BatchSource) -> TrainingStep | None:
         """Open the next optimizer step, or return None at the end of the epoch and after a stop.
@@ -525,7 +534,7 @@ class Fleet:
             self._loop.close(failed=not is_clean)
         finally:
             if self._reader is not None:
-                self._reader.draws.close()
+                self._reader.close()
             if session.checkpoints is not None:
                 session.checkpoints.close()
             session.executor.close()

@@ -123,7 +123,10 @@ class TrainingProgress:
         commits: committed collectives of any kind; -1 before this worker has joined.
         lineage: hash chain over those commits.
         step: committed optimizer steps.
-        cursor: position in the data, counted over all epochs.
+        cursor: committed samples, counted over all epochs.
+        skipped: positions that were passed over because epochs ended early.
+        epoch_start_step: ``step`` at the start of the current epoch.
+        data: what a reader needs to continue and verify the epoch's order.
         samples: positions per epoch; None before the first batch.
         seed: key of the data order.
         completed_epochs: epochs whose loop body has ended.
@@ -139,6 +142,9 @@ class TrainingProgress:
     lineage: str = ""
     step: int = 0
     cursor: int = 0
+    skipped: int = 0
+    epoch_start_step: int = 0
+    data: dict[str, Any] = field(default_factory=dict[str, Any])
     samples: int | None = None
     seed: int = 0
     completed_epochs: int = 0
@@ -152,7 +158,22 @@ class TrainingProgress:
     @property
     def epoch(self) -> int:
         """The epoch that the cursor is in."""
-        return self.cursor // self.samples if self.samples else 0
+        return self.position // self.samples if self.samples else 0
+
+    @property
+    def position(self) -> int:
+        """The next sample's place in the data: ``epoch * samples + offset``."""
+        return self.cursor + self.skipped
+
+    @property
+    def offset(self) -> int:
+        """Samples committed in the current epoch."""
+        return self.position % (self.samples or 1)
+
+    def end_epoch(self) -> None:
+        """Skip to the next epoch boundary, unless the cursor is at one."""
+        self.skipped += -self.position % (self.samples or 1)
+        self.epoch_start_step = self.step
 
     def commit(self, *, token: str, cursor: int | None = None) -> None:
         """Count one collective. With ``cursor``, also count one optimizer step."""
@@ -174,6 +195,9 @@ class TrainingProgress:
             "lineage": self.lineage,
             "step": self.step,
             "cursor": self.cursor,
+            "skipped": self.skipped,
+            "epoch_start_step": self.epoch_start_step,
+            "data": self.data,
             "samples": self.samples,
             "seed": self.seed,
             "bodies": self.completed_epochs,
@@ -195,6 +219,9 @@ class TrainingProgress:
         self.lineage = str(values["lineage"])
         self.step = int(values["step"])
         self.cursor = int(values["cursor"])
+        self.skipped = int(values.get("skipped", 0))
+        self.epoch_start_step = int(values.get("epoch_start_step", self.step))
+        self.data = dict(values.get("data", {}))
         self.samples = None if values["samples"] is None else int(values["samples"])
         self.seed = int(values["seed"])
         # Format 1 treats every trained epoch as complete.

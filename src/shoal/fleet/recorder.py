@@ -130,13 +130,15 @@ class RunRecorder:
             "ramp_end_step": step.ramp_end,
             "time": time.time(),
         }
+        # A local step has not moved the cursor yet.
+        epoch = (progress.position - (samples is None)) // (progress.samples or 1)
         row = {
             "step": progress.step,
             "commits": progress.commits,
             "row": progress.row,
             "parent_row": step.parent_row,
             "lineage": progress.lineage,
-            "epoch": (progress.cursor - 1) // progress.samples if progress.samples else 0,
+            "epoch": epoch,
             "from": plan.start,
             "to": plan.stop if samples is None else samples,
             "workers": membership.workers,

@@ -289,7 +289,7 @@ class Replica:
     def check_batching(self, own: dict[str, Any]) -> None:
         """Raise UsageError if this worker joined mid-epoch with other batch sizes than its peers."""
         self.begin_training()
-        if self._peers_batching is not None and self.progress.cursor % (self.progress.samples or 1):
+        if self._peers_batching is not None and self.progress.offset:
             _check_same_settings(own, self._peers_batching)
         self._batching, self._peers_batching = own, None
 
@@ -329,9 +329,8 @@ class Replica:
         rule_state = state["rule"]["state"]
         executor.rule_state = None if rule_state is None else executor.rule.from_dict(rule_state)
         # Batch sizes may change between epochs, but within one all workers must agree.
-        mid_epoch = progress.samples is not None and progress.cursor % progress.samples != 0
         self._batching = state["batching"] if from_peer else None
-        self._peers_batching = self._batching if mid_epoch else None
+        self._peers_batching = self._batching if progress.offset else None
         self._healed_for = (str(state.get("coming", "")), progress.lineage)
         self._fleet_resumed_at = progress.step if state.get("resumed") else -1
         self.evaluation.load_state_dict(state["evaluation"])

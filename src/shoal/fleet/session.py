@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 
 import torch
 
+from shoal.data.order import MAX_SAMPLES
 from shoal.distributed.base import Membership, World
 from shoal.errors import ResumableStop, UsageError
 from shoal.fleet.checkpoint import Checkpointer
@@ -260,13 +261,31 @@ class WorkerSession:
         """Check the data against the run's state and resolve the schedule's length."""
         assert self.source is not None
         batching = self.source.batching
-        self.source.bind(self.progress, resumed=self.replica.is_resumed)
+        self.source.bind(resumed=self.replica.is_resumed)
         sizes = {"local_batch": batching.local_batch, "micro_batch": batching.micro_batch}
         self.replica.check_batching({**sizes, "epochs": self.max_epochs})
-        if self.executor.rate is None and self.max_steps is None:
+        if batching.samples == MAX_SAMPLES and getattr(self.executor.rule, "warmup_epochs", 0):
+            raise UsageError(
+                f"The {self.executor.rule.name} scaling rule counts its warm-up in epochs, whose length "
+                "a stream or batch sampler does not fix. Use another scaling rule."
+            )
+        if self.executor.rate is None and self.max_steps is None and not self.source.ends_early:
             length = self.source.length
             by_epochs = self.max_epochs * length if self.max_epochs and length else None
             self._set_total_samples(self.max_samples or by_epochs)
+
+    def update_total(self, workers: int) -> None:
+        """Estimate the run's length again, for data whose epochs end early."""
+        assert self.source is not None
+        if self.source.ends_early and self.max_steps is None:
+            by_epochs = self.max_epochs and self.source.estimate_total(self.max_epochs, workers)
+            self._set_total_samples(self.max_samples or by_epochs)
+
+    def end_epoch(self) -> None:
+        """Skip what is left of the epoch's data."""
+        self.progress.end_epoch()
+        if self.progress.skipped and self.progress.epoch == self.max_epochs:
+            self._total_samples = self.progress.cursor
 
     def _set_total_samples(self, total: int | None) -> None:
         if self.executor.rate is None or total != self._total_samples:

@@ -1,120 +1,251 @@
-"""The interface through which the training loop reads data, and its map-style implementation."""
+"""Cut an epoch's data into steps, and decide where the epoch ends.
+
+Position ``epoch * size + offset`` names one sample of one epoch. An epoch that ends early skips its
+remaining positions; see :attr:`TrainingProgress.position`.
+"""
 
 from __future__ import annotations
 
-import logging
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sized
 from dataclasses import replace
-from typing import Any, Protocol
+from itertools import islice, pairwise
+from typing import Any
 
-from shoal.data.draws import Draws, Upcoming
+from shoal.data.allocator import Span
+from shoal.data.draws import Upcoming
+from shoal.data.loaders import LoaderSettings, unshard
+from shoal.data.order import MAX_SAMPLES
+from shoal.distributed.base import Membership
 from shoal.errors import UsageError
-from shoal.fleet.fingerprint import fingerprint_dataset, fingerprints_match
-from shoal.fleet.groups.segment import GroupSegment, SegmentDraws
-from shoal.fleet.progress import TrainingProgress
-from shoal.fleet.step.plan import Batching
+from shoal.fleet.arguments import check_batch_sizes, check_count
+from shoal.fleet.batch_policy import BatchPolicy, Proportional
+from shoal.fleet.groups.segment import GroupSegment
+from shoal.fleet.readers import DatasetReader, EpochReader
+from shoal.fleet.step.plan import Batching, StepPlan
 
-_log = logging.getLogger(__name__)
 
-
-class BatchSource(Protocol):
+class BatchSource:
     """Training data, addressed by position. :meth:`shoal.Fleet.source` makes one."""
 
-    batching: Batching
+    def __init__(
+        self,
+        reader: EpochReader,
+        policy: BatchPolicy,
+        *,
+        local_batch: int | None,
+        micro_batch: int | None,
+        limit_steps: int | None,
+    ) -> None:
+        self.reader, self._progress, settings = reader, reader.progress, reader.settings
+        local, micro = _resolve_batch_sizes(settings, local_batch, micro_batch)
+        self.batching = Batching(
+            policy=policy, samples=reader.size, local_batch=local, micro_batch=micro
+        )
+        self.limit_steps = None if limit_steps is None else check_count("limit_steps", limit_steps)
+        # An epoch has a multiple of this many samples.
+        self._multiple = (settings.batch_size or local) if settings.drop_last else 1
+        self._drops_last = settings.drop_last
+        self._segment_start = 0
 
     @property
     def length(self) -> int | None:
-        """Samples per epoch, or None if that is not known."""
-        ...
+        """Samples per epoch before ``limit_steps``, or None if that is not known."""
+        length = self.reader.length if self.ends_early else self.batching.samples
+        return length and length - length % self._multiple
 
-    def bind(self, progress: TrainingProgress, *, resumed: bool) -> None:
+    @property
+    def ends_early(self) -> bool:
+        """Whether an epoch can end before its last position."""
+        return bool(self.limit_steps or self._drops_last or self.reader.size == MAX_SAMPLES)
+
+    def bind(self, *, resumed: bool) -> None:
         """Check that this is the data that the run was trained on, and record its identity."""
-        ...
+        progress, size = self._progress, self.batching.samples
+        if progress.samples not in (None, size):
+            now, then = (
+                "an unknown number of" if n == MAX_SAMPLES else f"{n:,}"
+                for n in (size, progress.samples)
+            )
+            raise UsageError(
+                f"The data set has {now} samples, but this run started with {then} samples. Pass the "
+                "same training set, or use a new run directory."
+            )
+        progress.samples = size
+        self.reader.check_identity(resumed=resumed)
 
     def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
         """Return the batch at positions ``start`` to ``stop``. ``upcoming`` guides prefetching."""
-        ...
+        shift = self._segment_start - self._epoch_start
+        return self.reader.fetch(
+            start + shift, stop + shift, lambda: ((a + shift, b + shift) for a, b in upcoming())
+        )
+
+    @property
+    def _epoch_start(self) -> int:
+        return self._progress.epoch * self.batching.samples
+
+    # Modes that divide an epoch in advance
+
+    def fix_length(self, mode: str, parts: int = 1) -> None:
+        """Give all epochs one length, or raise UsageError because ``mode`` cannot read this data."""
+        settings, size = self.reader.settings, self.reader.size
+        unsupported = {
+            "limit_steps": self.limit_steps,
+            "a stream": settings.is_stream,
+            "a batch sampler": settings.samples_batches,
+            "a sampler without a length": size == MAX_SAMPLES,
+        }
+        for name, is_used in unsupported.items():
+            if is_used:
+                raise UsageError(
+                    f"{mode} does not support {name}, because it divides each epoch in advance. Run "
+                    f"without {mode}, or train whole epochs of a map-style data set."
+                )
+        if settings.drop_last:
+            size -= size % (self._multiple * parts)
+        if not size:
+            raise self.empty_error()
+        self.batching, self._drops_last = replace(self.batching, samples=size), False
 
     def select_group(self, group: int, groups: int) -> GroupSegment:
         """Read only one group's segment of every epoch."""
-        ...
+        self.fix_length("--groups", groups)
+        segment = GroupSegment(group=group, groups=groups, samples=self.batching.samples)
+        self.batching = replace(self.batching, samples=segment.size)
+        self._segment_start = segment.start
+        return segment
+
+    def check_fixed_shards(self) -> None:
+        """Raise UsageError unless the data can be split into fixed shards."""
+        self.fix_length('shards="fixed"')
+        if self.reader.settings.drop_last or not self.reader.settings.shuffle:
+            raise UsageError(
+                'shards="fixed" orders the samples itself, so it does not support a sampler, '
+                'shuffle=False or drop_last. Use shards="shared".'
+            )
 
     def use_fixed_shards(self, shards: int) -> None:
         """Order the samples as ``shards`` fixed shards; 0 means one shared order."""
-        ...
+        if isinstance(self.reader, DatasetReader):
+            self.reader.draws.divide(shards)
 
-
-class DatasetReader:
-    """A data set and its loader processes, which outlive an epoch."""
-
-    def __init__(
-        self, dataset: Any, *, seed: int, num_workers: int, collate: Any, pin_memory: bool
-    ) -> None:
-        self._dataset, self._num_workers, self._collate = dataset, num_workers, collate
-        self._fingerprint: list[float] | None = None
-        try:
-            self.draws = Draws(
-                dataset, seed=seed, num_workers=num_workers, collate=collate, pin_memory=pin_memory
-            )
-        except TypeError as error:
-            raise UsageError(str(error)) from error
-
-    def matches(self, dataset: Any, num_workers: int, collate: Any) -> bool:
-        options = (self._num_workers, self._collate)
-        return dataset is self._dataset and (num_workers, collate) == options
-
-    def fingerprint(self) -> list[float]:
-        # Samples may depend on the epoch, but loader processes keep the data set that they forked.
-        if self._fingerprint is None or not self._num_workers:
-            self._fingerprint = fingerprint_dataset(self._dataset, self._num_workers)
-        return self._fingerprint
-
-
-class DatasetSource:
-    """A :class:`BatchSource` over a map-style data set."""
-
-    def __init__(self, reader: DatasetReader, batching: Batching) -> None:
-        self._reader, self._draws, self.batching = reader, reader.draws, batching
+    # The end of an epoch
 
     @property
-    def length(self) -> int:
-        return self._draws.n
+    def steps_left(self) -> int:
+        """The steps that ``limit_steps`` still allows in this epoch."""
+        done = self._progress.step - self._progress.epoch_start_step
+        return max(0, (self.limit_steps or MAX_SAMPLES) - done)
 
-    def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
-        self._draws.check_length()
-        return self._draws.fetch(start, stop, upcoming)
+    def _last_step_multiple(self, workers: int) -> int:
+        """As in DDP, ``drop_last`` wants a full batch on every worker, unless the global batch is set."""
+        is_per_worker = self._drops_last and isinstance(self.batching.policy, Proportional)
+        return self._multiple * (workers if is_per_worker else 1)
 
-    def select_group(self, group: int, groups: int) -> GroupSegment:
-        segment = GroupSegment(group=group, groups=groups, samples=self._reader.draws.n)
-        self._draws = SegmentDraws(self._reader.draws, segment)
-        self.batching = replace(self.batching, samples=segment.size)
-        return segment
+    def _trim(self, samples: int, workers: int) -> int:
+        # After a join, the remaining whole batches may be fewer than the workers.
+        whole = samples - samples % self._last_step_multiple(workers)
+        return whole or samples - samples % self._multiple
 
-    def use_fixed_shards(self, shards: int) -> None:
-        self._draws.divide(shards)
+    def count_next(self, wanted: int, workers: int) -> int:
+        """Count how many of the next ``wanted`` samples the epoch has."""
+        offset = self._progress.offset
+        stop = self.reader.available(min(offset + wanted, self.batching.samples))
+        return wanted if stop == offset + wanted else self._trim(max(0, stop - offset), workers)
 
-    def bind(self, progress: TrainingProgress, *, resumed: bool) -> None:
-        if progress.samples not in (None, self.length):
+    def is_exhausted(self, workers: int, *, after: int = 0) -> bool:
+        """Whether the data has no step left ``after`` that many more samples."""
+        stop = self._progress.offset + after + self._last_step_multiple(workers)
+        return self.reader.available(stop) < stop
+
+    def estimate_total(self, epochs: int, workers: int) -> int | None:
+        """Estimate the samples of a run of ``epochs`` epochs that keeps its present workers."""
+        progress, batching = self._progress, self.batching
+        length, limit = self.reader.length, self.limit_steps
+        if length is None and limit is None:
+            return None
+        length, limit = length or MAX_SAMPLES, limit or MAX_SAMPLES
+        batch = batching.policy.global_batch(batching.local_batch, workers)
+        rest = min(self._trim(max(0, length - progress.offset), workers), self.steps_left * batch)
+        whole = min(self._trim(length, workers), limit * batch)
+        return progress.cursor + rest + (epochs - progress.epoch - 1) * whole
+
+    def empty_error(self) -> UsageError:
+        """Explain why the current epoch has no step."""
+        settings, epoch = self.reader.settings, self._progress.epoch
+        if count := self.reader.available(MAX_SAMPLES):
+            return UsageError(
+                f"drop_last=True drops all {count} samples. Use a smaller batch, or drop_last=False."
+            )
+        advice = "Check its path and any filters."
+        if epoch:
+            advice = "Pass an object whose __iter__ starts again, not an iterator or a generator."
+        kind = "stream" if settings.is_stream else "sampler"
+        return UsageError(f"The {kind} yielded no samples in epoch {epoch}. {advice}")
+
+    # Steps
+
+    def sampled_batches(self, spans: Iterable[Span]) -> Iterator[Span]:
+        """Cut positions of this epoch into the batch sampler's batches."""
+        boundaries, first = self.reader.boundaries or [], self._epoch_start
+        for start, stop in spans:
+            inside = range(*(bisect_left(boundaries, p - first) for p in (start, stop + 1)))
+            yield from pairwise(first + boundaries[i] for i in inside)
+
+    def plan(self, membership: Membership) -> StepPlan:
+        """Plan the next step that all workers take together. It is empty if the epoch has none."""
+        progress, workers = self._progress, membership.workers
+        batch = self.batching.policy.global_batch(self.batching.local_batch, workers)
+        wanted = MAX_SAMPLES if self.reader.settings.samples_batches else batch
+        count = self.count_next(wanted, workers) if self.steps_left else 0
+        plan = self._cut(progress.position, progress.position + count, membership)
+        size = plan.stop - plan.start
+        is_last = self.ends_early and (
+            self.steps_left <= 1 or self.is_exhausted(workers, after=size)
+        )
+        checksum = self.reader.checksum[1] + is_last
+        if not (progress.skipped or checksum):
+            return plan
+        start = progress.cursor
+        return replace(plan, start=start, stop=start + size, ends_epoch=is_last, checksum=checksum)
+
+    def _cut(self, start: int, stop: int, membership: Membership) -> StepPlan:
+        if not self.reader.settings.samples_batches:
+            return self.batching.plan(start, membership, stop)
+        count = self.batching.count_micro_batches(membership.workers)
+        batches = list(islice(self.sampled_batches([(start, stop)]), count))
+        return self.batching.plan_batches(start, membership, batches)
+
+    def upcoming(self, plan: StepPlan, index: int) -> Iterator[Span]:
+        """Yield this process's micro-batches after number ``index``, assuming the same membership."""
+        yield from plan.micro_batches[index + 1 :]
+        position, end = plan.stop + self._progress.skipped, self._epoch_start + (self.length or 0)
+        for _ in range(self.steps_left - 1):
+            if position >= end:
+                return
+            plan = self._cut(position, end, plan.membership)
+            position = plan.stop
+            yield from plan.micro_batches
+
+
+def _resolve_batch_sizes(
+    settings: LoaderSettings, local_batch: int | None, micro_batch: int | None
+) -> tuple[int, int]:
+    size = settings.batch_size
+    if size is None and local_batch is None and settings.samples_batches:
+        sampler = unshard(settings.sampler)
+        if not isinstance(sampler, Sized):
             raise UsageError(
-                f"The data set has {self.length:,} samples, but this run started with "
-                f"{progress.samples:,}. Pass the same training set, or use a new run directory."
+                "The batch sampler has no length. Pass its usual size as local_batch=."
             )
-        progress.samples = self.length
-        fingerprint = self._reader.fingerprint()
-        if resumed and not (progress.fingerprint and fingerprint):
-            _log.warning(
-                "The data set cannot be compared with the one that this run started with. Make sure "
-                "that it is the same."
-            )
-        elif not fingerprints_match(progress.fingerprint, fingerprint):
-            if resumed and (not progress.sets_differ or progress.cursor % self.length):
-                raise UsageError(
-                    f"The data set has other values than before the resume at step {progress.step}, so "
-                    "samples would be skipped or repeated. Pass the same training set, or use a new "
-                    "run directory."
-                )
-            if resumed:
-                _log.warning(
-                    "The data set changed at the resume, as it did between earlier epochs."
-                )
-            progress.sets_differ = True
-        progress.fingerprint = fingerprint
+        size = -(-len(settings.dataset) // max(1, len(sampler)))
+    local, micro = check_batch_sizes(size if local_batch is None else local_batch, micro_batch)
+    if size is not None and micro_batch is None:
+        micro = min(local, size)
+    if settings.is_prebatched and size not in (None, micro):
+        raise UsageError(
+            f"This DataLoader makes its own batches, which cannot be resized to {micro}. Remove "
+            f"micro_batch=, and make local_batch a multiple of {size}."
+        )
+    return local, micro

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from torch import nn
 
 import shoal
-from shoal.data.draws import Draws
 from shoal.distributed.base import Meeting, Membership
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
@@ -25,7 +24,7 @@ from shoal.fleet.groups.representative import (
     InterGroupTraffic,
     serialize_result,
 )
-from shoal.fleet.groups.segment import GroupSegment, SegmentDraws
+from shoal.fleet.groups.segment import GroupSegment
 from shoal.fleet.rounds.flat import (
     AuxiliaryStateView,
     FlatWeights,
@@ -67,29 +66,6 @@ def test_joining_group_starts_at_the_same_fraction_of_its_segment(
     assert at // one.size == epoch
     assert (at % one.size) / one.size <= (cursor % other.size) / other.size
     assert one.match_progress((epoch + 1) * other.size, other) == (epoch + 1) * one.size
-
-
-def test_the_groups_draw_each_sample_once_and_read_ahead_in_their_part() -> None:
-    whole = Draws(torch.arange(23), seed=5)
-    parts = [
-        SegmentDraws(whole, GroupSegment(group=g, groups=3, samples=whole.n)) for g in range(3)
-    ]
-    assert [part.n for part in parts] == [7, 8, 8]
-    drawn = [part.fetch(part.n, 2 * part.n) for part in parts]  # all of the second epoch
-    assert torch.equal(torch.cat(drawn), whole.fetch(23, 46))  # type: ignore[arg-type]
-    asked: list[Any] = []
-
-    class Listening(Draws):
-        def fetch(self, start: int, stop: int, upcoming: Any = None) -> object:
-            asked.append(((start, stop), list(upcoming())))
-            return None
-
-    listening = Listening(torch.arange(23), seed=5)
-    part = SegmentDraws(listening, GroupSegment(group=1, groups=3, samples=23))
-    part.fetch(0, 2, lambda: [(2, 4), (8, 9)])
-    assert asked == [((7, 9), [(9, 11), (30, 31)])]
-    part.check_length()
-    part.close()
 
 
 def plan(*notes: dict[str, Any]) -> InterGroupPlan:

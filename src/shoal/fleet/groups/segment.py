@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 
-from shoal.data.draws import Draws, Upcoming
 from shoal.errors import UsageError
 
 
@@ -54,32 +52,3 @@ class GroupSegment:
         """Convert another group's cursor to the same fraction of this segment."""
         epoch, offset = divmod(cursor, other.size)
         return epoch * self.size + offset * self.size // other.size
-
-
-class SegmentDraws(Draws):
-    """A view of the training set that is addressed by one group's positions."""
-
-    def __init__(self, draws: Draws, segment: GroupSegment) -> None:
-        self._whole, self._segment = draws, segment
-        self.n = segment.size
-
-    def fetch(self, start: int, stop: int, upcoming: Upcoming | None = None) -> object:
-        """See :meth:`Draws.fetch`; a span lies within one epoch, and so within the part."""
-
-        def mapped() -> Iterable[tuple[int, int]]:
-            assert upcoming is not None
-            return (self._span(*span) for span in upcoming())
-
-        return self._whole.fetch(*self._span(start, stop), None if upcoming is None else mapped)
-
-    def check_length(self) -> None:
-        """See :meth:`Draws.check_length`."""
-        self._whole.check_length()
-
-    def close(self) -> None:
-        """See :meth:`Draws.close`."""
-        self._whole.close()
-
-    def _span(self, start: int, stop: int) -> tuple[int, int]:
-        first = self._segment.position(start)
-        return first, first + stop - start

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import Any
 
 from shoal.data.allocator import LostPolicy, Span, span_length
@@ -17,6 +17,7 @@ from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.sync_point import SyncPointRunner, read_int
+from shoal.fleet.source import BatchSource
 from shoal.fleet.step.plan import Batching, StepPlan
 
 
@@ -104,22 +105,56 @@ class PeriodicLeaseClient:
                 used=pool.allocator.used,
                 discarded=pool.allocator.discarded,
                 lost=lost,
-                is_due=is_ending or pool.cursor % pool.samples == 0,
+                is_due=is_ending or (pool.cursor + pool.skipped) % pool.samples == 0,
             )
         self.record_leader(committed=True)
         self._progress.cursor = pool.cursor
 
-    def assign(self, batching: Batching, *, steps: int) -> int:
+    @property
+    def staying_workers(self) -> int:
+        """The workers that train on after this sync point, at least 1."""
+        return max(1, len(_staying(self._sync_points.present)))
+
+    @property
+    def first_free_offset(self) -> int:
+        """The offset in the epoch before which every sample is accounted for."""
+        pool = self._assigner.pool
+        assert pool is not None
+        return pool.allocator.free[0][0] % pool.samples
+
+    def skip_rest(self, *, is_primary: bool) -> None:
+        """End the epoch early and log the sample counts."""
+        pool = self._assigner.pool
+        assert pool is not None
+        pool.skip_rest()
+        self._progress.skipped = pool.skipped
+        if is_primary:
+            counts = {"used": pool.allocator.used, "discarded": pool.allocator.discarded}
+            self._recorder.account(step=self._progress.step, **counts, lost=0, is_due=True)
+
+    def assign(self, source: BatchSource, *, steps: int) -> int:
         """Lease ``steps`` steps and return this worker's local batch."""
-        sync_point = self._sync_points.present
-        stay = len(sync_point.membership.names) - len(sync_point.leaving)
-        self.global_batch = batching.policy.global_batch(batching.local_batch, max(1, stay))
+        sync_point, batching, workers = (
+            self._sync_points.present,
+            source.batching,
+            self.staying_workers,
+        )
+        self.global_batch = batching.policy.global_batch(batching.local_batch, workers)
+        free = None
+        if steps and source.reader.settings.samples_batches and _staying(sync_point):
+            self.lease, size = self._assigner.assign_batches(
+                source, sync_point, steps=steps, period=self._progress.lineage
+            )
+            return size
+        if steps and source.ends_early:
+            free = source.count_next(steps * self.global_batch, workers)
         self.lease, size = self._assigner.assign(
             batching,
             sync_point,
             global_batch=self.global_batch,
             steps=steps,
             period=self._progress.lineage,
+            free=free,
         )
         return size
 
@@ -243,9 +278,19 @@ class LeaseAssigner:
         return True
 
     def assign(
-        self, batching: Batching, sync_point: Meeting, *, global_batch: int, steps: int, period: str
+        self,
+        batching: Batching,
+        sync_point: Meeting,
+        *,
+        global_batch: int,
+        steps: int,
+        period: str,
+        free: int | None = None,
     ) -> tuple[WorkerLease, int]:
-        """Assign ``steps`` steps to all staying workers. Return this worker's lease and local batch."""
+        """Assign ``steps`` steps to all staying workers. Return this worker's lease and local batch.
+
+        ``free`` limits the samples, for an epoch that ends early.
+        """
         pool = self.pool
         assert pool is not None
         stay = _staying(sync_point)
@@ -261,7 +306,7 @@ class LeaseAssigner:
             within = [self.parts.span(name, pool) for name in stay]
         elif stay:
             plan = plan_leases(
-                pool.count_free(),
+                pool.count_free() if free is None else free,
                 steps=steps,
                 global_batch=global_batch,
                 micro_batch=batching.micro_batch,
@@ -273,6 +318,25 @@ class LeaseAssigner:
         return WorkerLease(
             spans, size=size, micro_batch=batching.micro_batch, steps=plan.steps
         ), size
+
+    def assign_batches(
+        self, source: BatchSource, sync_point: Meeting, *, steps: int, period: str
+    ) -> tuple[WorkerLease, int]:
+        """As :meth:`assign`, in units of a batch sampler's batches."""
+        pool, stay = self.pool, _staying(sync_point)
+        assert pool is not None
+        me = sync_point.membership.names[sync_point.membership.ranks[0]]
+        per_step = source.batching.count_micro_batches(len(stay))
+        free = list(islice(source.sampled_batches(pool.allocator.free), steps * per_step))
+        plan = plan_leases(
+            len(free), steps=steps, global_batch=per_step, micro_batch=1, workers=len(stay)
+        )
+        batches = iter(free)
+        leased = [list(islice(batches, count)) for count in plan.counts]
+        pool.assign(stay, [span_length(spans) for spans in leased], period=period)
+        own, size = (leased[stay.index(me)], plan.sizes[stay.index(me)]) if me in stay else ([], 0)
+        lease = WorkerLease(own, size=size, micro_batch=None, steps=plan.steps)
+        return lease, size * source.batching.micro_batch
 
 
 def _staying(sync_point: Meeting) -> list[str]:
@@ -398,9 +462,14 @@ def _cap_counts(counts: Sequence[int], room: Sequence[int]) -> list[int]:
 
 
 class WorkerLease:
-    """One worker's leased positions, split into steps of ``size``. Trailing steps may be empty."""
+    """One worker's leased positions, split into steps of ``size``. Trailing steps may be empty.
 
-    def __init__(self, spans: Sequence[Span], *, size: int, micro_batch: int, steps: int) -> None:
+    Without ``micro_batch``, each span is one micro-batch and ``size`` counts spans.
+    """
+
+    def __init__(
+        self, spans: Sequence[Span], *, size: int, micro_batch: int | None, steps: int
+    ) -> None:
         self._todo = list(_split_steps(spans, max(1, size), micro_batch))
         self._ends = [0, *accumulate(span_length(micro_batches) for micro_batches in self._todo)]
         self.steps = steps
@@ -431,7 +500,9 @@ class WorkerLease:
         return [*self.next_step()[index + 1 :], *rest]
 
 
-def _split_steps(spans: Sequence[Span], size: int, micro_batch: int) -> list[list[Span]]:
+def _split_steps(spans: Sequence[Span], size: int, micro_batch: int | None) -> list[list[Span]]:
+    if micro_batch is None:
+        return [list(spans[i : i + size]) for i in range(0, len(spans), size)]
     steps: list[list[Span]] = []
     room = 0
     for start, stop in spans:

@@ -25,6 +25,12 @@ from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError, ExchangeFailed, UsageError
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.step.buffers import ModelBuffers, RunningStatistics
+from shoal.fleet.step.checksum import (
+    CHECKSUM_SLOTS,
+    DATA_MISMATCH,
+    checksums_agree,
+    encode_checksum,
+)
 from shoal.fleet.step.device import (
     AUTOCAST_DTYPES,
     install_autocast,
@@ -46,7 +52,9 @@ from shoal.sync import AllReduce
 
 logger = logging.getLogger(__name__)
 
-_SIGNALS, _FIXED_SLOTS = 8, 18
+_DATA_CHECKSUM = 8
+_SIGNALS = _DATA_CHECKSUM + CHECKSUM_SLOTS
+_FIXED_SLOTS = _SIGNALS + 10
 _SAMPLES, _WEIGHT_LO, _WEIGHT_HI, _LOSS, _NONFINITE, _ABORTED, _SQUARES, _MICRO_BATCHES = range(8)
 _OVERFLOWS = _SQUARES  # Exact sums and noise estimates exclude each other.
 # float32 is exact for integers up to 2**24. Weights travel as two digits, which reach 2**36.
@@ -172,7 +180,7 @@ class StepExecutor:
             momentum=self.managed_optimizer.momentum,
             epoch_samples=self.progress.samples or 1,
         )
-        if (epoch := plan.start // self._at.epoch_samples) != self._checked_epoch:
+        if (epoch := self.progress.epoch) != self._checked_epoch:
             self._check_for_new_parameters()
             self._checked_epoch = epoch
             self.rates.mark_stepped()
@@ -193,7 +201,9 @@ class StepExecutor:
             self._norm_sync.begin(plan.membership.workers)
         self._micro_batches_done = 0
         self._local_sums, self.signals = [0.0] * _SIGNALS, [0.0] * (_FIXED_SLOTS - _SIGNALS)
-        self.defers_world_flags = False
+        if plan.checksum:
+            self._local_sums[_DATA_CHECKSUM:] = encode_checksum(plan.checksum)
+        self.defers_world_flags = self._data_differs = False
         self._sums: list[float] | None = None
         self._reduced: bool | None = None
         self._unedited: list[Tensor | None] | None = None
@@ -296,6 +306,8 @@ class StepExecutor:
         if can_commit:
             return self._commit()
         self._roll_back()
+        if self._data_differs:
+            raise UsageError(DATA_MISMATCH.format(step=self.progress.step))
         if sums is not None and sums[_NONFINITE]:
             raise DivergedError(
                 f"The loss is not finite at step {self.progress.step} (sample "
@@ -381,6 +393,11 @@ class StepExecutor:
             if self._sums[_ABORTED] or self._sums[_NONFINITE]:
                 return False
             if has_peers:
+                assert self._plan is not None
+                checksums = self._sums[_DATA_CHECKSUM:_SIGNALS]
+                if not checksums_agree(checksums, self._plan.membership.workers):
+                    self._data_differs = True
+                    return False
                 self.reducer.reduce_unbucketed(self._usage)
             if self._exact is not None:
                 self._exact.write_back()

@@ -43,13 +43,18 @@ class LocalProgress:
     def cursor(self) -> int:
         """The estimated samples that the fleet has trained, capped at the end of the epoch."""
         limit = self._progress.samples or 1
-        left = limit - self._progress.cursor % limit
+        left = limit - self._progress.offset
         return self._progress.cursor + min(self.since, left)
 
     @property
     def samples(self) -> int | None:
         """The length of the training set."""
         return self._progress.samples
+
+    @property
+    def epoch(self) -> int:
+        """The current epoch."""
+        return self._progress.epoch
 
     @property
     def row(self) -> str:

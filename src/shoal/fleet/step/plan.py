@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
-from shoal.data.cursor import epoch_end, step_span
+from shoal.data.cursor import step_span
 from shoal.data.shares import shares
 from shoal.distributed.base import Membership
 from shoal.fleet.batch_policy import BatchPolicy
@@ -17,11 +17,13 @@ class StepPlan:
     """The assignment of one step. Only ``micro_batches`` and ``shares`` differ between workers.
 
     Attributes:
-        start, stop: The step's samples, as cursor positions.
+        start, stop: The step's samples, counted over the run.
         global_batch: The global batch in samples. The last step of an epoch may have fewer.
         micro_batches: This process's micro-batches, as (start, stop) positions.
         shares: How many of them belong to each rank that this process runs.
         has_idle_workers: Whether some worker has no samples.
+        ends_epoch: Whether the rest of the epoch is skipped after this step.
+        checksum: Identifies the order of the data. Workers compare it before they commit.
     """
 
     membership: Membership
@@ -31,6 +33,8 @@ class StepPlan:
     micro_batches: tuple[tuple[int, int], ...]
     shares: tuple[int, ...]
     has_idle_workers: bool
+    ends_epoch: bool = False
+    checksum: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,7 +42,7 @@ class Batching:
     """The batch sizes of an epoch.
 
     Attributes:
-        samples: The length of the training set.
+        samples: Positions per epoch.
         local_batch: Samples per worker per step.
         micro_batch: Samples per forward pass, at most ``local_batch``.
     """
@@ -48,10 +52,12 @@ class Batching:
     local_batch: int
     micro_batch: int
 
-    def plan(self, cursor: int, membership: Membership) -> StepPlan:
-        """Plan the step that starts at ``cursor``."""
+    def plan(self, cursor: int, membership: Membership, stop: int | None = None) -> StepPlan:
+        """Plan the step that starts at ``cursor`` and does not pass ``stop``."""
         global_batch = self.policy.global_batch(self.local_batch, membership.workers)
-        span = step_span(cursor, self.samples, global_batch)
+        span = step_span(cursor, self.samples, global_batch)[
+            : None if stop is None else stop - cursor
+        ]
         assigned = _cached_shares(len(span), self.micro_batch, membership.workers)
         return StepPlan(
             membership=membership,
@@ -67,13 +73,24 @@ class Batching:
             has_idle_workers=any(not micro_batches for micro_batches in assigned),
         )
 
-    def upcoming(self, plan: StepPlan, index: int) -> Iterator[tuple[int, int]]:
-        """Yield this process's micro-batches after number ``index``, assuming the same membership."""
-        yield from plan.micro_batches[index + 1 :]
-        end = epoch_end(plan.start, self.samples)
-        while plan.stop < end:
-            plan = self.plan(plan.stop, plan.membership)
-            yield from plan.micro_batches
+    def count_micro_batches(self, workers: int) -> int:
+        """Count the micro-batches of a full step, over all workers."""
+        return -(-self.policy.global_batch(self.local_batch, workers) // self.micro_batch)
+
+    def plan_batches(
+        self, cursor: int, membership: Membership, batches: Sequence[tuple[int, int]]
+    ) -> StepPlan:
+        """Plan a step whose consecutive micro-batches are given."""
+        assigned = _cached_shares(len(batches), 1, membership.workers)
+        return StepPlan(
+            membership=membership,
+            start=cursor,
+            stop=batches[-1][1] if batches else cursor,
+            global_batch=self.policy.global_batch(self.local_batch, membership.workers),
+            micro_batches=tuple(batches[m.start] for r in membership.ranks for m in assigned[r]),
+            shares=tuple(len(assigned[rank]) for rank in membership.ranks),
+            has_idle_workers=not all(assigned),
+        )
 
 
 # Most steps of a run have the same sizes.

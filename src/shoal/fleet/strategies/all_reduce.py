@@ -9,7 +9,8 @@ from shoal.errors import ExchangeFailed
 from shoal.fleet import consistency
 from shoal.fleet.progress import GatherMessage, MessageKind, StopPoint
 from shoal.fleet.session import Lifecycle, WorkerSession
-from shoal.fleet.step.plan import Batching, StepPlan
+from shoal.fleet.step.checksum import checksums_agree
+from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import SyncStrategy
 
 # A leave is announced again if another worker fails in the same step.
@@ -35,11 +36,6 @@ class AllReduceStrategy(SyncStrategy):
     def _state_loaded(self) -> None:
         # While a catch-up is due, the state may be from before or from inside the loop body.
         self._is_stale = self.progress.catch_up_due
-
-    @property
-    def _batching(self) -> Batching:
-        assert self.session.source is not None
-        return self.session.source.batching
 
     def begin(self, kind: str) -> Membership:
         session = self.session
@@ -104,24 +100,30 @@ class AllReduceStrategy(SyncStrategy):
             self.stop(StopPoint.IN_EPOCH)
         if self.is_epoch_over or progress.stopped:
             return None
-        plan = self._open_step()
+        with self._reading():
+            plan = self.source.plan(self.membership)
+            if plan.start == plan.stop and not progress.offset:
+                raise self.source.empty_error()
+        if plan.start == plan.stop:  # resumed with a lower limit or a larger batch
+            session.end_epoch()
+            return None
+        session.update_total(plan.membership.workers)
+        self._open_step(plan)
         session.recorder.check_range(session.executor.rule, plan.global_batch)
-        session.recorder.check_idle(plan, self._batching.micro_batch)
+        session.recorder.check_idle(plan, self.source.batching.micro_batch)
         return plan
 
-    def _open_step(self) -> StepPlan:
+    def _open_step(self, plan: StepPlan) -> None:
         session, executor = self.session, self.session.executor
-        plan = self._batching.plan(self.progress.cursor, self.membership)
         session.open_step(plan)
         if not session.is_alone:
             # A planned leave waits for the catch-up: this may be the only worker with samples.
             self.progress.catch_up_due = executor.defers_world_flags = plan.has_idle_workers
             if consistency.is_checksum_step(self.progress.step):
                 executor.signals[_CHECKSUM:] = consistency.checksum_signals(executor.model)
-        return plan
 
     def upcoming(self, plan: StepPlan, index: int) -> Iterable[tuple[int, int]]:
-        return self._batching.upcoming(plan, index)
+        return self.source.upcoming(plan, index)
 
     def commit_step(self) -> bool:
         session = self.session
@@ -132,6 +134,10 @@ class AllReduceStrategy(SyncStrategy):
         if step is None:
             return False
         session.record_step(step)
+        if step.plan.ends_epoch or not self.progress.offset:
+            session.end_epoch()
+        else:
+            self.source.reader.release(self.progress.offset)
         session.report("compute", step.plan)
         return True
 
@@ -139,7 +145,7 @@ class AllReduceStrategy(SyncStrategy):
         summed, membership = self.session.executor.summed_signals, self.membership
         if not any(summed):
             return
-        if not consistency.checksums_agree(summed[_CHECKSUM:], membership.workers):
+        if not checksums_agree(summed[_CHECKSUM:], membership.workers):
             self.progress.catch_up_due = self._checksums_differ = True
         if any(summed[:_CHECKSUM]):
             self.progress.stopped = max(p for i, p in enumerate(_STOP_POINTS) if summed[i])
@@ -179,7 +185,7 @@ class AllReduceStrategy(SyncStrategy):
             if self.session.is_alone:
                 self.progress.stopped = point
                 break
-            self._open_step()
+            self._open_step(self.source.plan(self.membership))
             self.session.executor.signals[_STOP_POINTS.index(point)] = 1.0
             self.abort_step()
             self._catch_up()
@@ -197,7 +203,7 @@ class AllReduceStrategy(SyncStrategy):
             self.begin("train")
             if session.source is None or session.is_alone:
                 break
-            self._open_step()
+            self._open_step(self.source.plan(self.membership))
             self.abort_step()
         session.lifecycle = Lifecycle.LEFT
 

@@ -154,7 +154,11 @@ class AsyncStrategy(LocalStepStrategy):
         return True
 
     def _commit_sync_point(self) -> None:
-        sync_point, progress, batching = self.sync_points.present, self.progress, self._batching
+        sync_point, progress, batching = (
+            self.sync_points.present,
+            self.progress,
+            self.source.batching,
+        )
         membership, notes = sync_point.membership, sync_point.notes.values()
         samples = max(read_int(note, "accounted") for note in notes)
         samples += sum(read_int(note, "unshared") for note in notes)
@@ -200,12 +204,12 @@ class AsyncStrategy(LocalStepStrategy):
             is_due = rounds.rule.period is None and rounds.steps % DEFAULT_PERIOD_STEPS == 0
         if is_due:
             self._leases.commit_durable(self._own.count_durable)
-        self._leases.prefetch(self._batching)
+        self._leases.prefetch(self.source.batching)
         # Checked after every step, so that the first worker to arrive waits one step at most.
         if self._elastic.is_meeting_wanted:
             self._call_sync_point()
         elif lease.is_over:
-            self._leases.take(self._batching)
+            self._leases.take(self.source.batching)
         if is_due:
             self._prepare_checkpoint()
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from torch import nn
 
@@ -56,6 +57,20 @@ class SyncStrategy(ABC):
     @abstractmethod
     def begin(self, kind: str) -> Membership:
         """Finish pending communication and start a collective; see :meth:`WorkerSession.begin`."""
+
+    @property
+    def source(self) -> BatchSource:
+        assert self.session.source is not None
+        return self.session.source
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Unblock the peers if the user's sampler or stream raises an error."""
+        try:
+            yield
+        except Exception as error:
+            self.fail("batches", error)
+            raise
 
     def set_source(self, source: BatchSource) -> None:
         """Select the next epoch's data. Does not communicate."""

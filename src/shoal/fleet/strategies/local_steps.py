@@ -28,8 +28,10 @@ from shoal.fleet.rounds.output_model import WHICH, OutputModelCache, Which, sele
 from shoal.fleet.rounds.sync_point import SyncPointRunner, read_int
 from shoal.fleet.rounds.trigger import RoundRunner, RoundTrigger
 from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.source import BatchSource
+from shoal.fleet.step.checksum import DATA_MISMATCH
 from shoal.fleet.step.local import LocalStepExecutor
-from shoal.fleet.step.plan import Batching, StepPlan
+from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import SyncStrategy
 
 _log = logging.getLogger(__name__)
@@ -78,10 +80,12 @@ class LocalStepStrategy(SyncStrategy):
     def rule_driver(self) -> SyncDriver:
         return self.rounds
 
-    @property
-    def _batching(self) -> Batching:
-        assert self.session.source is not None
-        return self.session.source.batching
+    def set_source(self, source: BatchSource) -> None:
+        if self.rounds.shards == "fixed":
+            source.check_fixed_shards()
+        if self._trigger_name == "background":
+            source.fix_length('trigger="background"')
+        super().set_source(source)
 
     def state_dict(self) -> dict[str, Any]:
         # A worker that missed the exchange of an output model still takes part in evaluating it.
@@ -127,6 +131,7 @@ class LocalStepStrategy(SyncStrategy):
         return self.sync_points.meet(metadata, shrink_only=kind == "deliver")
 
     def _metadata(self) -> dict[str, object]:
+        label, checksum = self.source.reader.checksum if self.session.source else ("", 0)
         return {
             **self.rounds.metadata(),
             **self.accounts.metadata(),
@@ -137,6 +142,7 @@ class LocalStepStrategy(SyncStrategy):
             "keeps": self.session.is_checkpoint_due,
             "in_step": self.session.in_step,
             "stale": self._is_stale,
+            **({"read": label, "crc": checksum} if checksum else {}),
             "has_loop_state": self.session.replica.has_loop_state or self.rounds.reduces,
         }
 
@@ -147,6 +153,9 @@ class LocalStepStrategy(SyncStrategy):
 
     def _on_quorum(self, exchange: FleetExchange) -> None:
         """Called in every sync point, once all members have arrived."""
+        labels = self._gathered("read")
+        if len(set(zip(labels, self._gathered("crc"), strict=True))) > len(set(labels)):
+            raise UsageError(DATA_MISMATCH.format(step=self.progress.step))
         if self.session.lifecycle is Lifecycle.LEAVING and "deliver" in self._gathered("kind"):
             raise ShoalError("This worker left the loop while the others evaluate. Disconnecting.")
 
@@ -244,7 +253,7 @@ class LocalStepStrategy(SyncStrategy):
 
     def start_epoch(self) -> None:
         self._epoch = self.progress.epoch
-        if self.accounts.lease is None or self.accounts.lease.is_over:
+        if self.accounts.lease is None or self.accounts.lease.is_over or self.source.ends_early:
             self._synchronize()
             # A worker that joins at an epoch's last sync point has nothing to train in that epoch.
             self._epoch = self.sync_points.epoch
@@ -271,8 +280,7 @@ class LocalStepStrategy(SyncStrategy):
                 self.end_step(checkpoint=True)
             else:
                 break
-        assert session.source is not None
-        session.source.use_fixed_shards(self.accounts.shard_count)
+        self.source.use_fixed_shards(self.accounts.shard_count)
         self.rounds.before_step()
         session.recorder.check_range(self.executor.rule, self.executor.effective_batch)
         return self._open_step(lease)

@@ -63,15 +63,15 @@ class PeriodicStrategy(LocalStepStrategy):
         """``together``: the sync point contained a step, which used every lease."""
         sync_point, progress, accounts = self.sync_points.present, self.progress, self.accounts
         membership = sync_point.membership
-        accounts.begin(self._batching.samples)
+        accounts.begin(self.source.batching.samples)
         self._commit_samples(together=together)
         steps = [read_int(sync_point.notes[name], "step") for name in self.sync_points.known]
         progress.step = max([progress.step, *steps])
         progress.commit(token=membership.token)
         self._apply_requests()
 
-        lease_steps = self._trigger.lease_steps(self.rounds, DEFAULT_PERIOD_STEPS)
-        local_batch = accounts.assign(self._batching, steps=lease_steps)
+        with self._reading():
+            local_batch = self._take_lease()
         self.executor.clock.restart(membership.token, accounts.global_batch)
         self.executor.effective_batch = (
             accounts.global_batch if self.rounds.reduces else max(1, local_batch)
@@ -85,6 +85,28 @@ class PeriodicStrategy(LocalStepStrategy):
         self._end_sync_point()
         is_due = bool(sync_point.notes[membership.names[0]].get("keeps"))
         self._checkpoint_due = is_due and self.is_writer
+
+    def _take_lease(self) -> int:
+        """End the epoch if its data is used up, lease the next steps and return the local batch."""
+        source, progress, accounts = self.source, self.progress, self.accounts
+        workers = accounts.staying_workers
+        if source.ends_early and progress.offset:
+            if source.steps_left and not source.is_exhausted(workers):
+                source.reader.release(accounts.first_free_offset)
+            else:
+                accounts.skip_rest(is_primary=self.is_writer)
+        is_over = progress.epoch != self.sync_points.epoch
+        if is_over:
+            self.session.end_epoch()
+        steps = self._trigger.lease_steps(self.rounds, DEFAULT_PERIOD_STEPS)
+        if source.ends_early and (is_over or progress.stopped):
+            steps = 0  # the next epoch's data is not read before the script asks for it
+        elif source.ends_early:
+            steps = min(steps, source.steps_left)
+            if source.is_exhausted(1):
+                raise source.empty_error()
+            self.session.update_total(workers)
+        return accounts.assign(source, steps=steps)
 
     def _after_update(self, lease: WorkerLease, samples: int) -> None:
         self._trigger.stepped(self.rounds, is_over=lease.is_over)
