@@ -1,1 +1,1 @@
-"""Paired measurements; ``python -m benchmarks NAME``."""
+"""Paired benchmarks. Run them with ``python -m benchmarks NAME``."""

@@ -17,7 +17,7 @@ def main() -> None:
     listed = "; ".join(f"{name}: {','.join(module.GROUPS)}" for name, module in known.items())
     parser.add_argument("--rows", help=f"groups of rows, separated by commas. {listed}")
     parser.add_argument("--quick", action="store_true", help="fewer repeats")
-    parser.add_argument("--json", action="store_true", help="one document on stdout")
+    parser.add_argument("--json", action="store_true", help="print one JSON document to stdout")
     arguments = parser.parse_args()
     if arguments.name == "order":
         rows = order.run()
@@ -26,7 +26,7 @@ def main() -> None:
         groups = arguments.rows.split(",") if arguments.rows else module.GROUPS
         unknown = sorted(set(groups) - set(module.GROUPS))
         if unknown:
-            sys.exit(f"--rows {unknown[0]}; known are {', '.join(module.GROUPS)}")
+            sys.exit(f"Unknown row group {unknown[0]!r}. Choose from {', '.join(module.GROUPS)}.")
         rows = module.run(groups, quick=arguments.quick)
     if arguments.json:
         print(json.dumps({"rows": rows}))

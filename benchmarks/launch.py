@@ -1,4 +1,4 @@
-"""How the elastic benchmarks start processes, and what the loopback can carry."""
+"""Start benchmark processes and measure the loopback bandwidth."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ for _ in range(int(sys.argv[2])):
 
 
 def environment(variables: Mapping[str, str] | None = None) -> dict[str, str]:
-    """One thread per process on both sides."""
+    """Return an environment that uses one thread and can import this package."""
     paths = [str(Path(__file__).resolve().parents[1]), os.environ.get("PYTHONPATH", "")]
     return {
         **os.environ,
@@ -43,17 +43,27 @@ def shoal_run(
     )
 
 
-def set_pause(place: Path, paused: bool) -> None:
-    """Let the workers that look into ``place`` stand still, or go on."""
-    mark = place / "pause"
+def stop_process(process: subprocess.Popen[bytes], timeout_seconds: float = 30) -> None:
+    """Send SIGTERM, then SIGKILL if the process does not exit in time."""
+    process.terminate()
+    try:
+        process.wait(timeout_seconds)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+
+
+def set_pause(signal_dir: Path, paused: bool) -> None:
+    """Pause or resume the workers that watch ``signal_dir``."""
+    flag = signal_dir / "pause"
     if paused:
-        mark.touch()
+        flag.touch()
     else:
-        mark.unlink(missing_ok=True)
+        flag.unlink(missing_ok=True)
 
 
 def loopback_bytes_per_second(mebibytes: int = 64, times: int = 3) -> float:
-    """What one connection between two processes carries over the loopback; the median of some tries."""
+    """Measure the median bandwidth of one loopback connection between two processes."""
     speeds = []
     for _ in range(times):
         with socket.create_server(("127.0.0.1", 0)) as server:
@@ -61,11 +71,11 @@ def loopback_bytes_per_second(mebibytes: int = 64, times: int = 3) -> float:
             command = [sys.executable, "-c", _SEND, str(port), str(mebibytes)]
             with subprocess.Popen(command) as sender:
                 link, _ = server.accept()
-                buffer, got = bytearray(1 << 20), 0
-                begun = time.perf_counter()
+                buffer, received = bytearray(1 << 20), 0
+                started = time.perf_counter()
                 with link:
                     while count := link.recv_into(buffer):
-                        got += count
-                speeds.append(got / (time.perf_counter() - begun))
+                        received += count
+                speeds.append(received / (time.perf_counter() - started))
                 sender.wait(30)
     return statistics.median(speeds)

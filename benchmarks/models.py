@@ -19,7 +19,7 @@ BUCKET_BYTES = shoal.sync.AllReduce().bucket_bytes
 
 
 def mlp(sizes: tuple[int, ...]) -> nn.Module:
-    """A perceptron with ReLU between its layers."""
+    """Build a seeded ReLU MLP with the given layer widths."""
     torch.manual_seed(0)
     layers: list[nn.Module] = []
     for a, b in itertools.pairwise(sizes):
@@ -28,7 +28,7 @@ def mlp(sizes: tuple[int, ...]) -> nn.Module:
 
 
 def data(features: int, samples: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Noise with labels: only the time of a step matters here."""
+    """Return random inputs and labels."""
     generator = torch.Generator().manual_seed(1)
     x = torch.randn(samples, features, generator=generator)
     return x, torch.randint(0, 10, (samples,), generator=generator)

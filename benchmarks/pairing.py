@@ -14,13 +14,13 @@ RESAMPLES = 2000
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """One line of a benchmark.
+    """One benchmark result.
 
-    ``ours`` and ``theirs`` are costs (seconds, bytes) in ``unit``, ``ratio`` is ours / theirs, so below 1 is
-    better; ``interval`` its 95 % bootstrap interval over ``pairs`` pairs. Without a peer that did the same
-    work in the same run, ``theirs``, ``ratio`` and ``interval`` are None and ``same_work`` is False.
-    ``bound`` is what ``ours`` may cost by the row's own rule, ``of_bound`` the median of ours / bound, case
-    by case.
+    ``ours`` and ``theirs`` are costs in ``unit``. ``ratio`` is ours / theirs, so below 1 is better,
+    and ``interval`` is its 95 % bootstrap interval over ``pairs`` pairs. All three of ``theirs``,
+    ``ratio`` and ``interval`` are None without a baseline (``peer``). ``same_work`` is True if the
+    baseline did the same work in the same run. ``bound`` is the target for ``ours``, and
+    ``of_bound`` is the median of ours / bound over the cases.
     """
 
     name: str
@@ -37,7 +37,6 @@ class Row:
     note: str = ""
 
     def as_dict(self) -> dict[str, object]:
-        """Plain values for JSON."""
         return asdict(self)
 
 
@@ -50,7 +49,7 @@ def paired(
     peer: str,
     note: str = "",
 ) -> Row:
-    """A row from costs measured in pairs: the median ratio and its bootstrap interval."""
+    """Summarize paired costs by their median ratio and its bootstrap interval."""
     assert len(ours) == len(theirs) and ours, "costs come in pairs"
     ratios = np.asarray(ours, dtype=float) / np.asarray(theirs, dtype=float)
     rng = np.random.default_rng(0)
@@ -72,38 +71,37 @@ def paired(
 
 
 def measured(name: str, unit: str, values: Sequence[float], note: str = "") -> Row:
-    """A row without a peer: the median, with the worst and the number of cases in the note."""
-    said = f"worst {max(values):.4g} of {len(values)}"
+    """Summarize costs without a baseline by their median. The note gives the worst case."""
+    summary = f"worst {max(values):.4g} of {len(values)}"
     return Row(
         name=name,
         unit=unit,
         ours=statistics.median(values),
-        note=f"{said}; {note}" if note else said,
+        note=f"{summary}; {note}" if note else summary,
     )
 
 
 def bounded(
     name: str, unit: str, values: Sequence[float], bounds: Sequence[float], note: str = ""
 ) -> Row:
-    """A row whose cases each have a bound: medians of both and of their ratios, and the worst ratio."""
+    """Summarize costs that each have a target by their median and worst ratio to it."""
     assert len(values) == len(bounds) and values, "each case has a bound"
     ratios = [value / bound for value, bound in zip(values, bounds, strict=True)]
     bound, of_bound = statistics.median(bounds), statistics.median(ratios)
     within = sum(ratio <= 1.0 for ratio in ratios)
-    said = f"bound {bound:.4g}, ours/bound {of_bound:.3f}, worst {max(ratios):.3f}; "
-    said += f"{within} of {len(values)} within; worst {max(values):.4g}"
+    summary = f"bound {bound:.4g}, ours/bound {of_bound:.3f}, worst {max(ratios):.3f}; "
+    summary += f"{within} of {len(values)} within; worst {max(values):.4g}"
     return Row(
         name=name,
         unit=unit,
         ours=statistics.median(values),
         bound=bound,
         of_bound=of_bound,
-        note=f"{said}; {note}" if note else said,
+        note=f"{summary}; {note}" if note else summary,
     )
 
 
 def format_row(row: dict[str, object]) -> str:
-    """One row for a person."""
     text = f"{row['name']:<22} {row['ours']:>12.5g}"
     if row.get("ratio") is not None:
         interval = row.get("interval")

@@ -1,8 +1,6 @@
-"""What elasticity costs: step time against plain DDP, and time without progress at every kind of change.
+"""The cost of elasticity: step time against DDP, and the stall at each membership change.
 
-    python -m benchmarks elastic [--json] [--rows step,kill,leave,join,coordinator,memory] [--quick]
-
-Everything runs on loopback with the defaults that users of ``shoal run`` get.
+Everything runs on loopback with the defaults of ``shoal run``.
 """
 
 from __future__ import annotations
@@ -22,14 +20,11 @@ SIZES = ("13k", "351k", "3m")
 GROUPS = ("step", "memory", "kill", "leave", "join", "coordinator", "order")
 
 
-# -- (a) step time and (e) memory ---------------------------------------------------------------------
-
-
 def step_rows(out: Path, *, pairs: int) -> list[Row]:
-    """Seconds a step at three sizes, shoal against DDP in the same two processes, alternating."""
+    """Compare step time with DDP at three model sizes, alternating in the same two processes."""
     rows = []
     for size in SIZES:
-        worker_files(out, size, "None", pairs)
+        run_step_workers(out, size, "None", pairs)
         result = json.loads((out / f"{size}-None-w0.json").read_text())
         ours = [a for a, _ in result["pairs"]]
         theirs = [b for _, b in result["pairs"]]
@@ -47,12 +42,12 @@ def step_rows(out: Path, *, pairs: int) -> list[Row]:
 
 
 def memory_rows(out: Path) -> list[Row]:
-    """Peak resident bytes of one of two workers at 3 M parameters, beyond nothing and beyond DDP."""
+    """Compare the peak resident memory of one of two workers with DDP at 3 M parameters."""
     peaks = {}
     for side in ("shoal", "ddp"):
-        worker_files(out, "3m", side, 1)
+        run_step_workers(out, "3m", side, 1)
         peaks[side] = json.loads((out / f"3m-{side}-w0.json").read_text())["peak_bytes"]
-    beyond = peaks["shoal"] - peaks["ddp"]
+    extra_bytes = peaks["shoal"] - peaks["ddp"]
     return [
         Row(
             name="memory_3m",
@@ -63,12 +58,12 @@ def memory_rows(out: Path) -> list[Row]:
             ratio=peaks["shoal"] / peaks["ddp"],
             pairs=1,
             same_work=True,
-            note=f"{beyond / 2**20:+.1f} MiB against DDP; both import shoal",
+            note=f"{extra_bytes / 2**20:+.1f} MiB against DDP; both import shoal",
         )
     ]
 
 
-def worker_files(out: Path, size: str, side: str, pairs: int) -> None:
+def run_step_workers(out: Path, size: str, side: str, pairs: int) -> None:
     """Run two step workers and leave their result files in ``out``."""
     arguments = [str(HERE / "step_worker.py"), "--size", size, "--out", str(out)]
     arguments += ["--pairs", str(pairs)]
@@ -76,26 +71,25 @@ def worker_files(out: Path, size: str, side: str, pairs: int) -> None:
         arguments += ["--only", side]
     run = shoal_run(*arguments, directory=out / f"run-{size}-{side}", workers=2)
     if run.wait(600) != 0:
-        raise RuntimeError(f"step workers of size {size} failed; see {out}")
+        raise RuntimeError(f"The step workers of size {size} failed. See {out}.")
 
 
 def run(groups: Sequence[str] = GROUPS, *, quick: bool = False) -> list[dict[str, object]]:
-    """All rows of the groups asked for."""
     rows: list[dict[str, object]] = []
     with tempfile.TemporaryDirectory(prefix="shoal-bench-") as folder:
         out = Path(folder)
-        made: list[Row] = []
+        results: list[Row] = []
         if "step" in groups:
-            made += step_rows(out, pairs=10 if quick else 40)
+            results += step_rows(out, pairs=10 if quick else 40)
         if "memory" in groups:
-            made += memory_rows(out)
+            results += memory_rows(out)
         if "kill" in groups or "join" in groups:
-            made += kill_and_join_rows(out, kills=6 if quick else 24, pairs=1 if quick else 4)
+            results += kill_and_join_rows(out, kills=6 if quick else 24, pairs=1 if quick else 4)
         if "leave" in groups:
-            made += leave_rows(out, leaves=2 if quick else 8)
+            results += leave_rows(out, leaves=2 if quick else 8)
         if "coordinator" in groups:
-            made += coordinator_rows(out, times=3 if quick else 20)
-        rows += [row.as_dict() for row in made]
+            results += coordinator_rows(out, times=3 if quick else 20)
+        rows += [row.as_dict() for row in results]
     if "order" in groups:
         rows += order_rows()
     return rows

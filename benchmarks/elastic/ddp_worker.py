@@ -1,8 +1,8 @@
-"""The peer of ``shoal_worker.py``: the same model and data under DistributedDataParallel and torchrun.
+"""The baseline for ``shoal_worker.py``: the same model and data under DDP and torchrun.
 
-It keeps nothing over a restart, which is to its advantage: a real run would load a checkpoint. Signals lie
-in the directory ``SHOAL_BENCH_PLACE``: ``pause`` as there; ``pid-RANK`` is this process, ``first-RANK`` the
-time of its first optimizer step since it was started.
+It loads no checkpoint after a restart, which favors the baseline. In ``SHOAL_BENCH_SIGNAL_DIR`` it
+obeys ``pause``, writes its pid to ``pid-RANK``, and writes the time of its first step to
+``first-RANK``.
 """
 
 from __future__ import annotations
@@ -19,17 +19,16 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.models import BUCKET_BYTES, LAYERS, LOCAL_BATCH, data, mlp
 
 
-def tell(path: Path, value: object) -> None:
-    """Write a small file at once: a reader sees all of it or nothing."""
-    draft = path.with_suffix(".draft")
-    draft.write_text(repr(value))
-    draft.rename(path)
+def write_atomically(path: Path, value: object) -> None:
+    temporary = path.with_suffix(".draft")
+    temporary.write_text(repr(value))
+    temporary.rename(path)
 
 
 def main() -> None:
     torch.set_num_threads(1)
-    place = Path(os.environ["SHOAL_BENCH_PLACE"])
-    pause = str(place / "pause")
+    signal_dir = Path(os.environ["SHOAL_BENCH_SIGNAL_DIR"])
+    pause = str(signal_dir / "pause")
     dist.init_process_group("gloo")
     rank, workers = dist.get_rank(), dist.get_world_size()
     sizes = LAYERS[os.environ["SHOAL_BENCH_SIZE"]]
@@ -38,7 +37,7 @@ def main() -> None:
     )
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     x, y = data(sizes[0], 1 << 14)
-    tell(place / f"pid-{rank}", os.getpid())
+    write_atomically(signal_dir / f"pid-{rank}", os.getpid())
     steps = 0
     while True:
         order = torch.randperm(len(x), generator=torch.Generator().manual_seed(steps))
@@ -46,13 +45,13 @@ def main() -> None:
             while os.path.exists(pause):
                 time.sleep(0.02)
             first = (batch * workers + rank) * LOCAL_BATCH
-            mine = order[first : first + LOCAL_BATCH]
+            indices = order[first : first + LOCAL_BATCH]
             optimizer.zero_grad()
-            functional.cross_entropy(model(x[mine]), y[mine]).backward()
+            functional.cross_entropy(model(x[indices]), y[indices]).backward()
             optimizer.step()
             steps += 1
             if steps == 1:
-                tell(place / f"first-{rank}", time.time())
+                write_atomically(signal_dir / f"first-{rank}", time.time())
 
 
 if __name__ == "__main__":

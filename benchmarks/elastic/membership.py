@@ -1,7 +1,6 @@
-"""Time without progress at changes of membership: kills, joins, planned leaves, a coordinator's restart.
+"""Stalls caused by kills, joins, planned leaves and coordinator restarts.
 
-Three workers under ``shoal run`` with the defaults that users get train without an end
-(``shoal_worker.py``); the times are those of their commits.
+Three ``shoal_worker.py`` processes train under ``shoal run``. Stalls come from their commit times.
 """
 
 from __future__ import annotations
@@ -15,26 +14,24 @@ import sys
 import time
 from pathlib import Path
 
-from benchmarks.elastic.shoal_job import Watched
-from benchmarks.elastic.torchrun_job import Torchrun
+from benchmarks.elastic.shoal_job import ShoalJob
+from benchmarks.elastic.torchrun_job import TorchrunJob
 from benchmarks.launch import environment, loopback_bytes_per_second
 from benchmarks.models import LAYERS
 from benchmarks.pairing import Row, bounded, measured, paired
 
-# Its gradients are 1.4 MB; half of a step on two cores is their reduction.
+# 1.4 MB of gradients: on two cores, the all-reduce takes half of a step.
 KILL_SIZE = "351k"
-# After a change its traces are gone by then: a process that ends, one that starts.
+# Long enough for the load of an exiting or starting process to pass.
 SETTLE_SECONDS = 0.5
 
-
-# -- kills and joins -----------------------------------------------------------------------------------
 
 KINDS = ("random", "mid_reduction", "store_owner")
 
 
 def kill_and_join_rows(out: Path, *, kills: int, pairs: int) -> list[Row]:
-    """SIGKILLs, a third of each kind; the replacements' joins; and some beside torchrun's."""
-    fleet = Watched(out / "kills", 3, KILL_SIZE)
+    """Measure each kind of SIGKILL, the joins of the replacements, and ``pairs`` kills under torchrun."""
+    job = ShoalJob(out / "kills", 3, KILL_SIZE)
     peer = None
     rng = random.Random(7)
     gaps: dict[str, list[float]] = {kind: [] for kind in KINDS}
@@ -44,23 +41,23 @@ def kill_and_join_rows(out: Path, *, kills: int, pairs: int) -> list[Row]:
         for i in range(kills):
             time.sleep(rng.uniform(0.2, 0.7))
             kind = KINDS[i % len(KINDS)]
-            gaps[kind].append(_kill(fleet, kind, i // len(KINDS), rng))
-            fleet.wait_for(3)
-        step = fleet.step_seconds()
-        joins = join_rows(fleet, step)
+            gaps[kind].append(_kill(job, kind, i // len(KINDS), rng))
+            job.wait_for(3)
+        step = job.step_seconds()
+        joins = join_rows(job, step)
         if pairs:
-            fleet.pause(True)
-            peer = Torchrun(out / "torchrun", 3, KILL_SIZE)
-            ours, theirs = _pairs_with(peer, fleet, pairs, rng)
-        restarts = _restarts(fleet)
+            job.pause(True)
+            peer = TorchrunJob(out / "torchrun", 3, KILL_SIZE)
+            ours, theirs = _kill_alternately(peer, job, pairs, rng)
+        restarts = _count_restarts(job)
     finally:
-        fleet.stop()
+        job.stop()
         if peer is not None:
             peer.stop()
     unit = "seconds to the survivors' next commit"
-    every = [gap for kind in KINDS for gap in gaps[kind]]
+    all_gaps = [gap for kind in KINDS for gap in gaps[kind]]
     note = f"{restarts} restarts of survivors; median step {step * 1e3:.1f} ms"
-    rows = [measured("kill_gap", unit, every, note)]
+    rows = [measured("kill_gap", unit, all_gaps, note)]
     rows += [measured(f"kill_gap_{kind}", unit, gaps[kind]) for kind in KINDS if gaps[kind]]
     if theirs:
         rows.append(
@@ -69,63 +66,63 @@ def kill_and_join_rows(out: Path, *, kills: int, pairs: int) -> list[Row]:
                 "seconds from a kill to the next optimizer step",
                 ours,
                 theirs,
-                peer="torchrun --standalone --max-restarts, DDP on gloo, nothing kept",
-                note="three workers each; one side rests while the other is killed",
+                peer="torchrun --standalone --max-restarts, DDP on gloo, no checkpoint",
+                note="three workers each; one job is paused while the other is killed",
             )
         )
     return rows + joins
 
 
-def _pairs_with(
-    peer: Torchrun, fleet: Watched, pairs: int, rng: random.Random
+def _kill_alternately(
+    peer: TorchrunJob, job: ShoalJob, pairs: int, rng: random.Random
 ) -> tuple[list[float], list[float]]:
-    """Kill one worker here and one there, in turn; the side that is not measured stands still."""
+    """Kill a worker of each job in turn, while the other job is paused."""
     ours, theirs = [], []
     for i in range(pairs):
         peer.pause(True)
-        fleet.pause(False)
-        fleet.wait_for(3)
+        job.pause(False)
+        job.wait_for(3)
         time.sleep(rng.uniform(0.2, 0.7))
-        ours.append(_kill(fleet, "random", i, rng))
-        fleet.wait_for(3)
-        fleet.pause(True)
+        ours.append(_kill(job, "random", i, rng))
+        job.wait_for(3)
+        job.pause(True)
         peer.pause(False)
         time.sleep(rng.uniform(0.7, 1.2))
         theirs.append(peer.kill(i % 3))
     return ours, theirs
 
 
-def _kill(fleet: Watched, kind: str, number: int, rng: random.Random) -> float:
-    """Kill one worker and wait for the others' next commits; a step it had a part in does not count."""
-    names = fleet.names()
+def _kill(job: ShoalJob, kind: str, number: int, rng: random.Random) -> float:
+    """Kill one worker and return the seconds until the survivors commit a step without it."""
+    names = job.names()
     if kind == "mid_reduction":
         victim = names[number % len(names)]
-        since = fleet.kill_in_reduction(victim)
+        since = job.kill_in_reduction(victim)
     else:
         victim = names[0] if kind == "store_owner" else rng.choice(names[1:])
-        since = fleet.kill(victim)
-    return fleet.gap([name for name in names if name != victim], since, below=len(names))
+        since = job.kill(victim)
+    return job.gap([name for name in names if name != victim], since, below=len(names))
 
 
-def join_rows(fleet: Watched, step: float) -> list[Row]:
-    """The stall of each join against its bound.
+def join_rows(job: ShoalJob, step: float) -> list[Row]:
+    """Compare the stall of each join with its bound.
 
-    The bound is two steps, the reconfiguration (the quorum and the connections, which members make beside
-    their steps, and what they stand still for in ``start_step``) and the state's bytes over the loopback's
-    measured bandwidth. A second row leaves out of the bound what is done beside the steps.
+    The bound is two steps, plus the reconfiguration, plus the state size over the measured loopback
+    bandwidth. Reconfiguration is the time blocked in ``start_step`` plus the background work on the
+    quorum and the connections. The strict bound omits the background work.
     """
     speed = loopback_bytes_per_second()
     size = state_bytes(KILL_SIZE)
-    measured_changes = fleet.changes(2, 3)
+    measured_changes = job.changes(2, 3)
     stalls, bounds, strict = [], [], []
-    for row in fleet.events():
+    for row in job.events():
         if row["kind"] != "join" or (row["workers_before"], row["workers_after"]) != (2, 3):
             continue
         near = [c for c in measured_changes if abs(c["time"] - row["time"]) < 2.0]
         if near:
             stalls.append(row["seconds_without_progress"])
             strict.append(2 * step + max(c["seconds"] for c in near) + size / speed)
-            bounds.append(strict[-1] + max(c["beside"] for c in near))
+            bounds.append(strict[-1] + max(c["background"] for c in near))
     if not stalls:
         return []
     note = f"two steps of {step * 1e3:.1f} ms, the reconfiguration, {size / 2**20:.1f} MiB at "
@@ -133,51 +130,44 @@ def join_rows(fleet: Watched, step: float) -> list[Row]:
     unit = "seconds without a commit at a join"
     return [
         bounded("join_stall", unit, stalls, bounds, note),
-        bounded(
-            "join_stall_strict", unit, stalls, strict, "as above without what is done beside steps"
-        ),
+        bounded("join_stall_strict", unit, stalls, strict, "the bound omits background work"),
     ]
 
 
 def state_bytes(size: str) -> int:
-    """Weights and momentum of a perceptron of ``step_worker.LAYERS``, in float32."""
+    """Return the size of a model's float32 weights and momentum."""
     layers = LAYERS[size]
     return 2 * 4 * sum(a * b + b for a, b in itertools.pairwise(layers))
 
 
-# -- leaves and the coordinator ---------------------------------------------------------------------
-
-
 def leave_rows(out: Path, *, leaves: int) -> list[Row]:
-    """Planned leaves by ``shoal resize``, each after the same command that changes nothing.
+    """Measure planned leaves requested with ``shoal resize``.
 
-    What the others wait is the time between their commits around the change; what it costs them is seen beside
-    the other command, whose process and messages load the machine just as much.
+    The baseline is a resize to the current size, whose process and messages load the machine
+    equally.
     """
-    fleet = Watched(out / "leaves", 3)
+    job = ShoalJob(out / "leaves", 3)
     gaps: list[float] = []
     waits: list[float] = []
     longest: dict[int, list[float]] = {3: [], 2: []}
     try:
         for _ in range(leaves):
-            step = fleet.step_seconds()
-            survivors = fleet.names()[:2]
+            step = job.step_seconds()
+            survivors = job.names()[:2]
             for workers in longest:
                 since = time.time()
-                _resize(fleet.directory, workers)
-                fleet.wait_for(workers)
+                _resize(job.directory, workers)
+                job.wait_for(workers)
                 time.sleep(SETTLE_SECONDS)
-                longest[workers].append(fleet.longest_step(survivors, since, time.time()))
-            gap = [r for r in fleet.events() if r["kind"] == "leave"][-1][
-                "seconds_without_progress"
-            ]
+                longest[workers].append(job.longest_step(survivors, since, time.time()))
+            gap = [r for r in job.events() if r["kind"] == "leave"][-1]["seconds_without_progress"]
             gaps.append(gap)
             waits.append(gap / step - 1.0)
-            _resize(fleet.directory, 3)
-            fleet.wait_for(3)
+            _resize(job.directory, 3)
+            job.wait_for(3)
             time.sleep(SETTLE_SECONDS)
     finally:
-        fleet.stop()
+        job.stop()
     unit = "seconds of the longest step around a command"
     worst = f"worst {max(longest[2]):.4g} and {max(longest[3]):.4g}"
     return [
@@ -195,34 +185,31 @@ def leave_rows(out: Path, *, leaves: int) -> list[Row]:
 
 
 def coordinator_rows(out: Path, *, times: int) -> list[Row]:
-    """The coordinator and a worker are killed together: from its return to the next commit."""
-    fleet = Watched(out / "coordinator", 3)
-    back = []
+    """Kill the coordinator and a worker, then time from the coordinator's restart to the next commit."""
+    job = ShoalJob(out / "coordinator", 3)
+    delays = []
     try:
         for _ in range(times):
-            pids = fleet.pids()
-            victim = fleet.names()[-1]
-            lighthouse = _coordinator_pid(fleet.process.pid)
+            pids = job.pids()
+            victim = job.names()[-1]
+            lighthouse = _coordinator_pid(job.process.pid)
             os.kill(lighthouse, signal.SIGKILL)
             os.kill(pids[victim], signal.SIGKILL)
             killed = time.time()
             survivors = [name for name in pids if name != victim]
-            fleet.gap(survivors, killed + 0.02, settle=30)
+            job.gap(survivors, killed + 0.02, timeout_seconds=50)
             returned = [
                 r["time"]
-                for r in fleet.events()
+                for r in job.events()
                 if r["kind"] == "coordinator_restarted" and r["time"] > killed
             ]
             since = returned[0] if returned else killed
-            nexts = [fleet.next_commit(name, killed + 0.02) or killed for name in survivors]
-            back.append(max(0.0, max(nexts) - since))
-            fleet.wait_for(3)
+            commit_times = [job.next_commit(name, killed + 0.02) or killed for name in survivors]
+            delays.append(max(0.0, max(commit_times) - since))
+            job.wait_for(3)
     finally:
-        fleet.stop()
-    return [measured("coordinator_restart", "seconds from its return to the next commit", back)]
-
-
-# -- parts --------------------------------------------------------------------------------------------
+        job.stop()
+    return [measured("coordinator_restart", "seconds from its return to the next commit", delays)]
 
 
 def _resize(directory: Path, workers: int) -> None:
@@ -230,9 +217,9 @@ def _resize(directory: Path, workers: int) -> None:
     subprocess.run(command, check=True, env=environment(), stdout=subprocess.DEVNULL)
 
 
-def _restarts(fleet: Watched) -> int:
-    """Workers that ended without having been killed by us."""
-    ended = [row for row in fleet.events() if row["kind"] == "worker_exited"]
+def _count_restarts(job: ShoalJob) -> int:
+    """Count workers that exited without being killed by the benchmark."""
+    ended = [row for row in job.events() if row["kind"] == "worker_exited"]
     return sum(row.get("code") != -signal.SIGKILL for row in ended)
 
 
@@ -241,4 +228,4 @@ def _coordinator_pid(supervisor: int) -> int:
     for child in children:
         if b"coordinator" in Path(f"/proc/{child}/cmdline").read_bytes():
             return int(child)
-    raise RuntimeError("the supervisor has no coordinator process")
+    raise RuntimeError("The supervisor has no coordinator process.")

@@ -1,11 +1,11 @@
-"""A worker that trains a perceptron until it is stopped; ``benchmarks/elastic_changes.py`` disturbs it.
+"""A worker that trains an MLP until it is stopped.
 
-SHOAL_BENCH_SIZE   which one (see ``step_worker.LAYERS``); 13k by default
-SHOAL_BENCH_PLACE  a directory for signals: while ``pause`` is there it does nothing; when ``kill-NAME``
-                   is there, worker NAME writes the time to ``killed-NAME`` and kills itself in its next
-                   exchange, after its gradients were sent and before the others' have arrived; into
-                   ``changes-NAME.jsonl`` it writes how long each change of membership took: what it
-                   stood still for it, and what it prepared beside its steps
+``SHOAL_BENCH_SIZE`` selects the model (default 13k). ``SHOAL_BENCH_SIGNAL_DIR`` holds these files:
+
+- ``pause``: the worker sleeps while it exists.
+- ``kill-NAME``: worker NAME writes the time to ``killed-NAME`` and kills itself after launching its
+  next all-reduce.
+- ``changes-NAME.jsonl``: the blocking and background time of each membership change.
 """
 
 from __future__ import annotations
@@ -25,52 +25,50 @@ from benchmarks.models import LAYERS, LOCAL_BATCH, data, mlp
 from shoal.distributed.elastic.reconfiguration import BackgroundReconfiguration
 
 
-class Signals:
-    """What the benchmark wants of this worker, and what it hears from it."""
+class SignalFiles:
+    """The files through which the benchmark controls and observes this worker."""
 
-    def __init__(self, place: Path, name: str) -> None:
-        self._pause = str(place / "pause")
-        self._kill = str(place / f"kill-{name}")
-        self._killed = place / f"killed-{name}"
-        self._changes = (place / f"changes-{name}.jsonl").open("a", buffering=1)
+    def __init__(self, signal_dir: Path, name: str) -> None:
+        self._pause = str(signal_dir / "pause")
+        self._kill = str(signal_dir / f"kill-{name}")
+        self._killed = signal_dir / f"killed-{name}"
+        self._changes = (signal_dir / f"changes-{name}.jsonl").open("a", buffering=1)
 
-    def pause(self) -> None:
-        """Wait as long as the benchmark measures something else."""
+    def wait_while_paused(self) -> None:
         while os.path.exists(self._pause):
             time.sleep(0.02)
 
-    def die(self) -> None:
-        """Between the launch of the reductions and the wait for them: SIGKILL, if it was asked for."""
+    def kill_if_requested(self) -> None:
         if os.path.exists(self._kill):
             self._killed.write_text(repr(time.time()))
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def watch(self, world: Any) -> None:
-        """Time every ``start_step`` that brings another membership, and what was prepared for it before."""
-        start_step, prepare, workers, beside = (
+    def time_changes(self, world: Any) -> None:
+        """Time each ``start_step`` that changes the world size, and its background preparation."""
+        start_step, prepare, workers, background = (
             world.start_step,
             BackgroundReconfiguration._prepare,
             0,
             0.0,
         )
 
-        def prepared(ahead: BackgroundReconfiguration) -> None:
-            nonlocal beside
-            begun = time.time()
-            prepare(ahead)
-            beside = time.time() - begun
+        def timed_prepare(reconfiguration: BackgroundReconfiguration) -> None:
+            nonlocal background
+            started = time.time()
+            prepare(reconfiguration)
+            background = time.time() - started
 
-        BackgroundReconfiguration._prepare = prepared
+        BackgroundReconfiguration._prepare = timed_prepare
 
-        def timed(**how: Any) -> Any:
-            nonlocal workers, beside
-            begun = time.time()
-            membership = start_step(**how)
+        def timed(**options: Any) -> Any:
+            nonlocal workers, background
+            started = time.time()
+            membership = start_step(**options)
             if membership.workers != workers:
-                row = {"time": begun, "seconds": time.time() - begun}
-                row |= {"before": workers, "after": membership.workers, "beside": beside}
+                row = {"time": started, "seconds": time.time() - started}
+                row |= {"before": workers, "after": membership.workers, "background": background}
                 self._changes.write(json.dumps(row) + "\n")
-                workers, beside = membership.workers, 0.0
+                workers, background = membership.workers, 0.0
             return membership
 
         world.start_step = timed
@@ -81,14 +79,14 @@ def main() -> None:
     model = mlp(sizes)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     fleet = shoal.init(model, optimizer, scaling=shoal.scaling.Dynamic(reference_batch=LOCAL_BATCH))
-    signals = Signals(Path(os.environ["SHOAL_BENCH_PLACE"]), os.environ["SHOAL_WORKER"])
-    signals.watch(fleet._world)
+    signals = SignalFiles(Path(os.environ["SHOAL_BENCH_SIGNAL_DIR"]), os.environ["SHOAL_WORKER"])
+    signals.time_changes(fleet._world)
     training = data(sizes[0], 1 << 14)
     for _ in fleet.epochs(1_000_000):
         for x, y in fleet.batches(training, local_batch=LOCAL_BATCH):
-            signals.pause()
+            signals.wait_while_paused()
             fleet.backward(functional.cross_entropy(model(x), y))
-            signals.die()
+            signals.kill_if_requested()
             fleet.step()
 
 

@@ -1,7 +1,6 @@
-"""One of two workers that train the same model by shoal and by DistributedDataParallel, block by block.
+"""One of two workers that train the same model with shoal and with DDP, in alternating blocks.
 
-Started by ``benchmarks/elastic.py`` under ``shoal run``: both sides live in the same two processes, use one
-thread, the same bucket size, data, model and optimizer, and alternate in short blocks.
+Both sides share the processes, and use one thread and the same bucket size, data and optimizer.
 """
 
 from __future__ import annotations
@@ -22,34 +21,34 @@ import shoal
 from benchmarks.models import BUCKET_BYTES, LAYERS, LOCAL_BATCH, data, mlp
 
 
-class Shoal:
-    """The loop of the README, ``steps`` at a time."""
+class ShoalTrainer:
+    """The README's training loop, advanced a block of steps at a time."""
 
     def __init__(self, sizes: tuple[int, ...], samples: int) -> None:
         self.model = mlp(sizes)
         optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01, momentum=0.9)
         self.fleet = shoal.init(self.model, optimizer)
         self.data = data(sizes[0], samples)
-        self.batches = self.forever()
+        self.batches = self.train_forever()
         next(self.batches)
 
-    def forever(self):
+    def train_forever(self):
         for _ in self.fleet.epochs(1_000_000):
             for x, y in self.fleet.batches(self.data, local_batch=LOCAL_BATCH):
                 yield
                 self.fleet.backward(functional.cross_entropy(self.model(x), y))
                 self.fleet.step()
 
-    def block(self, steps: int) -> float:
-        """Seconds a step."""
+    def time_block(self, steps: int) -> float:
+        """Train and return the seconds per step."""
         start = time.perf_counter()
         for _ in range(steps):
             next(self.batches)
         return (time.perf_counter() - start) / steps
 
 
-class Ddp:
-    """The same by DistributedDataParallel on gloo, each rank its half of a fresh permutation."""
+class DdpTrainer:
+    """The same loop with DDP on Gloo. Each rank takes half of each epoch's permutation."""
 
     def __init__(
         self, sizes: tuple[int, ...], samples: int, rank: int, store: Path, bucket_bytes: int
@@ -65,26 +64,26 @@ class Ddp:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01, momentum=0.9)
         self.data = data(sizes[0], samples)
         self.order = torch.randperm(samples)
-        self.at = 0
+        self.cursor = 0
 
-    def block(self, steps: int) -> float:
-        """Seconds a step."""
+    def time_block(self, steps: int) -> float:
+        """Train and return the seconds per step."""
         x, y = self.data
         start = time.perf_counter()
         for _ in range(steps):
-            if self.at + 2 * LOCAL_BATCH > len(x):
-                self.order, self.at = torch.randperm(len(x)), 0
-            first = self.at + self.rank * LOCAL_BATCH
-            mine = self.order[first : first + LOCAL_BATCH]
-            self.at += 2 * LOCAL_BATCH
+            if self.cursor + 2 * LOCAL_BATCH > len(x):
+                self.order, self.cursor = torch.randperm(len(x)), 0
+            first = self.cursor + self.rank * LOCAL_BATCH
+            indices = self.order[first : first + LOCAL_BATCH]
+            self.cursor += 2 * LOCAL_BATCH
             self.optimizer.zero_grad()
-            functional.cross_entropy(self.model(x[mine]), y[mine]).backward()
+            functional.cross_entropy(self.model(x[indices]), y[indices]).backward()
             self.optimizer.step()
         return (time.perf_counter() - start) / steps
 
 
 def peak_bytes() -> int:
-    """The largest resident size this process has had."""
+    """Return the peak resident size of this process."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
@@ -102,32 +101,32 @@ def main() -> None:
     store = arguments.out / f"store-{arguments.size}-{arguments.only}"
     result: dict[str, object] = {}
     if arguments.only == "ddp":
-        # The supervisor's barrier is not needed here; DDP gathers by itself.
-        ddp = Ddp(sizes, samples, int(name.lstrip("w")), store, BUCKET_BYTES)
-        ddp.block(arguments.steps * 10)
+        # DDP has its own rendezvous and does not need the supervisor's start barrier.
+        ddp = DdpTrainer(sizes, samples, int(name.lstrip("w")), store, BUCKET_BYTES)
+        ddp.time_block(arguments.steps * 10)
         result = {"peak_bytes": peak_bytes()}
     elif arguments.only == "shoal":
-        ours = Shoal(sizes, samples)
-        ours.block(arguments.steps * 10)
+        ours = ShoalTrainer(sizes, samples)
+        ours.time_block(arguments.steps * 10)
         result = {"peak_bytes": peak_bytes()}
     else:
-        ours = Shoal(sizes, samples)
-        ddp = Ddp(sizes, samples, ours.fleet.rank, store, BUCKET_BYTES)
+        ours = ShoalTrainer(sizes, samples)
+        ddp = DdpTrainer(sizes, samples, ours.fleet.rank, store, BUCKET_BYTES)
         for side in (ours, ddp):
-            side.block(3 * arguments.steps)
+            side.time_block(3 * arguments.steps)
         pairs = []
         for i in range(arguments.pairs):
             first, second = (ours, ddp) if i % 2 else (ddp, ours)
             dist.barrier()
-            a = first.block(arguments.steps)
+            a = first.time_block(arguments.steps)
             dist.barrier()
-            b = second.block(arguments.steps)
+            b = second.time_block(arguments.steps)
             pairs.append((a, b) if i % 2 else (b, a))
         result = {"pairs": pairs, "workers": ours.fleet.workers}
     (arguments.out / f"{arguments.size}-{arguments.only}-{name}.json").write_text(
         json.dumps(result)
     )
-    # Nothing is left to say to the other worker, which may be gone: end without goodbyes.
+    # Skip the graceful leave, because the other worker may have exited.
     os._exit(0)
 
 

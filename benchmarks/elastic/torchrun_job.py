@@ -1,4 +1,4 @@
-"""torchrun's elastic agent as the peer of a kill: it restarts all workers when one is lost."""
+"""The baseline for kills: torchrun, which restarts all workers when one fails."""
 
 from __future__ import annotations
 
@@ -9,67 +9,56 @@ import sys
 import time
 from pathlib import Path
 
-from benchmarks.launch import environment, set_pause
+from benchmarks.launch import environment, set_pause, stop_process
 
 HERE = Path(__file__).parent
 
 
-class Torchrun:
-    """``workers`` processes of DistributedDataParallel under ``torchrun --standalone --max-restarts``.
-
-    Args:
-        place: a directory for its signals and its log; must not exist.
-        workers: how many.
-        size: of the model, see ``step_worker.LAYERS``.
+class TorchrunJob:
+    """DDP workers under ``torchrun --standalone --max-restarts``. Creates ``signal_dir`` and logs
+    there.
     """
 
-    def __init__(self, place: Path, workers: int, size: str) -> None:
-        place.mkdir()
-        self._place = place
+    def __init__(self, signal_dir: Path, workers: int, size: str) -> None:
+        signal_dir.mkdir()
+        self._signal_dir = signal_dir
         self._workers = workers
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
         command += ["--nproc-per-node", str(workers), "--max-restarts", "1000"]
         command.append(str(HERE / "ddp_worker.py"))
-        variables = {"SHOAL_BENCH_SIZE": size, "SHOAL_BENCH_PLACE": str(place)}
-        # By default in torch 2.13 restarted workers find addresses of dead ones in the shared store, and
-        # one restart in two hung until its time limit here.
+        variables = {"SHOAL_BENCH_SIZE": size, "SHOAL_BENCH_SIGNAL_DIR": str(signal_dir)}
+        # In torch 2.13, restarted workers find dead workers' addresses in the shared store,
+        # which made half of the restarts hang until the timeout.
         variables["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-        with (place / "log").open("w") as log:
+        with (signal_dir / "log").open("w") as log:
             self._agent = subprocess.Popen(
                 command, env=environment(variables), stdout=log, stderr=log
             )
-        self._first_steps(0.0)
+        self._wait_for_first_steps(0.0)
 
     def pause(self, paused: bool) -> None:
-        """Let the workers stand still, or go on."""
-        set_pause(self._place, paused)
+        set_pause(self._signal_dir, paused)
 
     def kill(self, rank: int) -> float:
-        """SIGKILL one worker; seconds until all restarted ones have made an optimizer step."""
-        pid = int((self._place / f"pid-{rank}").read_text())
+        """Kill one worker and return the seconds until every restarted worker has taken a step."""
+        pid = int((self._signal_dir / f"pid-{rank}").read_text())
         since = time.time()
         os.kill(pid, signal.SIGKILL)
-        return self._first_steps(since) - since
+        return self._wait_for_first_steps(since) - since
 
     def stop(self) -> None:
-        """End the agent, which ends its workers."""
         self.pause(False)
-        self._agent.terminate()
-        try:
-            self._agent.wait(60)
-        except subprocess.TimeoutExpired:
-            self._agent.kill()
-            self._agent.wait()
+        stop_process(self._agent, 60)
 
-    def _first_steps(self, since: float, seconds: float = 120.0) -> float:
-        """When the last of all workers made its first step after ``since``."""
-        limit = time.time() + seconds
-        while time.time() < limit:
-            marks = [self._place / f"first-{rank}" for rank in range(self._workers)]
-            times = [float(mark.read_text()) for mark in marks if mark.exists()]
+    def _wait_for_first_steps(self, since: float, seconds: float = 120.0) -> float:
+        """Wait for every worker's first step after ``since`` and return the latest time."""
+        deadline = time.time() + seconds
+        while time.time() < deadline:
+            paths = [self._signal_dir / f"first-{rank}" for rank in range(self._workers)]
+            times = [float(path.read_text()) for path in paths if path.exists()]
             if len(times) == self._workers and min(times) > since:
                 return max(times)
             if self._agent.poll() is not None:
-                raise RuntimeError(f"torchrun ended; see {self._place}/log")
+                raise RuntimeError(f"torchrun exited. See {self._signal_dir}/log")
             time.sleep(0.01)
-        raise RuntimeError(f"no step under torchrun within {seconds:.0f} s; see {self._place}/log")
+        raise RuntimeError(f"torchrun took no step in {seconds:.0f} s. See {self._signal_dir}/log")

@@ -1,15 +1,17 @@
-"""The ledger: an archive of the released schema imported and analysed, and four runners writing at once.
+"""Study storage (``python -m benchmarks ledger``): archive import, analysis and concurrent writers.
 
-`archive_import`    files to tables, the whole archive with the processes that users get.
-`archive_import_one`  the same workload by workload, one process; the peer is pandas reading the same files.
-`archive_size`      bytes on disk; the peer is the files themselves.
-`archive_analysis`  with the data loaded on both sides: steps to result of all searches from the first 100 (50)
-                    COMPLETE trials, and the best value under eight budgets each. Both must answer the same.
-`archive_load`, `archive_memory`  our side's loading, and the most memory of its process; the limit is 2 GiB.
-`writers`           rows lost by four runners writing 5,000 evaluations a second each while a reader polls.
+- ``archive_import``: import the whole archive with the default number of processes.
+- ``archive_import_one``: import each workload in one process, against pandas reading the same
+  files.
+- ``archive_size``: bytes on disk, against the original files.
+- ``archive_analysis``: from loaded data, compute steps to result over the first 100 (or 50)
+  COMPLETE trials of each search, and the best value under eight budgets. Both sides must agree.
+- ``archive_load``, ``archive_memory``: shoal's load time and peak memory. The limit is 2 GiB.
+- ``writers``: rows lost when four runners each write 5,000 evaluations per second and a reader
+  polls.
 
-Full scale is 71,638,836 values in 454 searches; it takes 3 GB of disk for the files and, on two cores, about a
-quarter of an hour, most of it the peer's import. ``--quick`` takes an archive of 970,000 values.
+The full archive has 71,638,836 values in 454 searches. Its files take 3 GB, and the benchmark takes
+about 15 minutes on two cores, mostly in the pandas import. ``--quick`` uses 970,000 values.
 """
 
 from __future__ import annotations
@@ -28,8 +30,8 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.pairing import Row, measured, paired
-from benchmarks.storage import pandas_baseline as ledger_pandas
-from benchmarks.storage.analysis_worker import archive
+from benchmarks.storage import pandas_baseline
+from benchmarks.storage.analysis_worker import build_archive
 from benchmarks.storage.archive_tables import budgets, goals, key, trials_asked, write_tables
 from shoal._support.journal import JournalTail
 from shoal.storage.archive import import_archive
@@ -46,90 +48,88 @@ NO_PEER = "no peer: pandas is not installed; pip install 'shoal[bench]'"
 
 
 def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
-    """The rows of some groups."""
     rows: list[Row] = []
     for group in GROUPS:
         if group in groups:
             print(f"ledger: {group} ...", file=sys.stderr, flush=True)
             with tempfile.TemporaryDirectory(prefix="shoal-bench-") as name:
-                rows += {"import": importing, "analysis": analysis, "writers": writers}[group](
-                    Path(name), quick
-                )
+                rows += {"import": import_rows, "analysis": analysis_rows, "writers": writer_rows}[
+                    group
+                ](Path(name), quick)
     return [row.as_dict() for row in rows]
 
 
-def importing(place: Path, quick: bool) -> list[Row]:
-    """The whole archive by us, then its workloads one by one by both sides."""
-    free = shutil.disk_usage(place).free
+def import_rows(directory: Path, quick: bool) -> list[Row]:
+    """Time the import of the whole archive, then of each workload against pandas."""
+    free = shutil.disk_usage(directory).free
     if not quick and free < DISK_BYTES:
-        sys.exit(f"{place} has {free >> 30} GB left; the full archive needs {DISK_BYTES >> 30}")
-    made, files = archive(quick), place / "archive"
-    values = made.write(files)
-    begun = time.perf_counter()
-    report = import_archive(files, place / "all")
-    taken = time.perf_counter() - begun
-    assert report.values == values and not report.problems, "an import must be whole"
-    # Children's, in KiB: none of the benchmark's own processes has ended before.
+        sys.exit(f"{directory} has {free >> 30} GB left; the full archive needs {DISK_BYTES >> 30}")
+    archive, files = build_archive(quick), directory / "archive"
+    values = archive.write(files)
+    started = time.perf_counter()
+    report = import_archive(files, directory / "all")
+    taken = time.perf_counter() - started
+    assert report.values == values and not report.problems, "the import is incomplete"
+    # In KiB. The import workers are the only child processes that have exited so far.
     peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10
-    said = f"{values} values of {report.trials} trials in {len(made)} searches"
-    rows = [measured("archive_import", "seconds", [taken], note=f"{said}; {peak} MiB a process")]
-    sizes = [_size(place / "all"), _size(files)]
+    summary = f"{values} values of {report.trials} trials in {len(archive)} searches"
+    rows = [measured("archive_import", "seconds", [taken], note=f"{summary}; {peak} MiB a process")]
+    sizes = [_size(directory / "all"), _size(files)]
     peer = "its files (lengths, not blocks)"
     rows.append(
-        paired("archive_size", "bytes", sizes[:1], sizes[1:], peer=peer, note=said),
+        paired("archive_size", "bytes", sizes[:1], sizes[1:], peer=peer, note=summary),
     )
     if find_spec("pandas") is None:
         print(f"ledger: {NO_PEER}", file=sys.stderr)
         return rows
     costs = [
-        import_both(files / workload.path, place / str(i), ours_first=i % 2 == 0)
-        for i, workload in enumerate(made.workloads)
+        import_both(files / workload.path, directory / str(i), ours_first=i % 2 == 0)
+        for i, workload in enumerate(archive.workloads)
     ]
     return [*rows, import_row(costs)]
 
 
 def import_both(files: Path, out: Path, *, ours_first: bool) -> tuple[float, float]:
-    """Seconds for one workload's files, by us and by pandas. Whoever comes second may find them in memory."""
+    """Time shoal and pandas on one workload. The second reader may benefit from the page cache."""
 
     def ours() -> int:
         return import_archive(files, out, processes=1).values
 
     def theirs() -> int:
-        return sum(table.size for _, table in ledger_pandas.load(files).values())
+        return sum(table.size for _, table in pandas_baseline.load(files).values())
 
     seconds: dict[object, float] = {}
     values: dict[object, int] = {}
     for side in (ours, theirs) if ours_first else (theirs, ours):
-        begun = time.perf_counter()
+        started = time.perf_counter()
         values[side] = side()
-        seconds[side] = time.perf_counter() - begun
+        seconds[side] = time.perf_counter() - started
     assert values[theirs] >= values[ours]
     return seconds[ours], seconds[theirs]
 
 
 def import_row(costs: Sequence[tuple[float, float]]) -> Row:
-    """The row of all workloads that both sides have read."""
     ours, theirs = zip(*costs, strict=True)
-    said = f"{len(costs)} workloads, {sum(ours):.0f} s and {sum(theirs):.0f} s together"
+    summary = f"{len(costs)} workloads, {sum(ours):.0f} s and {sum(theirs):.0f} s together"
     peer = "pandas.read_csv per trial"
-    return paired("archive_import_one", "seconds", ours, theirs, peer=peer, note=said)
+    return paired("archive_import_one", "seconds", ours, theirs, peer=peer, note=summary)
 
 
 def _size(directory: Path) -> int:
     return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
 
 
-def analysis(place: Path, quick: bool) -> list[Row]:
-    """Both sides from data in memory, in turn; the same answers."""
-    made = archive(quick)
-    values = write_tables(made, place)
+def analysis_rows(directory: Path, quick: bool) -> list[Row]:
+    """Time both analyses alternately on loaded data and check that they agree."""
+    archive = build_archive(quick)
+    values = write_tables(archive, directory)
     repeats = 5
-    command = [sys.executable, "-m", "benchmarks.storage.analysis_worker", str(place)]
+    command = [sys.executable, "-m", "benchmarks.storage.analysis_worker", str(directory)]
     command += ["quick" if quick else "full", str(repeats)]
     ours: list[float] = []
     theirs: list[float] = []
     answers: dict[str, object] = {}
-    tables = peer_tables(made) if find_spec("pandas") is not None else None
+    tables = peer_tables(archive) if find_spec("pandas") is not None else None
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
@@ -142,70 +142,70 @@ def analysis(place: Path, quick: bool) -> list[Row]:
                     process.stdin.flush()
                     ours.append(json.loads(process.stdout.readline())["seconds"])
                 elif tables is not None:
-                    begun = time.perf_counter()
-                    answers = peer_answers(tables, made)
-                    theirs.append(time.perf_counter() - begun)
+                    started = time.perf_counter()
+                    answers = peer_answers(tables, archive)
+                    theirs.append(time.perf_counter() - started)
             last = json.loads(process.stdout.readline())
         finally:
             process.kill()
-    searches = len(made)
-    said = f"{searches} searches and {8 * searches} budgets from {values} values"
+    searches = len(archive)
+    summary = f"{searches} searches and {8 * searches} budgets from {values} values"
     if theirs:
-        assert answers == last["answers"], differing(answers, last["answers"])
-        row = paired("archive_analysis", "seconds", ours, theirs, peer="pandas", note=said)
+        assert answers == last["answers"], describe_differences(answers, last["answers"])
+        row = paired("archive_analysis", "seconds", ours, theirs, peer="pandas", note=summary)
     else:
-        row = measured("archive_analysis", "seconds", ours, note=f"{said}; {NO_PEER}")
-    held = f"of which arrays {last['bytes']}; limit {2 << 30}"
+        row = measured("archive_analysis", "seconds", ours, note=f"{summary}; {NO_PEER}")
+    memory_note = f"of which arrays {last['bytes']}; limit {2 << 30}"
     return [
         row,
-        measured("archive_load", "seconds", [loaded["load"]], note=said),
-        measured("archive_memory", "bytes", [last["peak"]], note=held),
+        measured("archive_load", "seconds", [loaded["load"]], note=summary),
+        measured("archive_memory", "bytes", [last["peak"]], note=memory_note),
     ]
 
 
-def peer_tables(made: SyntheticArchive) -> dict[str, tuple[list[int], ledger_pandas.Table]]:
-    """What the peer's loader gives, without the files."""
-    found: dict[str, tuple[list[int], ledger_pandas.Table]] = {}
-    for search in made.searches():
+def peer_tables(archive: SyntheticArchive) -> dict[str, tuple[list[int], pandas_baseline.Table]]:
+    """Build the pandas tables without going through files."""
+    found: dict[str, tuple[list[int], pandas_baseline.Table]] = {}
+    for search in archive.searches():
         trial = np.repeat(search.ids, search.rows)
-        table = ledger_pandas.from_arrays(trial, search.step, search.values)
+        table = pandas_baseline.from_arrays(trial, search.step, search.values)
         found[search.path] = (search.ids[search.status == "COMPLETE"].tolist(), table)
     return found
 
 
 def peer_answers(
-    tables: dict[str, tuple[list[int], ledger_pandas.Table]], made: SyntheticArchive
+    tables: dict[str, tuple[list[int], pandas_baseline.Table]], archive: SyntheticArchive
 ) -> dict[str, object]:
-    """The same questions to the peer."""
+    """Run the analysis with pandas."""
     found: dict[str, object] = {}
-    wanted, asked = goals(made), trials_asked(made)
-    by_steps, by_samples = budgets(made)
-    for workload in made.workloads:
+    wanted, asked = goals(archive), trials_asked(archive)
+    by_steps, by_samples = budgets(archive)
+    for workload in archive.workloads:
         goal, count = wanted[key(workload)], asked[key(workload)]
         for batch in workload.counts:
             path = f"{workload.path}/{batch}"
-            table = ledger_pandas.first_complete(*tables[path], count)
+            table = pandas_baseline.first_complete(*tables[path], count)
             larger = goal.larger_is_better
-            answer = ledger_pandas.steps_to_result(table, goal.metric, goal.value, larger)
+            answer = pandas_baseline.steps_to_result(table, goal.metric, goal.value, larger)
             found[f"{path} steps"] = None if answer is None else list(answer)
             for kind, unit, given in (("step", 1, by_steps), ("sample", batch, by_samples)):
                 for budget in given[key(workload)]:
-                    best = ledger_pandas.best_error(table, goal.metric, budget // unit, larger)
+                    best = pandas_baseline.best_error(table, goal.metric, budget // unit, larger)
                     found[f"{path} {kind} {budget}"] = best
     return found
 
 
-def differing(theirs: dict[str, object], ours: dict[str, object]) -> str:
-    """The first answers on which the two sides do not agree."""
+def describe_differences(theirs: dict[str, object], ours: dict[str, object]) -> str:
+    """Describe the first results on which the two sides disagree."""
     keys = sorted(theirs.keys() | ours.keys())
     different = [k for k in keys if theirs.get(k, "none") != ours.get(k, "none")]
     return "; ".join(f"{k}: {ours.get(k)} and {theirs.get(k)}" for k in different[:3])
 
 
-def writers(place: Path, quick: bool) -> list[Row]:
-    """Four runners at their rate, a reader that polls, a compaction in the middle; then count."""
+def writer_rows(directory: Path, quick: bool) -> list[Row]:
+    """Count the rows lost by four writers while a reader polls and a compaction runs."""
     seconds = 3.0 if quick else 20.0
-    paths = [place / "rows" / f"runner-{i}.jsonl" for i in range(WRITERS)]
+    paths = [directory / "rows" / f"runner-{i}.jsonl" for i in range(WRITERS)]
     processes = [
         subprocess.Popen(
             [
@@ -234,24 +234,23 @@ def writers(place: Path, quick: bool) -> list[Row]:
             seen += sum(row["kind"] == "eval" for tail in tails for row in tail.rows())
             polls += 1
             if not compacted and time.time() > start + seconds / 2:
-                compact(place)
+                compact(directory)
                 compacted = True
             time.sleep(0.1)
-        said = [json.loads(process.communicate()[0]) for process in processes]
+        reports = [json.loads(process.communicate()[0]) for process in processes]
     finally:
         for process in processes:
             process.kill()
             process.wait()
     seen += sum(row["kind"] == "eval" for tail in tails for row in tail.rows())
-    written = sum(one["rows"] for one in said)
-    tables = read_study(place)
+    written = sum(report["rows"] for report in reports)
+    tables = read_study(directory)
     kept = sum(len(np.unique(tables.metric(k, "train/loss").step)) for k in tables.searches)
-    rates = [one["rows"] / one["seconds"] for one in said]
+    rates = [report["rows"] / report["seconds"] for report in reports]
     note = (
         f"{written} rows by {WRITERS} writers, slowest {min(rates):.0f} a second of {RATE} asked, "
-        f"longest write {max(one['worst'] for one in said) * 1e3:.1f} ms, "
-        f"{sum(one['cpu'] for one in said) / written * 1e6:.1f} us of CPU a row; {polls} polls, a compaction "
-        "meanwhile; the reader that polls missed "
-        f"{written - seen}"
+        f"longest write {max(report['worst'] for report in reports) * 1e3:.1f} ms, "
+        f"{sum(report['cpu'] for report in reports) / written * 1e6:.1f} us of CPU a row; "
+        f"{polls} polls and one compaction; the polling reader missed {written - seen}"
     )
     return [measured("writers", "rows lost", [float(written - kept)], note=note)]

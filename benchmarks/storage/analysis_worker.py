@@ -1,4 +1,4 @@
-"""Our side of ``archive_analysis``, in a process of its own so that its memory can be read."""
+"""shoal's side of ``archive_analysis``, in a separate process so that its memory can be measured."""
 
 from __future__ import annotations
 
@@ -14,21 +14,20 @@ from shoal.testing.synthetic_archive import SyntheticArchive, released_archive, 
 Answers = dict[str, object]
 
 
-def archive(quick: bool) -> SyntheticArchive:
-    """The archive that is measured."""
+def build_archive(quick: bool) -> SyntheticArchive:
     return small_archive() if quick else released_archive()
 
 
-def analyse(columns: queries.ArchiveColumns, made: SyntheticArchive) -> Answers:
-    """Steps to result of every search, and the best value under every budget of its figures."""
+def analyze(columns: queries.ArchiveColumns, archive: SyntheticArchive) -> Answers:
+    """Compute steps to result for every search, and the best value under every budget."""
     found: Answers = {}
-    wanted, asked = goals(made), trials_asked(made)
-    by_steps, by_samples = budgets(made)
+    wanted, asked = goals(archive), trials_asked(archive)
+    by_steps, by_samples = budgets(archive)
     for count in sorted(set(asked.values())):
         these = {k: goal for k, goal in wanted.items() if asked[k] == count}
         for row in queries.steps_to_result(columns, these, first_n_complete=count):
             answer = None if row.steps is None else [row.steps, row.trial]
-            found[f"{name(row.search)} steps"] = answer
+            found[f"{search_path(row.search)} steps"] = answer
         for metric, larger in sorted({(g.metric, g.larger_is_better) for g in these.values()}):
             own = [k for k, goal in these.items() if goal.metric == metric]
             for kind, given in (("step", by_steps), ("sample", by_samples)):
@@ -41,17 +40,16 @@ def analyse(columns: queries.ArchiveColumns, made: SyntheticArchive) -> Answers:
                     larger_is_better=larger,
                     first_n_complete=count,
                 ):
-                    found[f"{name(row.search)} {kind} {row.budget}"] = row.value
+                    found[f"{search_path(row.search)} {kind} {row.budget}"] = row.value
     return found
 
 
-def name(search: queries.ArchivedSearch) -> str:
-    """The path of a search in the archive."""
+def search_path(search: queries.ArchivedSearch) -> str:
     return f"{search.study}/{search.curve}/{search.global_batch}"
 
 
 def peak_bytes() -> int:
-    """Most memory this process has had (Linux)."""
+    """Return the peak resident size of this process (Linux)."""
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith("VmHWM"):
             return int(line.split()[1]) * 1024
@@ -59,18 +57,18 @@ def peak_bytes() -> int:
 
 
 def main(directory: str, quick: bool, repeats: int) -> None:
-    """Load, then analyse ``repeats`` times, each when a line comes in; one JSON line for each."""
-    begun = time.perf_counter()
+    """Load the tables, then analyze once per line of stdin. Print one JSON line per result."""
+    started = time.perf_counter()
     columns = queries.load_columns(directory)
-    loaded = time.perf_counter() - begun
-    made = archive(quick)
+    loaded = time.perf_counter() - started
+    archive = build_archive(quick)
     print(json.dumps({"load": loaded, "peak": peak_bytes()}), flush=True)
     answers: Answers = {}
     for _ in range(repeats):
         sys.stdin.readline()
-        begun = time.perf_counter()
-        answers = analyse(columns, made)
-        print(json.dumps({"seconds": time.perf_counter() - begun}), flush=True)
+        started = time.perf_counter()
+        answers = analyze(columns, archive)
+        print(json.dumps({"seconds": time.perf_counter() - started}), flush=True)
     print(json.dumps({"answers": answers, "peak": peak_bytes(), "bytes": columns.nbytes}))
 
 

@@ -1,4 +1,4 @@
-"""A synthetic archive straight into the tables an import would make, and what both sides are asked of it."""
+"""Tables, goals and budgets of a synthetic archive."""
 
 from __future__ import annotations
 
@@ -20,21 +20,17 @@ PART_ROWS = 1_000_000
 
 
 def write_tables(archive: SyntheticArchive, out: Path) -> int:
-    """What importing the archive's files gives, without the files.
-
-    Returns:
-        How many values it holds.
-    """
+    """Write the tables that an import would produce and return the number of values."""
     tables = out / "tables"
     tables.mkdir(parents=True)
     searches: list[dict[str, object]] = []
     trials: list[dict[str, object]] = []
     evaluations = values = 0
     with connect(out) as connection:
-        waiting: list[tuple[int, SyntheticSearch]] = []
+        pending: list[tuple[int, SyntheticSearch]] = []
         for search in archive.searches():
             study, optimizer = key(search.workload)
-            number, place = len(searches), len(trials)
+            number, first_trial = len(searches), len(trials)
             searches.append(
                 {
                     "search": number,
@@ -51,7 +47,7 @@ def write_tables(archive: SyntheticArchive, out: Path) -> int:
             for i, trial in enumerate(search.ids.tolist()):
                 trials.append(
                     {
-                        "place": place + i,
+                        "place": first_trial + i,
                         "search": number,
                         "trial": trial,
                         "status": str(search.status[i]),
@@ -59,14 +55,14 @@ def write_tables(archive: SyntheticArchive, out: Path) -> int:
                         "extra": "",
                     }
                 )
-            waiting.append((place, search))
+            pending.append((first_trial, search))
             evaluations += search.step.size
             values += search.step.size * len(search.values)
-            if sum(s.step.size for _, s in waiting) > PART_ROWS:
-                _write_part(connection, waiting, tables)
-                waiting = []
-        if waiting:
-            _write_part(connection, waiting, tables)
+            if sum(s.step.size for _, s in pending) > PART_ROWS:
+                _write_part(connection, pending, tables)
+                pending = []
+        if pending:
+            _write_part(connection, pending, tables)
         write_rows(
             connection,
             searches,
@@ -89,49 +85,50 @@ def write_tables(archive: SyntheticArchive, out: Path) -> int:
 
 
 def _write_part(
-    connection: duckdb.DuckDBPyConnection, waiting: list[tuple[int, SyntheticSearch]], tables: Path
+    connection: duckdb.DuckDBPyConnection, pending: list[tuple[int, SyntheticSearch]], tables: Path
 ) -> None:
-    names = sorted({name for _, search in waiting for name in search.values})
+    names = sorted({name for _, search in pending for name in search.values})
     columns: dict[str, np.ndarray] = {
         "place": np.concatenate(
-            [np.repeat(place + np.arange(s.rows.size), s.rows) for place, s in waiting]
+            [np.repeat(first_trial + np.arange(s.rows.size), s.rows) for first_trial, s in pending]
         ).astype(np.int32),
-        "step": np.concatenate([s.step for _, s in waiting]),
+        "step": np.concatenate([s.step for _, s in pending]),
     }
     for i, name in enumerate(names):
-        parts = [s.values.get(name) for _, s in waiting]
+        parts = [s.values.get(name) for _, s in pending]
         filled = [
             np.full(s.step.size, -1.0) if part is None else part
-            for part, (_, s) in zip(parts, waiting, strict=True)
+            for part, (_, s) in zip(parts, pending, strict=True)
         ]
-        there = [
-            np.full(s.step.size, p is not None) for p, (_, s) in zip(parts, waiting, strict=True)
+        present = [
+            np.full(s.step.size, p is not None) for p, (_, s) in zip(parts, pending, strict=True)
         ]
-        columns[f"v{i}"], columns[f"t{i}"] = np.concatenate(filled), np.concatenate(there)
-    taken = ["place", "step"]
+        columns[f"v{i}"], columns[f"t{i}"] = np.concatenate(filled), np.concatenate(present)
+    selected = ["place", "step"]
     for i, name in enumerate(names):
         # An array's NaN arrives as NULL.
-        taken.append(f"CASE WHEN t{i} AND isfinite(v{i}) THEN v{i} END AS {sql_identifier(name)}")
-        taken.append(
+        selected.append(
+            f"CASE WHEN t{i} AND isfinite(v{i}) THEN v{i} END AS {sql_identifier(name)}"
+        )
+        selected.append(
             f"CASE WHEN NOT t{i} OR isfinite(v{i}) THEN NULL WHEN v{i} IS NULL THEN 'nan' "
             f"ELSE CAST(v{i} AS VARCHAR) END AS {sql_identifier(name + archive_views.KIND)}"
         )
     connection.register("part", columns)
-    target = sql_string(str(tables / f"evaluations-{waiting[0][0]:09d}.parquet"))
+    target = sql_string(str(tables / f"evaluations-{pending[0][0]:09d}.parquet"))
     connection.execute(
-        f"COPY (SELECT {', '.join(taken)} FROM part) TO {target} (FORMAT parquet, COMPRESSION zstd)"
+        f"COPY (SELECT {', '.join(selected)} FROM part) TO {target} (FORMAT parquet, COMPRESSION zstd)"
     )
     connection.unregister("part")
 
 
 def key(workload: SyntheticWorkload) -> tuple[str, str]:
-    """(study, curve) of a workload."""
+    """Return the (study, curve) of a workload."""
     study, _, optimizer = workload.path.rpartition("/")
     return study, optimizer
 
 
 def goals(archive: SyntheticArchive) -> dict[tuple[str, str], Goal]:
-    """The goal of each workload."""
     return {
         key(workload): Goal(
             metric=f"val/{workload.metric}",
@@ -143,7 +140,7 @@ def goals(archive: SyntheticArchive) -> dict[tuple[str, str], Goal]:
 
 
 def trials_asked(archive: SyntheticArchive) -> dict[tuple[str, str], int]:
-    """How many COMPLETE trials each workload's searches are analysed with: 100, or 50 where there are less."""
+    """Return how many COMPLETE trials to analyze per workload: 100, or 50 if there are fewer."""
     return {
         key(workload): 100 if min(c for c, _, _ in workload.counts.values()) >= 100 else 50
         for workload in archive.workloads
@@ -151,7 +148,7 @@ def trials_asked(archive: SyntheticArchive) -> dict[tuple[str, str], int]:
 
 
 def budgets(archive: SyntheticArchive) -> tuple[dict, dict]:
-    """Budgets of steps and of samples of each workload's figures."""
+    """Return the step budgets and the sample budgets of each workload."""
     steps, samples = {}, {}
     for workload in archive.workloads:
         middle = sorted(workload.counts)[len(workload.counts) // 2]

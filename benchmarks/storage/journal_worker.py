@@ -1,4 +1,4 @@
-"""A runner that writes evaluations at a given rate; prints what it did as JSON."""
+"""Write evaluations at a fixed rate and print the timings as JSON."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TICK_SECONDS = 0.01
 
 
 def main(path: str, number: int, rate: int, seconds: float) -> None:
-    """Write ``rate`` evaluations a second, from the moment that a line on standard input names."""
+    """Write ``rate`` evaluations per second, starting at the time given on stdin."""
     key = SearchKey(curve="sgd", global_batch=2**number, repeat=0)
     trial = Trial(search=key, id=0, unit=(0.5,), parameters={"lr": 0.1}, seed=1, address="a")
     metrics = {

@@ -1,8 +1,7 @@
-"""The peer of the ledger's benchmark: pandas doing what the released loader and analysis do.
+"""The storage baseline: the published archive's loader and analysis, done with pandas.
 
-Written from the description of what they do, not from their code: per study one table indexed by trial and
-step; steps to result by filtering, sorting by step and trial and taking the first row; best error by
-sorting all measurements within the budget and taking the first.
+This follows their description and uses none of their code. Each study is one table indexed by trial
+and step. Both queries filter it, sort it and take the first row.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ import numpy as np
 Table = Any  # pandas.DataFrame; pandas need not be installed
 
 BUDGETS = (0.25, 0.5, 1.0, 2.0)
-"""Of a figure, in multiples of what its workload's smallest batch needs."""
+"""Multiples of what the workload's median batch size needs."""
 
 
 def load(directory: Path) -> dict[str, tuple[list[int], Table]]:
-    """Every study of an archive: ids of its COMPLETE trials in order, and the table of all its trials."""
+    """Return the ordered COMPLETE trial ids and the measurements of each study in an archive."""
     import pandas
 
     found: dict[str, tuple[list[int], Table]] = {}
@@ -29,11 +28,11 @@ def load(directory: Path) -> dict[str, tuple[list[int], Table]]:
         json.loads(path.read_text())
         tables, complete = [], []
         for trial in sorted(int(p.name) for p in path.parent.iterdir() if p.is_dir()):
-            place = path.parent / str(trial)
-            metadata = json.loads((place / "metadata.json").read_text())
+            trial_dir = path.parent / str(trial)
+            metadata = json.loads((trial_dir / "metadata.json").read_text())
             if metadata["status"] == "COMPLETE":
                 complete.append(trial)
-            table = pandas.read_csv(place / "measurements.csv")
+            table = pandas.read_csv(trial_dir / "measurements.csv")
             table["trial_id"] = trial
             tables.append(table)
         table = pandas.concat(tables, ignore_index=True)
@@ -45,7 +44,7 @@ def load(directory: Path) -> dict[str, tuple[list[int], Table]]:
 
 
 def from_arrays(trial: np.ndarray, step: np.ndarray, values: Mapping[str, np.ndarray]) -> Table:
-    """The same table of a study whose numbers are in memory."""
+    """Build a study's table from arrays."""
     import pandas
 
     table = pandas.DataFrame({"trial_id": trial, "step": step, **values})
@@ -53,12 +52,12 @@ def from_arrays(trial: np.ndarray, step: np.ndarray, values: Mapping[str, np.nda
 
 
 def first_complete(complete: Sequence[int], table: Table, count: int) -> Table:
-    """The rows of the first so many complete trials."""
+    """Select the rows of the first ``count`` complete trials."""
     return table[table.index.get_level_values("trial_id").isin(complete[:count])]
 
 
 def steps_to_result(table: Table, metric: str, goal: float, larger: bool) -> tuple[int, int] | None:
-    """(steps, trial) of the first row by step and trial that is strictly better than the goal."""
+    """Return the smallest (step, trial) that is strictly better than the goal."""
     better = table[table[metric] > goal] if larger else table[table[metric] < goal]
     if better.empty:
         return None
@@ -67,7 +66,7 @@ def steps_to_result(table: Table, metric: str, goal: float, larger: bool) -> tup
 
 
 def best_error(table: Table, metric: str, budget: int, larger: bool) -> float:
-    """The best value within a budget of steps; NaN if there is none."""
+    """Return the best value within a step budget, or NaN if there is none."""
     within = table[table.index.get_level_values("step") <= budget]
     if within.empty:
         return float("nan")

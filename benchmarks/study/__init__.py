@@ -1,6 +1,6 @@
-"""A study's searches against Optuna's, and its engines against the plain loop.
+"""Study searches against Optuna, and training engines against the plain loop.
 
-A group is one point of either: `digits_b8`, `engine_cnn20k`, ...; each fits a few minutes of a quiet machine.
+Each group (``digits_b8``, ``engine_cnn20k``, ...) takes a few minutes at most on an idle machine.
 """
 
 from __future__ import annotations
@@ -11,19 +11,15 @@ from collections.abc import Sequence
 import torch
 
 from benchmarks.pairing import Row
-from benchmarks.study import engines as study_engines
-from benchmarks.study import search as study_optuna
+from benchmarks.study import engines, search
 from shoal.engines.denormals import flushed_denormals
 
-ENGINES = {f"engine_{name}": name for name in study_engines.MODELS}
-GROUPS = (*study_optuna.CONTESTS, *ENGINES)
+ENGINES = {f"engine_{name}": name for name in engines.MODELS}
+GROUPS = (*search.CASES, *ENGINES)
 
 
 def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
-    """The rows of some groups; each is also printed on the standard error as soon as it is measured.
-
-    The process runs one thread. Numbers next to zero are taken as zero on both sides, as runners do.
-    """
+    """Measure with one thread and with denormals flushed on both sides, as study runners do."""
     torch.set_num_threads(1)
     rows: list[Row] = []
     with flushed_denormals():
@@ -32,7 +28,7 @@ def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
                 continue
             print(f"study: {group} ...", file=sys.stderr, flush=True)
             if group in ENGINES:
-                rows += study_engines.rows(ENGINES[group], quick)
+                rows += engines.rows(ENGINES[group], quick)
             else:
-                rows += study_optuna.rows(group, quick)
+                rows += search.rows(group, quick)
     return [row.as_dict() for row in rows]

@@ -1,11 +1,11 @@
-"""The engine a study chooses against the plain loop, on the same trials.
+"""The autotuned engine against the plain loop, on the same trials.
 
-`engine_MODEL_bB`       all slots filled and equally many steps for every trial.
-`engine_MODEL_bB_refill`  as a search has it: trials of very uneven length, which leave at their end, are
-                        advanced from one grid point to the next; what the last few lose is counted.
+- ``engine_MODEL_bB``: all slots are filled and all trials have the same length.
+- ``engine_MODEL_bB_refill``: as in a search, trials have uneven lengths and advance between grid
+  points. The cost includes the underfilled tail.
 
-Both sides train the same trials to the same steps, one process and one thread each, in turn. The cost is the
-processor's seconds: the machine's other work does not lengthen them. Evaluation takes no part.
+The sides alternate in one thread and do not evaluate. Costs are CPU seconds, which exclude time
+spent waiting for a core.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ CURVE = CurveSpec(
     optimizer="nesterov",
     space=Space({"lr": Log(min=1e-4, max=0.1), "momentum": ReverseLog(min=0.5, max=0.99)}),
 )
-POOL = EngineConfig(engine="pool")
+EAGER = EngineConfig(engine="pool")
 
 SIDE_SECONDS = 1.0
-"""About what the plain loop takes in one pair."""
+"""Target duration of the plain loop in one pair."""
 
 
 def rows(name: str, quick: bool) -> list[Row]:
-    """Two rows for each batch size of a model; ``say`` is called with each when it is measured."""
+    """Measure two rows for each batch size of a model."""
     workload_name, batches = MODELS[name]
     workload = load_workload(workload_name)
     found: list[Row] = []
@@ -56,24 +56,26 @@ def rows(name: str, quick: bool) -> list[Row]:
 
 def _compare(name: str, workload: Workload, batch: int, pairs: int) -> list[Row]:
     task = Task(workload=workload, curve=CURVE, global_batch=batch)
-    choice = autotune(task, trials=40)  # with the least time that any gets, 2 seconds
+    choice = autotune(task, trials=40)  # uses the minimum budget of 2 seconds
     slots = choice.candidate.slots
     seconds = choice.step_seconds["pool"]
     steps = max(2, int(SIDE_SECONDS / seconds / slots))
     trials = trials_of(task, slots, reach=0.5)
     label = f"engine_{name}_b{batch}"
     peer = "the plain loop, torch.optim fused"
-    note = f"{choice.candidate}; contest {choice.seconds:.1f} s"
-    full = _pairs(task, choice, trials, lambda t: dict.fromkeys((x.id for x in t), steps), pairs)
+    note = f"{choice.candidate}; autotuning {choice.seconds:.1f} s"
+    full = _time_pairs(
+        task, choice, trials, lambda t: dict.fromkeys((x.id for x in t), steps), pairs
+    )
     found = [paired(label, "seconds", *full, peer=peer, note=note)]
     many = trials_of(task, max(2 * slots, 8) + slots // 2, reach=0.5)
     total = SIDE_SECONDS / seconds / len(many)
-    uneven = _pairs(task, choice, many, lambda t: _lengths(t, total), pairs)
+    uneven = _time_pairs(task, choice, many, lambda t: _lengths(t, total), pairs)
     return [*found, paired(f"{label}_refill", "seconds", *uneven, peer=peer, note=note)]
 
 
 def _lengths(trials: Sequence[Trial], mean: float) -> dict[int, int]:
-    """Log-normal lengths, a third of them cut early as by divergence."""
+    """Draw log-normal trial lengths, and shorten a third of them to imitate divergence."""
     rng = np.random.default_rng(0)
     drawn = rng.lognormal(0.0, 0.8, len(trials))
     drawn[rng.random(len(trials)) < 1 / 3] *= 0.1
@@ -81,7 +83,7 @@ def _lengths(trials: Sequence[Trial], mean: float) -> dict[int, int]:
     return {trial.id: max(1, int(steps)) for trial, steps in zip(trials, drawn, strict=True)}
 
 
-def _pairs(
+def _time_pairs(
     task: Task,
     choice: EngineChoice,
     trials: Sequence[Trial],
@@ -92,16 +94,16 @@ def _pairs(
     theirs: list[float] = []
     ends = lengths(trials)
     for number in range(pairs + 1):
-        order = ((ours, choice.candidate), (theirs, POOL))
+        order = ((ours, choice.candidate), (theirs, EAGER))
         for costs, candidate in order if number % 2 else reversed(order):
-            costs.append(_cost(task, candidate, trials, ends))
-    return ours[1:], theirs[1:]  # the first pair pays for what is made on first use
+            costs.append(_time_training(task, candidate, trials, ends))
+    return ours[1:], theirs[1:]  # the first pair is a warm-up
 
 
-def _cost(
+def _time_training(
     task: Task, candidate: EngineConfig, trials: Sequence[Trial], ends: Mapping[int, int]
 ) -> float:
-    """Seconds that training takes, trial by trial or side by side, along the study's grid."""
+    """Return the CPU seconds to train the trials along the study's grid."""
     engine = build_engine(task, candidate)
     for trial in trials:
         engine.admit(trial)

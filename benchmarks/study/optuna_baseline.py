@@ -1,6 +1,6 @@
-"""The other side of a search: Optuna 5 in the hands of somebody who knows it, and as most people write it.
+"""The search baselines: an optimized Optuna 5 script and a typical one.
 
-The training is the plain loop's own steps, without a DataLoader; an evaluation is a whole validation pass.
+Both train with the eager engine, without a DataLoader, and evaluate on the whole validation set.
 """
 
 from __future__ import annotations
@@ -28,29 +28,28 @@ DIVERGED = 10.0
 USUAL_LR = (3e-3, 8.0)
 
 
-class Clock:
-    """Where a side's seconds go, told by those who train and evaluate."""
+class PhaseTimer:
+    """Accumulates CPU seconds by phase."""
 
     def __init__(self) -> None:
-        self.spent: dict[str, float] = {"training": 0.0, "evaluation": 0.0, "contest": 0.0}
+        self.spent: dict[str, float] = {"training": 0.0, "evaluation": 0.0, "autotuning": 0.0}
         self.trial_steps = 0
 
     @contextmanager
-    def on(self, what: str) -> Generator[None, None, None]:
-        """The seconds within go to ``what``."""
+    def measure(self, phase: str) -> Generator[None, None, None]:
         began = time.process_time()
         yield
-        self.spent[what] += time.process_time() - began
+        self.spent[phase] += time.process_time() - began
 
 
-class Trained:
-    """One trial of the peer: the plain loop, and a whole validation pass at every evaluation."""
+class BaselineTrial:
+    """One trial of the baseline."""
 
-    def __init__(self, spec: StudySpec, trial: Trial, clock: Clock) -> None:
+    def __init__(self, spec: StudySpec, trial: Trial, timer: PhaseTimer) -> None:
         workload = spec.resolved
         curve = spec.curves[trial.search.curve]
         task = Task(workload=workload, curve=curve, global_batch=trial.search.global_batch)
-        self._trial, self._clock = trial, clock
+        self._trial, self._timer = trial, timer
         self._engine = EagerEngine(task)
         self._engine.admit(self._trial)
         self._model = workload.build(0).eval()
@@ -59,19 +58,18 @@ class Trained:
         self._block = float("nan")
 
     def advance(self, step: int) -> None:
-        """Train to a step."""
         before = self._engine.step(self._trial.id)
-        with self._clock.on("training"):
+        with self._timer.measure("training"):
             self._engine.advance({self._trial.id: step})
-        self._clock.trial_steps += step - before
+        self._timer.trial_steps += step - before
 
     def evaluate(self) -> tuple[float, bool]:
-        """The metric, and whether the trial has diverged."""
-        with self._clock.on("evaluation"):
-            return self._evaluated()
+        """Return the metric and whether the trial has diverged."""
+        with self._timer.measure("evaluation"):
+            return self._evaluate()
 
     @torch.no_grad()
-    def _evaluated(self) -> tuple[float, bool]:
+    def _evaluate(self) -> tuple[float, bool]:
         x, y = self._workload.split("val")
         weights: dict[str, Tensor] = dict(self._engine.weights(self._trial.id))
         output = torch.cat(
@@ -90,8 +88,8 @@ class Trained:
         return float(self._metric(output, y).double().mean()), bad
 
 
-def competent(spec: StudySpec, place: Path, clock: Clock) -> int | None:
-    """QMC points, per-trial budget, stop at the goal, cut at the best S so far, redraw diverged ones."""
+def run_optimized(spec: StudySpec, out: Path, timer: PhaseTimer) -> int | None:
+    """Search QMC points, stop trials at the goal or the best S so far, and replace diverged trials."""
     import optuna
 
     optuna.logging.set_verbosity(optuna.logging.WARNING)
@@ -106,7 +104,7 @@ def competent(spec: StudySpec, place: Path, clock: Clock) -> int | None:
         trial.suggest_float("momentum", 0.0, 1.0)
         point = points[trial.number]
         assert abs(lr - point.parameters["lr"]) < 1e-9 * lr
-        trained = Trained(spec, point, clock)
+        trained = BaselineTrial(spec, point, timer)
         for step in grid:
             if step > best:
                 break
@@ -127,20 +125,22 @@ def competent(spec: StudySpec, place: Path, clock: Clock) -> int | None:
     for point in points:
         study.enqueue_trial({name: point.parameters[name] for name in ("lr", "momentum")})
 
-    def enough(study: Any, _trial: Any) -> None:
+    def stop_when_enough(study: Any, _trial: Any) -> None:
         if (
             sum(crossed is not None or diverged is None for crossed, diverged in records)
             >= spec.budget.feasible
         ):
             study.stop()
 
-    study.optimize(objective, n_trials=spec.budget.draws, callbacks=[enough])
-    study.trials_dataframe().to_csv(place / "trials.csv")
+    study.optimize(objective, n_trials=spec.budget.draws, callbacks=[stop_when_enough])
+    study.trials_dataframe().to_csv(out / "trials.csv")
     return first_crossing(records, spec.budget.feasible)
 
 
 def first_crossing(records: Sequence[tuple[int | None, int | None]], feasible: int) -> int | None:
-    """S by the definition: the first h at which one of the first N trials not diverged by h has crossed."""
+    """Return S: the first step h at which one of the first N trials not diverged by h has met the
+    goal.
+    """
     for step in sorted({crossed for crossed, _ in records if crossed is not None}):
         count = 0
         for crossed, diverged in records:
@@ -154,11 +154,11 @@ def first_crossing(records: Sequence[tuple[int | None, int | None]], feasible: i
     return None
 
 
-def usual(spec: StudySpec, clock: Clock) -> int | None:
-    """TPE and a median pruner, each trial to the budget, evaluated once an epoch.
+def run_typical(spec: StudySpec, timer: PhaseTimer) -> int | None:
+    """Search with TPE and a median pruner, evaluating once per epoch.
 
     Returns:
-        The fewest steps, in whole epochs, after which one of its trials was better than the goal.
+        The fewest steps, in whole epochs, after which a trial beat the goal.
     """
     import optuna
 
@@ -174,7 +174,9 @@ def usual(spec: StudySpec, clock: Clock) -> int | None:
             "momentum": trial.suggest_float("momentum", 0.0, 0.99),
         }
         drawn = draw_trials(spec, key, trial.number, trial.number + 1)[0]
-        trained = Trained(spec, replace(drawn, parameters={**drawn.parameters, **settings}), clock)
+        trained = BaselineTrial(
+            spec, replace(drawn, parameters={**drawn.parameters, **settings}), timer
+        )
         value = math.inf
         for step in range(epoch, spec.steps + 1, epoch):
             trained.advance(step)

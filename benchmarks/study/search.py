@@ -1,20 +1,19 @@
-"""A search by shoal against the same search by a competent Optuna script, end to end.
+"""A shoal search against the same search in an optimized Optuna script, end to end.
 
-`digits_bB`        the engine users get: from nothing to S, claims, journals and the contest included.
-`digits_bB_pool`   the same with the plain loop, whose S must be the peer's to the last step: what is left of
-                 the ratio is the stop and the evaluation, the rest is the engine.
-`digits_b8_kappa3` trained on to 3 S, as the edge check and intervals want it, against the same peer.
-`digits_b8_usual`  against Optuna as most people write it: TPE, median pruner, each trial to its budget, an
-                 evaluation per epoch. Not the same work.
-`fashion_cnn_bB`   a small convolutional network, 500 validation images: enough for its goal (9.5).
+- ``digits_bB``: time to find S (steps to result), including claims, journals and autotuning.
+- ``digits_bB_pool``: the same with the eager engine, whose S must equal the baseline's. This
+  separates the gain of stopping and evaluation from the gain of the engine.
+- ``digits_b8_kappa3``: trials continue to 3 S, as the boundary check and the intervals require.
+- ``digits_b8_usual``: against a typical Optuna script (TPE, median pruner, one evaluation per
+  epoch, no stop at the goal). The two sides do different work.
+- ``fashion_cnn_bB``: a small CNN with 500 validation images, which is enough for its goal.
 
-The peer draws the same points and seeds, trains with the same plain steps, evaluates on the same grid, stops
-a trial at the goal and cuts every other at the best S so far. One process, one thread and the processor's
-seconds on both sides; trials are kept in memory on its side, its cheapest storage. Its S is taken from its
-own records by the definition. What a process loads on first use is loaded before anything is timed.
+The baseline uses the same points, seeds, eager steps and evaluation grid. It stops each trial at
+the goal or at the best S so far, stores trials in memory (its cheapest storage), and computes S
+from its own records. Both sides are warmed up, use one thread and are measured in CPU seconds.
 
-Each note says where the seconds of both sides go: training, evaluation, the contest between engines, and
-the rest (claims, journals, what is put aside; or Optuna). A row is printed as soon as it is measured.
+Each note splits the time into training, evaluation, autotuning and the rest (claims, journals and
+checkpoints, or Optuna).
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.pairing import Row, paired, print_row
-from benchmarks.study.optuna_baseline import Clock, competent, usual
+from benchmarks.study.optuna_baseline import PhaseTimer, run_optimized, run_typical
 from shoal.engines.autotuning import EngineChoice
 from shoal.engines.registry import EngineConfig
 from shoal.study import (
@@ -52,22 +51,16 @@ from shoal.trials.records import SearchKey
 
 
 @dataclass(frozen=True, kw_only=True)
-class Contest:
-    """One search that both sides carry out.
+class SearchCase:
+    """One search that both sides run.
 
-    Args:
-        workload: registered name.
-        metric: of the goal.
-        goal: its value.
-        batch: samples per step.
-        trials: feasible ones.
-        steps: budget of a trial.
-        lr: range.
-        pairs: repeats.
-        peer: ``theirs``, or ``usual`` for Optuna as most people write it.
-        pool_pairs: repeats in which the plain loop is timed too.
-        kappa3_pairs: repeats in which trials also go on to 3 S.
-        parameters: of the workload.
+    Attributes:
+        trials: Number of feasible trials.
+        steps: Step budget per trial.
+        peer: ``theirs`` for the optimized Optuna script, or ``usual`` for the typical one.
+        pool_pairs: Number of pairs that also time the eager engine.
+        kappa3_pairs: Number of pairs that also train to 3 S.
+        parameters: Arguments of the workload.
     """
 
     workload: str
@@ -84,7 +77,6 @@ class Contest:
     parameters: Mapping[str, object] = field(default_factory=dict[str, object])
 
     def spec(self, seed: int, *, kappa: float = 1.0) -> StudySpec:
-        """The study of one search."""
         low, high = self.lr
         space = Space({"lr": Log(min=low, max=high), "momentum": ReverseLog(min=0.0, max=0.99)})
         return StudySpec(
@@ -103,13 +95,13 @@ class Contest:
 
 _LOSS, _ERROR = "val/cross_entropy_error", "val/classification_error"
 _DIGITS = partial(
-    Contest, workload="digits_mlp", metric=_LOSS, goal=0.13, trials=40, lr=(3e-3, 8.0)
+    SearchCase, workload="digits_mlp", metric=_LOSS, goal=0.13, trials=40, lr=(3e-3, 8.0)
 )
 _FASHION = partial(
-    Contest, workload="fashion_cnn", metric=_ERROR, goal=0.35, trials=16, steps=400, lr=(1e-3, 1.0),
+    SearchCase, workload="fashion_cnn", metric=_ERROR, goal=0.35, trials=16, steps=400, lr=(1e-3, 1.0),
     pairs=2, pool_pairs=1, parameters={"val_samples": 500},
 )  # fmt: skip
-CONTESTS: Mapping[str, Contest] = {
+CASES: Mapping[str, SearchCase] = {
     "digits_b64": _DIGITS(batch=64, steps=1500, pairs=11, pool_pairs=5),
     "digits_b8": _DIGITS(batch=8, steps=4000, pairs=5, pool_pairs=3, kappa3_pairs=3),
     "digits_b8_usual": _DIGITS(batch=8, steps=4000, pairs=3, peer="usual"),
@@ -117,14 +109,14 @@ CONTESTS: Mapping[str, Contest] = {
     "fashion_cnn_b64": _FASHION(batch=64),
     "fashion_cnn_b8": _FASHION(batch=8),
 }
-"""What is compared, by the name of its first row."""
+"""Keyed by the name of the first row."""
 
 
-def _quick(contest: Contest) -> Contest:
+def _quick(case: SearchCase) -> SearchCase:
     """Half the trials, and at most two pairs."""
     return replace(
-        contest, trials=contest.trials // 2, pairs=min(contest.pairs, 2),
-        pool_pairs=min(contest.pool_pairs, 1), kappa3_pairs=min(contest.kappa3_pairs, 1),
+        case, trials=case.trials // 2, pairs=min(case.pairs, 2),
+        pool_pairs=min(case.pool_pairs, 1), kappa3_pairs=min(case.kappa3_pairs, 1),
     )  # fmt: skip
 
 
@@ -134,78 +126,70 @@ def _workload(name: str, parameters: tuple[tuple[str, object], ...]) -> Workload
 
 
 def rows(name: str, quick: bool) -> list[Row]:
-    """All rows of a contest.
-
-    Args:
-        name: of the contest.
-        quick: fewer trials and repeats.
-        say: called with each row when it is measured.
-    """
-    contest = _quick(CONTESTS[name]) if quick else CONTESTS[name]
-    warm = replace(contest, trials=2, steps=20)
-    for side in ("ours", "pool", contest.peer):
-        _carry_out(warm, side, seed=0)
+    case = _quick(CASES[name]) if quick else CASES[name]
+    warm = replace(case, trials=2, steps=20)
+    for side in ("ours", "pool", case.peer):
+        _time_search(warm, side, seed=0)
     found: list[Row] = []
-    for row in _rows(name, contest):
+    for row in _rows(name, case):
         print_row(row)
         found.append(row)
     return found
 
 
 @dataclass(frozen=True, kw_only=True)
-class Cost:
-    """What one side took for one search.
-
-    Args:
-        seconds: of the processor.
-        wall: the same by the clock, waiting for the disk included.
-        training: of the processor's.
-        evaluation: of these.
-        contest: of these, for choosing the engine.
-        trial_steps: trained.
-        found: S.
-    """
+class SearchCost:
+    """The cost of one search. Times are CPU seconds, except ``wall``, which includes disk waits."""
 
     seconds: float
     wall: float
     training: float
     evaluation: float
-    contest: float
+    autotuning: float
     trial_steps: int
-    found: int | None
+    steps_to_result: int | None
 
 
-def _rows(name: str, contest: Contest) -> Generator[Row, None, None]:
-    costs: dict[str, list[Cost]] = {}
-    for pair in range(contest.pairs):
-        sides = ["ours", contest.peer]
-        sides += ["pool"] if pair < contest.pool_pairs else []
-        sides += ["kappa3"] if pair < contest.kappa3_pairs else []
+def _rows(name: str, case: SearchCase) -> Generator[Row, None, None]:
+    costs: dict[str, list[SearchCost]] = {}
+    for pair in range(case.pairs):
+        sides = ["ours", case.peer]
+        sides += ["pool"] if pair < case.pool_pairs else []
+        sides += ["kappa3"] if pair < case.kappa3_pairs else []
         for side in sides if pair % 2 else reversed(sides):
-            cost = _carry_out(contest, side, seed=pair)
-            print(f"  {side} {pair}: S {cost.found}; {_parts([cost])}", file=sys.stderr, flush=True)
+            cost = _time_search(case, side, seed=pair)
+            print(
+                f"  {side} {pair}: S {cost.steps_to_result}; {_format_breakdown([cost])}",
+                file=sys.stderr,
+                flush=True,
+            )
             costs.setdefault(side, []).append(cost)
-    ours, theirs = costs["ours"], costs[contest.peer]
-    if contest.peer == "usual":
-        usual = "Optuna 5, TPE, median pruner, an evaluation per epoch"
-        yield replace(_row(name, ours, theirs, usual, "not the same work"), same_work=False)
+    ours, theirs = costs["ours"], costs[case.peer]
+    if case.peer == "usual":
+        description = "Optuna 5, TPE, median pruner, an evaluation per epoch"
+        yield replace(_row(name, ours, theirs, description, "not the same work"), same_work=False)
         return
     peer = "Optuna 5, stop at the goal, cut at the best S"
     yield _row(name, ours, theirs, peer, "")
-    if contest.pool_pairs:
+    if case.pool_pairs:
         pool = costs["pool"]
-        if _found(pool) != _found(theirs[: len(pool)]):
-            raise RuntimeError(f"{name}: S {_found(pool)} by shoal, {_found(theirs)} by the peer")
+        if _steps_to_result(pool) != _steps_to_result(theirs[: len(pool)]):
+            raise RuntimeError(
+                f"{name}: S {_steps_to_result(pool)} by shoal, {_steps_to_result(theirs)} by the peer"
+            )
         yield _row(f"{name}_pool", pool, theirs, peer, "the plain loop on both sides: S equal")
-    if contest.kappa3_pairs:
+    if case.kappa3_pairs:
         yield _row(f"{name}_kappa3", costs["kappa3"], theirs, peer, "trained on to 3 S")
 
 
-def _row(name: str, ours: Sequence[Cost], theirs: Sequence[Cost], peer: str, note: str) -> Row:
+def _row(
+    name: str, ours: Sequence[SearchCost], theirs: Sequence[SearchCost], peer: str, note: str
+) -> Row:
     pairs = min(len(ours), len(theirs))
     ours, theirs = ours[:pairs], theirs[:pairs]
     parts = (
-        f"S {_found(ours)} against {_found(theirs)}; ours {_parts(ours)}; theirs {_parts(theirs)}"
+        f"S {_steps_to_result(ours)} against {_steps_to_result(theirs)}; "
+        f"ours {_format_breakdown(ours)}; theirs {_format_breakdown(theirs)}"
     )
     return paired(
         name, "CPU seconds a search", [cost.seconds for cost in ours], [c.seconds for c in theirs],
@@ -213,45 +197,49 @@ def _row(name: str, ours: Sequence[Cost], theirs: Sequence[Cost], peer: str, not
     )  # fmt: skip
 
 
-def _found(costs: Sequence[Cost]) -> list[int | None]:
-    return [cost.found for cost in costs]
+def _steps_to_result(costs: Sequence[SearchCost]) -> list[int | None]:
+    return [cost.steps_to_result for cost in costs]
 
 
-def _parts(costs: Sequence[Cost]) -> str:
-    """Means over the pairs: they add up."""
+def _format_breakdown(costs: Sequence[SearchCost]) -> str:
+    """Format the time breakdown. It uses means so that the parts add up."""
     mean = {
         what: statistics.mean(getattr(cost, what) for cost in costs)
-        for what in ("seconds", "wall", "training", "evaluation", "contest", "trial_steps")
+        for what in ("seconds", "wall", "training", "evaluation", "autotuning", "trial_steps")
     }
-    rest = mean["seconds"] - mean["training"] - mean["evaluation"] - mean["contest"]
-    chosen = f" + {mean['contest']:.2f} contest" if mean["contest"] else ""
+    rest = mean["seconds"] - mean["training"] - mean["evaluation"] - mean["autotuning"]
+    chosen = f" + {mean['autotuning']:.2f} autotuning" if mean["autotuning"] else ""
     return (
         f"{mean['training']:.2f} training {mean['trial_steps']:.0f} trial-steps + "
-        f"{mean['evaluation']:.2f} evaluation{chosen} + {rest:.2f} rest ({mean['wall']:.2f} by the clock)"
+        f"{mean['evaluation']:.2f} evaluation{chosen} + {rest:.2f} rest ({mean['wall']:.2f} wall time)"
     )
 
 
-def _carry_out(contest: Contest, side: str, *, seed: int) -> Cost:
-    spec = contest.spec(seed, kappa=3.0 if side == "kappa3" else 1.0)
+def _time_search(case: SearchCase, side: str, *, seed: int) -> SearchCost:
+    spec = case.spec(seed, kappa=3.0 if side == "kappa3" else 1.0)
     _ = spec.resolved, spec.fingerprint
-    clock = Clock()
+    timer = PhaseTimer()
     with tempfile.TemporaryDirectory() as name:
-        began, begun = time.process_time(), time.perf_counter()
+        cpu_start, wall_start = time.process_time(), time.perf_counter()
         if side == "theirs":
-            steps = competent(spec, Path(name), clock)
+            steps = run_optimized(spec, Path(name), timer)
         elif side == "usual":
-            steps = usual(spec, clock)
+            steps = run_typical(spec, timer)
         else:
-            steps = ours(spec, Path(name), clock, plain=side == "pool")
-        seconds, wall = time.process_time() - began, time.perf_counter() - begun
-    return Cost(
-        seconds=seconds, wall=wall, trial_steps=clock.trial_steps, found=steps, **clock.spent
+            steps = run_shoal(spec, Path(name), timer, plain=side == "pool")
+        seconds, wall = time.process_time() - cpu_start, time.perf_counter() - wall_start
+    return SearchCost(
+        seconds=seconds,
+        wall=wall,
+        trial_steps=timer.trial_steps,
+        steps_to_result=steps,
+        **timer.spent,
     )
 
 
-def ours(spec: StudySpec, place: Path, clock: Clock, *, plain: bool) -> int | None:
-    """The search as ``shoal study run`` carries it out, in this process."""
-    directory = StudyDirectory(place)
+def run_shoal(spec: StudySpec, out: Path, timer: PhaseTimer, *, plain: bool) -> int | None:
+    """Run the search in this process, as ``shoal study run`` would."""
+    directory = StudyDirectory(out)
     begin(directory, spec, confirm_seeds=0)
     key = spec.searches()[0]
     if plain:
@@ -259,41 +247,39 @@ def ours(spec: StudySpec, place: Path, clock: Clock, *, plain: bool) -> int | No
             candidate=EngineConfig(engine="pool"), speedup=1.0, step_seconds={}, seconds=0.0
         )
         directory.write_engine(key.curve, key.global_batch, {"engine": "pool", **pool.as_json()})
-    workshop = ClockedWorkshop(EngineFactory(directory, spec), clock)
-    assert StudyRunner(directory, spec, name="bench", factory=workshop).work()
+    factory = TimedEngineFactory(EngineFactory(directory, spec), timer)
+    assert StudyRunner(directory, spec, name="bench", factory=factory).work()
     end: Any = directory.end_of(key)
     return end["goals"][-1]["steps"]
 
 
-class ClockedWorkshop:
-    """A workshop whose engines and evaluators tell a clock."""
+class TimedEngineFactory:
+    """Wraps an engine factory to time autotuning, training and evaluation."""
 
-    def __init__(self, workshop: EngineFactory, clock: Clock) -> None:
-        self._workshop, self._clock = workshop, clock
+    def __init__(self, factory: EngineFactory, timer: PhaseTimer) -> None:
+        self._factory, self._timer = factory, timer
 
     def engine(self, key: SearchKey) -> Any:
-        """An engine that is timed when it trains."""
-        clock = self._clock
-        with clock.on("contest"):
-            engine = self._workshop.engine(key)
+        timer = self._timer
+        with timer.measure("autotuning"):
+            engine = self._factory.engine(key)
         advance = engine.advance
 
         def timed(targets: Mapping[int, int]) -> None:
             before = sum(engine.step(trial) for trial in targets)
-            with clock.on("training"):
+            with timer.measure("training"):
                 advance(targets)
-            clock.trial_steps += sum(engine.step(trial) for trial in targets) - before
+            timer.trial_steps += sum(engine.step(trial) for trial in targets) - before
 
         vars(engine)["advance"] = timed
         return engine
 
     def measuring(self, key: SearchKey) -> Any:
-        """An evaluator that is timed."""
-        measuring, clock = self._workshop.measuring(key), self._clock
+        measuring, timer = self._factory.measuring(key), self._timer
         evaluate = measuring.evaluate_portion
 
         def timed(*given: Any) -> Any:
-            with clock.on("evaluation"):
+            with timer.measure("evaluation"):
                 return evaluate(*given)
 
         vars(measuring)["evaluate_portion"] = timed

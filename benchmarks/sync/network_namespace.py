@@ -1,6 +1,6 @@
-"""A network namespace of a benchmark's own, so that the loopback's counters count nothing else (Linux).
+"""Run a command in a private network namespace, so loopback counters see only its traffic (Linux).
 
-python benchmarks/own_network.py COMMAND ...     inside the namespace: the loopback up, then COMMAND
+As a script inside the namespace, this file brings the loopback up and executes its arguments.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ _GET_FLAGS, _SET_FLAGS, _UP = 0x8913, 0x8914, 1
 _REQUEST = "16sH14s"
 
 
-def prefix() -> list[str] | None:
-    """What to put before a command; None where this user or this system has no such namespaces."""
+def namespace_prefix() -> list[str] | None:
+    """Return the command prefix that enters a new namespace, or None if that is unavailable."""
     tool = shutil.which("unshare")
     if tool is None:
         return None
@@ -32,20 +32,15 @@ def prefix() -> list[str] | None:
 
 
 def loopback_bytes() -> int:
-    """Bytes that the loopback of this process's namespace has carried, all heads included."""
+    """Return the bytes sent over this namespace's loopback, including headers."""
     for line in Path("/proc/self/net/dev").read_text().splitlines():
         name, _, counts = line.partition(":")
         if name.strip() == "lo":
             return int(counts.split()[8])
-    raise OSError("there is no loopback in /proc/self/net/dev")
+    raise OSError("/proc/self/net/dev lists no loopback interface.")
 
 
-def raise_loopback() -> None:
-    """Turn the loopback of a fresh namespace on.
-
-    Raises:
-        OSError: not allowed.
-    """
+def enable_loopback() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         request = struct.pack(_REQUEST, b"lo", 0, b"")
         answer = fcntl.ioctl(any_socket, _GET_FLAGS, request)
@@ -54,7 +49,7 @@ def raise_loopback() -> None:
 
 
 def main(command: Sequence[str]) -> None:
-    raise_loopback()
+    enable_loopback()
     os.execvp(command[0], list(command))
 
 

@@ -1,11 +1,9 @@
-"""A round of the leader rule against the averaging rounds of other libraries, in the same processes.
+"""A Leader round against the averaging rounds of other libraries, in the same processes.
 
-`round_SIZE_PEER`  seconds of the call in which a round is held (its optimizer step included), from a barrier
-until the last worker has come out of it: four workers, the same model, optimizer, period and thread on
-both sides, alternating blocks. Peers: torchft's ``LocalSGD`` and ``DiLoCo`` by its ``Manager`` (each worker
-a replica group of one, its own lighthouse, quorums awaited), and torch's ``PeriodicModelAverager`` on gloo,
-which neither asks who is there nor could go on without somebody. A leader's round moves half the bytes of
-an average.
+``round_SIZE_PEER`` times the optimizer step that includes a round, from a barrier until the last of
+four workers returns. The baselines are torchft's ``LocalSGD`` and ``DiLoCo`` (one replica group per
+worker, a separate lighthouse, synchronous quorums) and PyTorch's ``PeriodicModelAverager`` on Gloo,
+which has no quorum and no fault tolerance. A Leader round sends half as many bytes as an average.
 """
 
 from __future__ import annotations
@@ -29,7 +27,6 @@ NAMES = {
 
 
 def rows(out: Path, *, quick: bool) -> list[Row]:
-    """One row for each size and peer."""
     return [row(out, size, peer, pairs=6 if quick else 30) for size in SIZES for peer in PEERS]
 
 
@@ -47,12 +44,10 @@ def row(out: Path, size: str, peer: str, *, pairs: int) -> Row:
     code = run.wait(900)
     found = [json.loads(path.read_text()) for path in sorted(out.glob(f"{size}-{peer}-*.json"))]
     if code != 0 or len(found) != WORKERS:
-        raise RuntimeError(
-            f"round workers of size {size} beside {peer} failed; see {directory}/logs"
-        )
+        raise RuntimeError(f"The round workers for {size} and {peer} failed. See {directory}/logs")
     for one in found:
         if not one["equal"]["peer"] or one["equal"]["ours"]:
-            raise RuntimeError(f"{peer}: a round did not do its work: {one['equal']}")
+            raise RuntimeError(f"Expected equal replicas only under {peer}, got {one['equal']}")
     ours, theirs = slowest(found)
     return paired(
         f"round_{size}_{peer}",
@@ -67,7 +62,7 @@ def row(out: Path, size: str, peer: str, *, pairs: int) -> Row:
 def slowest(
     found: Sequence[dict[str, list[tuple[float, float]]]],
 ) -> tuple[list[float], list[float]]:
-    """Block by block, until the last worker is through.
+    """Return the time of the slowest worker in each block, for both sides.
 
     Example:
         >>> slowest([{"pairs": [(1.0, 4.0)]}, {"pairs": [(2.0, 3.0)]}])

@@ -1,8 +1,8 @@
-"""One of the workers that hold rounds of the leader rule and of a peer, block by block, in the same processes.
+"""A worker that alternates between rounds of Leader and rounds of a baseline.
 
-Started by ``benchmarks/sync_round.py`` under ``shoal run``. Both sides train the same model with the same
-optimizer, period and thread; a block is one period, and what is timed is its last call, the optimizer step
-with the round in it, from a barrier on. A step's loss is that of one sample, so that rounds are most of it.
+Both sides use one thread and the same model, optimizer and period. Only the last optimizer step of
+a period, which includes the round, is timed. The local batch is one sample, so rounds dominate the
+run.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ SAMPLES = 1 << 14
 WAIT_SECONDS = 120
 
 
-class Side(Protocol):
-    """One of the two that are compared."""
+class RoundTrainer(Protocol):
+    """One side of the comparison."""
 
-    def block(self) -> float:
-        """One period; the seconds of the call with the round."""
+    def time_round(self) -> float:
+        """Train for one period and return the seconds of the step that includes the round."""
         ...
 
 
-class Leader:
-    """The loop of the README under the leader rule."""
+class LeaderTrainer:
+    """The README's training loop under Leader."""
 
     def __init__(self, sizes: tuple[int, ...]) -> None:
         self.model = mlp(sizes)
@@ -52,9 +52,9 @@ class Leader:
         )
         self.data = data(sizes[0], SAMPLES)
         self.seconds = 0.0
-        self.steps = self.forever()
+        self.steps = self.train_forever()
 
-    def forever(self) -> Iterator[int]:
+    def train_forever(self) -> Iterator[int]:
         """Yield after every step, with its number."""
         number = 0
         for _ in self.fleet.epochs(1_000_000):
@@ -63,57 +63,56 @@ class Leader:
                 number += 1
                 if number % PERIOD == 0:
                     dist.barrier()
-                begun = time.perf_counter()
+                started = time.perf_counter()
                 self.fleet.step()
-                self.seconds = time.perf_counter() - begun
+                self.seconds = time.perf_counter() - started
                 yield number
 
-    def block(self) -> float:
-        """See :class:`Side`."""
+    def time_round(self) -> float:
         while next(self.steps) % PERIOD:
             pass
         return self.seconds
 
 
-class Peer:
-    """A plain loop whose rounds come with the optimizer's step or right after it."""
+class BaselineTrainer:
+    """A plain training loop that averages during or right after the optimizer step."""
 
     def __init__(self, kind: str, sizes: tuple[int, ...], rank: int, out: Path) -> None:
         self.model = mlp(sizes)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.001, momentum=0.9)
         self.x, self.y = data(sizes[0], SAMPLES)
-        self.at = rank
-        self.after = None
-        self.kept = ExitStack()
+        self.cursor = rank
+        self.averager = None
+        self.contexts = ExitStack()
         if kind == "torch_averager":
             from torch.distributed.algorithms.model_averaging.averagers import (
                 PeriodicModelAverager,
             )
 
-            # It holds its first round after the warm-up: in the last step of a period, like the others.
-            self.after = PeriodicModelAverager(period=PERIOD, warmup_steps=PERIOD - 1)
+            # The warm-up moves its rounds to the last step of each period, as on the other side.
+            self.averager = PeriodicModelAverager(period=PERIOD, warmup_steps=PERIOD - 1)
         else:
-            self._begin_torchft(kind, rank, out)
+            self._start_torchft(kind, rank, out)
 
-    def _begin_torchft(self, kind: str, rank: int, out: Path) -> None:
+    def _start_torchft(self, kind: str, rank: int, out: Path) -> None:
         from torch._C._distributed_c10d import TCPStore
         from torchft import Manager
         from torchft.coordination import LighthouseServer
         from torchft.local_sgd import DiLoCo, LocalSGD
         from torchft.process_group import ProcessGroupGloo
 
-        told = [""]
+        address = [""]
         if rank == 0:
             self.lighthouse = LighthouseServer(
                 bind="127.0.0.1:0", min_replicas=dist.get_world_size(), join_timeout_ms=60_000
             )
-            told = ["http://127.0.0.1:" + self.lighthouse.address().rsplit(":", 1)[1]]
-        dist.broadcast_object_list(told, src=0)
+            address = ["http://127.0.0.1:" + self.lighthouse.address().rsplit(":", 1)[1]]
+        dist.broadcast_object_list(address, src=0)
         self.store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         manager = Manager(
             pg=ProcessGroupGloo(timeout=timedelta(seconds=WAIT_SECONDS)),
             load_state_dict=lambda values: None,
-            # Nobody joins or heals here: no state travels.
+            # No worker joins or heals, so no state is transferred.
             state_dict=dict,
             min_replica_size=dist.get_world_size(),
             use_async_quorum=False,
@@ -121,48 +120,49 @@ class Peer:
             world_size=1,
             store_addr="127.0.0.1",
             store_port=self.store.port,
-            lighthouse_addr=told[0],
+            lighthouse_addr=address[0],
             replica_id=f"bench{rank}",
             hostname="127.0.0.1",
             init_sync=False,
         )
         if kind == "torchft_local_sgd":
-            self.kept.enter_context(LocalSGD(manager, self.model, self.optimizer, PERIOD))
+            self.contexts.enter_context(LocalSGD(manager, self.model, self.optimizer, PERIOD))
         else:
             outer = torch.optim.SGD(self.model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
-            self.kept.enter_context(DiLoCo(manager, [self.model], self.optimizer, outer, PERIOD))
+            self.contexts.enter_context(
+                DiLoCo(manager, [self.model], self.optimizer, outer, PERIOD)
+            )
         self.manager = manager
 
-    def block(self) -> float:
-        """See :class:`Side`."""
+    def time_round(self) -> float:
         seconds = 0.0
         for step in range(PERIOD):
-            here = self.at % SAMPLES
-            self.at += dist.get_world_size()
+            index = self.cursor % SAMPLES
+            self.cursor += dist.get_world_size()
             functional.cross_entropy(
-                self.model(self.x[here : here + 1]), self.y[here : here + 1]
+                self.model(self.x[index : index + 1]), self.y[index : index + 1]
             ).backward()
             is_round = step == PERIOD - 1
             if is_round:
                 dist.barrier()
-            begun = time.perf_counter()
+            started = time.perf_counter()
             self.optimizer.step()
-            if self.after is not None:
-                self.after.average_parameters(self.model.parameters())
+            if self.averager is not None:
+                self.averager.average_parameters(self.model.parameters())
             self.optimizer.zero_grad()
             if is_round:
-                seconds = time.perf_counter() - begun
+                seconds = time.perf_counter() - started
         return seconds
 
 
-def together(peer: Peer, ours: nn.Module) -> dict[str, bool]:
-    """Whether rounds did what they are for: the peer's replicas are equal after one, ours are not."""
+def compare_replicas(peer: BaselineTrainer, ours: nn.Module) -> dict[str, bool]:
+    """Return whether each side's replicas are equal. After a round, only the baseline's should be."""
     found = {}
     for name, model in (("peer", peer.model), ("ours", ours)):
         own = torch.stack([p.detach().double().sum() for p in model.parameters()])
-        every = [torch.empty_like(own) for _ in range(dist.get_world_size())]
-        dist.all_gather(every, own)
-        found[name] = all(torch.allclose(own, other, rtol=1e-9) for other in every)
+        gathered = [torch.empty_like(own) for _ in range(dist.get_world_size())]
+        dist.all_gather(gathered, own)
+        found[name] = all(torch.allclose(own, other, rtol=1e-9) for other in gathered)
     return found
 
 
@@ -184,26 +184,26 @@ def main() -> None:
         world_size=arguments.workers,
         timeout=timedelta(seconds=WAIT_SECONDS),
     )
-    ours = Leader(LAYERS[arguments.size])
-    peer = Peer(arguments.peer, LAYERS[arguments.size], rank, arguments.out)
-    sides: tuple[Side, Side] = (ours, peer)
+    ours = LeaderTrainer(LAYERS[arguments.size])
+    peer = BaselineTrainer(arguments.peer, LAYERS[arguments.size], rank, arguments.out)
+    sides: tuple[RoundTrainer, RoundTrainer] = (ours, peer)
     for side in sides:
-        side.block()
-        side.block()
+        side.time_round()
+        side.time_round()
     pairs = []
     for i in range(arguments.pairs):
         if i % 2:
-            a, b = ours.block(), peer.block()
+            a, b = ours.time_round(), peer.time_round()
         else:
-            b, a = peer.block(), ours.block()
+            b, a = peer.time_round(), ours.time_round()
         pairs.append((a, b))
-    equal = together(peer, ours.model)
+    equal = compare_replicas(peer, ours.model)
     result = {"pairs": pairs, "workers": ours.fleet.workers, "equal": equal}
     (arguments.out / f"{arguments.size}-{arguments.peer}-{rank}.json").write_text(
         json.dumps(result)
     )
     dist.barrier()
-    # Nothing is left to say to the others: end without goodbyes.
+    # Skip the graceful leave, because the other workers may have exited.
     os._exit(0)
 
 

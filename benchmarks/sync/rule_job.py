@@ -1,4 +1,4 @@
-"""Start four workers under one sync rule, and take what they measured."""
+"""Run four workers under one sync rule and collect their measurements."""
 
 from __future__ import annotations
 
@@ -10,26 +10,22 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.launch import environment
+from benchmarks.launch import environment, stop_process
 
 HERE = Path(__file__).parent
 WORKERS = 4
-LIMIT_SECONDS = 240
+TIMEOUT_SECONDS = 240
 
 
-def measured(out: Path, *arguments: str, before: Sequence[str] = ()) -> dict[str, dict[str, Any]]:
-    """What each worker of ``rule_worker.py`` found, by name.
+def run_workers(
+    out: Path, *arguments: str, prefix: Sequence[str] = ()
+) -> dict[str, dict[str, Any]]:
+    """Run ``rule_worker.py`` with ``arguments`` and return the results by worker name.
 
-    Args:
-        out: an empty folder.
-        arguments: of the workers.
-        before: what to put before the command.
-
-    Raises:
-        RuntimeError: they did not all come to the end of their measurement.
+    ``out`` must not exist. ``prefix`` is prepended to the command.
     """
     out.mkdir(parents=True)
-    command = [*before, sys.executable, "-m", "shoal", "run", "--workers", str(WORKERS)]
+    command = [*prefix, sys.executable, "-m", "shoal", "run", "--workers", str(WORKERS)]
     command += ["--no-report", "--run-dir", str(out / "run")]
     command += [str(HERE / "rule_worker.py"), "--out", str(out), *arguments]
     run = subprocess.Popen(
@@ -39,16 +35,11 @@ def measured(out: Path, *arguments: str, before: Sequence[str] = ()) -> dict[str
         stderr=subprocess.DEVNULL,
     )
     try:
-        deadline = time.monotonic() + LIMIT_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while len(files := sorted(out.glob("w*.json"))) < WORKERS:
             if run.poll() is not None or time.monotonic() > deadline:
-                raise RuntimeError(f"{' '.join(arguments)}: no result; see {out}/run/logs")
+                raise RuntimeError(f"No result for {' '.join(arguments)}. See {out}/run/logs")
             time.sleep(0.1)
         return {path.stem: json.loads(path.read_text()) for path in files}
     finally:
-        run.terminate()
-        try:
-            run.wait(30)
-        except subprocess.TimeoutExpired:
-            run.kill()
-            run.wait()
+        stop_process(run)

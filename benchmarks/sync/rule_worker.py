@@ -1,7 +1,6 @@
-"""One of four workers that train under one sync rule, and measure what it sends or how long it stands still.
+"""One of four workers that measure the traffic or the idle time of a sync rule.
 
-Started by ``benchmarks/sync_bytes.py`` and ``benchmarks/sync_waiting.py`` under ``shoal run``. A window begins
-when the first round is over.
+The measurement window starts after the first round.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ SIZE = "351k"
 LOCAL_BATCH = 8
 SAMPLES = 1 << 16
 STEP_SLEEP_SECONDS, SLOW_SLEEP_SECONDS = 0.010, 0.045
-"""Beside its arithmetic a step sleeps for so long, as if a device computed: 2 cores carry 4 workers."""
+"""Steps sleep to imitate a device, so that four workers fit on two cores."""
 QUIET_SECONDS = 0.7
 WARM_UP_STEPS = 16
 EVERY_STEP = ("allreduce", "powersgd")
@@ -52,8 +51,8 @@ RULES: Mapping[str, Callable[[int], sync.SyncRule[Any]]] = {
 }
 
 
-class Worker:
-    """The loop of the README, a step at a time."""
+class RuleTrainer:
+    """The README's training loop, advanced one step at a time."""
 
     def __init__(self, rule: str, period: int, trigger: str, wire: str, sleep: float) -> None:
         self.name = os.environ["SHOAL_WORKER"]
@@ -68,10 +67,10 @@ class Worker:
         self._steps = self._forever()
 
     def step(self) -> None:
-        """One step; ``seconds`` is then what it took."""
-        begun = time.perf_counter()
+        """Take one step and store its duration in ``seconds``."""
+        started = time.perf_counter()
         next(self._steps)
-        self.seconds = time.perf_counter() - begun
+        self.seconds = time.perf_counter() - started
 
     def _forever(self) -> Iterator[None]:
         x_y = data(LAYERS[SIZE][0], SAMPLES)
@@ -84,8 +83,8 @@ class Worker:
                 self.fleet.step()
                 yield
 
-    def counted(self) -> dict[str, Any]:
-        """What has been sent so far."""
+    def read_counters(self) -> dict[str, Any]:
+        """Return the bytes sent so far."""
         rounds = self.fleet._rounds
         sent = self.meter.look()
         return {
@@ -96,32 +95,32 @@ class Worker:
         }
 
 
-def send_over_the_network(fleet: shoal.Fleet) -> None:
-    """As between machines: the workers of this one would read a leader's weights in shared memory."""
+def disable_shared_memory(fleet: shoal.Fleet) -> None:
+    """Send weights over sockets, as between machines."""
     transport = fleet._rounds.transport if fleet._rounds is not None else None
     if isinstance(transport, HttpTransport):
         transport.server.shared_pool = None
 
 
-def be_quiet(name: str, out: Path, moment: str) -> None:
-    """Wait until all workers have come to this moment, and nothing is under way."""
-    (out / f".{moment}.{name}").touch()
-    while len(list(out.glob(f".{moment}.*"))) < WORKERS:
+def quiesce(name: str, out: Path, label: str) -> None:
+    """Wait for all workers, then let traffic in flight drain."""
+    (out / f".{label}.{name}").touch()
+    while len(list(out.glob(f".{label}.*"))) < WORKERS:
         time.sleep(0.01)
     time.sleep(QUIET_SECONDS)
 
 
-def bytes_of(worker: Worker, period: int, rounds: int, out: Path) -> dict[str, Any]:
-    """What is sent in a window of rounds; everybody is quiet at both of its ends."""
+def measure_traffic(worker: RuleTrainer, period: int, rounds: int, out: Path) -> dict[str, Any]:
+    """Measure the bytes sent during ``rounds`` rounds."""
     steps = rounds * period
     for _ in range(period):
         worker.step()
-    be_quiet(worker.name, out, "begins")
-    before = worker.counted()
+    quiesce(worker.name, out, "begins")
+    before = worker.read_counters()
     for _ in range(steps):
         worker.step()
-    be_quiet(worker.name, out, "ends")
-    after = worker.counted()
+    quiesce(worker.name, out, "ends")
+    after = worker.read_counters()
     kinds = after["formula"]
     return {
         "steps": steps,
@@ -131,47 +130,45 @@ def bytes_of(worker: Worker, period: int, rounds: int, out: Path) -> dict[str, A
     }
 
 
-def waiting_of(worker: Worker, period: int, rounds: int, *, by_rounds: bool) -> dict[str, Any]:
-    """A window, and the mean seconds of those steps in it in which nobody was met.
+def measure_idle_time(
+    worker: RuleTrainer, period: int, rounds: int, *, by_rounds: bool
+) -> dict[str, Any]:
+    """Time a window of ``rounds`` rounds, and the steps in it that did not synchronize.
 
-    Args:
-        worker: this one.
-        period: steps between rounds.
-        rounds: how many the window holds.
-        by_rounds: it ends with a round; otherwise, where nobody or everybody is met in every step, with
-            as many periods of steps.
+    Without ``by_rounds``, the window is ``rounds * period`` steps. This suits rules that
+    synchronize on every step or in the background.
     """
     if by_rounds:
-        while not (is_meeting(worker) and worker.fleet.step_count > 1):
+        while not (step_and_detect_sync(worker) and worker.fleet.step_count > 1):
             pass
     else:
         for _ in range(WARM_UP_STEPS):
             worker.step()
     plain: list[float] = []
-    begun, met_before, made, met = time.perf_counter(), seconds_met(worker), 0, 0
-    while (met < rounds) if by_rounds else (made < rounds * period):
-        has_met, made = is_meeting(worker), made + 1
-        met += has_met
-        if not has_met:
+    started, sync_before, steps, syncs = time.perf_counter(), sync_seconds(worker), 0, 0
+    while (syncs < rounds) if by_rounds else (steps < rounds * period):
+        synced, steps = step_and_detect_sync(worker), steps + 1
+        syncs += synced
+        if not synced:
             plain.append(worker.seconds)
     return {
-        "steps": made,
-        "rounds": met,
-        "seconds": time.perf_counter() - begun,
-        "met_seconds": seconds_met(worker) - met_before,
+        "steps": steps,
+        "rounds": syncs,
+        "seconds": time.perf_counter() - started,
+        "sync_seconds": sync_seconds(worker) - sync_before,
         "plain_seconds": sum(plain) / len(plain) if plain else None,
     }
 
 
-def is_meeting(worker: Worker) -> bool:
-    """Make one step; whether any time was spent in meetings or exchanges."""
-    before = seconds_met(worker)
+def step_and_detect_sync(worker: RuleTrainer) -> bool:
+    """Take one step and return whether it spent time synchronizing."""
+    before = sync_seconds(worker)
     worker.step()
-    return seconds_met(worker) != before
+    return sync_seconds(worker) != before
 
 
-def seconds_met(worker: Worker) -> float:
-    """Seconds that this worker has spent in meetings and exchanges."""
+def sync_seconds(worker: RuleTrainer) -> float:
+    """Return the time this worker has spent in quorums and exchanges."""
     phases = worker.fleet.seconds_by_phase
     return phases.get("quorum", 0.0) + phases.get("exchange", 0.0)
 
@@ -191,17 +188,17 @@ def main() -> None:
     sleep = STEP_SLEEP_SECONDS if arguments.measure == "waiting" else 0.0
     if os.environ["SHOAL_WORKER"] == arguments.slow:
         sleep = SLOW_SLEEP_SECONDS
-    worker = Worker(arguments.rule, arguments.period, arguments.trigger, arguments.wire, sleep)
+    worker = RuleTrainer(arguments.rule, arguments.period, arguments.trigger, arguments.wire, sleep)
     if arguments.measure == "bytes":
-        send_over_the_network(worker.fleet)
-        found = bytes_of(worker, arguments.period, arguments.rounds, arguments.out)
+        disable_shared_memory(worker.fleet)
+        found = measure_traffic(worker, arguments.period, arguments.rounds, arguments.out)
     else:
         by_rounds = arguments.trigger != "background" and arguments.rule not in EVERY_STEP
-        found = waiting_of(worker, arguments.period, arguments.rounds, by_rounds=by_rounds)
+        found = measure_idle_time(worker, arguments.period, arguments.rounds, by_rounds=by_rounds)
     part = arguments.out / f".{worker.name}"
     part.write_text(json.dumps(found))
     part.rename(arguments.out / f"{worker.name}.json")
-    # The others may still measure: train on until whoever started this ends it.
+    # Other workers may still be measuring, so train until the benchmark stops the job.
     while True:
         worker.step()
 

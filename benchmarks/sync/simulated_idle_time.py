@@ -1,9 +1,9 @@
-"""How long workers stand still on the virtual clock, per rule and trigger, beside one slow worker.
+"""Simulated idle time per sync rule and trigger, with one straggler.
 
-`still_RULE_TRIGGER`  share of all worker time in which nothing is computed: 16 virtual workers, 50 ms steps
-with 10 % jitter, one worker 4x slower, period 64, 1 Gbit/s between workers, weights of 13.9 kB. Simulated: no
-hardware is measured. Nobody stands still under `Independent`, which is the control. Rounds by total count and
-in the background may cost 5 %; the others are reported.
+``still_RULE_TRIGGER`` is the share of worker time without computation: 16 virtual workers, 50 ms
+steps with 10 % jitter, one worker 4x slower, period 64, 1 Gbit/s links and 13.9 kB of weights. No
+hardware is measured. ``Independent`` never waits and is the control. The total-count and background
+triggers have a target of 5 %.
 """
 
 from __future__ import annotations
@@ -48,7 +48,6 @@ CASES: Mapping[str, tuple[ShippedRule, TriggerName]] = {
 
 
 def rows(quick: bool) -> list[Row]:
-    """One row for each rule and trigger."""
     workload = load_workload("digits_mlp")
     found: list[Row] = []
     for name, (rule, trigger) in CASES.items():

@@ -1,17 +1,13 @@
-"""The virtual cluster against a plain Python loop over its workers, on the same trajectories.
+"""The vectorized simulator against a Python loop over its workers, on the same trajectories.
 
-`virtual_MODEL_bB_full`    every worker makes the same number of steps between rounds: all rows are filled.
-Of batch 8 alone:
+- ``virtual_MODEL_bB_full``: all workers take the same number of steps between rounds.
+- ``virtual_MODEL_b8_total``: total-count rounds with four worker speeds, so step counts differ.
+- ``virtual_MODEL_b8_background``: workers never wait for each other.
+- ``virtual_MODEL_b8_allreduce``: gradients are averaged on every step.
 
-`virtual_MODEL_bB_total`   total-count rounds with workers of four speeds: rows make unequal numbers of steps.
-`virtual_MODEL_bB_background`  every worker keeps its own time, none waits.
-`virtual_MODEL_bB_allreduce`   gradients are exchanged in every step.
-
-Both sides are whole simulations: clock, links, prices, rounds of the leader rule and the account of samples,
-without evaluations; ours is as it is by default, the other one trains one worker after another with a
-module and a fused `torch.optim` optimizer each. A unit of cost is the processor's seconds for one step of one
-virtual worker. Before anything is timed, the two are run side by side, and their models must agree. Where a
-unit's input is zero to rounding they may part ways honestly; another seed is then taken.
+Both sides run the whole simulation except evaluation. The baseline has one module and one fused
+optimizer per worker. Before timing, both sides must produce the same models. Rounding can flip a
+ReLU whose input is near zero, so a few seeds are tried.
 """
 
 from __future__ import annotations
@@ -37,23 +33,23 @@ MODELS: Mapping[str, str] = {
     "cnn20k": "fashion_cnn",
 }
 BATCHES = (1, 8, 64, 512)
-OTHERS_BATCH = 8
-"""At which more than `_full` is measured."""
+ALL_CASES_BATCH = 8
+"""The only batch size at which all cases are measured."""
 WORKERS = 16
 SYNC_EVERY = 64
-"""Steps between rounds, and of a run; fewer where the plain loop takes longer than SIDE_SECONDS for them."""
+"""Steps per round and per run. Reduced if the baseline would exceed SIDE_SECONDS."""
 SIDE_SECONDS = 0.7
 PEER = "a plain Python loop over the workers"
 UNIT = "CPU seconds per virtual-worker step"
-AGREE = 1e-4
-"""Largest relative difference of the mean model after two short rounds: rounding, grown by training."""
+TOLERANCE = 1e-4
+"""Relative tolerance for the mean model after two short rounds."""
 SEEDS = 4
-SHORT = 8
-"""Steps of such a round. Later steps say nothing: training is chaotic."""
+SHORT_STEPS = 8
+"""Steps per short round. Longer runs cannot be compared, because training is chaotic."""
 
 
 def rows(quick: bool) -> list[Row]:
-    """Rows for each model and batch; the goal of `_full` is 0.5 at mlp200k and 0.7 at cnn20k."""
+    """Measure each model and batch size. The ``_full`` target is 0.5 for mlp200k and 0.7 for cnn20k."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
@@ -61,22 +57,22 @@ def rows(quick: bool) -> list[Row]:
         for name, workload_name in MODELS.items():
             workload = load_workload(workload_name)
             for batch in BATCHES:
-                every = _steps_of(workload, batch)
-                for case, setup in _cases(workload, batch, every).items():
-                    if case != "full" and batch != OTHERS_BATCH:
+                every = _calibrate_steps(workload, batch)
+                for case, config in _cases(workload, batch, every).items():
+                    if case != "full" and batch != ALL_CASES_BATCH:
                         continue
                     name_of_row = f"virtual_{name}_b{batch}_{case}"
-                    found.append(_compare(name_of_row, setup, 3 if quick else 9))
+                    found.append(_compare(name_of_row, config, 3 if quick else 9))
                     print_row(found[-1])
         return found
     finally:
         torch.set_num_threads(threads)
 
 
-def _steps_of(workload: Workload, batch: int) -> int:
-    """Steps of every worker for which the plain loop takes about SIDE_SECONDS."""
-    setup = replace(_cases(workload, batch, 1)["full"], mode="loop")
-    seconds = min(_cost(setup) for _ in range(2))
+def _calibrate_steps(workload: Workload, batch: int) -> int:
+    """Return the steps per worker for which the baseline takes about SIDE_SECONDS."""
+    config = replace(_cases(workload, batch, 1)["full"], mode="loop")
+    seconds = min(_time_step(config) for _ in range(2))
     return max(1, min(SYNC_EVERY, round(SIDE_SECONDS / (WORKERS * seconds))))
 
 
@@ -100,52 +96,52 @@ def _cases(workload: Workload, batch: int, every: int) -> dict[str, SimulationCo
     }
 
 
-def _compare(name: str, setup: SimulationConfig, pairs: int) -> Row:
-    ours, difference = _agreeing(name, setup)
+def _compare(name: str, config: SimulationConfig, pairs: int) -> Row:
+    ours, difference = _find_agreeing_seed(name, config)
     theirs = replace(ours, mode="loop")
     costs: tuple[list[float], list[float]] = ([], [])
     for number in range(pairs):
         sides = list(zip(costs, (ours, theirs), strict=True))
         for kept, side in sides if number % 2 else reversed(sides):
-            kept.append(_cost(side))
+            kept.append(_time_step(side))
     rate = sum(costs[0]) and len(costs[0]) / sum(costs[0])
     note = f"{rate:,.0f} virtual-worker steps per CPU-second; models agree to {difference:.0e}"
     return paired(name, UNIT, *costs, peer=PEER, note=note)
 
 
-def _agreeing(name: str, setup: SimulationConfig) -> tuple[SimulationConfig, float]:
-    """The first seed with which both sides come to the same models, and by how much these differ."""
+def _find_agreeing_seed(name: str, config: SimulationConfig) -> tuple[SimulationConfig, float]:
+    """Return the config with the first seed at which both sides agree, and their difference."""
     differences: list[float] = []
     for seed in range(SEEDS):
-        ours = replace(setup, seed=seed)
-        differences.append(_difference(_short(ours), _short(replace(ours, mode="loop"))))
-        if differences[-1] <= AGREE:
+        ours = replace(config, seed=seed)
+        differences.append(_difference(_shorten(ours), _shorten(replace(ours, mode="loop"))))
+        if differences[-1] <= TOLERANCE:
             return ours, differences[-1]
     raise AssertionError(f"{name}: models differ by {differences}")
 
 
-def _short(setup: SimulationConfig) -> SimulationConfig:
-    """Two rounds of few steps."""
-    rule, steps = setup.rule, SHORT
+def _shorten(config: SimulationConfig) -> SimulationConfig:
+    """Shorten a simulation to two short rounds."""
+    rule, steps = config.rule, SHORT_STEPS
     if isinstance(rule, Leader):
-        steps = min(SHORT, rule.sync_every)
+        steps = min(SHORT_STEPS, rule.sync_every)
         rule = Leader(sync_every=steps)
-    return replace(setup, rule=rule, samples=2 * steps * setup.workers * setup.local_batch)
+    return replace(config, rule=rule, samples=2 * steps * config.workers * config.local_batch)
 
 
-def _cost(setup: SimulationConfig) -> float:
-    """CPU seconds per step; memory, modules and programs are made before."""
-    crew = SimulatedCluster(setup)
-    begun = time.process_time()
-    record = run_cluster(crew)
-    return (time.process_time() - begun) / record.steps
+def _time_step(config: SimulationConfig) -> float:
+    """Return the CPU seconds per step, excluding setup."""
+    cluster = SimulatedCluster(config)
+    started = time.process_time()
+    record = run_cluster(cluster)
+    return (time.process_time() - started) / record.steps
 
 
 def _difference(ours: SimulationConfig, theirs: SimulationConfig) -> float:
-    """Of the mean models, relative."""
+    """Return the relative difference between the mean models."""
     means: list[torch.Tensor] = []
-    for setup in (ours, theirs):
-        crew = SimulatedCluster(setup)
-        run_cluster(crew)
-        means.append(crew.x.double().mean(0))
+    for config in (ours, theirs):
+        cluster = SimulatedCluster(config)
+        run_cluster(cluster)
+        means.append(cluster.x.double().mean(0))
     return float((means[0] - means[1]).norm() / means[1].norm())

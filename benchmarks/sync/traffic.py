@@ -1,15 +1,16 @@
-"""What each sync rule sends per step, by the kernel's counters, against the formula.
+"""Bytes that each sync rule sends per step: kernel counters against the formula.
 
-`bytes_RULE`  bytes that four workers send per step, all together, a round every 16 steps, 1.4 MB of weights.
-`ours` is the sum over the workers' own connections of what TCP_INFO says was sent: weights by HTTP with its
-heads, means and messages by gloo; `theirs` the formula's payload for the same steps (the record of
-:mod:`shoal.sync.traffic`; for all-reduce a ring's 2 (p - 1) N); the ratio is measured over formula. Weights go
-by sockets here, as between machines; workers of one machine read a leader's in shared memory otherwise.
+``bytes_RULE`` is the total of four workers with 1.4 MB of weights and a round every 16 steps.
+``ours`` sums TCP_INFO over their HTTP (including headers) and Gloo connections. ``theirs`` is the
+payload according to :mod:`shoal.sync.traffic`, or 2 (p - 1) N for a ring all-reduce. Shared memory
+is disabled, so weights travel as they would between machines.
 
-The note has what a loopback carried in a network namespace that held nothing else: TCP's and IP's heads, empty
-acknowledgements, heartbeats, the coordinator's quorums and the supervisor's messages included. Where a rule
-has a server, the first worker keeps it, and its own visits cost nothing. `bytes_RULE_background`: each worker
-visits it alone; everybody's record is of its own visits.
+The note gives the loopback total in a private network namespace. It adds TCP/IP headers,
+acknowledgements, heartbeats, quorums and supervisor messages.
+
+The first worker hosts any parameter server, so its own pulls and pushes are free. In
+``bytes_RULE_background``, each worker contacts the server independently and logs only its own
+traffic.
 """
 
 from __future__ import annotations
@@ -18,16 +19,16 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.pairing import Row, print_row
-from benchmarks.sync.network_namespace import prefix
-from benchmarks.sync.rule_job import WORKERS, measured
+from benchmarks.sync.network_namespace import namespace_prefix
+from benchmarks.sync.rule_job import WORKERS, run_workers
 from benchmarks.sync.rule_worker import RULES
 
 PERIOD = 16
 
 
 def rows(out: Path, *, quick: bool) -> list[Row]:
-    """One row for each rule, and one for half the bytes."""
-    before = prefix()
+    """Measure every rule, plus the bf16 and background variants."""
+    prefix = namespace_prefix()
     cases = [(rule, "full", "fixed") for rule in RULES]
     cases += [("leader", "bf16", "fixed"), ("local_sgd", "bf16", "fixed")]
     cases += [(rule, "full", "background") for rule in ("easgd", "downpour")]
@@ -37,22 +38,22 @@ def rows(out: Path, *, quick: bool) -> list[Row]:
         name += "_background" if trigger == "background" else ""
         arguments = ["--measure", "bytes", "--rule", rule, "--wire", wire, "--trigger", trigger]
         arguments += ["--period", str(PERIOD), "--rounds", "2" if quick else "8"]
-        workers = measured(out / name, *arguments, before=before or ())
-        sent = formula(rule, workers, is_common=trigger == "fixed")
-        found.append(row(name, sent, workers, has_own_network=before is not None))
+        workers = run_workers(out / name, *arguments, prefix=prefix or ())
+        sent = expected_bytes(rule, workers, is_common=trigger == "fixed")
+        found.append(row(name, sent, workers, has_namespace=prefix is not None))
         print_row(found[-1])
     return found
 
 
-def row(name: str, sent: int, workers: dict[str, dict[str, Any]], *, has_own_network: bool) -> Row:
-    """What the workers of one launch counted, per step; ``sent``: by the formula, in all steps."""
+def row(name: str, sent: int, workers: dict[str, dict[str, Any]], *, has_namespace: bool) -> Row:
+    """Compare one job's counters with ``sent``, the formula's total over all steps."""
     first = workers["w0"]
     steps = first["steps"]
     ours = sum(one["group"] + one["weights"] for one in workers.values()) / steps
     theirs = sent / steps
     note = f"{WORKERS} workers; by TCP_INFO"
-    if has_own_network:
-        note += f"; {first['loopback'] / steps:,.0f} on a loopback of their own"
+    if has_namespace:
+        note += f"; {first['loopback'] / steps:,.0f} on a private loopback"
     return Row(
         name=name,
         unit="bytes per step",
@@ -66,8 +67,8 @@ def row(name: str, sent: int, workers: dict[str, dict[str, Any]], *, has_own_net
     )
 
 
-def formula(rule: str, workers: dict[str, dict[str, Any]], *, is_common: bool) -> int:
-    """Payload of all workers together in the window; ``is_common``: each has noted everybody's."""
+def expected_bytes(rule: str, workers: dict[str, dict[str, Any]], *, is_common: bool) -> int:
+    """Return the expected total payload. With ``is_common``, each worker has logged all traffic."""
     first = workers["w0"]
     if rule == "allreduce":
         return 2 * (WORKERS - 1) * 4 * first["numbers"] * first["steps"]
