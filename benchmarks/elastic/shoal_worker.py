@@ -52,10 +52,10 @@ class SignalFiles:
             0.0,
         )
 
-        def timed_prepare(reconfiguration: BackgroundReconfiguration) -> None:
+        def timed_prepare(self: BackgroundReconfiguration) -> None:
             nonlocal background
             started = time.time()
-            prepare(reconfiguration)
+            prepare(self)
             background = time.time() - started
 
         BackgroundReconfiguration._prepare = timed_prepare

@@ -1,7 +1,6 @@
-"""shoal: train PyTorch models on a number of workers that changes while they train.
+"""Elastic data-parallel training for PyTorch.
 
-The names below are imported when they are first used, so that the command line and the supervisor, which
-need no torch, do not wait for it.
+Public names are imported on first use, so the CLI and the supervisor start without torch.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ def shoal_run(run_dir: Path, mistake: str, *options: str, **variables: str) -> t
 def shoal_run_in(
     directory: Path | None, mistake: str, *options: str, **variables: str
 ) -> tuple[int, str]:
-    """The same with ``directory`` as the present one, and the run directory that is made there."""
+    """Run from ``directory`` with the default run directory."""
     command = [sys.executable, "-m", "shoal", "run", *options, "--no-report", SCRIPT, mistake]
     environment = {**os.environ, "OMP_NUM_THREADS": "1", **variables}
     done = subprocess.run(
@@ -34,7 +34,7 @@ def shoal_run_in(
 
 
 @pytest.mark.parametrize(
-    ("mistake", "said"),
+    ("mistake", "expected_text"),
     [
         ("batch_size", "local_batch"),
         # tests/fleet checks the individual messages without processes.
@@ -42,12 +42,12 @@ def shoal_run_in(
         pytest.param("refused_rule", "SquareRoot", marks=pytest.mark.nightly),
     ],
 )
-def test_usage_error_in_the_loop(tmp_path: Path, mistake: str, said: str) -> None:
+def test_usage_error_in_the_loop(tmp_path: Path, mistake: str, expected_text: str) -> None:
     status, text = shoal_run_in(tmp_path, mistake, "--workers", "2")
     assert status == 2, text
     assert "Traceback" not in text
     (line,) = [line for line in text.splitlines() if line.startswith("shoal: ")]
-    assert said in line and text.count(line.removeprefix("shoal: ")) == 1, text
+    assert expected_text in line and text.count(line.removeprefix("shoal: ")) == 1, text
     assert not list(tmp_path.iterdir()), "nothing was written"
 
 

@@ -67,10 +67,10 @@ def recipe(tmp_path):
 @pytest.mark.slow
 def test_command_writes_a_self_contained_page(recipe, tmp_path):
     out = tmp_path / "out"
-    status, said, log = invoke([str(recipe), "--out", str(out)])
+    status, output, log = invoke([str(recipe), "--out", str(out)])
     assert status == 0
     assert "simulating fixed" in log
-    lines = said.strip().splitlines()
+    lines = output.strip().splitlines()
     assert [line.split(":")[0] for line in lines] == ["fixed", "averaged", "report"]
     assert all("(simulated)" in line for line in lines[:2])
     page = (out / "report.html").read_text()
@@ -85,9 +85,9 @@ def test_command_writes_a_self_contained_page(recipe, tmp_path):
 
 
 def test_json_output_is_labeled_as_simulated(recipe, tmp_path):
-    status, said, _ = invoke([str(recipe), "--out", str(tmp_path / "out"), "--json"])
+    status, output, _ = invoke([str(recipe), "--out", str(tmp_path / "out"), "--json"])
     assert status == 0
-    document = json.loads(said)
+    document = json.loads(output)
     assert document["simulated"] is True
     assert list(document["runs"]) == ["fixed", "averaged"]
     fixed = document["runs"]["fixed"]
@@ -111,9 +111,9 @@ def test_the_default_directory_is_named_after_the_recipe(recipe, tmp_path, monke
 def test_a_single_run_is_drawn_with_all_its_models(tmp_path):
     path = tmp_path / "one.toml"
     path.write_text(SMALL[: SMALL.index("[[runs]]")])
-    status, said, _ = invoke([str(path), "--out", str(tmp_path / "out")])
+    status, output, _ = invoke([str(path), "--out", str(tmp_path / "out")])
     assert status == 0
-    assert said.startswith("leader:")
+    assert output.startswith("leader:")
     table = (tmp_path / "out" / "figures" / "error.csv").read_text()
     assert "leader" in table and "mean" in table
 
@@ -175,9 +175,9 @@ def test_unreadable_recipe_exits_with_2_and_writes_nothing(text, tmp_path):
     path = tmp_path / "bad.toml"
     if text is not None:
         path.write_text(text)
-    status, said, log = invoke([str(path), "--out", str(tmp_path / "out")])
+    status, output, log = invoke([str(path), "--out", str(tmp_path / "out")])
     assert status == 2
-    assert said == ""
+    assert output == ""
     assert len(log.strip().splitlines()) == 1 and "bad.toml" in log
     assert not (tmp_path / "out").exists()
 

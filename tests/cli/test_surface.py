@@ -87,7 +87,7 @@ def test_usage_errors(arguments, message, tmp_path, monkeypatch, capsys):
 
 
 def test_invalid_option_values(tmp_path, capsys):
-    pytest.importorskip("torchft")  # the first thing `shoal run` wants
+    pytest.importorskip("torchft")  # the first required argument of `shoal run`
     (tmp_path / "train.py").write_text("")
     run_dir = tmp_path / "run"
     for option, value, message in (
@@ -129,7 +129,7 @@ def test_json_goes_to_stdout_and_logs_to_stderr(tmp_path):
     document = json.loads(done.stdout)
     assert document == json.loads((tmp_path / "run" / "summary.json").read_text())
     assert (document["exit_code"], document["workers"]) == (0, {"w0": 0})
-    # What follows the script is the script's, and it runs as if by `python train.py`.
+    # Arguments after the script go to the script, as with `python train.py`.
     assert f"arguments ['--json', '--lr', '0.1'] __main__ {train}" in done.stderr
     assert "[worker_exited] worker w0" in done.stderr
 

@@ -24,7 +24,7 @@ def test_digest_covers_only_protocol_packages(
         path.write_text("SLOTS = 7\n")
     before = digest_of(tmp_path, monkeypatch)
     page.write_text("SLOTS = 8\n")
-    assert digest_of(tmp_path, monkeypatch) == before, "the report is nobody else's business"
+    assert digest_of(tmp_path, monkeypatch) == before, "report code must not affect the digest"
     step.write_text("SLOTS = 8\n")
     edited = digest_of(tmp_path, monkeypatch)
     assert edited != before
@@ -41,6 +41,10 @@ def test_digest_is_fixed_at_import(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 def test_source_mismatch_names_both_digests() -> None:
     ours = versions()
     assert ours[SOURCE] and version_conflict(ours, ours) is None
-    said = version_conflict(ours, {**ours, SOURCE: "00000000"})
-    assert said is not None and "\n" not in said
-    assert "00000000 on the worker" in said and str(ours[SOURCE]) in said and "--resume" in said
+    message = version_conflict(ours, {**ours, SOURCE: "00000000"})
+    assert message is not None and "\n" not in message
+    assert (
+        "00000000 on the worker" in message
+        and str(ours[SOURCE]) in message
+        and "--resume" in message
+    )

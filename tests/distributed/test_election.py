@@ -131,9 +131,9 @@ def request(
     )
 
 
-def everybody_admits(*ballots: QuorumRequest) -> list[str]:
+def admitted_by_all(*requests: QuorumRequest) -> list[str]:
     """Return the membership that all admitted workers agree on."""
-    peers = {one.name: one for one in sorted(ballots, key=lambda one: rank_order(one.name))}
+    peers = {one.name: one for one in sorted(requests, key=lambda one: rank_order(one.name))}
     verdicts: dict[str, list[str]] = {}
     for name, me in peers.items():
         try:
@@ -151,24 +151,27 @@ def test_joiner_with_other_versions_is_rejected() -> None:
     old = [request("w1", last="t"), request("w2", last="t")]
     # Neither a lower rank nor a majority of joiners overrides the existing members.
     strangers = [request(name, torchft="0.1.9") for name in ("w0", "w3", "w4")]
-    assert everybody_admits(*old, *strangers, request("x5")) == ["w1", "w2", "x5"]
+    assert admitted_by_all(*old, *strangers, request("x5")) == ["w1", "w2", "x5"]
     peers = {one.name: one for one in (*old, *strangers)}
     with pytest.raises(UsageError, match=r"'w0' runs .*0\.1\.9, but worker 'w1' runs .*0\.2\.0"):
         select_members(strangers[0], peers)
 
 
 def test_majority_versions_win_at_startup() -> None:
-    assert everybody_admits(request("w0", torchft="0.1.9"), request("w1"), request("w2")) == [
+    assert admitted_by_all(request("w0", torchft="0.1.9"), request("w1"), request("w2")) == [
         "w1",
         "w2",
     ]
-    assert everybody_admits(request("w0"), request("w1", torchft="0.1.9")) == ["w0"]
+    assert admitted_by_all(request("w0"), request("w1", torchft="0.1.9")) == ["w0"]
 
 
 def test_evaluation_admits_only_its_members() -> None:
-    at_it = [request("w0", last="t", shrink_only=True), request("w1", last="t", shrink_only=True)]
+    training = [
+        request("w0", last="t", shrink_only=True),
+        request("w1", last="t", shrink_only=True),
+    ]
     stranger = request("w2", torchft="0.1.9", shrink_only=True)
-    assert everybody_admits(*at_it, stranger, request("w3")) == ["w0", "w1"]
+    assert admitted_by_all(*training, stranger, request("w3")) == ["w0", "w1"]
 
 
 def test_unreadable_request_is_skipped() -> None:

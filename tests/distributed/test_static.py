@@ -155,7 +155,7 @@ def test_missing_variables_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
         StaticWorld.from_environment()
 
 
-def test_a_failed_exchange_cannot_be_settled(tmp_path: Path) -> None:
+def test_failed_exchange_is_not_recoverable(tmp_path: Path) -> None:
     store = torch.distributed.HashStore()
     torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
     try:

@@ -68,7 +68,7 @@ MACHINE = Machine(
 
 
 def changed(**values: Any) -> dict[str, Any]:
-    """The sound configuration with some entries replaced; objects are merged."""
+    """Return a valid configuration with some entries replaced. Nested objects are merged."""
     config = copy.deepcopy(SOUND)
     for key, value in values.items():
         config[key] = {**config[key], **value} if isinstance(value, dict) else value
@@ -263,7 +263,7 @@ def test_learning_rate_with_one_worker_more_and_fewer() -> None:
     assert [entry.global_batch for entry in (fewer, now, more)] == [64, 128, 192]
     assert now.lr == now.lr_target == pytest.approx(0.04)
     assert now.ramp_end_step is None
-    # Down at once; up on a ramp of ceil(8 x 3 / 2) steps that begins at the present rate.
+    # Decreases are immediate. Increases ramp from the current rate over ceil(8 x 3 / 2) steps.
     assert fewer.lr == fewer.lr_target == pytest.approx(0.02)
     assert more.lr == pytest.approx(0.04)
     assert more.lr_target == pytest.approx(0.06)

@@ -25,7 +25,7 @@ shoal.__version__ = {shoal.__version__!r}
 sys.modules["shoal"] = shoal
 """
 
-# Works until told: leaves when asked, finishes when the file appears.
+# Trains until it is asked to leave or the file appears.
 WORKER = (
     PRELUDE
     + """
@@ -69,7 +69,7 @@ SECONDS = 60.0
 
 
 def until(condition, what, seconds=SECONDS):
-    """Wait for a condition; fail with ``what`` when it does not come."""
+    """Wait for a condition, and fail with ``what`` on timeout."""
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         result = condition()
@@ -80,7 +80,7 @@ def until(condition, what, seconds=SECONDS):
 
 
 def is_running(pid):
-    """Whether a process is there and not a zombie."""
+    """Return whether a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except FileNotFoundError:
@@ -88,9 +88,9 @@ def is_running(pid):
 
 
 class Run:
-    """One ``shoal run`` as a process of its own; ended, with all it started, by :meth:`close`.
+    """A ``shoal run`` process. :meth:`close` stops it and its children.
 
-    ``place`` is a command that runs it somewhere else, another host's network for example.
+    ``place`` is a command prefix, for example to enter another network namespace.
     """
 
     def __init__(
@@ -129,13 +129,13 @@ class Run:
         return Path(self._err.name).read_text()
 
     def events(self, kind=None):
-        """Event rows so far, of one kind if asked."""
+        """Return the events so far, optionally of one kind."""
         path = self.run_dir / "events.jsonl"
         rows = read(path) if path.exists() else []
         return [row for row in rows if kind is None or row["kind"] == kind]
 
     def until_events(self, kind, count):
-        """Wait for so many events of a kind, and return them."""
+        """Wait for the given number of events of one kind and return them."""
         return until(
             lambda: found if len(found := self.events(kind)) >= count else None,
             f"{count} x {kind}; events {self.events()}; out {self.out} err {self.err}",
@@ -154,7 +154,7 @@ class Run:
         until(at_work, f"{names} at work; {self.process.poll()} out {self.out} err {self.err}")
 
     def control(self, verb, **body):
-        """Ask the run's control endpoint."""
+        """Send a request to the run's control endpoint."""
         address, token = find_control(str(self.run_dir))
         client = ControlClient(address, token)
         try:
@@ -171,7 +171,7 @@ class Run:
         (self.directory / "finish").touch()
 
     def wait(self, seconds=SECONDS):
-        """Its exit status."""
+        """Wait for the exit status."""
         status = self.process.wait(seconds)
         if self._reader is not None:
             self._reader.stdin.close()
@@ -179,7 +179,7 @@ class Run:
         return status
 
     def close(self):
-        """End it, and make sure that nothing is left."""
+        """Stop the run and all of its processes."""
         self.process.kill()
         self.process.wait()
         if self._reader is not None:
@@ -192,5 +192,5 @@ class Run:
 
 
 def stop(pid):
-    """SIGKILL for one process, from outside."""
+    """Send SIGKILL to one process."""
     os.kill(pid, signal.SIGKILL)

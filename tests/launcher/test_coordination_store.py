@@ -66,7 +66,7 @@ def test_unused_round_is_dropped():
     post(store, "w0", 0, key="r2")
     assert post(store, "w1", 4)["total"] == 7  # w1 is in it
     store.record_exit("w1")
-    assert post(store, "w2", 1)["total"] == 1  # a round of that name begins anew
+    assert post(store, "w2", 1)["total"] == 1  # reusing the key restarts the round
     assert store.wait_round("w0", "r1", 0, 0.0) == {"known": False}
 
 
@@ -408,7 +408,7 @@ def test_leases_are_restored_from_a_checkpoint_after_fleet_loss(serve):
     stores[0].commit(20).result(30)
     mark = stores[0].state_dict().result(30)
     stores[0].lease(0, 100, 20).result(30)
-    assert stores[1].restore(mark).result(30) is False  # others train on
+    assert stores[1].restore(mark).result(30) is False  # the others keep training
     for name in ("w0", "w1"):
         served.registry.record_progress(name, {"commits": 3}, 0.0)
         served.registry.record_exit(name, -9)

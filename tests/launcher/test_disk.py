@@ -79,7 +79,7 @@ def test_display_ignores_a_broken_pipe():
 
 
 def in_one_line(capsys, *arguments):
-    """The one line that a command ends with."""
+    """Return the command's final error line."""
     status = main(list(arguments))
     error = capsys.readouterr().err
     assert len(error.splitlines()) == 1, error
@@ -147,7 +147,7 @@ def test_disk_that_fills_up_does_not_stop_the_training(run, tmp_path):
         "    print('step', step)\n"
         "    if (here / 'full').exists() and step % 10 == 0:\n"
         "        link.event({'kind': 'note', 'step': step})\n"
-        "        (here / f'{link.name}-goes-on').touch()\n"
+        "        (here / f'{link.name}-continues').touch()\n"
         "train()\n"
     )
     one = run(prints, "--workers", "2", piped=True)
@@ -158,7 +158,7 @@ def test_disk_that_fills_up_does_not_stop_the_training(run, tmp_path):
     recorded = one.events()
     (tmp_path / "full").touch()
     for name in ("w0", "w1"):
-        until((tmp_path / f"{name}-goes-on").exists, f"{name} goes on; {one.out} {one.err}")
+        until((tmp_path / f"{name}-continues").exists, f"{name} continues; {one.out} {one.err}")
     stop(pids["w1"])
     until(lambda: "[worker_started] worker w2" in one.out, "the replacement")
     one.finish()

@@ -81,7 +81,7 @@ def test_throughput_uses_a_sliding_window():
         "step 50 · samples 1,000 of 2,000 · epoch 1 · workers 2 · global batch 20 · lr 0.1 → 0.2 · "
         "loss 1.25 · 100 samples/s · 10 s left"
     )
-    for second in range(6, 40):  # faster from now on: old seconds are forgotten
+    for second in range(6, 40):  # the rate rises as old timings leave the window
         view = a_view(progress, float(second), 1000 + 200 * second)
     assert view.rate == 200.0
 
@@ -101,13 +101,13 @@ def test_workers_are_the_members_of_the_last_committed_step():
         member("w2", step=0, samples=0, commits=-1, workers=1, phase="quorum"),
         member("w3"),
         WorkerRecord(name="w4", index=0, host="", started_at=0.0),
-        # Asked to leave before it began: nobody waits for it.
+        # It was asked to leave before it started, so the fleet does not wait for it.
         WorkerRecord(name="w5", index=0, host="", started_at=0.0, leave_requested_at=1.0),
     ]
     assert (
         "· workers 2 +3 starting ·" in progress_line(RunStatusTracker().update(reports, 0.0)) + " ·"
     )
-    # w1 took part in that step too, and has not said so yet.
+    # w1 took part in that step but has not reported it yet.
     early = [reports[0], member("w1", step=0, samples=0, commits=-1, workers=1, phase="quorum")]
     assert "· workers 2 ·" in progress_line(RunStatusTracker().update(early, 0.0)) + " ·"
     reports[0].row["workers"] = reports[1].row["workers"] = 3

@@ -11,11 +11,11 @@ def test_each_script_change_is_reported_once(tmp_path):
     watch = ScriptChangeWatcher(script)
     at_start = watch.sha256
     assert watch.poll(0.0) is None
-    script.write_text("one")  # saved again as it was
+    script.write_text("one")  # saved without changes
     os.utime(script, (1, 1))
     assert watch.poll(2.0) is None
     script.write_text("another")
-    assert watch.poll(2.5) is None  # looked at a moment ago
+    assert watch.poll(2.5) is None  # polled too recently
     row = watch.poll(2.5, force=True)
     assert "train.py has changed since the start" in row["text"]
     assert (row["sha256_at_start"], row["sha256"] == at_start[:16]) == (at_start[:16], False)

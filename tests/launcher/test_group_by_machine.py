@@ -42,7 +42,7 @@ def test_machine_is_never_in_two_groups():
     registry.record_exit("x3", -9)
     assert registry.add("far").group == 1
     assert registry.add().group == 0
-    registry.admit(1, "farther")  # more machines than groups: all of it to the smallest
+    registry.admit(1, "farther")  # more machines than groups: it joins the smallest group
     registry.admit(2, "farther")
     assert [m.group for m in registry.active() if m.host == "farther"] == [0, 0, 0]
 
@@ -64,7 +64,7 @@ def test_start_waits_for_all_groups_until_the_timeout():
     assert not registry.wait_ready("w1", 0.0)
     registry.admit(2, "far")
     assert registry.wait_ready("w0", 0.0)
-    assert not registry.wait_ready("x2", 0.0)  # x3 is to begin with it
+    assert not registry.wait_ready("x2", 0.0)  # x3 must start with it
     assert registry.wait_ready("x3", 0.0)
     alone = WorkerRegistry(start=1, groups=2, by_machine=True, gather_seconds=60.0, clock=clock)
     alone.add()

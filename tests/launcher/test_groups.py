@@ -69,7 +69,7 @@ def test_each_group_has_its_own_barrier():
     assert registry.wait_ready("w2", 0.0)  # with w0
     assert not registry.wait_ready("w1", 0.0)
     registry.request_leave("w3")
-    assert registry.wait_ready("w1", 0.0)  # nobody else is wanted there
+    assert registry.wait_ready("w1", 0.0)  # that group expects no other worker
 
 
 def test_lost_group_resets_only_its_own_barrier():
@@ -80,7 +80,7 @@ def test_lost_group_resets_only_its_own_barrier():
     assert registry.pop_emptied_groups() == []
     registry.record_exit("w3", -9)
     assert registry.pop_emptied_groups() == [1]
-    assert registry.pop_emptied_groups() == []  # told once
+    assert registry.pop_emptied_groups() == []  # reported only once
     assert not registry.pop_fleet_lost()
     assert [registry.add().group, registry.add().group] == [1, 1]
     assert not registry.wait_ready("w4", 0.0)
@@ -89,7 +89,7 @@ def test_lost_group_resets_only_its_own_barrier():
     registry.record_exit("w0", -9)
     registry.record_exit("w2", -9)
     assert registry.pop_emptied_groups() == [0]
-    assert registry.pop_fleet_lost()  # w4 and w5 have nothing
+    assert registry.pop_fleet_lost()  # w4 and w5 have no state
 
 
 def test_leases_reset_only_when_all_groups_are_lost():
@@ -135,7 +135,7 @@ def test_rebalancing_waits_for_a_stable_fleet():
     registry = fleet()
     assert registry.rebalance() is None
     registry.record_exit("w1", -9)
-    assert registry.rebalance() is None  # its replacement is still to come
+    assert registry.rebalance() is None  # its replacement has not started yet
     registry.grow(-1)
     assert registry.rebalance() is None  # 2 and 1
     registry.record_exit("w3", -9)

@@ -29,7 +29,7 @@ KILL_GROUP_1 = "[[event]]\nat_step=5\nkill=1\nname='w1'\n[[event]]\nat_step=20\n
 
 
 def test_killed_worker_is_replaced_in_its_group_and_each_group_has_a_coordinator(run):
-    told = WORKER + (
+    worker_source = WORKER + (
         "import urllib.request\n"
         "page = urllib.request.urlopen(link.coordinator, timeout=5).status\n"
         "fleet = urllib.request.urlopen(link.fleet_coordinator, timeout=5).status\n"
@@ -38,7 +38,7 @@ def test_killed_worker_is_replaced_in_its_group_and_each_group_has_a_coordinator
         "link.event({'kind': 'note', **row, 'pages': [page, fleet], 'at': at})\n"
         "train()\n"
     )
-    one = run(told, "--groups", "2", "--workers", "2:4")
+    one = run(worker_source, "--groups", "2", "--workers", "2:4")
     notes = {row["worker"]: row for row in one.until_events("note", 4)}
     assert {n["group"] for n in notes.values()} == {0, 1}
     assert all(n["env"] == str(n["group"]) and n["groups"] == 2 for n in notes.values())

@@ -44,10 +44,10 @@ def test_shrinking_dismisses_starting_workers(run, tmp_path):
     one = run(STEPWISE + "\ntrain()\n", "--workers", "3")
     for name in ("w0", "w1", "w2"):
         until((tmp_path / f"{name}-started").exists, f"start of {name}")
-    # w2 has not said hello: it is ended, not waited for.
+    # w2 has not connected, so it is terminated immediately.
     one.control("resize", workers=2)
     until(lambda: ends(one) == {"w2": (-signal.SIGTERM, "left")}, "the end of w2")
-    # w1 stands at the barrier.
+    # w1 is waiting at the barrier.
     (tmp_path / "w1-hello").touch()
     until(lambda: at_barrier(one, "w1"), "w1 at the barrier")
     one.control("resize", workers=1)
@@ -57,7 +57,7 @@ def test_shrinking_dismisses_starting_workers(run, tmp_path):
     assert {row["worker"] for row in one.events("through")} == {"w0"}
     one.finish()
     assert one.wait() == 0
-    assert set(one.pids()) == {"w0", "w1", "w2"}, "nobody is started in their places"
+    assert set(one.pids()) == {"w0", "w1", "w2"}, "no replacement is started"
     assert one.err == ""
 
 
@@ -76,7 +76,7 @@ def test_dismissed_worker_exits_0(run, tmp_path):
     until((tmp_path / "waits").exists, "w1 on its way")
     one.control("resize", workers=1)
     until(lambda: ends(one) == {"w1": (0, "left")}, "the end of w1")
-    # When the whole run stops, it may be wanted again.
+    # It may be needed again if the whole run stops.
     (tmp_path / "waits").unlink()
     one.control("resize", workers=2)
     until((tmp_path / "waits").exists, "w2 on its way")
@@ -120,7 +120,7 @@ def test_finish_dismisses_local_and_remote_workers(run, tmp_path):
     exits = {row["worker"]: row for row in one.events("worker_exited")}
     assert exits["w0"]["code"] == 0 and exits["w0"]["reason"] == "finished"
     assert exits["w1"]["code"] == exits["x2"]["code"] == 0
-    assert set(one.pids()) == {"w0", "w1"}, "nobody is started in its place"
+    assert set(one.pids()) == {"w0", "w1"}, "no replacement is started"
     summary = json.loads((one.run_dir / "summary.json").read_text())
     assert (summary["exit_code"], summary["restarts_of_survivors"]) == (0, 0)
     assert one.err == ""

@@ -89,7 +89,7 @@ def test_script_outside_the_range_of_workers_is_refused(tmp_path, capsys):
 
 
 def test_coordinator_is_restarted_on_its_port(run, tmp_path):
-    told = WORKER + (
+    worker_source = WORKER + (
         "import urllib.request\n"
         "def work(step):\n"
         "    report(step)\n"
@@ -101,7 +101,9 @@ def test_coordinator_is_restarted_on_its_port(run, tmp_path):
         "        link.event({'kind': 'note', 'page': page, 'at': link.coordinator})\n"
         "train()\n"
     )
-    one = run(told, "--script", script(tmp_path, "[[event]]\nat_step=5\nkill_coordinator=true"))
+    one = run(
+        worker_source, "--script", script(tmp_path, "[[event]]\nat_step=5\nkill_coordinator=true")
+    )
     before, after = one.until_events("note", 2)
     assert before["page"] == after["page"] == 200
     assert before["at"] == after["at"]

@@ -56,7 +56,7 @@ def ip(*arguments):
 
 
 class Host:
-    """One host and its cable to the switch."""
+    """One host and its link to the switch."""
 
     def __init__(self, number, switch):
         self.name, self.address = f"{switch}-{number}", f"198.18.0.{number}"
@@ -155,6 +155,6 @@ def test_training_survives_firewalls_and_partitions(hosts, run, tmp_path):
     assert summary["samples_used"] == summary["samples_expected"] == EPOCHS * SAMPLES
     assert (summary["samples_repeated"], summary["samples_missed"]) == (0, 0)
     assert summary["restarts_of_survivors"] == 0
-    # All that a resume needs lies on the supervisor's host.
+    # Everything needed to resume is on the supervisor's host.
     assert (one.run_dir / "checkpoints").exists() and (one.run_dir / "model.safetensors").exists()
     assert not (near.run_dir / "checkpoints").exists()

@@ -217,7 +217,7 @@ def test_repeated_failures_exhaust_restarts(run):
     one = run(again, "--workers", "2", "--max-restarts", "2")
     one.until_events("note", 1)
     assert len(one.events("respawn")) == 2
-    # One worker is enough for this run: it goes on.
+    # This run continues with one worker.
     one.finish()
     assert one.wait() == 0
     assert json.loads((one.run_dir / "summary.json").read_text())["workers"]["w0"] == 0
@@ -286,7 +286,7 @@ def test_rejected_or_timed_out_joiner_does_not_stop_the_run(run):
     newcomers = WORKER + (
         "from shoal.errors import ResumableStop, UsageError\n"
         "if link.name == 'w1':\n    raise UsageError('another model')\n"
-        "if link.name == 'w2':\n    raise ResumableStop('nobody let it in')\n"
+        "if link.name == 'w2':\n    raise ResumableStop('it was not admitted')\n"
         "train()\n"
     )
     one = run(newcomers, "--workers", "1")

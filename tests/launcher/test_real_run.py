@@ -114,7 +114,7 @@ def test_resize_join_notice_drain_and_resume(run, tmp_path, capsys):
     assert rows == read(remote.run_dir / "metrics" / "x3.jsonl")
     assert {row["rank"] for row in rows} <= {2, 3}
     assert not (remote.run_dir / "checkpoints").exists()
-    # One of the two may hear of the drain a step before the other, which then makes that step alone.
+    # One worker may see the drain a step earlier, leaving the other to take that step alone.
     rows = [row for name in ("w0", "w1") for row in read(one.run_dir / "metrics" / f"{name}.jsonl")]
     steps = max(row["step"] for row in rows)
     assert (one.run_dir / "checkpoints" / f"step-{steps:012d}").is_dir()
@@ -219,7 +219,7 @@ def test_dismissed_worker_never_joins(run):
 
     until(is_between, "w0 between two epochs")
     assert main(["resize", str(one.run_dir), "2"]) == 0
-    until(lambda: one.control("watch", name="w0", seen=-1)["joins"], "w1 at the door")
+    until(lambda: one.control("watch", name="w0", seen=-1)["joins"], "the join request of w1")
     assert main(["resize", str(one.run_dir), "1"]) == 0
     until(lambda: codes(one) == {"w1": (0, "left")}, "the end of w1")
     (one.directory / "on").touch()

@@ -38,7 +38,7 @@ def test_failures_with_progress_restart_immediately():
         assert policy.schedule_restart(float(step), took_part=True, fleet_commits=step) == float(
             step
         )
-    # The same step again and again is no progress: a sample that kills every worker.
+    # Repeating a step is not progress: one sample could be killing every worker.
     due = [policy.schedule_restart(60.0, took_part=True, fleet_commits=49) for _ in range(3)]
     assert due == [60.0, 60.5, None]
 
@@ -60,7 +60,7 @@ def test_repeated_error_without_progress_is_detected():
     assert not mistakes.is_repeated("KeyError: 'a'", samples=400, step=16)
     assert not mistakes.is_repeated("KeyError: 'b'", samples=400, step=16)
     assert mistakes.is_repeated("KeyError: 'a'", samples=416, step=16)
-    # The fleet has come further: a broken sample now and then ends nobody else.
+    # The fleet has made progress, so an occasional bad sample does not stop the run.
     assert not mistakes.is_repeated("KeyError: 'a'", samples=4000, step=16)
     assert mistakes.is_repeated("KeyError: 'a'", samples=3900, step=16)
 
@@ -115,7 +115,7 @@ def test_classify_exit(fields, code, stopping, reason, replace, stop_code):
     ("commits", "code", "replace", "stop_code"),
     [
         (-1, 75, True, None),  # timed out waiting to join
-        (-1, 2, False, None),  # its own mistake: other versions, another model
+        (-1, 2, False, None),  # a local error, such as mismatched versions or models
         (5, 75, False, 75),
         (5, 2, False, 2),
         (-1, DIVERGED, False, 1),

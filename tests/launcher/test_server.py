@@ -106,7 +106,7 @@ def test_barrier_opens_when_full_and_stays_open(serve):
     second.ready()
     waiting.join(10)
     assert entered.is_set()
-    served.worker().ready()  # a late one passes at once
+    served.worker().ready()  # a late worker passes immediately
 
 
 def test_barrier_times_out(serve):
@@ -136,7 +136,7 @@ def test_dismissed_worker_neither_passes_nor_blocks_the_barrier(serve):
         second.ready()
     assert served.registry.state_for("w1")["turned_back"]
     assert not entered.is_set()
-    assert served.registry.resize(1) == (2, 1)  # w2, which has not come to the barrier
+    assert served.registry.resize(1) == (2, 1)  # w2 has not reached the barrier
     waiting.join(10)
     assert entered.is_set()
     with pytest.raises(ResumableStop):
@@ -167,7 +167,7 @@ def test_fleet_loss_resets_the_barrier():
     assert registry.wait_ready("w2", 0.0)  # a replacement joins the one that is left
     registry.record_exit("w1", -9)
     assert registry.pop_fleet_lost()
-    assert not registry.pop_fleet_lost()  # told once
+    assert not registry.pop_fleet_lost()  # reported only once
     registry.add()
     assert not registry.wait_ready("w2", 0.0)  # w2 alone does not begin
     assert registry.wait_ready("w3", 0.0)
@@ -178,9 +178,9 @@ def test_own_join_requests_are_not_counted(serve):
     first, second = served.worker(), served.worker()
     first.announce()
     first.announce()
-    until(lambda: second.joins() == 2, "two knocks")
+    until(lambda: second.joins() == 2, "two join requests")
     second.announce()
-    until(lambda: first.joins() == 1, "one knock")
+    until(lambda: first.joins() == 1, "one join request")
     assert second.joins() == 2
 
 
@@ -327,7 +327,7 @@ def test_resize_counts_workers_of_all_machines(active, far, ask, left, wanted):
 
 def test_resize_cancels_pending_starts_first():
     registry = WorkerRegistry(start=3)
-    registry.add()  # two are still to come, in back-off
+    registry.add()  # two restarts are still in back-off
     assert registry.resize(2) == (3, 2)
     assert registry.target_local == 2
     assert registry.active()[0].leave_requested_at is None
@@ -406,7 +406,7 @@ def test_mixed_versions_are_rejected(serve, monkeypatch):
     with pytest.raises(RequestRejected, match=r"torchft 0\.1\.0") as refused:
         served.call("join", workers=1, host="far", versions=theirs)
     assert refused.value.status == 409
-    assert len(served.registry.members()) == 1  # nobody was let in by the second
+    assert len(served.registry.members()) == 1  # the second request admitted no worker
 
 
 def test_agent_receives_names_and_kill_orders(serve):
@@ -423,7 +423,7 @@ def test_agent_receives_names_and_kill_orders(serve):
     served.call("leave", name="x1")
     assert served.call("orders", names=["x1", "x2", "x9"]) == {
         "kill": ["x2"],
-        "end": ["x1"],  # it has not said hello
+        "end": ["x1"],  # it has not connected
         "stopping": False,
     }
     served.call("hello", name="x1", pid=7, host="far", versions=versions())
@@ -450,7 +450,7 @@ def test_remote_metrics_are_forwarded_once(serve, tmp_path):
             rest.write('00, "loss": 1.0}\n')
         forwarder.forward(name)
     client.close()
-    # What the supervisor has already is dropped there, too.
+    # The supervisor also drops rows that it already has.
     served.call("metrics", name=name, first=1199, rows=[{"step": -1}, {"step": -1}])
     got = served.registry.metrics.drain()
     assert {who for who, _ in got} == {name}

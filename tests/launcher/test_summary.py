@@ -39,7 +39,7 @@ def test_branch_that_was_overwritten_does_not_count():
     assert ids(rows) == ["a", "b", "c"]
 
 
-def test_of_equally_long_branches_the_latest_counts():
+def test_latest_branch_wins_a_tie():
     rows = [row("a", None, 1, 0, 8), row("x", "a", 2, 8, 16, 1.0), row("y", "a", 2, 8, 16, 2.0)]
     assert ids(rows) == ["a", "y"]
     assert ids(reversed(rows)) == ["a", "y"]
@@ -58,7 +58,7 @@ def test_restart_discards_steps_after_the_checkpoint():
     again = [*rows, row("d", "a", 2, 8, 16, 10.0)]  # resumed from a checkpoint after a
     assert ids(again) == ["a", "b", "c"]
     assert ids(again, since=9.0) == ["a", "d"]
-    assert ids(rows, since=9.0) == ["a", "b", "c"]  # nothing trained since: all as it was
+    assert ids(rows, since=9.0) == ["a", "b", "c"]  # unchanged, because nothing was trained since
 
 
 def test_empty_lineage():

@@ -34,7 +34,7 @@ def test_output_is_echoed_without_tracebacks(tmp_path):
     assert lines == ["epoch 0"]
     first.write_text("epoch 0\nepoch 1\nTraceback (most recent call last):\n  a\nKeyError\n")
     follower.follow(first)
-    follower.follow(second)  # from here on only what is new
+    follower.follow(second)  # only new output from here on
     with second.open("a") as file:
         file.write("new\n")
     follower.finish(first)

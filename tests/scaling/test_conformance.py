@@ -81,7 +81,7 @@ def test_degenerate_settings_equal_the_simple_rule_bit_for_bit() -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class CountsCalls(Dynamic):
-    """Ramps by the number of calls, so a failed step moves it."""
+    """Ramps by call count, so a failed step advances the ramp."""
 
     def advance(self, state: DynamicState, at: At) -> DynamicState:
         advanced = super().advance(state, at)
@@ -116,7 +116,7 @@ class LosesBits(Dynamic):
 
 @dataclass(frozen=True, kw_only=True)
 class EndsNearTheTarget(Dynamic):
-    """Interpolates for ever, so that it ends a rounding error away."""
+    """Never stops interpolating, so it misses the target by a rounding error."""
 
     def multiplier(self, state: DynamicState, at: At) -> float:
         exact = super().multiplier(state, at)
@@ -139,7 +139,7 @@ class KeepsHistory(Dynamic):
 
 @dataclass(frozen=True, kw_only=True)
 class AnnouncesLate(Dynamic):
-    """Says the ramp ends one step later than it does."""
+    """Reports the end of the ramp one step late."""
 
     def ramp_end(self, state: DynamicState, at: At) -> int | None:
         end = super().ramp_end(state, at)
@@ -201,7 +201,7 @@ class UnknownOptimizer(Linear):
 
 @dataclass(frozen=True, kw_only=True)
 class ForgetsCommits(Linear):
-    """Never remembers what it applied, so the buffer is scaled again and again."""
+    """Does not store the applied multiplier, so it rescales the buffer on every step."""
 
     def commit(self, state: LinearState, at: At, noise: GradientNoise | None) -> LinearState:
         return state

@@ -127,7 +127,7 @@ def test_a_change_in_an_uncommitted_step_starts_no_ramp() -> None:
 def replay(rule: Dynamic, start: int, script: list[int]) -> list[Fraction]:
     plan: list[Fraction] = []
     batch, target = start, Fraction(start, rule.reference_batch)
-    told: list[Fraction] = []
+    factors: list[Fraction] = []
     for now in script:
         if now != batch:
             present = plan[0] if plan else target
@@ -136,8 +136,8 @@ def replay(rule: Dynamic, start: int, script: list[int]) -> list[Fraction]:
             if target == present or (target < present and rule.down == "at_once"):
                 length = 0
             plan = [present + Fraction(s, length) * (target - present) for s in range(length)]
-        told.append(plan.pop(0) if plan else target)
-    return told
+        factors.append(plan.pop(0) if plan else target)
+    return factors
 
 
 scripts = st.lists(st.tuples(st.integers(1, 64), st.integers(1, 40)), min_size=1, max_size=12).map(
@@ -154,9 +154,9 @@ rules = st.builds(
 @settings(max_examples=150, deadline=None)
 @given(rule=rules, start=st.integers(1, 64), script=scripts)
 def test_random_scripts_agree_with_the_replay(rule: Dynamic, start: int, script: list[int]) -> None:
-    told = multipliers(rule, start, script)
+    factors = multipliers(rule, start, script)
     expected = replay(rule, start, script)
-    assert told == pytest.approx([float(value) for value in expected], rel=1e-12)
+    assert factors == pytest.approx([float(value) for value in expected], rel=1e-12)
 
 
 @settings(max_examples=100, deadline=None)

@@ -59,13 +59,13 @@ def test_noise_matched_drops_at_once() -> None:
 def test_noise_matched_is_the_variance_recursion(start: int, parts: list[tuple[int, int]]) -> None:
     """Every step V <- mu^2 V + (1 - mu^2) / k, whatever changes fall into a ramp."""
     script = [batch for batch, steps in parts for _ in range(steps)]
-    told = multipliers(NoiseMatched(reference_batch=8, tolerance=1e-14), start, script)
+    factors = multipliers(NoiseMatched(reference_batch=8, tolerance=1e-14), start, script)
     variance, expected = 8 / start, []
     for batch in script:
         k = batch / 8
         expected.append(min(k, (k / variance) ** 0.5))
         variance = 0.81 * variance + 0.19 / k
-    assert told == pytest.approx(expected, rel=1e-9)
+    assert factors == pytest.approx(expected, rel=1e-9)
 
 
 def loss_peak(rule: Rule[Any], before: int, after: int, base_lr: float = 0.01) -> float:

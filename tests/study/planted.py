@@ -161,7 +161,7 @@ class Planted:
         )
 
     def confirmation(self, winner: Trial, seeds: int = 10) -> SearchData:
-        """The winner's setting with fresh luck; each seed to its crossing of the hardest goal."""
+        """Rerun the winning setting with fresh noise until each seed meets the hardest goal."""
         key = SearchKey(
             curve=winner.search.curve, global_batch=winner.search.global_batch, repeat=CONFIRM
         )
@@ -183,11 +183,9 @@ class Planted:
         )
 
     def write(self, directory: Path, confirm: Sequence[tuple[str, int]] = ()) -> None:
-        """All searches as rows of two journals, with given-up attempts and rewritten rows in between.
+        """Write all searches to two journals, including abandoned attempts and rewritten rows.
 
-        Args:
-            directory: of the study.
-            confirm: curves and batches whose best winner is run again.
+        ``confirm`` lists the curves and batch sizes whose best winner is rerun.
         """
         found = [self.search(key) for key in self.search_keys()]
         found += [self.confirmation(self.best(found, *place)) for place in confirm]

@@ -63,7 +63,7 @@ def parquet_rows(directory: Path) -> list[dict]:
 
 
 class Raw:
-    """The rows by the reading rule: one attempt per trial, the largest segment per step."""
+    """Read the rows that count: one attempt per trial, and the largest segment per step."""
 
     def __init__(self, rows: list[dict]) -> None:
         self.trials: dict[Place, dict[int, dict]] = {}
@@ -156,7 +156,7 @@ class Search:
                 break
 
     def with_validation_set(self, times: np.ndarray, samples: list[dict]) -> int | None:
-        """S if sample j of the validation set had come ``times[j]`` times."""
+        """Return S if validation sample j were repeated ``times[j]`` times."""
         values = [dict(trial.values) for trial in self.trials]
         for row in samples:
             packed = base64.b64decode(row["bits"])
@@ -204,7 +204,7 @@ class Search:
         return self._seen_at(self.grid[::2], lambda trial, h: trial.values.get(h, math.inf))
 
     def twice(self) -> int | None:
-        """The first point that a trial of P(S) is better at, and at the next point too."""
+        """Return the first grid point at which a trial of P(S) beats the goal twice in a row."""
         after = dict(itertools.pairwise(self.grid))
 
         def worse_of_two(trial: Trial, h: int) -> float:
@@ -357,7 +357,7 @@ def is_insensitive(searches: list[Search], axis: int) -> bool | None:
 
 
 def still_falls(all_trials: list[Search], half_of_them: list[Search]) -> bool:
-    """Whether twice the trials bought more than a tenth of the steps, in the geometric mean."""
+    """Return whether doubling the trials cut the geometric mean of the steps by over 10 %."""
     pairs = [
         (half.steps, whole.steps)
         for half, whole in zip(half_of_them, all_trials, strict=True)

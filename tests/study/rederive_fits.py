@@ -18,7 +18,7 @@ Term = tuple[int, float, float]
 
 
 def edge_limited(searches: list[Search], curve: str) -> set[Place]:
-    """Searches at a boundary by themselves and, on the same side, with their repeats."""
+    """Return the searches at a boundary both individually and, on the same side, over their repeats."""
     found = set()
     for rows in by_cell([s for s in searches if s.place[0] == curve]).values():
         for axis in range(len(rows[0].trials[0].unit)):
@@ -139,7 +139,7 @@ def profile_ends(
 
 
 def resampled(terms: list[Term], optimum: dict, times: int) -> dict[str, tuple[float, float]]:
-    """Percentile intervals from whole searches drawn again within each batch, by the study's own seed."""
+    """Return percentile intervals from resampling searches within each batch, with the study's seed."""
     random = np.random.default_rng(0)
     of_batch: dict[int, list[Term]] = {}
     for term in terms:
@@ -159,7 +159,7 @@ def resampled(terms: list[Term], optimum: dict, times: int) -> dict[str, tuple[f
 
 
 def largest_batch(holds: Callable[[float], bool]) -> float:
-    """The batch up to which something holds, by bisection over 40 octaves."""
+    """Find the largest batch size that satisfies a condition, by bisection over 40 octaves."""
     low, high = -10.0, 30.0
     for _ in range(60):
         middle = (low + high) / 2
@@ -178,7 +178,7 @@ def borders(b_crit: float, smallest: int) -> dict[str, float]:
         "perfect_to": largest_batch(lambda b: b * steps(b) <= 1.2 * smallest * steps(smallest)),
         # The doubling that leads there still saves a quarter of the steps.
         "worth_to": largest_batch(lambda b: steps(b) <= 0.75 * steps(b / 2)),
-        # A tenth more steps than an endless batch.
+        # 10 % more steps than at an infinite batch size.
         "nothing_beyond": largest_batch(lambda b: steps(b) >= 1.1),
     }
 

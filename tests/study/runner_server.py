@@ -26,9 +26,9 @@ def run(directory: str, name: str, most_bytes: str, log: str, pause_seconds: str
     search_run.CHECKPOINT_SECONDS = float(pause_seconds)
     if search_run.CHECKPOINT_SECONDS == 0:
         search_run.CHECKPOINT_TIME_FRACTION = 2.0
-    said = os.open(log, os.O_WRONLY)
-    os.dup2(said, 1)
-    os.dup2(said, 2)
+    log_fd = os.open(log, os.O_WRONLY)
+    os.dup2(log_fd, 1)
+    os.dup2(log_fd, 2)
     resource.setrlimit(resource.RLIMIT_FSIZE, (int(most_bytes), int(most_bytes)))
     return main([directory, "--runner", name, "--parent", str(os.getppid())])
 

@@ -16,15 +16,14 @@ Points = list[tuple[int, float, bool]]
 
 
 @dataclass(frozen=True, kw_only=True)
-class World:
-    """All trials that could be drawn, each to the budget's end or its divergence.
+class SearchScenario:
+    """Every trial that could be drawn, trained to the budget or to divergence.
 
     Args:
-        grid: evaluation steps.
-        values: per trial (step, metric, diverged).
-        bounded: (trial, step) where the evaluation ended early: only a bound is known.
-        budget: of the search.
-        goals: easiest first.
+        grid: The evaluation steps.
+        values: The (step, metric, diverged) points of each trial.
+        bounded: The (trial, step) pairs whose evaluation stopped early and gave only a bound.
+        goals: The goals, easiest first.
     """
 
     grid: tuple[int, ...]
@@ -49,8 +48,10 @@ class World:
         ]
 
 
-def carry_out(
-    world: World, search: SearchScheduler, choose: Callable[[dict[int, int]], Sequence[int]]
+def drive_search(
+    scenario: SearchScenario,
+    search: SearchScheduler,
+    choose: Callable[[dict[int, int]], Sequence[int]],
 ) -> int:
     """Run the search and return the steps trained. ``choose`` picks the trials to advance."""
     spent, rounds = 0, 0
@@ -60,7 +61,7 @@ def carry_out(
         for trial in choose(wanted):
             done = max((e.step for e in _known(search, trial)), default=0)
             spent += wanted[trial] - done
-            search.add(trial, world.evaluation(trial, wanted[trial]))
+            search.add(trial, scenario.evaluation(trial, wanted[trial]))
         rounds += 1
         assert rounds < 100_000
     return spent
@@ -71,11 +72,11 @@ def _known(search: SearchScheduler, trial: int) -> list[Evaluation]:
     return curve.evaluations if curve else []
 
 
-def everybody(wanted: dict[int, int]) -> list[int]:
+def pick_all(wanted: dict[int, int]) -> list[int]:
     return list(wanted)
 
 
-def at_random(rng: random.Random) -> Callable[[dict[int, int]], Sequence[int]]:
+def pick_randomly(rng: random.Random) -> Callable[[dict[int, int]], Sequence[int]]:
     """Some of the wanted trials, in any order."""
 
     def choose(wanted: dict[int, int]) -> Sequence[int]:
@@ -87,7 +88,7 @@ def at_random(rng: random.Random) -> Callable[[dict[int, int]], Sequence[int]]:
 
 
 @st.composite
-def worlds(draw: st.DrawFn) -> World:
+def scenarios(draw: st.DrawFn) -> SearchScenario:
     """Noisy curves on few levels, so that ties, exact goals and re-crossings are common.
 
     In half of them all that diverge do so at one step, where P changes, or ends, at once.
@@ -119,7 +120,7 @@ def worlds(draw: st.DrawFn) -> World:
                 break
         values.append(points)
     wanted = draw(st.sets(st.sampled_from([0.6, 0.4, 0.2, 0.1]), min_size=1, max_size=3))
-    return World(
+    return SearchScenario(
         grid=tuple(grid),
         values=values,
         bounded=frozenset(bounded),

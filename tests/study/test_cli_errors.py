@@ -36,7 +36,7 @@ def test_study_name_cannot_be_a_path(name: str) -> None:
         spec(name=name)
 
 
-def test_tables_that_cannot_be_written_or_read_are_one_line(
+def test_table_io_failures_give_a_one_line_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     study = tmp_path / "study"
@@ -47,14 +47,16 @@ def test_tables_that_cannot_be_written_or_read_are_one_line(
     run_study(spec(workload=load_workload("digits_tiny")), study, confirm_seeds=0)
     rows = {path: path.read_bytes() for path in (study / "rows").iterdir()}
     with no_file_beyond(100):
-        status, said = curve()
-    assert status == 1 and len(said.splitlines()) == 1, said
+        status, output = curve()
+    assert status == 1 and len(output.splitlines()) == 1, output
     assert {path: path.read_bytes() for path in (study / "rows").iterdir()} == rows
     assert curve()[0] in (0, 3)
     for part in (study / "tables").glob("*.parquet"):
         part.write_bytes(part.read_bytes()[:100])
-    status, said = curve()
-    assert status == 1 and len(said.splitlines()) == 1 and "remove the folder tables/" in said, said
+    status, output = curve()
+    assert (
+        status == 1 and len(output.splitlines()) == 1 and "remove the folder tables/" in output
+    ), output
     shutil.rmtree(study / "tables")
     assert curve()[0] in (0, 3)
 
@@ -112,7 +114,7 @@ def test_duplicate_study_names_get_their_paths(
     shutil.copytree(one, two)
     compare = ["study", "compare", "--out", str(tmp_path / "page")]
     assert main([*compare, str(one), str(two)]) == 0
-    said = capsys.readouterr().out
-    assert f"small in {one}: sgd against small in {two}: sgd" in said
+    output = capsys.readouterr().out
+    assert f"small in {one}: sgd against small in {two}: sgd" in output
     assert main([*compare, str(one), str(one / ".." / "one")]) == 2
     assert "twice" in capsys.readouterr().err

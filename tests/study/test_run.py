@@ -71,7 +71,7 @@ def test_a_study_grows_and_keeps_what_is_finished(tmp_path: Path) -> None:
         begin(directory, spec(), confirm_seeds=0)
 
 
-def test_an_unwritable_directory_is_one_line(tmp_path: Path) -> None:
+def test_unwritable_directory_gives_a_one_line_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(UsageError, match="cannot be written"):
         begin(StudyDirectory(tmp_path / "file" / "study"), spec(), confirm_seeds=0)
@@ -165,8 +165,8 @@ def test_missing_rows_are_reported(tmp_path: Path) -> None:
     format_lines = journal.read_text().splitlines(keepends=True)
     journal.write_text("".join(format_lines[: len(format_lines) // 3]))
     _, _, cut = load_analysis(tmp_path)
-    said = check_missing_rows({key: end}, cut)
-    assert said and all("rows are missing" in line and str(key) in line for line in said)
+    output = check_missing_rows({key: end}, cut)
+    assert output and all("rows are missing" in line and str(key) in line for line in output)
 
 
 @pytest.mark.parametrize("processes", [0, -1])
@@ -297,9 +297,9 @@ def test_ctrl_c_exits_with_75_and_is_resumable(
     while not list((tmp_path / "out").glob("rows/*.jsonl")) and time.monotonic() < limit:
         time.sleep(0.05)
     process.send_signal(signal.SIGINT)
-    _, said = process.communicate(timeout=120)
-    assert process.returncode == 75, said
-    assert "same command to resume" in said and "Traceback" not in said
+    _, output = process.communicate(timeout=120)
+    assert process.returncode == 75, output
+    assert "same command to resume" in output and "Traceback" not in output
     assert main(command) in (0, 3)
     document = json.loads(capsys.readouterr().out)
     assert document["done"] == document["searches"] == 2

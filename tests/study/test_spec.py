@@ -183,7 +183,7 @@ def test_a_workload_that_changed_under_a_study_is_refused() -> None:
         _ = changed.resolved
 
 
-def test_differences_are_named_one_a_line() -> None:
+def test_differences_are_listed_one_per_line() -> None:
     here = _python()
     curve = dataclasses.replace(here.curves["sgd"], space=Space({"lr": Log(min=1e-2, max=1)}))
     there = dataclasses.replace(

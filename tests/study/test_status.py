@@ -39,7 +39,7 @@ def spec() -> StudySpec:
     )
 
 
-def begun(path: Path) -> StudyDirectory:
+def create_study(path: Path) -> StudyDirectory:
     directory = StudyDirectory(path)
     begin(directory, spec(), confirm_seeds=3)
     return directory
@@ -106,7 +106,7 @@ def is_stopped_amid(directory: StudyDirectory, pid: int) -> bool:
 @pytest.mark.xdist_group("processes")
 @pytest.mark.timeout(240)
 def test_status_does_not_affect_a_running_study(tmp_path: Path, server: RunnerProcesses) -> None:
-    quiet, watched = begun(tmp_path / "quiet"), begun(tmp_path / "watched")
+    quiet, watched = create_study(tmp_path / "quiet"), create_study(tmp_path / "watched")
     server.start(quiet.path, "quiet")
     assert server.ended() == 0
     watched.engines.mkdir()
@@ -115,7 +115,7 @@ def test_status_does_not_affect_a_running_study(tmp_path: Path, server: RunnerPr
         (watched.engines / path.name).write_bytes(path.read_bytes())
 
     pid = server.start(watched.path, "watched")
-    until(lambda: is_stopped_amid(watched, pid), "a finished search and another under way")
+    until(lambda: is_stopped_amid(watched, pid), "a finished search and another in progress")
     try:
         before = contents(watched)
         status, row = shoal_study("status", str(watched.path)), rows(watched)

@@ -45,9 +45,9 @@ def test_estimate_uses_finished_searches() -> None:
     ended = [FinishedSearchTiming(steps=100, trial_steps=1500, seconds=s) for s in (8.0, 12.0)]
     assert left(point(8, ended=ended))["sgd", 8] == TimeLeft(seconds=10.0)
     running = RunningSearchTiming(step=50, trial_steps=600, seconds=4.0)
-    assert left(point(8, ended=ended, begun=[running]))["sgd", 8].seconds == 6.0
+    assert left(point(8, ended=ended, in_progress=[running]))["sgd", 8].seconds == 6.0
     slow = RunningSearchTiming(step=50, trial_steps=600, seconds=400.0)
-    assert left(point(8, ended=ended, begun=[slow]))["sgd", 8].seconds == 1.0
+    assert left(point(8, ended=ended, in_progress=[slow]))["sgd", 8].seconds == 1.0
     assert left(point(8, ended=[*ended, ended[0]]))["sgd", 8] == TimeLeft(seconds=0.0)
 
 
@@ -67,7 +67,7 @@ def test_estimate_falls_back_to_engine_speed() -> None:
 
 def test_running_search_overrides_the_autotuned_speed() -> None:
     running = RunningSearchTiming(step=100, trial_steps=1000, seconds=4.0)
-    found = left(point(8, step_seconds=1e-3, begun=[running]))["sgd", 8]
+    found = left(point(8, step_seconds=1e-3, in_progress=[running]))["sgd", 8]
     assert found.is_guess
     assert found.seconds == pytest.approx(3 * TRIALS * BUDGET * 4e-3 - 4.0, rel=0.06)
 
@@ -89,7 +89,7 @@ def test_estimate_extrapolates_from_other_batch_sizes() -> None:
 
 def test_progress_overrides_the_assumed_horizon() -> None:
     few, many = (
-        left(point(512, begun=[RunningSearchTiming(step=at, trial_steps=1000, seconds=1.0)]))[
+        left(point(512, in_progress=[RunningSearchTiming(step=at, trial_steps=1000, seconds=1.0)]))[
             "sgd", 512
         ].seconds
         for at in (1, 2500)

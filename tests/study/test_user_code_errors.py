@@ -76,7 +76,7 @@ def data_set():
 
 
 @pytest.mark.parametrize(
-    ("function", "said"),
+    ("function", "expected_text"),
     [
         ("factory", ["own.py:factory", "RuntimeError (no such data anywhere) at own.py, line 23"]),
         ("model", ["workload.model", "ZeroDivisionError at own.py, line 28"]),
@@ -87,13 +87,15 @@ def data_set():
         ("data_set", ["workload.train", "image 17 is truncated"]),
     ],
 )
-def test_user_exception_becomes_one_line(tmp_path: Path, function: str, said: list[str]) -> None:
+def test_user_exception_becomes_one_line(
+    tmp_path: Path, function: str, expected_text: list[str]
+) -> None:
     (tmp_path / "own.py").write_text(OWN)
     with pytest.raises(UsageError) as caught:
         load_workload(f"own.py:{function}", base=tmp_path)
     text = str(caught.value)
     assert "\n" not in text
-    assert all(part in text for part in said), text
+    assert all(part in text for part in expected_text), text
 
 
 def test_a_file_that_is_not_python(tmp_path: Path) -> None:

@@ -115,7 +115,7 @@ if __name__ == "__main__":
     herd = processes.Herd(sys.argv[1])
     children = [herd.start(time.sleep, 300, name=name) for name in ("works", "stopped")]
     while not all(child.log_path.exists() for child in children):
-        time.sleep(0.01)  # what is stopped before its first line can give up nothing
+        time.sleep(0.01)  # a process stopped before its first line cannot release anything
     children[1].suspend()
     print(*(child.pid for child in children), flush=True)
     os.kill(os.getpid(), signal.SIGKILL)
@@ -137,7 +137,7 @@ def test_children_die_with_a_test_that_is_killed(tmp_path: Path) -> None:
 
 
 def is_running(pid: int) -> bool:
-    """Whether a process is there and not a zombie."""
+    """Return whether a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except FileNotFoundError:

@@ -16,15 +16,15 @@ _RANGE = re.compile(rb"Content-Range: bytes (\d+)-")
 
 @dataclass(frozen=True)
 class Fault:
-    """What happens to one connection's bytes from the server; counted from its first byte.
+    """A fault in one connection's response. Offsets count from the server's first byte.
 
     Args:
-        cut: hang up after so many bytes.
-        flip: change this byte.
-        flip_payload: change the byte of this offset in a body given by "Content-Range".
-        stall: say nothing after so many bytes.
-        pause: after so many bytes, wait for ``FaultyServer.go_on``.
-        trickle: one byte every 20 ms.
+        cut: Close the connection at this offset.
+        flip: Corrupt the byte at this offset.
+        flip_payload: Corrupt this payload offset in a body with a "Content-Range".
+        stall: Stop sending at this offset.
+        pause: Wait for ``FaultyServer.resume`` at this offset.
+        trickle: Send one byte every 20 ms.
     """
 
     cut: int | None = None
@@ -36,13 +36,13 @@ class Fault:
 
 
 class FaultyServer:
-    """Passes connections on to ``target``; connection i suffers ``faults[i]``, later ones nothing."""
+    """A proxy for ``target`` that applies ``faults[i]`` to connection i and no fault to later ones."""
 
     def __init__(self, target: str, faults: Sequence[Fault]):
         self._target, self._faults = split_address(target), list(faults)
         self._listening = listen("127.0.0.1")
         self.address = join_address("127.0.0.1", self._listening.getsockname()[1])
-        self.reached, self.go_on, self._closed = (threading.Event() for _ in range(3))
+        self.reached, self.resume, self._closed = (threading.Event() for _ in range(3))
         self._threads: list[threading.Thread] = []
         self._sockets: list[socket.socket] = []
         self._start(self._accept)
@@ -52,7 +52,7 @@ class FaultyServer:
 
     def __exit__(self, *_: object) -> None:
         self._closed.set()
-        self.go_on.set()
+        self.resume.set()
         for one in [self._listening, *self._sockets]:
             with contextlib.suppress(OSError):
                 one.shutdown(socket.SHUT_RDWR)
@@ -97,7 +97,7 @@ class FaultyServer:
                     data[fault.flip - passed] ^= 1
                 start = _RANGE.search(data)
                 if start is not None:
-                    # Where in this stream byte 0 of the payload would be; a head is one piece.
+                    # The stream offset of payload byte 0. The headers arrive in one chunk.
                     origin = passed + data.index(b"\r\n\r\n", start.start()) + 4 - int(start[1])
                 if fault.flip_payload is not None and origin is not None:
                     spoiled = origin + fault.flip_payload - passed
@@ -113,7 +113,7 @@ class FaultyServer:
                         if limit == fault.stall:
                             self._closed.wait(60)
                             return
-                        self.go_on.wait(60)
+                        self.resume.wait(60)
                 if fault.cut is not None and passed >= fault.cut:
                     break
                 if fault.trickle:

@@ -102,7 +102,7 @@ def test_latest_request_wins_without_blocking(
         for i in range(1, 4):
             puller.request([server.address], publish(server, i))
         assert puller.take() is None and puller.busy
-        slow.go_on.set()
+        slow.resume.set()
         fetched = taken(puller)
     assert fetched.key == "r3"
     pulls = puller.pulls()

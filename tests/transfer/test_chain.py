@@ -57,7 +57,7 @@ class Relays:
         self._threads.append(thread)
 
     def arrived(self) -> dict[int, FetchedSnapshot]:
-        """Wait for all; none may have failed."""
+        """Wait for all relays and check that none failed."""
         self.join()
         found = {
             rank: out for rank, out in self.outcomes.items() if isinstance(out, FetchedSnapshot)
@@ -72,7 +72,7 @@ class Relays:
 
 
 @pytest.fixture
-def crew() -> Iterator[Callable[[int], list[WeightServer]]]:
+def make_servers() -> Iterator[Callable[[int], list[WeightServer]]]:
     servers: list[WeightServer] = []
 
     def make(workers: int) -> list[WeightServer]:
@@ -93,8 +93,8 @@ def wait_until(condition: Callable[[], bool]) -> None:
 
 @pytest.mark.parametrize("wire", ["fp32", "bf16"])
 @pytest.mark.parametrize("workers", [2, 3, 8])
-def test_p_workers_move_p_minus_1_times_the_payload(crew, workers: int, wire: str) -> None:
-    servers, relays, weights = crew(workers), Relays(), vector()
+def test_p_workers_move_p_minus_1_times_the_payload(make_servers, workers: int, wire: str) -> None:
+    servers, relays, weights = make_servers(workers), Relays(), vector()
     order = sorted(range(workers), key=lambda rank: (rank < workers // 2, rank))
     # Followers begin before there is anything to fetch, the last one first.
     for rank in reversed(order[1:]):
@@ -111,8 +111,8 @@ def test_p_workers_move_p_minus_1_times_the_payload(crew, workers: int, wire: st
         assert fetched.digest == arrived[order[1]].digest
 
 
-def test_blocks_are_forwarded_as_they_arrive(crew) -> None:
-    (leader, middle, last), relays = crew(3), Relays()
+def test_blocks_are_forwarded_as_they_arrive(make_servers) -> None:
+    (leader, middle, last), relays = make_servers(3), Relays()
     leader.publish("k", vector())
     with FaultyServer(leader.address, [Fault(pause=3_500_000)]) as slow:
         relays.start(1, middle, [slow.address])
@@ -125,14 +125,14 @@ def test_blocks_are_forwarded_as_they_arrive(crew) -> None:
             head = connection.get("/weights/k", wanted)
             three = connection.body(head, 3 * BLOCK_BYTES)
         assert not relays.outcomes, "no relay has finished"
-        slow.go_on.set()
+        slow.resume.set()
         arrived = relays.arrived()
     assert three == vector()["w"].numpy().tobytes()[: 3 * BLOCK_BYTES]
     assert arrived[2].payload_by_source == {middle.address: N}
 
 
-def test_a_damaged_block_is_not_passed_on(crew) -> None:
-    (leader, middle, last), relays = crew(3), Relays()
+def test_a_damaged_block_is_not_passed_on(make_servers) -> None:
+    (leader, middle, last), relays = make_servers(3), Relays()
     leader.publish("k", vector())
     with FaultyServer(leader.address, [Fault(flip=BLOCK_BYTES + 20_000)]) as bad:
         relays.start(1, middle, [bad.address])
@@ -143,8 +143,8 @@ def test_a_damaged_block_is_not_passed_on(crew) -> None:
 
 
 @pytest.mark.parametrize("lost", [1, 2, 3])
-def test_successor_of_a_lost_follower_switches_source(crew, lost: int) -> None:
-    servers, relays = crew(5), Relays()
+def test_successor_of_a_lost_follower_switches_source(make_servers, lost: int) -> None:
+    servers, relays = make_servers(5), Relays()
     servers[0].publish("k", vector())
     with FaultyServer(servers[0].address, [Fault(pause=2_500_000)]) as slow:
         relays.start(1, servers[1], [slow.address])
@@ -153,7 +153,7 @@ def test_successor_of_a_lost_follower_switches_source(crew, lost: int) -> None:
         assert slow.reached.wait(10)
         wait_until(lambda: all(servers[r].snapshots.serves("k") for r in range(1, 5)))
         servers[lost].close()
-        slow.go_on.set()
+        slow.resume.set()
         arrived = relays.arrived()
     for rank in range(1, 5):
         assert torch.equal(arrived[rank].tensors["w"], vector()["w"])
@@ -163,8 +163,8 @@ def test_successor_of_a_lost_follower_switches_source(crew, lost: int) -> None:
     assert sum(switched.payload_by_source.values()) < N + BLOCK_BYTES
 
 
-def test_lost_leader_fails_all_relays_without_partial_results(crew) -> None:
-    servers, relays = crew(4), Relays()
+def test_lost_leader_fails_all_relays_without_partial_results(make_servers) -> None:
+    servers, relays = make_servers(4), Relays()
     servers[0].publish("k", vector())
     with FaultyServer(servers[0].address, [Fault(cut=2_500_000)] + [Fault(cut=0)] * 99) as cut:
         for rank in range(1, 4):
@@ -176,13 +176,13 @@ def test_lost_leader_fails_all_relays_without_partial_results(crew) -> None:
         assert not server.snapshots.serves("k")
         with pytest.raises(TransferError, match="502"):
             fetch([server.address], "k", TOKEN, idle_seconds=5.0)
-    # The same name may come again, from another leader.
+    # Another leader may reuse the key.
     again = relay(servers[1], "k", [servers[0].address], TOKEN, idle_seconds=5.0)
     assert torch.equal(again.tensors["w"], vector()["w"])
 
 
-def test_relay_that_fails_to_start_notifies_readers(crew) -> None:
-    servers, relays = crew(3), Relays()
+def test_relay_that_fails_to_start_notifies_readers(make_servers) -> None:
+    servers, relays = make_servers(3), Relays()
     servers[0].publish("k", {})
     servers[0].publish("k2", {})
     servers[0].withdraw("k")
@@ -193,8 +193,8 @@ def test_relay_that_fails_to_start_notifies_readers(crew) -> None:
     assert "502" in str(relays.outcomes[2]), "at once, not when the time is up"
 
 
-def test_relayed_and_published_snapshots_are_evicted_separately(crew) -> None:
-    leader, follower = crew(2)
+def test_relayed_and_published_snapshots_are_evicted_separately(make_servers) -> None:
+    leader, follower = make_servers(2)
     follower.publish("own", {})
     for i in range(3):
         leader.publish(f"r{i}", {"x": torch.tensor(i)}, keep=9)

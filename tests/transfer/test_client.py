@@ -233,7 +233,7 @@ def test_running_transfer_outlives_its_key(server: WeightServer) -> None:
         thread.start()
         assert faulty.reached.wait(10)
         server.withdraw("k")
-        faulty.go_on.set()
+        faulty.resume.set()
         thread.join(10)
     assert same(done[0].tensors, weights)
     wait_until(lambda: not snapshot.in_use)
@@ -255,7 +255,7 @@ def test_other_weights_under_the_same_key_are_not_mixed_in(server: WeightServer)
         other.close()
 
 
-def test_memory_that_does_not_fit_is_refused_with_both_shapes(server: WeightServer) -> None:
+def test_mismatched_buffer_error_gives_both_shapes(server: WeightServer) -> None:
     server.publish("k", {"w": torch.zeros(3)})
     with pytest.raises(TransferError, match=r"w is torch.float32 \[3\] at the sender.*\[4\] here"):
         get(server, out={"w": torch.zeros(4)})

@@ -87,7 +87,7 @@ def own_shared_memory() -> Iterator[Path]:
 
 
 @pytest.fixture
-def crew() -> Iterator[Callable[[int], list[Worker]]]:
+def start_workers() -> Iterator[Callable[[int], list[Worker]]]:
     workers: list[Worker] = []
 
     def make(count: int) -> list[Worker]:
@@ -101,8 +101,8 @@ def crew() -> Iterator[Callable[[int], list[Worker]]]:
         worker.close()
 
 
-def test_followers_and_then_the_leader_are_killed_in_the_transfer(crew) -> None:
-    leader, first, second, third = crew(4)
+def test_followers_and_then_the_leader_are_killed_in_the_transfer(start_workers) -> None:
+    leader, first, second, third = start_workers(4)
     leader.ask("publish", numbers=NUMBERS)
     with FaultyServer(leader.address, [Fault(pause=5 * BLOCK_BYTES)]) as slow:
         first.tell("relay", sources=[slow.address])
@@ -126,7 +126,7 @@ def test_followers_and_then_the_leader_are_killed_in_the_transfer(crew) -> None:
         second.tell("fetch", sources=[slow.address, third.address])
         assert slow.reached.wait(20)
         leader.kill()
-        slow.go_on.set()
+        slow.resume.set()
         answer = second.answer()
     assert answer["digest"] == answers[0]["digest"], f"killed at byte {cut}"
     assert answer["source"] == third.address
@@ -145,9 +145,9 @@ def _wait_for_block(address: str, block: int) -> None:
         assert (head.status, len(connection.body(head, 1))) == (206, 1)
 
 
-def test_shared_memory_outlives_no_process(crew) -> None:
+def test_shared_memory_outlives_no_process(start_workers) -> None:
     with own_shared_memory() as folder:
-        publisher, reader = crew(2)
+        publisher, reader = start_workers(2)
         publisher.ask("publish", numbers=NUMBERS, shared=True)
         (file,) = folder.iterdir()
         assert file.stat().st_mode & 0o777 == 0o600 and file.stat().st_size == N
@@ -165,8 +165,8 @@ def test_shared_memory_outlives_no_process(crew) -> None:
         assert not file.exists()
 
 
-def test_a_server_removes_what_dead_ones_left_and_a_fork_keeps_no_socket(crew) -> None:
-    (publisher,) = crew(1)
+def test_server_removes_stale_files_and_forks_keep_no_socket(start_workers) -> None:
+    (publisher,) = start_workers(1)
     publisher.ask("publish", numbers=1000, shared=True)
     (file,) = _files(publisher)
     child = publisher.ask("fork")["child"]

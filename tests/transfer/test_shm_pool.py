@@ -48,7 +48,7 @@ def shared_pool() -> Iterator[SharedTensorPool]:
 
 
 @pytest.fixture
-def crew() -> Iterator[Callable[[int], list[WeightServer]]]:
+def make_servers() -> Iterator[Callable[[int], list[WeightServer]]]:
     servers: list[WeightServer] = []
 
     def make(workers: int) -> list[WeightServer]:
@@ -76,11 +76,11 @@ def beside(server: WeightServer, source: WeightServer, key: str = "k") -> Tensor
     return map_from_publisher(server, key, "x", source.address, TOKEN, idle_seconds=2.0)[0]
 
 
-def test_followers_read_the_leaders_copy_and_receive_nothing(crew) -> None:
-    leader, *followers = crew(4)
+def test_followers_read_the_leaders_copy_and_receive_nothing(make_servers) -> None:
+    leader, *followers = make_servers(4)
     weights = vector()
     held = leader.publish_copy("k", "x", weights)
-    weights.zero_()  # training goes on
+    weights.zero_()  # training continues
     read = [beside(follower, leader) for follower in followers]
     for found in (held, *read):
         assert found is not None and torch.equal(found, vector())
@@ -146,8 +146,10 @@ def test_invalid_handle_is_rejected(shared_pool: SharedTensorPool, harm: dict[st
         map_shared_tensor(replace(location, **harm))
 
 
-def test_missing_shared_memory_falls_back_to_the_network(crew, monkeypatch, tmp_path: Path) -> None:
-    leader, follower = crew(2)
+def test_missing_shared_memory_falls_back_to_the_network(
+    make_servers, monkeypatch, tmp_path: Path
+) -> None:
+    leader, follower = make_servers(2)
     for module in (shm, leftovers):
         monkeypatch.setattr(module, "FOLDER", tmp_path / "none")
     held = leader.publish_copy("k", "x", vector())
@@ -235,10 +237,10 @@ def test_a_forked_child_keeps_no_lock(shared_pool: SharedTensorPool) -> None:
         os.waitpid(child, 0)
 
 
-@pytest.mark.parametrize("is_lent", [True, False])
+@pytest.mark.parametrize("is_shared", [True, False])
 @pytest.mark.slow
 def test_slow_copy_does_not_time_out_readers(
-    is_lent: bool, monkeypatch: pytest.MonkeyPatch
+    is_shared: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     idle = 0.5
     leader, follower = (WeightServer("127.0.0.1", TOKEN, idle_seconds=idle) for _ in range(2))
@@ -246,13 +248,13 @@ def test_slow_copy_does_not_time_out_readers(
 
     def late(shared_pool: SharedTensorPool, tensor: Tensor) -> Any:
         time.sleep(2 * idle)
-        return share(shared_pool, tensor) if is_lent else None
+        return share(shared_pool, tensor) if is_shared else None
 
     monkeypatch.setattr(SharedTensorPool, "share", late)
     with ThreadPoolExecutor(1) as training:
         held = training.submit(leader.publish_copy, "k", "x", vector())
         found = map_from_publisher(follower, "k", "x", leader.address, TOKEN, idle_seconds=idle)[0]
-        if not is_lent:
+        if not is_shared:
             assert found is None
             found = fetch([leader.address], "k", TOKEN, idle_seconds=idle).tensors["x"]
         assert found is not None and torch.equal(found, held.result())
@@ -260,8 +262,8 @@ def test_slow_copy_does_not_time_out_readers(
         server.close()
 
 
-def test_silent_publisher_differs_from_one_without_shared_memory(crew) -> None:
-    (server,) = crew(1)
+def test_silent_publisher_differs_from_one_without_shared_memory(make_servers) -> None:
+    (server,) = make_servers(1)
     with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(ConnectionStalled):
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         map_from_publisher(server, "k", "x", address, TOKEN, idle_seconds=0.3)

@@ -61,7 +61,7 @@ def server() -> Iterator[WeightServer]:
     server.close()
 
 
-def visit(server: WeightServer | FaultyServer) -> VariableClient:
+def connect(server: WeightServer | FaultyServer) -> VariableClient:
     return VariableClient(server.address, TOKEN, wire="fp32", idle_seconds=IDLE_SECONDS)
 
 
@@ -70,7 +70,7 @@ def test_slow_variable_checksum_does_not_time_out(
     server: WeightServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(weights_server, "checksum", late(weights_server.checksum))
-    with visit(server) as client:
+    with connect(server) as client:
         assert client.push("a", 3, torch.ones(1, 4)) == 1
         view = client.fetch(torch.empty(1, 4))
     assert (view.value.tolist(), view.visits, view.counted) == ([[1.0] * 4], 1, {"a": 3})
@@ -88,7 +88,7 @@ def test_slow_snapshot_checksum_does_not_time_out(
 
 def test_a_variable_is_handed_over_whole(server: WeightServer) -> None:
     given = VariableState(value=torch.rand(1, 4), visits=3, counted={"b": 2})
-    with visit(server) as client:
+    with connect(server) as client:
         client.hand_over(given, met=1)
         view = client.fetch(torch.empty(1, 4))
     assert torch.equal(view.value, given.value)
@@ -98,7 +98,7 @@ def test_a_variable_is_handed_over_whole(server: WeightServer) -> None:
 def test_hung_server_times_out(server: WeightServer) -> None:
     with (
         FaultyServer(server.address, [Fault(stall=0)]) as silent,
-        visit(silent) as client,
+        connect(silent) as client,
         pytest.raises(TransferError, match="silent for 1 s"),
     ):
         client.fetch(torch.empty(1, 4))

@@ -1,4 +1,4 @@
-"""A worker process for the tests of weights: JSON commands in, JSON answers out, one a line."""
+"""A worker for the transfer tests that reads commands and writes replies as JSON lines."""
 
 from __future__ import annotations
 

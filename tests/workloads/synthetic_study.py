@@ -1,4 +1,4 @@
-"""Searches on made-up curves carried out in memory, without engine or files."""
+"""Run searches on synthetic curves in memory, without an engine or files."""
 
 from __future__ import annotations
 

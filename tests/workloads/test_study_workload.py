@@ -92,7 +92,7 @@ REGRESSION = {"model": lambda: nn.Linear(3, 1), "train": (X, X.sum(1)), "val": (
     ],
 )
 def test_broadcast_targets_are_refused(loss: Any, text: str) -> None:
-    """Broadcast and averaged it has the right shape, and trains towards the mean of all targets."""
+    """After broadcasting and averaging, the loss has the right shape but fits the mean target."""
     with pytest.raises(UsageError, match=text):
         _workload(loss=loss, **REGRESSION)
     with pytest.raises(UsageError, match=text):
@@ -279,7 +279,7 @@ def _made_of(tmp_path: Path, source: str) -> str:
 
 def test_fingerprint_ignores_comments_and_docstrings(tmp_path: Path) -> None:
     plain = _made_of(tmp_path, FACTORY.format("pass", "", ""))
-    said = [
+    variants = [
         ("pass  # ReLU after all", "  # wide", "\n\n    # and no more"),
         (
             "'''Two layers.\n\n      And a # in it.\n    '''\n    pass",
@@ -287,7 +287,7 @@ def test_fingerprint_ignores_comments_and_docstrings(tmp_path: Path) -> None:
             "  # end",
         ),
     ]
-    assert [_made_of(tmp_path, FACTORY.format(*parts)) for parts in said] == [plain] * 2
+    assert [_made_of(tmp_path, FACTORY.format(*parts)) for parts in variants] == [plain] * 2
     done = [("print('# 1')", "", ""), ("print('# 2')", "", ""), ("pass; x = 'said'", "", "")]
     others = [_made_of(tmp_path, FACTORY.format(*parts)) for parts in done]
     assert len({plain, *others}) == 4

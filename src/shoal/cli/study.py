@@ -335,7 +335,7 @@ def recenter(
 
         directory, spec, analysis = load_analysis(study)
         found = propose_spaces(spec, analysis, how="widen" if widen else "move")
-        said = [
+        descriptions = [
             f"{p.curve} at batch {p.global_batch:,}: {line}"
             for p in found
             for line in (*p.changes, *(f"kept: {reason}" for reason in p.kept))
@@ -347,9 +347,11 @@ def recenter(
                 raise UsageError(f"{out} already exists. Pass another file to --out.")
             out.write_text(text)
         if as_json:
-            typer.echo(json.dumps({"study": str(directory.path), "changes": said, "toml": text}))
+            typer.echo(
+                json.dumps({"study": str(directory.path), "changes": descriptions, "toml": text})
+            )
             return
-        for line in said:
+        for line in descriptions:
             typer.echo(line, err=True)
         typer.echo(str(out) if out is not None else text)
 
@@ -408,8 +410,8 @@ def compare(
         page = write_comparison(found, out)
         pairs = compare_studies(found)
         if as_json:
-            told = [pair.to_dict() for pair in pairs]
-            typer.echo(json.dumps({"report": str(page), "comparisons": told}))
+            comparisons = [pair.to_dict() for pair in pairs]
+            typer.echo(json.dumps({"report": str(page), "comparisons": comparisons}))
         else:
             typer.echo("\n".join([*(line for pair in pairs for line in pair.lines()), str(page)]))
 

@@ -55,8 +55,8 @@ class StaticWorld:
         # Flags and messages are CPU tensors, which NCCL cannot handle.
         self._host = group
         if self._device.type == "cuda":
-            everybody = None if group is None else dist.get_process_group_ranks(group)
-            host = dist.new_group(everybody, timeout=_HOST_LIMIT, backend="gloo")
+            ranks = None if group is None else dist.get_process_group_ranks(group)
+            host = dist.new_group(ranks, timeout=_HOST_LIMIT, backend="gloo")
             assert isinstance(host, dist.ProcessGroup), "this rank is in the group"
             self._host = host
         self._rank = dist.get_rank(group)

@@ -41,7 +41,7 @@ class RunShutdown:
         self.exit_code: int | None = None
         self.message = ""
         self._kill_at: float | None = None
-        self._begun_at: float | None = None
+        self._started_at: float | None = None
         self._forced_exit_code: int | None = None
 
     def begin(self, code: int, seconds: float) -> None:
@@ -49,7 +49,7 @@ class RunShutdown:
         now = time.monotonic()
         if self.exit_code is None:
             self.exit_code = code
-        self._begun_at = self._begun_at or now
+        self._started_at = self._started_at or now
         self._kill_at = min(self._kill_at or float("inf"), now + seconds)
 
     def fail(self, code: int, message: str, *, already_stopping: bool) -> bool:
@@ -74,7 +74,7 @@ class RunShutdown:
         code = SUCCESS if self.exit_code is None else self.exit_code
         if code != RESUMABLE or self._forced_exit_code is None:
             return code
-        since = self._begun_at or 0.0
+        since = self._started_at or 0.0
         if any(
             m.code == RESUMABLE and m.exited_at is not None and m.exited_at >= since
             for m in members

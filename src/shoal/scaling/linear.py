@@ -27,7 +27,7 @@ class Linear:
         with correction:     v' = mu * (lr_new / lr_old) * v + lr_new * g   (equals the buffer form)
         without correction:  v' = mu * v + lr_new * g
 
-    PyTorch keeps the buffer u with v = lr * u, in which the correction happens by itself; to leave
+    PyTorch keeps the buffer u with v = lr * u, in which the correction is implicit; to leave
     it out, the buffer is multiplied by m_old / m_new before the first step at the new multiplier
     (``momentum_factor``).
 
@@ -78,7 +78,7 @@ class Linear:
         return 1.0 if self.momentum_correction else state.applied / self.multiplier(state, at)
 
     def commit(self, state: LinearState, at: At, noise: GradientNoise | None) -> LinearState:
-        """Remember the multiplier that was used."""
+        """Store the multiplier that was applied."""
         return LinearState(applied=self.multiplier(state, at))
 
     def to_dict(self, state: LinearState) -> dict[str, float | int | None]:

@@ -21,7 +21,7 @@ RULES: dict[str, type[ShippedRule]] = {
     rule.name: rule
     for rule in (Unscaled, Linear, SquareRoot, Dynamic, NoiseMatched, AdaScale, Legw)
 }
-"""The rules shoal ships, by name."""
+"""The built-in rules by name."""
 
 
 # The state's type depends on the name, so it is not known to the type checker.

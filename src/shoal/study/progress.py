@@ -90,7 +90,7 @@ def describe_status(row: BatchStatus) -> str:
     if row.is_confirming:
         return f"{place}: confirming winners with fresh seeds"
     reported = row.reached + row.missed
-    parts = [_now(row) or "begun"]
+    parts = [_now(row) or "started"]
     if row.trials:
         parts.append(
             f"goal reached by {row.reached} of {reported}" if reported else "goal not reached yet"

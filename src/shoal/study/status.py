@@ -124,10 +124,14 @@ def _status(
         running = sum(claims.holder(str(key)).alive for key in open_keys)
     steps = [steps_to_hardest(end) for end in done]
     note: Any = directory.engine_of(curve, batch) or {}
-    begun = [record for record, end in zip(records, ends, strict=True) if end is None and record]
+    in_progress = [
+        record for record, end in zip(records, ends, strict=True) if end is None and record
+    ]
     # Ignore S found with fewer trials, before the study was extended.
     asked = spec.budget.feasible
-    early = [steps_to_hardest(record) for record in begun if record.get("trials_asked") == asked]
+    early = [
+        steps_to_hardest(record) for record in in_progress if record.get("trials_asked") == asked
+    ]
     reached = [step for step in (*steps, *early) if step is not None]
     counted = [step for step in reached if step]
     point = BatchTimings(
@@ -142,13 +146,13 @@ def _status(
             )
             for s, e in zip(steps, done, strict=True)
         ],
-        begun=[
+        in_progress=[
             RunningSearchTiming(
                 step=int(record.get("step", 0)),
                 trial_steps=int(record.get("trial_steps", 0)),
                 seconds=float(record.get("seconds", 0.0)),
             )
-            for record in begun
+            for record in in_progress
         ],
         step_seconds=_step_seconds(note),
     )
@@ -166,7 +170,7 @@ def _status(
         steps=statistics.geometric_mean(counted) if counted else None,
         confirmed=_steps_confirmed(directory.end_of(confirm), hardest(spec.goals)),
         engine=str(note.get("engine", "")),
-        step=max((entry.step for entry in point.begun), default=0),
+        step=max((entry.step for entry in point.in_progress), default=0),
         seconds_left=None,
     )
     return row, point
@@ -219,13 +223,13 @@ class BatchTimings:
     global_batch: int
     searches: int
     ended: Sequence[FinishedSearchTiming] = ()
-    begun: Sequence[RunningSearchTiming] = ()
+    in_progress: Sequence[RunningSearchTiming] = ()
     step_seconds: float | None = None
 
     @property
     def speed(self) -> float | None:
         """Seconds per trial step, including evaluation once a search has reported."""
-        reported = [entry for entry in (*self.ended, *self.begun) if entry.trial_steps]
+        reported = [entry for entry in (*self.ended, *self.in_progress) if entry.trial_steps]
         if reported:
             return math.fsum(e.seconds for e in reported) / sum(e.trial_steps for e in reported)
         return self.step_seconds
@@ -258,8 +262,10 @@ def _estimate_point(
             return TimeLeft(seconds=None)
         each = spec.budget.feasible * _end(spec, point, points) * speed
     # Assume that an overdue search needs another tenth of the usual time.
-    begun = [max(each - entry.seconds, each / 10) for entry in point.begun[:left]]
-    return TimeLeft(seconds=math.fsum(begun) + each * (left - len(begun)), is_guess=not point.ended)
+    in_progress = [max(each - entry.seconds, each / 10) for entry in point.in_progress[:left]]
+    return TimeLeft(
+        seconds=math.fsum(in_progress) + each * (left - len(in_progress)), is_guess=not point.ended
+    )
 
 
 def _speed(point: BatchTimings, points: Sequence[BatchTimings]) -> float | None:
@@ -284,7 +290,7 @@ def _end(spec: StudySpec, point: BatchTimings, points: Sequence[BatchTimings]) -
         found = [math.log(end.steps) for end in nearest.ended if end.steps]
         measured = math.exp(math.fsum(found) / len(found))
         steps *= measured / assumed_steps(spec, nearest.global_batch)
-    at = max((entry.step for entry in point.begun), default=0)
+    at = max((entry.step for entry in point.in_progress), default=0)
     return max(assumed_end(spec, max(1, round(steps))), min(spec.steps, at))
 
 

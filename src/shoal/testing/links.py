@@ -40,7 +40,7 @@ class Board:
     def create(
         cls, path: Path | str, *, workers: int, coordinator: str, ready: bool = True
     ) -> Board:
-        """Make the file for up to ``workers`` slots; ``ready`` opens the start barrier."""
+        """Create the file with ``workers`` slots. ``ready`` opens the start barrier."""
         Path(path).write_bytes(bytes(_SLOTS_AT + 8 * _FIELDS * workers))
         board = cls(path)
         board.coordinator = coordinator
@@ -118,7 +118,7 @@ class BoardLink:
     ):
         self._board = Board(path)
         self._slot = slot
-        self._patience = patience_seconds
+        self._timeout_seconds = patience_seconds
         self._events = Path(f"{path}.events.{slot}.jsonl")
         self.name = name or f"w{slot}"
         self.token = token
@@ -130,11 +130,13 @@ class BoardLink:
 
     def ready(self) -> None:
         """Wait at the start barrier."""
-        deadline = monotonic() + self._patience
+        deadline = monotonic() + self._timeout_seconds
         self._board.put(self._slot, _ARRIVED, 1)
         while not self._board.ready:
             if monotonic() > deadline:
-                raise ResumableStop(f"The start barrier did not open within {self._patience:g} s.")
+                raise ResumableStop(
+                    f"The start barrier did not open within {self._timeout_seconds:g} s."
+                )
             sleep(0.002)
 
     def announce(self) -> None:

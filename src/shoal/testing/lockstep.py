@@ -36,13 +36,13 @@ class OneRow:
 
     is_together = True
 
-    def __init__(self, meeting: _SharedState, rank: int) -> None:
-        self._shared, self._rank = meeting, rank
-        self._visit: set[str] = set()
+    def __init__(self, shared: _SharedState, rank: int) -> None:
+        self._shared, self._rank = shared, rank
+        self._server_calls: set[str] = set()
         self.ranks = (rank,)
-        self.workers = meeting.stacked.workers
-        self.members = meeting.stacked.members
-        self.group_of = meeting.stacked.group_of
+        self.workers = shared.stacked.workers
+        self.members = shared.stacked.members
+        self.group_of = shared.stacked.group_of
 
     def mean(self, x: Tensor, *, weights: Tensor | None = None) -> Tensor:
 
@@ -84,27 +84,27 @@ class OneRow:
         self._in_turn("push", lambda: self._shared.stacked.push(self._rank, change))
 
     def _collective(self, given: object, compute: Callable[[Any], T]) -> T:
-        meeting = self._shared
-        meeting.given[self._rank] = given
-        if meeting.barrier.wait(PATIENCE_SECONDS) == 0:
-            meeting.answer = compute(list(meeting.given))
-        meeting.barrier.wait(PATIENCE_SECONDS)
-        answer = meeting.answer
-        meeting.barrier.wait(PATIENCE_SECONDS)
+        shared = self._shared
+        shared.given[self._rank] = given
+        if shared.barrier.wait(PATIENCE_SECONDS) == 0:
+            shared.answer = compute(list(shared.given))
+        shared.barrier.wait(PATIENCE_SECONDS)
+        answer = shared.answer
+        shared.barrier.wait(PATIENCE_SECONDS)
         return _own_copy(answer)
 
     def _in_turn(self, what: str, act: Callable[[], T]) -> T:
         """Let each rank in turn do one fetch and one push, in either order."""
-        meeting = self._shared
-        with meeting.changed:
-            if not meeting.changed.wait_for(lambda: meeting.turn == self._rank, PATIENCE_SECONDS):
+        shared = self._shared
+        with shared.changed:
+            if not shared.changed.wait_for(lambda: shared.turn == self._rank, PATIENCE_SECONDS):
                 raise threading.BrokenBarrierError
             answer = act()
-            self._visit.add(what)
-            if len(self._visit) == 2:
-                self._visit.clear()
-                meeting.turn = (meeting.turn + 1) % self.workers
-                meeting.changed.notify_all()
+            self._server_calls.add(what)
+            if len(self._server_calls) == 2:
+                self._server_calls.clear()
+                shared.turn = (shared.turn + 1) % self.workers
+                shared.changed.notify_all()
         return _own_copy(answer)
 
 
@@ -114,18 +114,18 @@ def _own_copy(answer: T) -> T:
 
 def in_lockstep(workers: int, work: Callable[[OneRow], T]) -> list[T]:
     """Run ``work`` in one thread per worker. Return results by rank, or raise a worker's error."""
-    meeting = _SharedState(workers)
+    shared = _SharedState(workers)
     results: list[Any] = [None] * workers
     failures: list[Exception] = []
 
     def run(rank: int) -> None:
         try:
-            results[rank] = work(OneRow(meeting, rank))
+            results[rank] = work(OneRow(shared, rank))
         except threading.BrokenBarrierError as error:
             failures.append(error)
         except Exception as error:
             failures.insert(0, error)
-            meeting.barrier.abort()
+            shared.barrier.abort()
 
     threads = [threading.Thread(target=run, args=(rank,), daemon=True) for rank in range(workers)]
     for thread in threads:

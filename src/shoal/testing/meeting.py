@@ -55,7 +55,7 @@ class Meeting:
         self.members: tuple[int, ...] = ()
         self.token = ""
         self.gone: dict[int, str] = {}
-        self._begun = 0
+        self._started = 0
         self._workers = workers
         self._waiting: dict[int, bool] = {}
         self._positions: dict[int, Position] = {}
@@ -68,12 +68,12 @@ class Meeting:
 
     def take_turn(self, number: int) -> None:
         """Wait for all threads to start, so that startup speed cannot affect their order."""
-        self._begun += 1
+        self._started += 1
         self.turn.notify_all()
-        self.wait(lambda: self._begun == self._workers, f"worker {number} waits for all to start")
+        self.wait(lambda: self._started == self._workers, f"worker {number} waits for all to start")
 
     def wait(self, ready: Callable[[], bool], what: str) -> None:
-        """Let others run until ``ready``."""
+        """Yield to other workers until ``ready`` returns true."""
         state = torch.get_rng_state()
         while not ready():
             self._check()

@@ -38,7 +38,7 @@ from types import TracebackType
 
 from shoal._support.processes import die_with_parent
 
-# The first optimizer of a process imports torch._dynamo, which takes longer than all the rest.
+# The first optimizer in a process imports torch._dynamo, which dominates start-up.
 PRELOAD = (
     "torch",
     "torch.distributed",

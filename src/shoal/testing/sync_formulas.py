@@ -12,7 +12,7 @@ FORMULAS: dict[str, Callable[[Any, int, int, int], int | None]] = {
     "lookahead": lambda rule, p, size, steps: 0,
     "allreduce": lambda rule, p, size, steps: steps * 2 * (p - 1) * size,
     "leader": lambda rule, p, size, steps: (
-        None  # each leader that is refused costs one broadcast more
+        None  # each rejected leader costs one more broadcast
         if rule.verify
         else (steps // rule.sync_every) * ((p - 1) * size * (rule.pull > 0) + 12 * p * (p - 1))
     ),

@@ -43,13 +43,13 @@ class Integers:
         return torch.zeros((workers, 3), dtype=torch.float64)
 
     def gradients(self, x: Tensor, ranks: tuple[int, ...], step: int) -> Tensor:
-        """Small whole numbers."""
+        """Return small integers."""
         self._step = step
         rank = torch.tensor(ranks, dtype=torch.float64)
         return torch.stack([rank + 1, (step + rank) % 3 - 1, x[:, 2] - rank], dim=1)
 
     def signals(self, x: Tensor, ranks: tuple[int, ...], lr: float) -> Signals:
-        """Losses that make another worker lead in each step."""
+        """Return losses that select a different leader on each step."""
         rank = torch.tensor(ranks, dtype=torch.float64)
         losses = (x[:, 2] - rank).abs() + (self._step + rank) % self.workers
         return Signals(lr=1.0, losses=losses, judge=lambda weights: weights.sum(dim=1).tolist())

@@ -70,7 +70,7 @@ class Holder:
         self.meetings = meetings
 
 
-class _Worker:
+class _RoundWorker:
     def __init__(self, world: ElasticWorld, transport: BroadcastTransport) -> None:
         self._world, self._transport = world, transport
         self._holder = Holder()
@@ -132,10 +132,10 @@ class _Worker:
             "visits": self._server_state.visits if self._server_state.value is not None else -1,
             "weights": self._transport.address,
         }
-        meeting = self._world.meet(note)
+        sync_point = self._world.meet(note)
         return FleetExchange(
             self._world,
-            meeting,
+            sync_point,
             transport=self._transport,
             server_state=self._server_state,
             newcomers=frozenset(),
@@ -170,11 +170,11 @@ def coordinate(ports: Sequence[int], join_seconds: Sequence[float] | None = None
         LighthouseServer(
             bind=f"127.0.0.1:{port}",
             min_replicas=1,
-            join_timeout_ms=round(1000 * patience),
+            join_timeout_ms=round(1000 * timeout),
             quorum_tick_ms=10,
             heartbeat_timeout_ms=300,
         )
-        for port, patience in zip(ports, join_seconds or [3.0] * len(ports), strict=True)
+        for port, timeout in zip(ports, join_seconds or [3.0] * len(ports), strict=True)
     ]
     # The reported hostname may not resolve, so use the loopback address.
     found = [server.address().rpartition(":")[2] for server in servers]
@@ -190,7 +190,7 @@ def work(board: str, slot: int, workers: int, jobs: Sequence[Job], result: str) 
     timing = ElasticTimeouts(patience_seconds=60.0)
     world = ElasticWorld(link, timing=timing, min_workers=workers)
     transport = HttpTransport(link.advertise, link.token, idle_seconds=timing.transfer_idle_seconds)
-    worker = _Worker(world, transport)
+    worker = _RoundWorker(world, transport)
     try:
         worker.begin()
         torch.save({job.key: worker.run(job) for job in jobs}, result)
@@ -281,7 +281,7 @@ def _check_rows(job: Job, parts: Sequence[Mapping[str, Any]], workers: int) -> N
     for kind, size in sent.items():
         own = [part["sent"].get(kind, 0) for part in parts]
         counted = own[0]
-        if kind in ("fetch", "push"):  # the first worker keeps the server variable
+        if kind in ("fetch", "push"):  # the first worker hosts the parameter server
             size = size * (workers - 1) // workers
         if counted != size:
             raise AssertionError(

@@ -58,7 +58,7 @@ class _EmptyStore:
         return {}
 
 
-class _Worker:
+class _ParameterServerWorker:
     def __init__(self, world: ElasticWorld, transport: HttpTransport) -> None:
         self._world, self._transport = world, transport
         self._holder = Holder()
@@ -105,10 +105,10 @@ class _Worker:
         return {"x": torch.stack(rows), "visits": visits, "first": first, "center": center}
 
     def _begin_sync(self, rounds: SyncDriver, client: ParameterServerClient) -> FleetExchange:
-        meeting = self._world.meet({**rounds.metadata(), **client.metadata()})
+        sync_point = self._world.meet({**rounds.metadata(), **client.metadata()})
         is_first = rounds.server_state.value is None
-        newcomers = frozenset(meeting.membership.names if is_first else ())
-        return rounds.exchange(meeting, newcomers, str(self._holder.meetings))
+        newcomers = frozenset(sync_point.membership.names if is_first else ())
+        return rounds.exchange(sync_point, newcomers, str(self._holder.meetings))
 
     def _end_sync(self, exchange: FleetExchange) -> None:
         exchange.needs_confirmation = True
@@ -123,7 +123,7 @@ def work(board: str, slot: int, workers: int, jobs: Sequence[Job], result: str) 
     link = BoardLink(board, slot=slot)
     world = ElasticWorld(link, timing=ElasticTimeouts(patience_seconds=60.0), min_workers=workers)
     transport = HttpTransport(link.advertise, link.token, idle_seconds=10.0)
-    worker = _Worker(world, transport)
+    worker = _ParameterServerWorker(world, transport)
     try:
         torch.save({job.key: worker.run(job, workers) for job in jobs}, result)
     finally:

@@ -87,16 +87,14 @@ class SyntheticSearch:
     """All trials of one workload at one batch size.
 
     Args:
-        workload: its workload.
-        global_batch: samples per step.
-        train_steps: as in ``study.json``.
-        ids: of the trials, rising from 1.
-        status: of the trials.
-        parameters: of the trials, by released name.
-        rows: evaluations of each trial.
-        crossing: planted first step strictly better than the goal; -1: none.
-        step: of all evaluations, trial after trial.
-        values: of all evaluations, by column.
+        train_steps: The step budget in ``study.json``.
+        ids: Trial ids, ascending from 1.
+        status: The status of each trial.
+        parameters: Values per trial, keyed by the published archive's names.
+        rows: The number of evaluations of each trial.
+        crossing: The planted first step that beats the goal, or -1.
+        step: The steps of all evaluations, concatenated over trials.
+        values: The metric values of those evaluations, by column.
     """
 
     workload: SyntheticWorkload
@@ -250,7 +248,7 @@ def _columns(
     there: np.ndarray,
     rng: np.random.Generator,
 ) -> dict[str, np.ndarray]:
-    """All columns, without the places where a trial has no rows."""
+    """Return all columns, dropping the padding after each trial's last row."""
     flat = error[there]
     ends = np.cumsum(rows) - 1
     blown = ends[status == INFEASIBLE]

@@ -66,7 +66,7 @@ def run_workers(
     meeting = Meeting(workers, script or ThreadScript(), timeout_seconds)
     results: list[Any] = [None] * workers
 
-    def life(number: int) -> None:
+    def run_worker(number: int) -> None:
         world = ThreadWorld(meeting, number)
         with meeting.turn:
             try:
@@ -82,7 +82,7 @@ def run_workers(
                 world.close()
 
     threads = [
-        threading.Thread(target=life, args=(n,), name=f"shoal-worker-{n}", daemon=True)
+        threading.Thread(target=run_worker, args=(n,), name=f"shoal-worker-{n}", daemon=True)
         for n in range(workers)
     ]
     state = torch.get_rng_state()

@@ -50,7 +50,7 @@ def versioned(name: str, *, version: int, **settings: object) -> Callable[[_Code
     """Identify a function or class of shoal in fingerprints by name, version and settings.
 
     When a change alters its results, raise its version and that of every component that calls it.
-    Studies begun with the earlier version then refuse to resume.
+    Studies started with the earlier version then refuse to resume.
     """
 
     def decorate(code: _Code) -> _Code:

@@ -66,7 +66,7 @@ def test_guard_waits_for_a_late_peer(pair: tuple[Worker, Worker]) -> None:
 
     for worker in pair:
         worker.begin(one, GRADIENTS, evaluates=False)
-    one.settle()  # the other one is still in the step before
+    one.settle()  # the peer is still in the previous step
     thread = threading.Thread(target=evaluate)
     thread.start()
     other.settle()

@@ -23,7 +23,7 @@ def member(number: int) -> PeerInfo:
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, dict[str, str] | None]]:
+def replies(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, dict[str, str] | None]]:
     """What each member answers, by its address."""
     reachable: dict[str, dict[str, str] | None] = {str(n): {"nonce": str(n)} for n in range(MANY)}
     monkeypatch.setattr(
@@ -45,21 +45,21 @@ def test_silent_peers_are_polled_in_parallel(
     assert first_alive([member(n) for n in range(MANY)], "secret", 0.3) == "w7"
 
 
-def test_departed_peer_is_not_alive(told: dict[str, dict[str, str] | None]) -> None:
-    told["0"], told["1"] = None, {"left": "yes"}
+def test_departed_peer_is_not_alive(replies: dict[str, dict[str, str] | None]) -> None:
+    replies["0"], replies["1"] = None, {"left": "yes"}
     assert first_alive([member(0), member(1)], "secret", 0.3) == ""
     assert first_alive([], "secret", 0.3) == ""
 
 
 def test_monitor_polls_every_member(
-    told: dict[str, dict[str, str] | None], monkeypatch: pytest.MonkeyPatch
+    replies: dict[str, dict[str, str] | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(peers, "_POLL_SECONDS", 0.0)
-    everybody = [member(n) for n in range(MANY)]
+    all_members = [member(n) for n in range(MANY)]
     for gone, why in ((31, "is gone"), (3, "is asking for another quorum")):
         look = RendezvousMonitor("secret", lambda: False)
-        told[str(gone)] = None if why == "is gone" else {"nonce": "new"}
+        replies[str(gone)] = None if why == "is gone" else {"nonce": "new"}
         with pytest.raises(RendezvousError, match=f"w{gone} {why}"):
             for _ in range(MANY):
-                look.check(everybody)
-        told[str(gone)] = {"nonce": str(gone)}
+                look.check(all_members)
+        replies[str(gone)] = {"nonce": str(gone)}

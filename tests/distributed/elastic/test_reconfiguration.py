@@ -129,7 +129,7 @@ def test_the_others_connect_while_a_leaver_still_trains(trio: Trio) -> None:
     assert not trio.members[0].leavers, "nothing is left to do for them"
 
 
-def test_with_long_steps_a_leaver_goes_at_once(trio: Trio) -> None:
+def test_leaver_exits_immediately_when_steps_are_long(trio: Trio) -> None:
     trio.exchange(2, step_seconds=LONG)
     assert trio.left == [False, False, True]
     assert trio.begin() == [None, None]

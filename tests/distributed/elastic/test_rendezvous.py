@@ -27,7 +27,7 @@ RARELY_SEEN = ElasticTimeouts(
 
 @pytest.fixture
 def enter(tmp_path: Path) -> Iterator[Callable[..., ElasticWorld]]:
-    """Makes worlds of one fleet, w0, w1 and so on."""
+    """Creates the worlds w0, w1, ... of one fleet."""
     from torchft.coordination import LighthouseServer
 
     server = LighthouseServer(

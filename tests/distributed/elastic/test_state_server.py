@@ -86,7 +86,7 @@ def test_fetch_fails_once_the_source_has_moved_on(
             fetch(server, key)
 
 
-def test_a_state_that_is_still_prepared_is_waited_for(server: StateServer) -> None:
+def test_fetch_waits_until_the_state_is_ready(server: StateServer) -> None:
     server.set_status({"nonce": "n1"})
     asked = threading.Event()
     find = server.find
@@ -189,7 +189,7 @@ def test_connections_are_limited(server: StateServer) -> None:
         assert time.monotonic() < deadline, "the connection slots were not released"
 
 
-def test_a_peer_is_waited_for_until_it_is_done_with_an_exchange(server: StateServer) -> None:
+def test_waits_for_a_peer_to_finish_its_exchange(server: StateServer) -> None:
     def done(membership: str, count: int, seconds: float = 5.0) -> bool:
         return await_settled(address(server), membership, count, TOKEN, seconds)
 

@@ -24,7 +24,7 @@ SLOTS = 40
 
 
 class Fleet:
-    """A lighthouse, a board, and workers that are started and watched."""
+    """A lighthouse and worker processes that the test controls."""
 
     def __init__(self, directory: Path, herd: Herd):
         self.directory = directory
@@ -44,11 +44,11 @@ class Fleet:
         return child
 
     def shut(self) -> None:
-        """Shut the start barrier: workers started from now on wait for each other."""
+        """Close the start barrier, so workers started later wait for each other."""
         self.board.ready = False
 
     def open(self) -> None:
-        """Open the barrier when all workers have come to it."""
+        """Open the barrier once all workers have reached it."""
         deadline = time.monotonic() + 60
         while self.board.arrived < len(self.workers):
             assert time.monotonic() < deadline
@@ -68,7 +68,7 @@ class Fleet:
         self.board.mark_dead(int(child.name[1:]))
 
     def until(self, child: Child, condition: Callable[[dict], bool], timeout: float = 80) -> dict:
-        """Wait for a row in what a worker writes."""
+        """Wait for a row in a worker's output."""
         deadline = time.monotonic() + timeout
         seen = 0
         while True:
@@ -159,7 +159,7 @@ def test_workers_that_start_together_start_one_run(fleet: Fleet, tmp_path: Path)
 
 @pytest.mark.parametrize("victim", [0, 2], ids=["the owner of the store", "another"])
 @pytest.mark.parametrize("place", ["started", "drawn", "reducing", "reduced"])
-def test_a_worker_killed_at_any_place_of_a_step(fleet: Fleet, victim: int, place: str) -> None:
+def test_worker_killed_at_any_point_of_a_step(fleet: Fleet, victim: int, place: str) -> None:
     options = [{"die_at": (place, 40)} if slot == victim else {} for slot in range(3)]
     fleet.shut()
     workers = [fleet.start(until=260, **option) for option in options]
@@ -180,7 +180,7 @@ def test_kills_at_random_moments_and_replacements(fleet: Fleet) -> None:
     for round_number in range(6):
         fleet.until_width(alive[0], 3, beyond=0 if not round_number else fleet.commits(alive[0]))
         time.sleep(chance.uniform(0.0, 0.1))
-        # The smallest name owns the store: every second round it is the victim.
+        # The smallest name hosts the store. Kill it in every second round.
         victim = alive.pop(0 if round_number % 2 == 0 else 2)
         fleet.kill(victim)
         before = max(fleet.commits(worker) for worker in alive)
@@ -231,7 +231,7 @@ def test_a_planned_leave_fails_no_step_and_needs_no_quorum(fleet: Fleet) -> None
     fleet.until_width(workers[0], 4, beyond=10)
     workers[0].terminate()
     fleet.until_width(workers[1], 3)
-    # While the leaver's heartbeat has not expired, the next one leaves: from four to two.
+    # The next worker leaves before the first one's heartbeat expires, going from four to two.
     fleet.board.ask_to_leave(2)
     fleet.until_width(workers[1], 2)
     results = [worker.result(60) for worker in workers]
@@ -251,7 +251,7 @@ def test_all_leave_together(fleet: Fleet) -> None:
     fleet.finish(*workers)
 
 
-def test_a_kill_in_the_very_step_of_a_leave(fleet: Fleet) -> None:
+def test_kill_in_the_same_step_as_a_leave(fleet: Fleet) -> None:
     """The local shrink meets a dead member; a quorum takes over."""
     fleet.shut()
     workers = [
@@ -260,7 +260,7 @@ def test_a_kill_in_the_very_step_of_a_leave(fleet: Fleet) -> None:
     ]
     fleet.board.ask_to_leave(3)
     fleet.open()
-    # The leave is in the first exchange; a death at each later place of a step was tested above.
+    # The leave is in the first exchange. Failures later in a step are tested above.
     results = fleet.results(workers[0], workers[2])
     fleet.died(workers[1])
     assert workers[3].result(30)["left"]
@@ -303,7 +303,7 @@ def test_the_coordinator_is_killed_and_comes_back(fleet: Fleet) -> None:
     fleet.open()
     fleet.until_width(workers[0], 2, beyond=10)
     fleet.lighthouse.kill()
-    # Steps do not notice it, periodic quorums included.
+    # Training continues, even across periodic quorums.
     before = fleet.commits(workers[0])
     fleet.until_width(workers[0], 2, beyond=before + 150)
     # Membership cannot change until the coordinator is back.
@@ -318,7 +318,7 @@ def test_the_coordinator_is_killed_and_comes_back(fleet: Fleet) -> None:
     fleet.agree()
 
 
-def test_the_coordinator_dies_while_a_quorum_is_wanted(fleet: Fleet) -> None:
+def test_coordinator_dies_during_a_quorum_request(fleet: Fleet) -> None:
     fleet.shut()
     workers = [fleet.start(until=10**6) for _ in range(3)]
     fleet.open()
@@ -365,7 +365,7 @@ def test_a_joiner_that_waits_for_the_state_can_be_asked_to_leave(fleet: Fleet) -
     fleet.agree()
 
 
-def test_gpus_are_connected_when_all_members_have_come(fleet: Fleet) -> None:
+def test_gpus_connect_after_all_members_arrive(fleet: Fleet) -> None:
     first = fleet.start(until=10**6, has_gpus=True)
     fleet.until_width(first, 1)
     second = fleet.start(until=10**6, has_gpus=True)
@@ -381,7 +381,7 @@ def test_a_source_that_dies_while_it_serves(fleet: Fleet) -> None:
     fleet.shut()
     workers = [fleet.start(until=10**6, die_serving=slot == 0) for slot in range(2)]
     fleet.open()
-    # w0 starts the run, and dies when it is asked for its state the second time: by the joiner.
+    # w0 starts the run and dies on the second state request, which is the joiner's.
     fleet.until_width(workers[1], 2, beyond=10)
     joiner = fleet.start(until=10**6)
     fleet.died(workers[0])
@@ -449,7 +449,7 @@ def test_majority_lineage_wins(fleet: Fleet) -> None:
     assert [result["restores"] for result in results] == [1, 0, 0, 1]
 
 
-def test_when_the_last_one_is_dead_a_newcomer_resumes_from_a_checkpoint(fleet: Fleet) -> None:
+def test_joiner_resumes_from_a_checkpoint_after_all_workers_die(fleet: Fleet) -> None:
     first = fleet.start(until=10**6)
     fleet.until_width(first, 1, beyond=10)
     fleet.kill(first)
@@ -463,7 +463,7 @@ def test_when_the_last_one_is_dead_a_newcomer_resumes_from_a_checkpoint(fleet: F
     fleet.agree()
 
 
-def test_joiners_at_once_never_split_the_fleet(fleet: Fleet) -> None:
+def test_simultaneous_joiners_never_split_the_fleet(fleet: Fleet) -> None:
     first = fleet.start(until=10**6, pause_seconds=0.02)
     fleet.until_width(first, 1, beyond=3)
     others = [fleet.start(until=10**6, pause_seconds=0.02) for _ in range(3)]
@@ -473,7 +473,7 @@ def test_joiners_at_once_never_split_the_fleet(fleet: Fleet) -> None:
 
 
 def test_joiners_do_not_bootstrap_while_a_trained_worker_lives(fleet: Fleet) -> None:
-    """The trained worker is suspended: two joiners wait for it rather than begin anew."""
+    """While the only trained worker is suspended, two joiners wait instead of starting a new run."""
     first = fleet.start(until=10**6)
     fleet.until_width(first, 1, beyond=10)
     first.suspend()
@@ -516,7 +516,7 @@ def test_no_joins_during_evaluation(fleet: Fleet) -> None:
     widths = [
         (row["commits"], row["workers"]) for row in rows(fleet.directory, "w0") if "commits" in row
     ]
-    # A death in an evaluation narrows it; the joiner is let in with the first training step.
+    # A failure shrinks the evaluation. The joiner is admitted at the next training step.
     assert {workers for commits, workers in widths if 21 < commits <= 120} == {3}
     assert {workers for commits, workers in widths if 121 < commits <= 200} == {2}
     assert joined > 200
@@ -563,8 +563,8 @@ def test_joiner_with_other_versions_exits_and_the_fleet_continues(fleet: Fleet) 
     fleet.finish(*workers)
 
 
-def test_a_joiner_waits_for_a_slow_fleet_longer_than_its_patience(fleet: Fleet) -> None:
-    """A step (or an evaluation) may take as long as it likes; the joiner obeys a leave meanwhile."""
+def test_joiner_extends_its_timeout_for_a_slow_fleet(fleet: Fleet) -> None:
+    """Steps and evaluations have no time limit. A waiting joiner still obeys a leave request."""
     impatient = replace(FAST, patience_seconds=0.7)
     first = fleet.start(until=10**6, waits_at=5)
     fleet.until(first, lambda row: row.get("commits") == 5)

@@ -59,8 +59,8 @@ def synthetic_spec(is_full: bool) -> StudySpec:
 def synthetic(directory: Path, is_full: bool = False) -> studies.AnalyzedStudy:
     spec = synthetic_spec(is_full)
     begin(StudyDirectory(directory), spec, confirm_seeds=0)
-    workshop = SyntheticWorkshop(CURVES)
-    StudyRunner(StudyDirectory(directory), spec, name="one", factory=workshop).work()
+    factory = SyntheticWorkshop(CURVES)
+    StudyRunner(StudyDirectory(directory), spec, name="one", factory=factory).work()
     return studies.analyze_tables(spec, directory, read_study(directory))
 
 
@@ -137,7 +137,7 @@ def test_rederived_likelihood_matches_known_values() -> None:
     assert found == pytest.approx(math.log(0.6826894921), rel=1e-8)
     censored = rederive.log_likelihood([(1, 10 * e, math.inf)], 5.0, 1.0, 1.0, None)
     assert censored == pytest.approx(math.log(0.1586552539), rel=1e-8)
-    # At the whole data only S_min is left.
+    # At full batch, only S_min remains.
     whole = rederive.log_likelihood([(64, 5 / e, 5 * e)], 5.0, 99.0, 1.0, 64)
     assert whole == pytest.approx(math.log(0.6826894921), rel=1e-8)
 

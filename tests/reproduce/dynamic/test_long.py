@@ -104,9 +104,9 @@ def test_stopped_experiment_resumes(images: FashionImages, tmp_path: Path) -> No
     first, _ = run(tmp_path, most_cells=2)
     assert list(first) == ["static-1x-1", "drawn-linear-at-once-1"]
     stamps = {path: path.stat().st_mtime_ns for path in (tmp_path / "long").iterdir()}
-    everything, said = run(tmp_path)
+    everything, output = run(tmp_path)
     assert len(everything) == 15
-    assert said.count(": cached") == 2
+    assert output.count(": cached") == 2
     assert all(path.stat().st_mtime_ns == stamp for path, stamp in stamps.items())
     alone = long.train_and_evaluate(cell("drawn", "dynamic", 3), SETTINGS)
     kept = dict(everything["drawn-dynamic-3"])

@@ -115,7 +115,7 @@ def test_e14r_holds_when_all_faults_occur_and_runs_finish() -> None:
         ),
     ],
 )
-def test_e14r_does_not_hold_otherwise(name: str, changes: dict[str, Any]) -> None:
+def test_e14r_fails_when_a_condition_is_violated(name: str, changes: dict[str, Any]) -> None:
     found = survivors()
     found[name] = replace(found[name], **changes)
     assert processes.judge_survival(found).verdict is ClaimVerdict.NOT_SHOWN

@@ -34,7 +34,7 @@ def search(
     diverged: set[int] = frozenset(),
     repeat: int = 0,
 ) -> SearchSummary:
-    """A search of given coordinates and crossings."""
+    """Build a search from coordinates and crossings."""
     key = SearchKey(curve="sgd", global_batch=8, repeat=repeat)
     trials = tuple(
         TrialSummary(
@@ -146,7 +146,7 @@ def test_one_outlier_search_is_not_flagged():
     assert find_boundary_searches([odd, *inside], {"sgd": ["lr"]}) == {}
 
 
-def test_a_decay_at_its_lower_edge_voids_the_search():
+def test_decay_at_its_lower_bound_invalidates_the_search():
     units = [(i / 50, 0.5) for i in range(20)]
     row = search(units, list(range(1, 21)))
     assert find_void_searches([row], {"sgd": ["decay_steps", "lr"]}) == [row.key]

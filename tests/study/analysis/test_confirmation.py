@@ -54,10 +54,10 @@ def test_misses_and_divergences_count_as_infinite():
     (entry,) = summarize_confirmations([missed], goal, [row])
     assert entry.steps_of_seeds.count(None) == 5
     assert entry.steps is None and entry.ratio is None and entry.search_steps == row.steps
-    under_way = SearchData(
+    unfinished = SearchData(
         key=data.key, trials=data.trials, curves=curves, outcomes=[None] * 5 + outcomes[5:]
     )
-    (entry,) = summarize_confirmations([under_way], goal, [row])
+    (entry,) = summarize_confirmations([unfinished], goal, [row])
     assert len(entry.steps_of_seeds) == 5 and entry.steps is not None
     assert not entry.has_enough_seeds
 

@@ -132,7 +132,7 @@ def test_steps_beyond_the_horizon_are_ignored(tables):
 
 
 def imported(outcomes, crossings, steps=((0, 100, 250, 400),) * 9):
-    """Trials on steps of their own; error 0.05 from the crossing on."""
+    """Each trial has its own steps, and an error of 0.05 from its crossing on."""
     trials, curves = [], []
     for i, (cross, own) in enumerate(zip(crossings, steps, strict=False)):
         trial = STUDY.trials(key())[0]

@@ -45,7 +45,7 @@ def test_weights_are_a_distribution_and_n_is_at_most_half():
         best_of_n([1.0] * 5, 3)
 
 
-def test_errors_are_those_of_whole_searches():
+def test_standard_errors_come_from_whole_searches():
     rows = [summarise(d, STUDY.goals[0], STUDY.settings) for d in STUDY.tables()]
     found = {e.trials: e for e in expected_best(rows, [1, 5, 10, 20])}
     assert set(found) == {1, 5, 10}, "20 of 20 is the minimum itself"

@@ -100,7 +100,7 @@ def test_profile_intervals_have_nominal_coverage():
         assert fit is not None
         for name, value in truth.items():
             hits[name] += getattr(fit, name).profile.holds(value)
-    # 500 such studies gave 95.8, 94.4 and 95.4 %; of 30, below 25 happens once in 300 times.
+    # Coverage over 500 studies was 95.8, 94.4 and 95.4 %. Under 25 of 30 has probability 1/300.
     assert all(count >= 25 for count in hits.values()), hits
     assert sum(hits.values()) < 3 * studies, "intervals that never miss are too wide"
 

@@ -133,7 +133,7 @@ def test_within_a_decade():
     assert not found.foretells(300) and not found.foretells(2)
 
 
-def test_bad_input_is_one_line():
+def test_bad_input_gives_a_one_line_error():
     rows = measured(10, 1.0, 26.5)
     with pytest.raises(UsageError, match="2 steps or more"):
         noise_scale(rows[:1], small_batch=SMALL, large_batch=LARGE, train_samples=None)

@@ -117,9 +117,11 @@ def test_borders_and_the_first_sentence(analysis, profiles):
             ("Perfect scaling to batch", "perfect_to"),
             ("diminishing returns to", "worth_to"),
         ):
-            said = lead.split(words)[1].split()[0].strip(",;")
+            reported = lead.split(words)[1].split()[0].strip(",;")
             # The text rounds to two significant digits and to an integer.
-            assert float(said.replace(",", "")) == pytest.approx(value[name], rel=0.055, abs=0.5)
+            assert float(reported.replace(",", "")) == pytest.approx(
+                value[name], rel=0.055, abs=0.5
+            )
         assert lead.endswith("measured with 4 searches per point.")
 
 
@@ -187,8 +189,8 @@ def test_insensitive_parameters(analysis, searches):
         for place, edges in analysis.main.edges.items()
         for axis, edge in enumerate(edges)
     }
-    assert all(said == mine for said, mine in found.values()), found
-    assert {said for said, _ in found.values()} >= {True, False}
+    assert all(reported == mine for reported, mine in found.values()), found
+    assert {reported for reported, _ in found.values()} >= {True, False}
 
 
 def test_exponents_up_to_b_crit(analysis, searches, profiles):
@@ -259,7 +261,7 @@ def test_noise_scale(samples):
         assert found.foretells(b_crit) == (abs(math.log10(mine / b_crit)) <= 1)
 
 
-def test_best_settings_and_their_rising_line(analysis, searches):
+def test_best_settings_and_their_isotonic_fit(analysis, searches):
     cells = rederive.by_cell(searches)
     for curve in STUDY.truths:
         points = [o for o in analysis.main.optima if o.curve == curve]

@@ -96,12 +96,12 @@ def test_finding_reports_unresolved_regimes():
 @pytest.mark.slow
 def test_unresolved_finding_agrees_with_measurements():
     """The summary stays consistent when B_crit is outside the measured batch sizes."""
-    said = []
+    reported = []
     for seed in range(8):
         _, (lead, _) = found(curve([1, 2, 4, 8, 16], repeats=2, sd=0.2, seed=seed))
         if lead.startswith("Steps still fall"):
-            said += re.findall(r"help up to at least (\d+)", lead)
-    assert said and all(int(batch) > 16 for batch in said)
+            reported += re.findall(r"help up to at least (\d+)", lead)
+    assert reported and all(int(batch) > 16 for batch in reported)
     _, (lead, rest) = found(curve([16, 32, 64, 128], repeats=3, sd=0.02, b_crit=60))
     assert "Perfect scaling ends below the smallest measured batch, 16" in lead
     assert "perfect scaling to" not in rest
@@ -130,7 +130,7 @@ def test_overlooked_batches_are_named():
     assert borders.overlooked == (2,)
 
 
-def test_regimes_are_of_one_curve():
+def test_regimes_require_a_single_curve():
     with pytest.raises(UsageError):
         find_regimes(None, [])
 

@@ -91,7 +91,7 @@ def test_a_goal_in_a_loss_has_validation_noise_too(made):
 
 
 def test_the_measured_set_gives_the_measured_steps(made):
-    """A draw in which every sample comes once is the set itself."""
+    """A resample that contains each sample once equals the original set."""
     from shoal.study.analysis import validation_noise as module
 
     pairs, samples = made

@@ -96,14 +96,14 @@ def test_studies_of_an_archive_are_compared(imported, tmp_path, capsys):
     found = {entry["what"]: entry for entry in pair["comparisons"]}
     assert found["B_crit"]["verdict"] == "different"
     assert found["B_crit"]["ratio"] == pytest.approx(8, rel=0.5)
-    for wrong, said in (
+    for wrong, expected_text in (
         ([], "Select one with --study"),
         ([*two, "--study", "mnist/mlp"], "No archive contains mnist/mlp"),
         ([*two, *["--train-samples", "9"] * 3], "3 numbers for 2 imported studies"),
     ):
         assert main([*command, *wrong]) == 2
         error = capsys.readouterr().err
-        assert said in error and error.count("\n") == 1
+        assert expected_text in error and error.count("\n") == 1
 
 
 def test_each_study_has_training_samples_of_its_own(imported):

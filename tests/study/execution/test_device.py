@@ -34,7 +34,7 @@ def two_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("two_gpus")
-def test_a_study_keeps_the_device_it_was_begun_on(tmp_path: Path) -> None:
+def test_study_keeps_its_initial_device(tmp_path: Path) -> None:
     new = StudyDirectory(tmp_path / "new")
     assert [resolve_device(asked, new) for asked in (None, "auto", "cpu", "cuda")] == [
         "cpu", "cuda", "cpu", "cuda",
@@ -43,7 +43,7 @@ def test_a_study_keeps_the_device_it_was_begun_on(tmp_path: Path) -> None:
         directory = StudyDirectory(tmp_path / began)
         begin(directory, spec(), confirm_seeds=0, device=began)
         assert [resolve_device(asked, directory) for asked in (None, "auto", began)] == [began] * 3
-        with pytest.raises(UsageError, match=f"was begun on {began}"):
+        with pytest.raises(UsageError, match=f"was started on {began}"):
             resolve_device(other, directory)
 
 
@@ -139,8 +139,8 @@ def test_unknown_device_is_a_one_line_error(
 ) -> None:
     toml = Path(__file__).parents[3] / "examples" / "study_quick.toml"
     assert main(["study", "run", str(toml), "--out", str(tmp_path / "o"), "--device", "tpu"]) == 2
-    said = capsys.readouterr().err
-    assert said.count("\n") == 1 and "device 'tpu'" in said
+    output = capsys.readouterr().err
+    assert output.count("\n") == 1 and "device 'tpu'" in output
     assert not (tmp_path / "o").exists()
 
 

@@ -89,7 +89,7 @@ def test_bounds_and_values_agree_with_whole_passes(metric: str) -> None:
     assert kinds == {"=", ">="}
 
 
-def test_a_value_on_the_goal_is_measured_whole() -> None:
+def test_value_equal_to_the_goal_gets_a_full_pass() -> None:
     wrong = np.zeros(1000, dtype=bool)
     wrong[:100] = True
     evaluation = TrialEvaluator(given(1000), goals(0.1)).evaluate(0, 0, outcomes(wrong), NAN)
@@ -205,7 +205,7 @@ def test_state_round_trips_through_json() -> None:
         straight.load_state_dict({"format": 2, "trials": {}})
 
 
-def test_an_unknown_trial_in_mid_course_is_refused() -> None:
+def test_unknown_trial_is_rejected_after_step_0() -> None:
     evaluator = TrialEvaluator(given(40), goals(0.1))
     weights = outcomes(np.zeros(40, dtype=bool))
     evaluator.evaluate(1, 0, weights, NAN)
@@ -344,7 +344,7 @@ def test_goals_it_cannot_measure_are_refused() -> None:
         TrialEvaluator(given(4), [])
 
 
-def test_a_negative_metric_is_refused_when_it_shows() -> None:
+def test_negative_metric_is_rejected_when_first_seen() -> None:
     workload = given(20)
     workload.metrics["classification_error"] = lambda o, t: o[:, 0]  # pyright: ignore
     evaluator = TrialEvaluator(workload, goals(0.1))

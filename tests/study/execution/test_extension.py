@@ -23,7 +23,13 @@ from shoal.study.summary import summarize_study
 from shoal.testing.synthetic_curves import SyntheticMeasuring
 from shoal.trials.records import CONFIRM, SearchKey
 from tests.study.execution.test_search_integration import never, results, study, work
-from tests.study.search_worlds import World, at_random, carry_out, everybody, worlds
+from tests.study.search_worlds import (
+    SearchScenario,
+    drive_search,
+    pick_all,
+    pick_randomly,
+    scenarios,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +38,7 @@ def larger(spec: StudySpec, **budget: Any) -> StudySpec:
     return dataclasses.replace(spec, budget=dataclasses.replace(spec.budget, **budget))
 
 
-def said(path: Path, spec: StudySpec) -> dict[Any, Any]:
+def read_results(path: Path, spec: StudySpec) -> dict[Any, Any]:
     """Collect each search's results and counted trials."""
     found: dict[Any, Any] = {}
     for place, (result, end, trials) in results(read_study(path), spec).items():  # type: ignore[misc]
@@ -59,12 +65,12 @@ def confirmed(path: Path, spec: StudySpec) -> list[Any]:
 def test_extended_study_matches_a_fresh_one(tmp_path: Path, full: bool) -> None:
     small = study(full=full)
     assert work(tmp_path / "grown", small, never, "one")
-    first, before = read_study(tmp_path / "grown"), said(tmp_path / "grown", small)
+    first, before = read_study(tmp_path / "grown"), read_results(tmp_path / "grown", small)
     spec = larger(small, feasible=9, draws=24)
     assert work(tmp_path / "grown", spec, never, "two")
     assert work(tmp_path / "whole", spec, never, "one")
-    after = said(tmp_path / "grown", spec)
-    assert after == said(tmp_path / "whole", spec)
+    after = read_results(tmp_path / "grown", spec)
+    assert after == read_results(tmp_path / "whole", spec)
     assert confirmed(tmp_path / "grown", spec) == confirmed(tmp_path / "whole", spec)
     assert any(after[place][0].steps != row[0].steps for place, row in before.items())
     kept = attempts(first)
@@ -104,7 +110,7 @@ def test_interrupted_extension_gives_the_same_results(
                 work(tmp_path / "grown", spec, never, f"life{life}")
     assert work(tmp_path / "grown", spec, never, "last")
     assert work(tmp_path / "whole", spec, never, "one")
-    assert said(tmp_path / "grown", spec) == said(tmp_path / "whole", spec)
+    assert read_results(tmp_path / "grown", spec) == read_results(tmp_path / "whole", spec)
 
 
 def test_checkpoint_from_before_the_extension_resumes(tmp_path: Path) -> None:
@@ -115,7 +121,7 @@ def test_checkpoint_from_before_the_extension_resumes(tmp_path: Path) -> None:
     spec = larger(small, feasible=8, draws=24)
     assert work(tmp_path / "grown", spec, never, "two")
     assert work(tmp_path / "whole", spec, never, "one")
-    assert said(tmp_path / "grown", spec) == said(tmp_path / "whole", spec)
+    assert read_results(tmp_path / "grown", spec) == read_results(tmp_path / "whole", spec)
 
 
 def test_short_search_resumes_with_a_higher_draw_limit(tmp_path: Path) -> None:
@@ -127,7 +133,7 @@ def test_short_search_resumes_with_a_higher_draw_limit(tmp_path: Path) -> None:
     spec = larger(small, draws=30)
     assert work(tmp_path / "grown", spec, never, "two")
     assert work(tmp_path / "whole", spec, never, "one")
-    assert said(tmp_path / "grown", spec) == said(tmp_path / "whole", spec)
+    assert read_results(tmp_path / "grown", spec) == read_results(tmp_path / "whole", spec)
     for key in small.searches():
         again = _end(tmp_path / "grown", key)
         assert again["state"] == "done"
@@ -143,7 +149,7 @@ def test_more_steps_rerun_only_budget_limited_searches(tmp_path: Path) -> None:
     spec = larger(small, steps=400)
     assert work(tmp_path / "grown", spec, never, "two")
     assert work(tmp_path / "whole", spec, never, "one")
-    assert said(tmp_path / "grown", spec) == said(tmp_path / "whole", spec)
+    assert read_results(tmp_path / "grown", spec) == read_results(tmp_path / "whole", spec)
     assert confirmed(tmp_path / "grown", spec) == confirmed(tmp_path / "whole", spec)
     kept = [key for key, end in ends.items() if _end(tmp_path / "grown", key) == end]
     assert confirming in kept and 1 < len(kept) < len(ends)
@@ -163,7 +169,7 @@ def test_older_study_directory_can_be_extended(tmp_path: Path) -> None:
         spec = larger(small, feasible=feasible, draws=24)
         assert work(tmp_path / "grown", spec, never, f"to{feasible}")
     assert work(tmp_path / "whole", spec, never, "one")
-    assert said(tmp_path / "grown", spec) == said(tmp_path / "whole", spec)
+    assert read_results(tmp_path / "grown", spec) == read_results(tmp_path / "whole", spec)
 
 
 def test_status_counts_the_added_work(tmp_path: Path) -> None:
@@ -209,7 +215,7 @@ def test_outdated_runner_exits_after_an_extension(tmp_path: Path) -> None:
     assert len(done) == 1
     assert work(tmp_path / "grown", spec, never, "two")
     assert work(tmp_path / "whole", spec, never, "one")
-    assert said(tmp_path / "grown", spec) == said(tmp_path / "whole", spec)
+    assert read_results(tmp_path / "grown", spec) == read_results(tmp_path / "whole", spec)
 
 
 def test_runner_processes_of_the_smaller_study_are_replaced(
@@ -240,26 +246,26 @@ def test_fewer_trials_are_another_study(tmp_path: Path) -> None:
 
 
 @settings(max_examples=200)
-@given(worlds(), st.integers(0, 2**32))
-def test_larger_search_reuses_earlier_evaluations(world: World, seed: int) -> None:
+@given(scenarios(), st.integers(0, 2**32))
+def test_larger_search_reuses_earlier_evaluations(scenario: SearchScenario, seed: int) -> None:
     """Some trials restart, as they do when their weights are gone."""
     rng = random.Random(seed)
-    draws = world.budget.draws
-    feasible = rng.randint(1, world.budget.feasible)
+    draws = scenario.budget.draws
+    feasible = rng.randint(1, scenario.budget.feasible)
     budget = Budget(
         feasible=feasible,
         draws=rng.randint(feasible, draws),
-        steps=world.budget.steps,
-        kappa=world.budget.kappa,
+        steps=scenario.budget.steps,
+        kappa=scenario.budget.kappa,
     )
-    small = world.search(budget)
-    carry_out(world, small, everybody)
-    grown, whole = world.search(curves=small.curves), world.search()
+    small = scenario.search(budget)
+    drive_search(scenario, small, pick_all)
+    grown, whole = scenario.search(curves=small.curves), scenario.search()
     for trial in list(small.curves):
         if rng.random() < 0.3:
             grown.forget(trial)
-    carry_out(world, grown, at_random(rng))
-    carry_out(world, whole, everybody)
+    drive_search(scenario, grown, pick_randomly(rng))
+    drive_search(scenario, whole, pick_all)
     assert grown.result() == whole.result()
 
 

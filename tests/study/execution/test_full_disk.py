@@ -46,9 +46,9 @@ def test_full_disk_is_reported_and_resumable(
     with no_file_beyond(12_000):
         status = shoal([*command, "--processes", "1", "--confirm", "0"])
     errors = capsys.readouterr().err
-    said = errors.splitlines()
+    output = errors.splitlines()
     assert status == 1, errors
-    assert sum("no space left" in line and "kept" in line for line in said) == 1, said
+    assert sum("no space left" in line and "kept" in line for line in output) == 1, output
     assert "Traceback" not in errors
     journals = list((tmp_path / "out" / "rows").glob("*.jsonl"))
     assert len(journals) == 1, "an attempt that cannot succeed is not repeated"

@@ -82,7 +82,7 @@ def measured(tables: StudyTables) -> dict[Any, Any]:
     }
 
 
-def begun(path: Path) -> StudyDirectory:
+def create_study(path: Path) -> StudyDirectory:
     directory = StudyDirectory(path)
     begin(directory, spec(), confirm_seeds=3)
     return directory
@@ -115,7 +115,7 @@ class Journal:
             self.attempts[row["attempt"]] = row["search"]
 
 
-def put_aside(directory: StudyDirectory, keys: Iterable[SearchKey]) -> bool:
+def has_checkpoint(directory: StudyDirectory, keys: Iterable[SearchKey]) -> bool:
     """Return whether any of these searches has a checkpoint."""
     return any(any(directory.search(key).glob("*.safetensors")) for key in keys)
 
@@ -124,7 +124,7 @@ def put_aside(directory: StudyDirectory, keys: Iterable[SearchKey]) -> bool:
 @pytest.mark.xdist_group("processes")
 @pytest.mark.timeout(300)
 def test_twenty_kills_do_not_change_results(tmp_path: Path, server: RunnerProcesses) -> None:
-    whole, killed = begun(tmp_path / "whole"), begun(tmp_path / "killed")
+    whole, killed = create_study(tmp_path / "whole"), create_study(tmp_path / "killed")
     server.start(whole.path, "whole")
     assert server.ended() == 0
     killed.engines.mkdir()
@@ -150,13 +150,13 @@ def test_twenty_kills_do_not_change_results(tmp_path: Path, server: RunnerProces
         lives.append(journal)
         unfinished = [key for key in searches_and_confirmations() if killed.end_of(key) is None]
         in_trials += not {str(key) for key in unfinished}.isdisjoint(journal.attempts.values())
-        with_paused += put_aside(killed, unfinished)
+        with_paused += has_checkpoint(killed, unfinished)
         with_finished += len(unfinished) < len(searches_and_confirmations())
     server.start(killed.path, "last")
     assert server.ended() == 0
     assert in_trials >= 15
     assert with_paused >= 3 and with_finished >= 10
-    gone_on = [one.attempts.keys() & two.attempts.keys() for one, two in itertools.pairwise(lives)]
-    assert sum(map(bool, gone_on)) >= 3, "trials that a later life went on with"
+    resumed = [one.attempts.keys() & two.attempts.keys() for one, two in itertools.pairwise(lives)]
+    assert sum(map(bool, resumed)) >= 3, "trials resumed by a later runner"
     assert ends(killed) == ends(whole)
     assert measured(read_study(killed.path)) == measured(read_study(whole.path))

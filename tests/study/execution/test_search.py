@@ -13,16 +13,22 @@ from shoal.study.analysis.steps_to_result import GoalStatus
 from shoal.study.execution.search import SearchScheduler, SearchState, rung_ends
 from shoal.trials.records import Budget, Curve, Evaluation, Goal, Measured, Outcome
 from tests.study.brute_force import steps as brute_force_steps
-from tests.study.search_worlds import World, at_random, carry_out, everybody, worlds
+from tests.study.search_worlds import (
+    SearchScenario,
+    drive_search,
+    pick_all,
+    pick_randomly,
+    scenarios,
+)
 
 GOAL = Goal(metric="val/error", value=0.3)
 
 
-def agrees_with_the_definition(world: World, search: SearchScheduler) -> None:
-    grid = [p for p in world.grid if p <= world.budget.steps]
+def agrees_with_the_definition(scenario: SearchScenario, search: SearchScheduler) -> None:
+    grid = [p for p in scenario.grid if p <= scenario.budget.steps]
     result = search.result()
     hardest = brute_force_steps(
-        world.plain(), _better(world.goals[-1]), world.budget.feasible, grid
+        scenario.plain(), _better(scenario.goals[-1]), scenario.budget.feasible, grid
     )
     expected = {
         "reached": SearchState.DONE,
@@ -30,9 +36,9 @@ def agrees_with_the_definition(world: World, search: SearchScheduler) -> None:
         "short": SearchState.SHORT,
     }
     assert result.state is expected[hardest[0]]
-    for goal, found in zip(world.goals, result.goals, strict=True):
+    for goal, found in zip(scenario.goals, result.goals, strict=True):
         kind, step, winner = brute_force_steps(
-            world.plain(), _better(goal), world.budget.feasible, grid
+            scenario.plain(), _better(goal), scenario.budget.feasible, grid
         )
         if kind == "reached" and (hardest[0] != "short" or step <= hardest[1]):
             assert (found.reach, found.steps, found.winner) == (GoalStatus.REACHED, step, winner)
@@ -47,28 +53,28 @@ def _better(goal: Goal) -> Callable[[float], bool]:
 
 
 @settings(max_examples=300)
-@given(worlds(), st.integers(0, 2**32))
-def test_s_matches_the_definition_in_any_order(world: World, seed: int) -> None:
-    lockstep, shuffled = world.search(), world.search()
-    carry_out(world, lockstep, everybody)
-    carry_out(world, shuffled, at_random(random.Random(seed)))
-    agrees_with_the_definition(world, lockstep)
-    # Not only S: winners, draws, ends, outcomes and what counts of each trial.
+@given(scenarios(), st.integers(0, 2**32))
+def test_s_matches_the_definition_in_any_order(scenario: SearchScenario, seed: int) -> None:
+    lockstep, shuffled = scenario.search(), scenario.search()
+    drive_search(scenario, lockstep, pick_all)
+    drive_search(scenario, shuffled, pick_randomly(random.Random(seed)))
+    agrees_with_the_definition(scenario, lockstep)
+    # Compare winners, draws, ends, outcomes and counted steps as well as S.
     assert lockstep.result() == shuffled.result()
 
 
 @settings(max_examples=150)
-@given(worlds(), st.integers(0, 2**32))
-def test_interruptions_change_nothing(world: World, seed: int) -> None:
+@given(scenarios(), st.integers(0, 2**32))
+def test_interruptions_change_nothing(scenario: SearchScenario, seed: int) -> None:
     """Rebuilt at random moments, from curves that lost a random part of their ends."""
     rng = random.Random(seed)
-    whole, broken = world.search(), world.search()
-    carry_out(world, whole, everybody)
+    whole, broken = scenario.search(), scenario.search()
+    drive_search(scenario, whole, pick_all)
     steps = 0
     while not broken.finished:
         wanted = broken.wanted()
-        for trial in at_random(rng)(wanted):
-            broken.add(trial, world.evaluation(trial, wanted[trial]))
+        for trial in pick_randomly(rng)(wanted):
+            broken.add(trial, scenario.evaluation(trial, wanted[trial]))
         steps += 1
         if rng.random() < 0.3 and steps < 500:
             kept = {
@@ -77,17 +83,17 @@ def test_interruptions_change_nothing(world: World, seed: int) -> None:
                 )
                 for trial, curve in broken.curves.items()
             }
-            broken = world.search(curves=kept)
+            broken = scenario.search(curves=kept)
     assert broken.result() == whole.result()
 
 
 @settings(max_examples=150)
-@given(worlds(), st.integers(0, 2**32))
-def test_extra_training_does_not_change_results(world: World, seed: int) -> None:
-    """An engine that trains on in chunks, beyond what was wanted."""
+@given(scenarios(), st.integers(0, 2**32))
+def test_extra_training_does_not_change_results(scenario: SearchScenario, seed: int) -> None:
+    """The engine trains in chunks and overshoots the requested steps."""
     rng = random.Random(seed)
-    exact, eager = world.search(), world.search()
-    carry_out(world, exact, everybody)
+    exact, eager = scenario.search(), scenario.search()
+    drive_search(scenario, exact, pick_all)
     grid = eager.grid
     while not eager.finished:
         trial = rng.choice(sorted(eager.targets()))
@@ -99,18 +105,21 @@ def test_extra_training_does_not_change_results(world: World, seed: int) -> None
             if over:
                 break
             step = grid[grid.index(curve.step) + 1] if curve.evaluations else 0
-            eager.add(trial, world.evaluation(trial, step))
+            eager.add(trial, scenario.evaluation(trial, step))
     assert eager.result() == exact.result()
 
 
 @settings(max_examples=150)
-@given(worlds())
-def test_early_stopping_matches_full_training(world: World) -> None:
-    early = world.search()
-    full = world.search(dataclasses.replace(world.budget, full=True))
-    cost, full_cost = carry_out(world, early, everybody), carry_out(world, full, everybody)
+@given(scenarios())
+def test_early_stopping_matches_full_training(scenario: SearchScenario) -> None:
+    early = scenario.search()
+    full = scenario.search(dataclasses.replace(scenario.budget, full=True))
+    cost, full_cost = (
+        drive_search(scenario, early, pick_all),
+        drive_search(scenario, full, pick_all),
+    )
     audit, result = full.result(), early.result()
-    agrees_with_the_definition(world, early)
+    agrees_with_the_definition(scenario, early)
     assert [(g.steps, g.winner, g.previous) for g in result.goals if g.steps is not None] == [
         (g.steps, g.winner, g.previous)
         for g, e in zip(audit.goals, result.goals, strict=True)
@@ -126,17 +135,17 @@ def test_early_stopping_matches_full_training(world: World) -> None:
 
 
 @settings(max_examples=150)
-@given(worlds())
-def test_work_is_bounded_by_the_horizon(world: World) -> None:
+@given(scenarios())
+def test_work_is_bounded_by_the_horizon(scenario: SearchScenario) -> None:
     """No trial goes beyond min(T, max(kappa S, one rung)); trials that never enter P(S) are few."""
-    search = world.search()
-    spent = carry_out(world, search, everybody)
+    search = scenario.search()
+    spent = drive_search(scenario, search, pick_all)
     result = search.result()
     assert spent == search.trial_steps >= result.trial_steps
     steps = result.goals[-1].steps
-    rungs = rung_ends(search.grid, world.budget.kappa)
+    rungs = rung_ends(search.grid, scenario.budget.kappa)
     if steps is not None:
-        assert result.end <= max(steps, world.budget.kappa * steps)
+        assert result.end <= max(steps, scenario.budget.kappa * steps)
         rung = next(r for r in rungs if r >= steps)
         assert all(c.step <= max(result.end, rung) for c in search.curves.values())
     for trial in range(result.members):
@@ -216,7 +225,7 @@ def test_all_diverge_at_step_0() -> None:
 def test_short_search_trains_to_where_draws_ran_out() -> None:
     """The last draw crossed long before it was needed; its curve counts up to the search's end."""
     values = [[0.9] * 6, [0.9] * 6, [0.9, 0.9, 0.9, 0.5, 0.9, 0.9], [0.9] + [0.2] * 7]
-    world = World(
+    scenario = SearchScenario(
         grid=tuple(range(8)),
         values=[
             [(s, v, (t < 3 and s == 5)) for s, v in enumerate(r)] for t, r in enumerate(values)
@@ -225,11 +234,11 @@ def test_short_search_trains_to_where_draws_ran_out() -> None:
         budget=Budget(feasible=2, draws=4, steps=7, kappa=1.0),
         goals=(dataclasses.replace(GOAL, value=0.6), GOAL),
     )
-    exact, eager = world.search(), world.search()
-    for step in world.grid:
-        eager.add(3, world.evaluation(3, step))
-    carry_out(world, exact, everybody)
-    carry_out(world, eager, everybody)
+    exact, eager = scenario.search(), scenario.search()
+    for step in scenario.grid:
+        eager.add(3, scenario.evaluation(3, step))
+    drive_search(scenario, exact, pick_all)
+    drive_search(scenario, eager, pick_all)
     result = exact.result()
     assert (result.state, result.end, result.trial_steps) == (SearchState.SHORT, 5, 4 * 5)
     assert [(g.reach, g.confirmed) for g in result.goals] == [

@@ -160,7 +160,7 @@ def test_stopped_twenty_times_by_as_many_runners_changes_nothing(tmp_path: Path,
     whole, broken = read_study(tmp_path / "whole"), read_study(tmp_path / "broken")
     assert results(whole, spec) == results(broken, spec)
     for data in broken:
-        # A trial that does not count in the end may have come a point further in one of the two.
+        # A trial that does not count may have advanced one more grid point in one run.
         others = {t.id: c for t, c in zip(*_pairs(whole[data.key]), strict=True)}
         for trial, curve in zip(*_pairs(data), strict=True):
             other = others.get(trial.id, Curve()).evaluations
@@ -333,7 +333,7 @@ def test_resume_with_fewer_confirmation_seeds(tmp_path: Path) -> None:
 def test_progress_reports_a_goal_before_the_search_ends(tmp_path: Path) -> None:
     spec, directory = study(), StudyDirectory(tmp_path)
     early: dict[tuple[str, int], float] = {}
-    said: list[str] = []
+    output: list[str] = []
     for number in range(400):
         left = iter(range(9))
         if work(tmp_path, spec, lambda left=left: next(left, None) is None, f"runner-{number}"):
@@ -350,10 +350,10 @@ def test_progress_reports_a_goal_before_the_search_ends(tmp_path: Path) -> None:
                 Running(directory=directory, spec=spec, processes=1), at_once=True
             )
             claim.release()
-            said.append(out.getvalue())
-            assert f"goal reached by 1 of 1, S {row.steps:,.0f}" in said[-1]
-            assert f"{row.diverged} of {row.trials} trials diverged, ~" in said[-1]
-    assert early and said
+            output.append(out.getvalue())
+            assert f"goal reached by 1 of 1, S {row.steps:,.0f}" in output[-1]
+            assert f"{row.diverged} of {row.trials} trials diverged, ~" in output[-1]
+    assert early and output
     for row in read_status(directory, spec.searches()):
         assert row.done == row.reached + row.missed == 1
         assert early.get((row.curve, row.global_batch), row.steps) == row.steps

@@ -130,7 +130,7 @@ def search(goals: Sequence[Goal] = GOALS) -> SearchScheduler:
 
 
 class Bench:
-    """A study directory and the runs on it, one after another as after kills or stops."""
+    """A study directory with consecutive runs, as after kills or stops."""
 
     def __init__(self, path: Path) -> None:
         self.directory = StudyDirectory(path)

@@ -343,7 +343,7 @@ def test_untrained_models_are_measured_on_validation_data() -> None:
     assert not initial_error(workload, "cross_entropy_error").is_zero_one
 
 
-def test_a_step_that_fails_is_one_line() -> None:
+def test_failing_step_gives_a_one_line_error() -> None:
     def detached(output: Tensor, target: Tensor) -> Tensor:
         return classification_error(output.detach(), target)
 

@@ -206,7 +206,7 @@ class ReconfigurationProtocol:
             self.left = True
             self._rendezvous.mark_left()
         else:
-            # A quorum asked for now would wait for the leavers' heartbeats to expire.
+            # A quorum requested now would wait for the leavers' heartbeats to expire.
             self._rendezvous.departed |= leavers
             self._defer_until = monotonic() + 1.5 * self._timing.heartbeat_timeout_seconds
 

@@ -176,10 +176,10 @@ def _goal(
 
 def _run_limited(spec: StudySpec, path: Path, stream: TextIO, limit: int | None) -> None:
     directory = StudyDirectory(path)
-    with StudyProgressDisplay(stream) as onlooker:
+    with StudyProgressDisplay(stream) as display:
 
         def look(running: Running) -> None:
-            onlooker.look(running)
+            display.look(running)
             done = sum(directory.end_of(key) is not None for key in spec.searches())
             if limit is not None and limit <= done < len(spec.searches()):
                 raise RunnersStopped(

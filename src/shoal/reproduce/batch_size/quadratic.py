@@ -80,13 +80,13 @@ def _minimum(loss: Callable[[float], float], low: float, high: float) -> float:
 
 @dataclass(frozen=True, kw_only=True)
 class QuadraticStudy:
-    """S of both optimizers on the noisy quadratic.
+    """Steps to result of both optimizers on the noisy quadratic.
 
     Args:
-        sgd: over every stable learning rate.
-        momentum: over every momentum to 1 - 1e-5.
-        cautious_sgd: learning rates to 95 % of the stability limit only.
-        cautious_momentum: momentum to 0.99 only.
+        sgd: Optima over all stable learning rates.
+        momentum: Optima over momenta up to 1 - 1e-5.
+        cautious_sgd: Optima over learning rates up to 95 % of the stability limit.
+        cautious_momentum: Optima over momenta up to 0.99.
     """
 
     sgd: Sequence[QuadraticOptimum]
@@ -115,7 +115,7 @@ def fit(optima: Sequence[QuadraticOptimum]) -> LeastSquaresFit:
 
 
 def run_quadratic() -> QuadraticStudy:
-    """Solve the task at every batch; about 20 s of one core."""
+    """Solve the task at every batch size. This takes about 20 s on one core."""
     task = QuadraticTask()
     return QuadraticStudy(
         sgd=sgd_optima(task, BATCHES),

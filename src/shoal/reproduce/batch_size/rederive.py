@@ -219,7 +219,7 @@ def best_rate(
 def best_error(
     trials: Mapping[int, RawTrial], metric: str, needed: int, most_steps: float
 ) -> float | None:
-    """Least metric of the first ``needed`` trials that never diverged, from step 1 to ``most_steps``."""
+    """Return the lowest metric of the first ``needed`` non-diverged trials in steps 1 to ``most_steps``."""
     complete = [t for _, t in sorted(trials.items()) if t.divergence(math.inf) is None][:needed]
     values = [
         value

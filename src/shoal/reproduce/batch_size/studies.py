@@ -92,8 +92,8 @@ class AnalyzedStudy:
 
 def run_and_analyze(spec: StudySpec, directory: Path, stream: TextIO = sys.stderr) -> AnalyzedStudy:
     """Run or resume a study and analyze it. An interrupted study keeps its measurements."""
-    with StudyProgressDisplay(stream) as onlooker:
-        run_study(spec, directory, processes=available_cpus(), confirm_seeds=0, look=onlooker.look)
+    with StudyProgressDisplay(stream) as display:
+        run_study(spec, directory, processes=available_cpus(), confirm_seeds=0, look=display.look)
     return analyze_tables(spec, directory, read_study(directory))
 
 

@@ -286,5 +286,5 @@ def _judge_short(statement: ClaimSpec, runs: PairedRuns) -> ClaimResult:
 
 
 def _difference(left: Array, right: Array) -> float:
-    """Mean difference of paired accuracies, free of the rounding of the single means."""
+    """Return the mean paired difference in accuracy, without rounding the two means first."""
     return round(float((left - right).mean()), 9)

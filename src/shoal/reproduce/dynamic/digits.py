@@ -132,7 +132,7 @@ def _start(
 ) -> RateScheduler:
     size, momentum = settings.epoch_samples, settings.momentum
     at = At(step=0, samples=0, global_batch=first_batch, momentum=momentum, epoch_samples=size)
-    # A rule with a warm-up of its own gets none from the schedule.
+    # Rules that have their own warm-up get none from the schedule.
     has_warmup = rule.ramp_end(rule.init(at), at) is not None
     schedule = schedules.cosine(warmup_samples=0 if has_warmup else settings.warmup_epochs * size)
     return RateScheduler(

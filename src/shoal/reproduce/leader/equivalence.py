@@ -221,9 +221,9 @@ def _setup(
 
 
 def _simulated(setup: SimulationConfig) -> Tensor:
-    crew = SimulatedCluster(setup)
-    SynchronousScheduler(crew).run()
-    return crew.x.clone()
+    cluster = SimulatedCluster(setup)
+    SynchronousScheduler(cluster).run()
+    return cluster.x.clone()
 
 
 def _leader(**settings: Any) -> Leader:

@@ -52,14 +52,14 @@ def main() -> None:
     model = workload.build(SEED)
     optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=MOMENTUM)
     arrived = options.directory / f"{options.awaited}.arrived"
-    begun = time.monotonic()
+    started = time.monotonic()
 
     def is_over(steps: int) -> bool:
         if name == options.awaited and steps == ARRIVAL_STEPS:
             arrived.touch()
         if steps < options.steps:
             return False
-        late = time.monotonic() - begun > AWAIT_SECONDS
+        late = time.monotonic() - started > AWAIT_SECONDS
         return not options.awaited or arrived.exists() or late
 
     fleet = shoal.init(model, optimizer, sync=leader(), seed=SEED)

@@ -54,12 +54,12 @@ class TrainedFleet:
 
 def train(setup: SimulationConfig) -> TrainedFleet:
     """Train and evaluate. The workload needs a classification error, a test split and no buffers."""
-    crew = SimulatedCluster(setup)
-    record, center = _run(crew)
-    assert crew.members, "no workers survived"
-    x = crew.x.clone()
-    validation = [crew.judge.metrics(row, {}, "val") for row in x]
-    leader, mean = _leader_and_mean(crew, x, record)
+    cluster = SimulatedCluster(setup)
+    record, center = _run(cluster)
+    assert cluster.members, "no workers survived"
+    x = cluster.x.clone()
+    validation = [cluster.judge.metrics(row, {}, "val") for row in x]
+    leader, mean = _leader_and_mean(cluster, x, record)
     errors = [m[ERROR] if isfinite(m[LOSS]) else inf for m in validation]
     vectors = {"mean": mean, "best worker": x[min(range(len(x)), key=errors.__getitem__)]}
     vectors["leader"] = x[leader]
@@ -67,33 +67,35 @@ def train(setup: SimulationConfig) -> TrainedFleet:
         vectors["center"] = center[0]
     return TrainedFleet(
         record=record,
-        validation={n: crew.judge.metrics(v, {}, "val") for n, v in vectors.items()},
-        test={n: crew.judge.metrics(v, {}, "test") for n, v in vectors.items()},
+        validation={n: cluster.judge.metrics(v, {}, "val") for n, v in vectors.items()},
+        test={n: cluster.judge.metrics(v, {}, "test") for n, v in vectors.items()},
         workers=tuple(errors),
-        leader=crew.members[leader].number,
+        leader=cluster.members[leader].number,
     )
 
 
-def _run(crew: SimulatedCluster) -> tuple[SimulatedRun, Tensor | None]:
+def _run(cluster: SimulatedCluster) -> tuple[SimulatedRun, Tensor | None]:
     """Return the run record and the rule's center variable, of shape ``[1, d]``."""
-    if crew.setup.trigger == "background":
-        if crew.setup.rule.center_at != "server":
-            return run_cluster(crew), None
-        run = ParameterServerScheduler(crew)
+    if cluster.setup.trigger == "background":
+        if cluster.setup.rule.center_at != "server":
+            return run_cluster(cluster), None
+        run = ParameterServerScheduler(cluster)
         return run.run(), run.exchange.server
-    rounds = SynchronousScheduler(crew)
+    rounds = SynchronousScheduler(cluster)
     return rounds.run(), rounds.center
 
 
-def _leader_and_mean(crew: SimulatedCluster, x: Tensor, record: SimulatedRun) -> tuple[int, Tensor]:
+def _leader_and_mean(
+    cluster: SimulatedCluster, x: Tensor, record: SimulatedRun
+) -> tuple[int, Tensor]:
     """Return the last leader's row (or the best on the probe) and the mean of the finite workers."""
-    losses = crew.judge.losses(x, [crew.probe] * len(x))
+    losses = cluster.judge.losses(x, [cluster.probe] * len(x))
     try:
-        delivered = compute_output_weights(x, losses, crew.exchange(), step=record.steps)
+        delivered = compute_output_weights(x, losses, cluster.exchange(), step=record.steps)
     except DivergedError:
         return 0, x.double().mean(dim=0).to(x.dtype)
     chosen = [event["leader"] for event in record.events if event["kind"] == "round"]
-    row = crew.rank(int(str(chosen[-1]))) if chosen else None
+    row = cluster.rank(int(str(chosen[-1]))) if chosen else None
     return delivered.leader_rank if row is None else row, delivered.mean[0]
 
 

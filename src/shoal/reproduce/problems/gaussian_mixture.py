@@ -11,7 +11,7 @@ INPUTS, HIDDEN, CLASSES = 32, 64, 10
 TRAIN, VALIDATION, TEST = 1024, 1000, 4000
 SPREAD = 1.0
 DISTANCE = 0.8
-"""Standard deviation of a class's mean in every direction; that of its samples is ``SPREAD``."""
+"""Standard deviation of each coordinate of a class mean. Samples scatter by ``SPREAD``."""
 
 _DATA_SEED = 20190607
 

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 STARTING_LOSS_PER_RANK = 5e5
-"""Of 1000 x 1000 instances: X X^T and U U^T are then independent, each of squared norm about 1000^2 r."""
+"""For 1000 x 1000 instances. X X^T and U U^T start independent, with squared norms near 1000^2 r."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

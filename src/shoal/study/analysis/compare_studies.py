@@ -92,32 +92,34 @@ def _check_comparable(one: StudyAnalysis, two: StudyAnalysis) -> list[str]:
 def _compare_curves(
     one: tuple[str, str, GoalAnalysis], two: tuple[str, str, GoalAnalysis], refusals: list[str]
 ) -> CurveComparison:
-    said = list(refusals)
+    reasons = list(refusals)
     rows: list[RatioComparison] = []
     if not refusals:
         void = [_renamed(key, study) for study, _, goal in (one, two) for key in goal.void]
         rows = compare_steps(_named(*one), _named(*two), void=void)
         if not rows:
-            said.append("S: no batch size was searched in both; add a common one")
+            reasons.append("S: no batch size was searched in both; add a common one")
     if one[2].summaries[0].feasible != two[2].summaries[0].feasible:
         # More trials lower S by a factor that depends on the batch size, which changes the shape.
-        said.append("B_crit: the shape of a curve also depends on the number of trials")
-        return CurveComparison(one=one[:2], two=two[:2], comparisons=(), refusals=tuple(said))
+        reasons.append("B_crit: the shape of a curve also depends on the number of trials")
+        return CurveComparison(one=one[:2], two=two[:2], comparisons=(), refusals=tuple(reasons))
     fits = [goal.fits.get(curve) for _, curve, goal in (one, two)]
     missing = [
         ": ".join(side[:2]) for side, fit in zip((one, two), fits, strict=True) if fit is None
     ]
     first, second = fits
     if first is None or second is None:
-        said.append(f"B_crit: {' and '.join(missing)} cannot be fitted")
+        reasons.append(f"B_crit: {' and '.join(missing)} cannot be fitted")
     else:
         # E_min and S_min depend on the goal and budget; B_crit remains comparable.
         alike = compare_fits(first, second)
         rows += alike if not refusals else [row for row in alike if row.what == "B_crit"]
         for side, fit in zip((one, two), (first, second), strict=True):
             if not fit.is_usable:
-                said.append(f"B_crit: {': '.join(side[:2])}: {fit.refusal}")
-    return CurveComparison(one=one[:2], two=two[:2], comparisons=tuple(rows), refusals=tuple(said))
+                reasons.append(f"B_crit: {': '.join(side[:2])}: {fit.refusal}")
+    return CurveComparison(
+        one=one[:2], two=two[:2], comparisons=tuple(rows), refusals=tuple(reasons)
+    )
 
 
 def _named(study: str, curve: str, goal: GoalAnalysis) -> list[SearchSummary]:
@@ -129,13 +131,13 @@ def _renamed(key: SearchKey, study: str) -> SearchKey:
 
 
 def _line(found: RatioComparison) -> str:
-    said = f"{found.what}: {found.verdict}"
+    text = f"{found.what}: {found.verdict}"
     if found.ratio is not None:
-        said += f", ratio {found.ratio:.2f}"
+        text += f", ratio {found.ratio:.2f}"
     if found.interval is not None:
-        said += f" ({found.interval.low:.2f} to {found.interval.high:.2f} at 95 %)"
+        text += f" ({found.interval.low:.2f} to {found.interval.high:.2f} at 95 %)"
     if found.is_within_margin and str(found.verdict) == "different":
-        said += "; within a factor of 1.25"
+        text += "; within a factor of 1.25"
     if found.repeats_needed:
-        said += f"; about {found.repeats_needed} repeats of each are needed"
-    return f"{said}: {found.note}" if found.note else said
+        text += f"; about {found.repeats_needed} repeats of each are needed"
+    return f"{text}: {found.note}" if found.note else text

@@ -37,7 +37,7 @@ def resolve_device(asked: str | None, directory: StudyDirectory) -> Literal["cpu
         chosen = "cuda" if began == "cuda" else "cpu"
     else:
         raise UsageError(
-            f"Cannot use {asked}: the study in {directory.path} was begun on {began}, which "
+            f"Cannot use {asked}: the study in {directory.path} was started on {began}, which "
             "rounds differently. Omit the device or choose another directory."
         )
     if chosen == "cuda" and not torch.cuda.is_available():

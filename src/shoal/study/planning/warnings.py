@@ -151,7 +151,7 @@ def _decays(spec: StudySpec) -> Iterator[str]:
     for name, curve in spec.curves.items():
         if curve.schedule != "linear_decay":
             continue
-        said: set[str] = set()
+        seen: set[str] = set()
         for batch in spec.global_batches:
             scale = curve.space_at(batch).get("decay_steps")
             decay = (
@@ -165,8 +165,8 @@ def _decays(spec: StudySpec) -> Iterator[str]:
                 )
             )
             for line in decay.warnings(spec.steps):
-                if line not in said:
-                    said.add(line)
+                if line not in seen:
+                    seen.add(line)
                     yield f"curves.{name}: {line}"
 
 
