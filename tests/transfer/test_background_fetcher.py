@@ -10,7 +10,7 @@ import torch
 
 from shoal.transfer.client import BackgroundFetcher, FetchedSnapshot
 from shoal.transfer.server import WeightServer
-from tests.transfer.faulty import Fault, FaultyServer
+from tests.transfer.faulty_server import Fault, FaultyServer
 
 TOKEN = "the run's secret"
 

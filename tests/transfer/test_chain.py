@@ -24,7 +24,7 @@ from shoal.transfer.client import (
 )
 from shoal.transfer.serialization import BLOCK_BYTES, TransferError
 from shoal.transfer.server import WeightServer
-from tests.transfer.faulty import Fault, FaultyServer
+from tests.transfer.faulty_server import Fault, FaultyServer
 
 TOKEN = "the run's secret"
 NUMBERS = 1_500_000

@@ -15,7 +15,7 @@ from shoal.transfer import serialization
 from shoal.transfer.client import FetchedSnapshot, SnapshotSuperseded, fetch, latest
 from shoal.transfer.serialization import BLOCK_BYTES, DTYPES, TransferError
 from shoal.transfer.server import WeightServer
-from tests.transfer.faulty import Fault, FaultyServer
+from tests.transfer.faulty_server import Fault, FaultyServer
 
 TOKEN = "the run's secret"
 

@@ -22,7 +22,7 @@ from shoal.transfer import leftovers
 from shoal.transfer.client import StreamingConnection, TransferLimits, fetch
 from shoal.transfer.serialization import BLOCK_BYTES
 from shoal.transfer.server import WeightServer
-from tests.transfer.faulty import Fault, FaultyServer
+from tests.transfer.faulty_server import Fault, FaultyServer
 from tests.transfer.weights_worker import IN_SHARED_MEMORY, TOKEN, vector
 
 pytestmark = pytest.mark.processes

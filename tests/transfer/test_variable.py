@@ -15,7 +15,7 @@ from shoal.transfer.client import fetch
 from shoal.transfer.serialization import TransferError
 from shoal.transfer.server import WeightServer
 from shoal.transfer.variable import VariableClient, VariableState
-from tests.transfer.faulty import Fault, FaultyServer
+from tests.transfer.faulty_server import Fault, FaultyServer
 
 TOKEN = "the run's secret"
 IDLE_SECONDS = 1.0

@@ -62,8 +62,7 @@ def plan(
     """Estimate a study's time and disk use, and check its design."""
     with one_line("plan"):
         from shoal.study.execution.device import count_runner_slots
-        from shoal.study.planning.pilot import PilotMeasurements, read_pilot
-        from shoal.study.planning.plan import format_plan
+        from shoal.study.planning.plan import PilotMeasurements, format_plan, read_pilot
         from shoal.study.planning.plan import plan as planned
 
         spec, there = _spec(study, full=full)

@@ -27,7 +27,7 @@ from shoal.transfer.serialization import (
     TransferError,
     encode,
 )
-from tests.transfer.faulty import Fault, FaultyServer
+from tests.transfer.faulty_server import Fault, FaultyServer
 from tests.transfer.test_serialization import same, state
 
 TOKEN = "the run's secret"

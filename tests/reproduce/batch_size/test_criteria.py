@@ -210,7 +210,8 @@ def test_claim_ids_are_unique_and_goals_match_p8() -> None:
         *criteria.QUADRATIC,
         *criteria.DIGITS,
         *criteria.PAPER,
-        *criteria.QUICK,
+        criteria.Q3,
+        criteria.Q5,
     )
     assert len({s.id for s in statements}) == len(statements)
     assert all(f"{goal.value:g}" in criteria.P8.criterion for goal in GOALS)

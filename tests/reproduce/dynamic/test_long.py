@@ -10,7 +10,7 @@ from torch import nn
 
 from shoal.data import Order
 from shoal.errors import UsageError
-from shoal.reproduce.dynamic import long, spot_trace
+from shoal.reproduce.dynamic import long
 from shoal.reproduce.dynamic.long import DynamicLongSettings, FashionImages
 from shoal.reproduce.harness import ExperimentContext, ReproductionOptions
 from shoal.reproduce.problems.fashion_cnn import SmallCNN, evaluate
@@ -84,12 +84,12 @@ def test_drawn_workers_depend_on_seed_and_block_alone_and_cover_1_to_16() -> Non
 
 
 def test_spot_trace_drops_and_repeats() -> None:
-    first = [spot_trace.available(row * spot_trace.ROW_STEPS) for row in range(5)]
+    first = [long.spot_workers(row * long.SPOT_ROW_STEPS) for row in range(5)]
     assert first == [16, 16, 10, 9, 8]
-    assert spot_trace.available(2 * spot_trace.ROW_STEPS - 1) == 16
-    length = len(spot_trace.WORKERS) * spot_trace.ROW_STEPS
-    assert spot_trace.available(length + 300) == spot_trace.available(300)
-    assert set(spot_trace.WORKERS) <= set(range(1, 17))
+    assert long.spot_workers(2 * long.SPOT_ROW_STEPS - 1) == 16
+    length = len(long.SPOT_TRACE) * long.SPOT_ROW_STEPS
+    assert long.spot_workers(length + 300) == long.spot_workers(300)
+    assert set(long.SPOT_TRACE) <= set(range(1, 17))
 
 
 def run(directory: Path, most_cells: int | None = None) -> tuple[long.Finished, str]:

@@ -15,7 +15,6 @@ from shoal.study.analysis.compare import (
     compare_fits,
     compare_log_difference,
     compare_steps,
-    normalize_steps,
     repeats_needed,
     require_equal_budgets,
 )
@@ -159,7 +158,7 @@ def test_fits_compare_and_normalise():
     assert found["E_min"].ratio == pytest.approx(3, rel=0.1)
     assert found["B_crit"].verdict in (RatioVerdict.EQUIVALENT, RatioVerdict.NOT_RESOLVED)
     # After normalising, the small batches of both curves lie on 1/B.
-    assert normalize_steps(first, first.steps(1)) == pytest.approx(1 + 1 / first.b_crit.value)
+    assert first.steps(1) / first.e_min.value == pytest.approx(1 + 1 / first.b_crit.value)
     refused = fit_curve(curve([1, 2, 4, 8]), resamples=0)
     assert refused is not None
     assert [c.what for c in compare_fits(first, refused)] == ["E_min"]

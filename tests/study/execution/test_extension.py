@@ -23,7 +23,7 @@ from shoal.study.summary import summarize_study
 from shoal.testing.synthetic_curves import SyntheticMeasuring
 from shoal.trials.records import CONFIRM, SearchKey
 from tests.study.execution.test_search_integration import never, results, study, work
-from tests.study.search_worlds import (
+from tests.study.search_scenarios import (
     SearchScenario,
     drive_search,
     pick_all,

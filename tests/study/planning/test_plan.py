@@ -34,8 +34,7 @@ from shoal.study import (
 from shoal.study.design import assumed_steps
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.evaluation import KEPT_POINTS
-from shoal.study.planning.pilot import PilotMeasurements, read_pilot
-from shoal.study.planning.plan import StudyPlan, format_plan, plan
+from shoal.study.planning.plan import PilotMeasurements, StudyPlan, format_plan, plan, read_pilot
 from shoal.study.planning.probe import InitialError, evaluation_seconds, initial_error, step_seconds
 from shoal.study.planning.warnings import needed_for_loss, needed_val_samples
 from shoal.study.run import begin, run_study

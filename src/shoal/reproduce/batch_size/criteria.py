@@ -230,4 +230,3 @@ Q3 = _smoke(
 Q5 = _smoke(
     P5, "digits, one search of 20 trials per point, B = 2..256: min S(heavy ball) <= 0.6 min S(SGD)"
 )
-QUICK = (Q3, Q5)

@@ -8,11 +8,10 @@ from shoal.reproduce.batch_size import (
     budgets,
     criteria,
     crosscheck,
-    figures,
     long,
     quadratic,
+    report,
     studies,
-    tables,
     verdicts,
 )
 from shoal.reproduce.batch_size.studies import SGD, AnalyzedStudy
@@ -32,7 +31,7 @@ def _run_quadratic(context: ExperimentContext) -> ExperimentResult:
     return ExperimentResult(
         claims=quadratic.judge(study),
         tables=(quadratic.build_table(study),),
-        figures=(FigureSpec("quadratic", caption, partial(figures.draw_quadratic, study)),),
+        figures=(FigureSpec("quadratic", caption, partial(report.draw_quadratic, study)),),
         caveats=quadratic.caveats(study),
         raw={"quadratic": study.to_dict()},
     )
@@ -54,12 +53,12 @@ def _digits_figures(study: AnalyzedStudy) -> tuple[FigureSpec, ...]:
         FigureSpec(
             "steps",
             "Digits: steps against batch, range of searches",
-            partial(figures.draw_steps, study.analysis),
+            partial(report.draw_steps, study.analysis),
         ),
         FigureSpec(
             "rates",
             "Digits: best effective learning rate",
-            partial(figures.draw_rates, study.analysis),
+            partial(report.draw_rates, study.analysis),
         ),
     )
 
@@ -74,7 +73,7 @@ def _run_smoke_test(context: ExperimentContext) -> ExperimentResult:
             crosscheck.judge_rederived(check, seeds),
             *verdicts.judge_quick(study.analysis, seeds),
         ),
-        tables=(tables.steps_table(study.analysis, title),),
+        tables=(report.steps_table(study.analysis, title),),
         figures=_digits_figures(study),
         raw=_raw_steps(study),
     )
@@ -99,7 +98,7 @@ def _run_digits(context: ExperimentContext) -> ExperimentResult:
             verdicts.judge_momentum(analysis, seeds),
             verdicts.judge_rules(analysis, seeds),
         ),
-        tables=(tables.steps_table(analysis, f"Digits, {study.spec.repeats} searches per point"),),
+        tables=(report.steps_table(analysis, f"Digits, {study.spec.repeats} searches per point"),),
         figures=_digits_figures(study),
         raw=raw,
         data=(study, check),
@@ -126,8 +125,8 @@ def _run_budgets(context: ExperimentContext) -> ExperimentResult:
             verdicts.judge_same_as(p9),
             budgets.judge_shares(budgets.good_shares(study), seeds),
         ),
-        tables=(tables.budgets_table(table),),
-        figures=(FigureSpec("budgets", caption, partial(figures.draw_budgets, table)),),
+        tables=(report.budgets_table(table),),
+        figures=(FigureSpec("budgets", caption, partial(report.draw_budgets, table)),),
         raw=_raw_steps(study),
         data=fits,
     )
@@ -141,7 +140,7 @@ def _run_long(context: ExperimentContext) -> ExperimentResult:
     for name, study in results.studies.items():
         fits += verdicts.list_fits(name, study.analysis)
         caption = f"Fashion-MNIST, {name}: steps against batch"
-        plots.append(FigureSpec(name, caption, partial(figures.draw_steps, study.analysis)))
+        plots.append(FigureSpec(name, caption, partial(report.draw_steps, study.analysis)))
     status = f"{sum(results.finished.values())} of {long.SEARCHES} long searches are finished."
     return ExperimentResult(
         claims=(
@@ -167,8 +166,8 @@ PAPER = Paper(
         Experiment("long", _run_long, criteria.LONG, when="long", check=long.check_data),
     ),
     claim_order=(*criteria.QUADRATIC, *criteria.DIGITS, *criteria.PAPER),
-    caveats=tables.CAVEATS,
-    choices=tables.CHOICES,
+    caveats=report.CAVEATS,
+    choices=report.CHOICES,
     extras={"scipy": "study", "duckdb": "study"},
     limit_flag="--long-searches",
     single_threaded=False,  # studies manage their own processes

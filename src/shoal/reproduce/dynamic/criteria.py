@@ -103,7 +103,6 @@ def _smoke(statement: ClaimSpec, id: str) -> ClaimSpec:
 
 
 Q1, Q3, Q4 = _smoke(D1, "Q1"), _smoke(D3, "Q3"), _smoke(D4, "Q4")
-QUICK = (Q1, Q3, Q4)
 
 _DRAWN = "Fashion-MNIST CNN, workers drawn from 1-16 every 2 epochs, at least 3 seeds"
 _TRACE = "Fashion-MNIST CNN, workers after a synthetic spot trace, at least 3 seeds"

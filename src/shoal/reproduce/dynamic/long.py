@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from shoal.data import Order, image_task
-from shoal.reproduce.dynamic import spot_trace
 from shoal.reproduce.dynamic.criteria import (
     L1,
     L2,
@@ -48,6 +47,20 @@ _WORKERS_STREAM = 7
 
 # Workers at a step, as a function of (seed, epoch, step).
 Availability = Callable[[int, int, int], int]
+
+# A synthetic trace of spot capacity. The numbers are invented to imitate published traces:
+# sudden large losses, followed by slow, partial recovery and stable periods.
+SPOT_TRACE = (
+    *(16, 16, 10, 9, 8, 8, 8, 9, 9, 11, 12, 12),
+    *(16, 16, 16, 13, 6, 5, 5, 5, 7, 8, 8, 10),
+    *(14, 16, 16, 9, 3, 1, 1, 2, 4, 8, 12, 16),
+)
+SPOT_ROW_STEPS = 150
+
+
+def spot_workers(step: int) -> int:
+    """Return the worker count at a step. The trace repeats."""
+    return SPOT_TRACE[step // SPOT_ROW_STEPS % len(SPOT_TRACE)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,7 +149,7 @@ def availability(scenario: str, settings: DynamicLongSettings) -> Availability:
     if scenario == "drawn":
         return drawn
     if scenario == "trace":
-        return lambda seed, epoch, step: spot_trace.available(step)
+        return lambda seed, epoch, step: spot_workers(step)
     return lambda seed, epoch, step: 1
 
 
@@ -215,8 +228,8 @@ def open_cache(
     known = asdict(settings) | {
         "train_samples": len(images.train_labels),
         "test_samples": len(images.test_labels),
-        "trace": list(spot_trace.WORKERS),
-        "trace_row_steps": spot_trace.ROW_STEPS,
+        "trace": list(SPOT_TRACE),
+        "trace_row_steps": SPOT_ROW_STEPS,
     }
     known.pop("seeds")
     return ResultCache(directory=directory, settings=known)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from shoal.reproduce.dynamic import criteria, digits, figures, long, methods, quadratic, tables
+from shoal.reproduce.dynamic import criteria, digits, long, methods, quadratic, report
 from shoal.reproduce.harness import (
     Experiment,
     ExperimentContext,
@@ -22,7 +22,7 @@ def _run_quadratic(context: ExperimentContext) -> ExperimentResult:
     return ExperimentResult(
         claims=criteria.judge_quadratic(quadratic.peaks(responses)),
         tables=(quadratic.build_table(responses),),
-        figures=(FigureSpec("quadratic", caption, partial(figures.draw_quadratic, responses)),),
+        figures=(FigureSpec("quadratic", caption, partial(report.draw_quadratic, responses)),),
     )
 
 
@@ -57,21 +57,21 @@ def _run_digits(context: ExperimentContext) -> ExperimentResult:
     too_few = f"needs {criteria.SEEDS_NEEDED} seeds and this run had {len(settings.seeds)}"
     return ExperimentResult(
         claims=criteria.judge_digits(_pair_runs(rows)),
-        tables=(tables.main_table(rows), tables.short_table(rows), tables.seed_table(rows)),
+        tables=(report.main_table(rows), report.short_table(rows), report.seed_table(rows)),
         figures=(
             FigureSpec(
                 "spikes",
                 "Digits: training loss around a scale-out from 1 to 16 workers",
-                partial(figures.draw_spikes, rows),
+                partial(report.draw_spikes, rows),
             ),
             FigureSpec(
                 "accuracies",
                 "Digits: test accuracy by seed",
-                partial(figures.draw_accuracies, rows),
+                partial(report.draw_accuracies, rows),
             ),
-            FigureSpec("short", "Digits: short static runs", partial(figures.draw_short, rows)),
+            FigureSpec("short", "Digits: short static runs", partial(report.draw_short, rows)),
         ),
-        caveats=tables.caveats(rows),
+        caveats=report.caveats(rows),
         reasons={spec.id: too_few for spec in criteria.DIGITS},
         raw={
             "digits": {name: row.to_dict() for name, row in rows.main.items()},
@@ -90,7 +90,7 @@ def _run_long(context: ExperimentContext) -> ExperimentResult:
     done, total = len(finished), len(long.list_runs(settings))
     return ExperimentResult(
         claims=long.judge_long(settings, finished),
-        tables=(tables.long_table(settings, finished),),
+        tables=(report.long_table(settings, finished),),
         raw={"long": finished},
         unfinished=f"{done} of {total} long runs are finished." if done < total else None,
     )
@@ -105,5 +105,5 @@ PAPER = Paper(
         Experiment("digits", _run_digits, criteria.DIGITS),
         Experiment("long", _run_long, criteria.LONG, when="long", check=lambda: long.load_images()),
     ),
-    choices=tables.CHOICES,
+    choices=report.CHOICES,
 )

@@ -249,11 +249,6 @@ def repeats_needed(difference: float, sd: float) -> int | None:
     return int(repeats[settled[0]]) if len(settled) else None
 
 
-def normalize_steps(fit: TradeoffFit, steps: float) -> float:
-    """Return S / E_min, which is 1/B under perfect scaling for any workload."""
-    return steps / fit.e_min.value
-
-
 def _unresolved(what: str, note: str, ratio: float | None = None) -> RatioComparison:
     return RatioComparison(
         what=what,
