@@ -57,13 +57,15 @@ class ClaimSpec:
     def judge(self, *, holds: bool, value: ClaimValue, seeds: Sequence[int] = ()) -> ClaimResult:
         """Record the measured value and whether the criterion holds."""
         verdict = ClaimVerdict.SHOWN if holds else ClaimVerdict.NOT_SHOWN
-        return self._with(value, verdict, seeds)
+        return self._build_result(value, verdict, seeds)
 
     def not_run(self) -> ClaimResult:
         """Record that the claim was not tested."""
-        return self._with(None, ClaimVerdict.NOT_RUN, ())
+        return self._build_result(None, ClaimVerdict.NOT_RUN, ())
 
-    def _with(self, value: ClaimValue, verdict: ClaimVerdict, seeds: Sequence[int]) -> ClaimResult:
+    def _build_result(
+        self, value: ClaimValue, verdict: ClaimVerdict, seeds: Sequence[int]
+    ) -> ClaimResult:
         return ClaimResult(
             id=self.id,
             claim=self.claim,

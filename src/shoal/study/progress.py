@@ -45,8 +45,8 @@ def format_cells(row: BatchStatus) -> tuple[str, ...]:
         reached,
         f"{row.diverged}/{row.trials}",
         row.engine or "-",
-        _now(row),
-        _left(row) if row.done < row.searches else "",
+        _format_activity(row),
+        _format_time_left(row) if row.done < row.searches else "",
     )
 
 
@@ -90,7 +90,7 @@ def describe_status(row: BatchStatus) -> str:
     if row.is_confirming:
         return f"{place}: confirming winners with fresh seeds"
     reported = row.reached + row.missed
-    parts = [_now(row) or "started"]
+    parts = [_format_activity(row) or "started"]
     if row.trials:
         parts.append(
             f"goal reached by {row.reached} of {reported}" if reported else "goal not reached yet"
@@ -98,10 +98,10 @@ def describe_status(row: BatchStatus) -> str:
         if row.steps is not None:
             parts.append(f"S {row.steps:,.0f}")
         parts.append(f"{row.diverged} of {row.trials} trials diverged")
-    return f"{place}: {', '.join(parts)}, {_left(row)} left"
+    return f"{place}: {', '.join(parts)}, {_format_time_left(row)} left"
 
 
-def _now(row: BatchStatus) -> str:
+def _format_activity(row: BatchStatus) -> str:
     if row.is_confirming:
         return "confirming"
     return f"step {row.step:,}" if row.running and row.step else ""
@@ -130,5 +130,5 @@ class StudyProgressDisplay:
         self._display.update(line, lambda: build_table(rows, heading), force=True)
 
 
-def _left(row: BatchStatus) -> str:
+def _format_time_left(row: BatchStatus) -> str:
     return ("~" if row.is_guess else "") + format_duration(row.seconds_left, coarse=True)

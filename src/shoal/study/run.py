@@ -148,13 +148,13 @@ def _in_processes(
         RunnerPool(directory.path, processes=processes, device=read_device(directory)) as runners,
     ):
 
-        def looking() -> None:
+        def on_poll() -> None:
             if interrupted():
                 raise RunnersStopped("The study was interrupted. Run the same command to resume.")
             if look is not None:
                 look(running)
 
-        runners.wait(looking)
+        runners.wait(on_poll)
 
 
 def _in_this_process(directory: StudyDirectory, spec: StudySpec) -> None:

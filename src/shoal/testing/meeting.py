@@ -99,7 +99,7 @@ class Meeting:
         self._positions[number] = holder.position()
         self.turn.notify_all()
         self.wait(
-            lambda: self._met(number, before),
+            lambda: self._is_admitted_or_over(number, before),
             f"worker {number} waits for the others to start exchange {before + 1}",
         )
         if number not in self.members:
@@ -107,7 +107,7 @@ class Meeting:
         self._heal(number, holder)
         return self._changes
 
-    def _met(self, number: int, before: int) -> bool:
+    def _is_admitted_or_over(self, number: int, before: int) -> bool:
         """Return whether the worker is admitted or has no fleet left to join."""
         self._form()
         if number in self.members:
@@ -161,11 +161,11 @@ class Meeting:
     def _elect(self) -> int:
         """Choose the worker with the most commits or, at startup, the newest checkpoint."""
 
-        def worth(number: int) -> tuple[int, int, int]:
+        def priority(number: int) -> tuple[int, int, int]:
             at = self._positions[number]
             return at.commits, at.offer if at.commits < 0 else 0, -number
 
-        return max(self.members, key=worth)
+        return max(self.members, key=priority)
 
     def _gave_up(self, number: int) -> bool:
         return number in self.gone or number in self._waiting or number in self._torn

@@ -38,13 +38,17 @@ FORMULAS: dict[str, Callable[[Any, int, int, int], int | None]] = {
     ),
     "powersgd": lambda rule, p, size, steps: (
         min(steps, rule.warmup_steps) * 2 * (p - 1) * size
-        + max(0, steps - rule.warmup_steps) * 2 * (p - 1) * _thin(rule) * (size // NUMBERS)
+        + max(0, steps - rule.warmup_steps)
+        * 2
+        * (p - 1)
+        * _count_powersgd_elements(rule)
+        * (size // NUMBERS)
     ),
 }
 """Payload for (rule, workers, model bytes, steps), assuming one group and whole periods."""
 
 
-def _thin(rule: Any) -> int:
+def _count_powersgd_elements(rule: Any) -> int:
     """Count the elements that PowerSGD sends for ``LAYOUT``."""
     total = 0
     for shape in LAYOUT:

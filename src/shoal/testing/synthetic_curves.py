@@ -203,7 +203,11 @@ class SyntheticEngine:
         for number, target in targets.items():
             trial, step, chain = self._held[number]
             if target > step:
-                self._held[number] = (trial, target, _ahead(chain, trial.seed, target - step))
+                self._held[number] = (
+                    trial,
+                    target,
+                    _advance_chain(chain, trial.seed, target - step),
+                )
 
     def portions(self, trials: Sequence[int]) -> Sequence[Sequence[int]]:
         """Group trials in pairs, so that a round has several groups."""
@@ -322,10 +326,10 @@ class SyntheticWorkshop:
 
 def chained(seed: int, steps: int) -> int:
     """Return a trial's hash chain after ``steps`` steps."""
-    return _ahead(seed % _MODULUS, seed, steps)
+    return _advance_chain(seed % _MODULUS, seed, steps)
 
 
-def _ahead(chain: int, seed: int, steps: int) -> int:
+def _advance_chain(chain: int, seed: int, steps: int) -> int:
     """``steps`` rounds of ``c <- a c + seed`` at once."""
     power = pow(_FACTOR, steps, _MODULUS)
     total = (power - 1) * pow(_FACTOR - 1, -1, _MODULUS)

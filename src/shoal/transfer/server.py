@@ -170,7 +170,7 @@ class WeightServer:
 
     def publish_copy(self, key: str, name: str, tensor: Tensor, *, keep: int = 2) -> Tensor:
         """Serve and return a read-only CPU copy of a contiguous tensor. Local peers can map it."""
-        with self.snapshots.making(key):
+        with self.snapshots.preparing(key):
             handle = None
             if self.shared_pool is not None and tensor.nbytes >= MIN_SHARED_BYTES:
                 handle = self.shared_pool.share(tensor.detach())

@@ -180,7 +180,7 @@ class SnapshotStore:
             self._gone.pop(key, None)
 
     @contextmanager
-    def making(self, key: str) -> Iterator[None]:
+    def preparing(self, key: str) -> Iterator[None]:
         """Make clients wait without a timeout while ``key`` is being copied."""
         with self._changed:
             self._making.add(key)

@@ -126,7 +126,7 @@ def _setup(
     )
 
 
-def _led(run: TrainedFleet) -> int:
+def _count_rounds_led(run: TrainedFleet) -> int:
     return round(leader_shares(run).get(FAULTY_WORKER, 0.0) * len(run.rounds)) if run.rounds else 0
 
 
@@ -135,7 +135,9 @@ def _measure_impact(runs: Sequence[TrainedFleet]) -> FaultImpact:
         return tuple(float(run.error(model) or 0.0) for run in runs)
 
     return FaultImpact(
-        leader=errors("leader"), best=errors("best worker"), led=tuple(_led(run) for run in runs)
+        leader=errors("leader"),
+        best=errors("best worker"),
+        led=tuple(_count_rounds_led(run) for run in runs),
     )
 
 
@@ -147,7 +149,7 @@ def _row(scenario: str, name: str, runs: Sequence[TrainedFleet]) -> tuple[TableC
     if not runs[0].rounds:
         return (scenario, name, *models, None, None)
     refused = sum(event["kind"] == "refused" for run in runs for event in run.record.events)
-    return (scenario, name, *models, sum(_led(run) for run in runs), refused)
+    return (scenario, name, *models, sum(_count_rounds_led(run) for run in runs), refused)
 
 
 def judge_faulty_worker(

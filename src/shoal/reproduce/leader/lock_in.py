@@ -56,8 +56,10 @@ def run_lock_in(
         runs = [train(_setup(rule, shards, seed, steps)) for seed in seeds]
         if index == 0:
             shares = {s: max(leader_shares(r).values()) for s, r in zip(seeds, runs, strict=True)}
-            alarms = sum(_alarmed(run) for run in runs)
-        rows.append((name, shards, *_models(runs), _largest(runs), sum(map(_alarmed, runs))))
+            alarms = sum(_has_lock_in_event(run) for run in runs)
+        rows.append(
+            (name, shards, *_models(runs), _largest(runs), sum(map(_has_lock_in_event, runs)))
+        )
         tick(f"E9, {name}, {shards}")
     table = ResultTable(
         title=f"E9: Gaussian mixture, 4 workers, tau 4, {len(seeds)} seeds",
@@ -103,5 +105,5 @@ def _largest(runs: Sequence[TrainedFleet]) -> TableCell:
     return round(float(np.mean([max(leader_shares(run).values()) for run in runs])), 3)
 
 
-def _alarmed(run: TrainedFleet) -> bool:
+def _has_lock_in_event(run: TrainedFleet) -> bool:
     return any(event["kind"] == "lock_in" for event in run.record.events)

@@ -185,8 +185,11 @@ def judge_direction(found: list[DirectionResult], candidates: int) -> ClaimResul
 def run_noisy_choice(*, steps: int = REST_STEPS) -> ExperimentResult:
     """Check theorem 4, in which leaders are chosen by noisy losses."""
     task = ConvexQuadratic.random(dimensions=10, condition=10.0, noise=1.0)
-    gaps = {f"LGD, sigma_f {noise:g}": _rest(task, noise, steps) for noise in SCORE_NOISES}
-    gaps[CONTROL] = _rest(task, None, steps)
+    gaps = {
+        f"LGD, sigma_f {noise:g}": _steady_state_losses(task, noise, steps)
+        for noise in SCORE_NOISES
+    }
+    gaps[CONTROL] = _steady_state_losses(task, None, steps)
     bounds = {noise: choice_bound(task, noise) for noise in SCORE_NOISES}
     named = {f"LGD, sigma_f {noise:g}": bounds[noise] for noise in SCORE_NOISES}
     table = ResultTable(
@@ -226,7 +229,9 @@ def choice_bound(task: ConvexQuadratic, score_noise: float) -> float:
     return noise + 4 / task.smallest * REST_PENALTY * sqrt(WORKERS) * score_noise
 
 
-def _rest(task: ConvexQuadratic, score_noise: float | None, steps: int) -> dict[str, float | None]:
+def _steady_state_losses(
+    task: ConvexQuadratic, score_noise: float | None, steps: int
+) -> dict[str, float | None]:
     """Return each model's steady-state loss. ``score_noise=None`` runs independent workers."""
     gradient_noise, errors = _draw(0), _draw(1)
     settled: dict[str, list[float]] = {}

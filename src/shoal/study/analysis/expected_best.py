@@ -81,7 +81,7 @@ def expected_best(
     for (curve, batch), searches in cells(summaries).items():
         usable = [s for s in searches if not s.is_short]
         for count in trials:
-            each = [_one(search, count) for search in usable]
+            each = [_search_statistic(search, count) for search in usable]
             known = [value for value in each if value is not None]
             if not known:
                 continue
@@ -100,7 +100,7 @@ def expected_best(
     return found
 
 
-def _one(search: SearchSummary, count: int) -> tuple[float, bool] | None:
+def _search_statistic(search: SearchSummary, count: int) -> tuple[float, bool] | None:
     """Return one search's statistic and whether censored trials contributed to it."""
     feasible = [t for t in search.trials if t.is_feasible]
     if len(feasible) < 2 * count:

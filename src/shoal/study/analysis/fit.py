@@ -129,7 +129,7 @@ class CensoredLikelihood:
         """
         held = [None if value is None else math.log(value) for value in (s_min, b_crit, e_min)]
         starts = self._starts() if start is None else [start]
-        return max((self._climb(s, held) for s in starts), key=lambda found: found.value)
+        return max((self._run_lbfgs(s, held) for s in starts), key=lambda found: found.value)
 
     def _starts(self) -> list[LikelihoodOptimum]:
         low, high = math.log(self.batches.min()), math.log(self.batches.max())
@@ -143,7 +143,9 @@ class CensoredLikelihood:
             )
         return found
 
-    def _climb(self, start: LikelihoodOptimum, held: Sequence[float | None]) -> LikelihoodOptimum:
+    def _run_lbfgs(
+        self, start: LikelihoodOptimum, held: Sequence[float | None]
+    ) -> LikelihoodOptimum:
         """Run L-BFGS-B over the free parameters."""
         log_s_min, log_b_crit, log_e_min = held
         low, high = self.bounds
@@ -435,18 +437,19 @@ def _profile(
     threshold: float,
 ) -> ConfidenceInterval:
 
-    def fallen(log_value: float) -> float:
+    def likelihood_drop(log_value: float) -> float:
         held = likelihood.maximise(start=best, **{name: math.exp(log_value)})
         return 2 * (best.value - held.value) - threshold
 
     centre = math.log(value)
     return ConfidenceInterval(
-        _crossing(fallen, centre, -1, default=0.0), _crossing(fallen, centre, 1, default=math.inf)
+        _crossing(likelihood_drop, centre, -1, default=0.0),
+        _crossing(likelihood_drop, centre, 1, default=math.inf),
     )
 
 
 def _crossing(
-    fallen: Callable[[float], float], centre: float, side: int, *, default: float
+    likelihood_drop: Callable[[float], float], centre: float, side: int, *, default: float
 ) -> float:
     """Find the root on one side of the optimum; return ``default`` if it is over e^8 away."""
     from scipy.optimize import brentq
@@ -454,9 +457,9 @@ def _crossing(
     inside, stride = centre, 0.05
     while abs(inside - centre) < 8.0:
         outside = inside + side * stride
-        if fallen(outside) > 0:
+        if likelihood_drop(outside) > 0:
             low, high = sorted((inside, outside))
-            return math.exp(float(brentq(fallen, low, high, xtol=1e-4)))  # type: ignore[arg-type]
+            return math.exp(float(brentq(likelihood_drop, low, high, xtol=1e-4)))  # type: ignore[arg-type]
         inside, stride = outside, stride * 2
     return default
 

@@ -176,7 +176,7 @@ def analyse(
         goals=tuple(goals),
         parameters={curve: tuple(values) for curve, values in names.items()},
         sensitivity=tuple(sensitivity),
-        still_falls=tuple(_falling(sensitivity, first)),
+        still_falls=tuple(_find_still_falling(sensitivity, first)),
         best_errors=tuple(_best_errors(tables, settings, first)),
         audits=tuple(_audits(tables, settings, first)),
         scatter=tuple(p for s in first.summaries for p in budgets_.scatter(s)),
@@ -227,14 +227,14 @@ def _analyse_goal(
         },
         optima=tuple(find_optima(sound)),
         exponents=fit_exponents(sound),
-        rising=_rising(sound, fits),
+        rising=_find_rising(sound, fits),
         expected=tuple(expected_best(sound)),
         confirmed=tuple(found),
         comparisons=_comparisons(summaries, fits, curves, voided),
     )
 
 
-def _rising(
+def _find_rising(
     summaries: Sequence[SearchSummary], fits: Mapping[str, TradeoffFit | None]
 ) -> dict[str, list[ScalingExponent]]:
     """Fit exponents up to B_crit, beyond which the best learning rate levels off."""
@@ -266,7 +266,9 @@ def _comparisons(
     return found
 
 
-def _falling(sensitivity: Sequence[BudgetStep], analysis: GoalAnalysis) -> list[tuple[str, int]]:
+def _find_still_falling(
+    sensitivity: Sequence[BudgetStep], analysis: GoalAnalysis
+) -> list[tuple[str, int]]:
     by_key = {str(s.key): (s.key.curve, s.key.global_batch) for s in analysis.summaries}
     by_cell: dict[tuple[str, int], list[BudgetStep]] = {}
     for step in sensitivity:

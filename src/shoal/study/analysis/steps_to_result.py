@@ -293,7 +293,7 @@ def _reached(
     metrics = next(e.metrics for e in curves[winner].evaluations if e.step == crossing)
     place = bisect_left(grid, steps)
     entry = prefix.entry[:count]
-    met = [_met(curve, goal) for curve in curves[:count]]
+    met = [_goal_met_by_step(curve, goal) for curve in curves[:count]]
     return StepsToResult(
         goal=goal,
         reach=GoalStatus.REACHED,
@@ -310,7 +310,7 @@ def _reached(
     )
 
 
-def _met(curve: Curve, goal: Goal) -> dict[int, bool]:
+def _goal_met_by_step(curve: Curve, goal: Goal) -> dict[int, bool]:
     met: dict[int, bool] = {}
     for evaluation in curve.evaluations:
         if evaluation.diverged:

@@ -111,7 +111,7 @@ class StudyArrays:
         names = connection.execute(
             "SELECT DISTINCT unnest(map_keys(metrics)) AS name FROM grid ORDER BY name"
         ).fetchall()
-        columns = fetch_arrays(connection, _wide([name for (name,) in names]))
+        columns = fetch_arrays(connection, _wide_query([name for (name,) in names]))
         value, kind = {}, {}
         for i, (name,) in enumerate(names):
             kind[name] = fill_nulls(columns[f"k{i}"], ABSENT).astype(np.int8)
@@ -120,7 +120,7 @@ class StudyArrays:
         return cls(
             rows=rows,
             keys=keys,
-            endings=_endings(connection),
+            endings=_read_search_records(connection),
             first=np.searchsorted(place, np.arange(len(rows) + 1)),
             step=fill_nulls(columns["step"], 0),
             diverged=fill_nulls(columns["diverged"], False).astype(bool),
@@ -199,7 +199,7 @@ def _trials(connection: duckdb.DuckDBPyConnection) -> list[TrialRow]:
     return rows
 
 
-def _endings(connection: duckdb.DuckDBPyConnection) -> dict[str, SearchRecord]:
+def _read_search_records(connection: duckdb.DuckDBPyConnection) -> dict[str, SearchRecord]:
     found = connection.execute('SELECT search, state, "end", draws FROM searches').fetchall()
     return {search: SearchRecord(state, end, draws or 0) for search, state, end, draws in found}
 
@@ -216,7 +216,7 @@ def _samples(
     return by_search
 
 
-def _wide(metrics: Sequence[str]) -> str:
+def _wide_query(metrics: Sequence[str]) -> str:
     columns = ["place", "step", "diverged"]
     for i, name in enumerate(metrics):
         key = sql_string(name)

@@ -352,7 +352,7 @@ def _split(
                 replace(
                     data,
                     key=key,
-                    trials=[_moved(data.trials[i], key) for i in chosen],
+                    trials=[_with_search_key(data.trials[i], key) for i in chosen],
                     curves=[data.curves[i] for i in chosen],
                     outcomes=[data.outcomes[i] for i in chosen],
                     engines=(),
@@ -363,5 +363,5 @@ def _split(
     return StudyTables.of(found, tables.spec), names
 
 
-def _moved(trial: Trial, key: SearchKey) -> Trial:
+def _with_search_key(trial: Trial, key: SearchKey) -> Trial:
     return replace(trial, search=key)

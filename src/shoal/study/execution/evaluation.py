@@ -231,7 +231,7 @@ class TrialEvaluator:
             "format": 1,
             "trials": {
                 str(number): {
-                    "block_loss": _plain(memory.block_loss),
+                    "block_loss": _encode_float(memory.block_loss),
                     "heavy": base64.b64encode(np.packbits(memory.heavy).tobytes()).decode(),
                     "heavy_mean": memory.heavy_mean,
                     "met": sorted(memory.met),
@@ -321,5 +321,5 @@ def _by_goal(kept: int | list[int], goals: int) -> list[int]:
     return [kept] * goals if isinstance(kept, int) else kept
 
 
-def _plain(value: float) -> float | str:
+def _encode_float(value: float) -> float | str:
     return value if math.isfinite(value) else str(value)

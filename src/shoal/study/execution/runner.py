@@ -186,7 +186,7 @@ class StudyRunner:
         spec = self._spec
         if key.repeat != CONFIRM:
             grid = spec.grid.points(spec.steps)
-            return SearchScheduler(spec.goals, spec.budget, grid), self._drawn(key)
+            return SearchScheduler(spec.goals, spec.budget, grid), self._make_trial_sampler(key)
         winners = self._winners(key)
         seeds = [
             trial
@@ -200,7 +200,7 @@ class StudyRunner:
         )
         return confirmation, seeds.__getitem__
 
-    def _drawn(self, key: SearchKey) -> Callable[[int], Trial]:
+    def _make_trial_sampler(self, key: SearchKey) -> Callable[[int], Trial]:
         known: list[Trial] = []
 
         def trial(number: int) -> Trial:

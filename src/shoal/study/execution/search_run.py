@@ -268,7 +268,7 @@ class SearchRun:
             entry: dict[str, object] = {
                 "attempt": attempt,
                 "address": self._trials[number].address,
-                "curve": [_plain(evaluation) for evaluation in self._curves[number]],
+                "curve": [_encode_evaluation(evaluation) for evaluation in self._curves[number]],
             }
             if number in self._running:
                 saved = self._tools.engine.save(number)
@@ -373,13 +373,13 @@ class SearchRun:
                 "trials": len(self._trials),
                 "diverged": sum(c[-1].diverged for c in self._curves.values() if c),
                 "closest": self._closest(summary),
-                "void": self._void(summary),
+                "void": self._invalid_goals(summary),
                 **summary,
             },
         )
         delete_checkpoints(self._place)
 
-    def _void(self, summary: Mapping[str, Any]) -> list[float]:
+    def _invalid_goals(self, summary: Mapping[str, Any]) -> list[float]:
         """Return the goal values whose winner should not be confirmed."""
         numbers = sorted(self._trials)
         trials = [self._trials[number] for number in numbers]
@@ -440,7 +440,7 @@ class SearchRun:
         )
 
 
-def _plain(evaluation: Evaluation) -> list[object]:
+def _encode_evaluation(evaluation: Evaluation) -> list[object]:
     metrics = {name: list(measured) for name, measured in evaluation.metrics.items()}
     return [evaluation.step, metrics, evaluation.diverged]
 

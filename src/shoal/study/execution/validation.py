@@ -280,7 +280,7 @@ class ValidationPass:
         count = meter.samples
         self._seen = np.zeros(count, dtype=bool)
         self._goal_values = np.zeros(count)
-        self._see(np.arange(len(block.values)), block.values)
+        self._record_values(np.arange(len(block.values)), block.values)
 
     def try_early_exit(self, memory: TrialEvaluationState, threshold: float) -> float | None:
         """Return a partial sum that reaches ``threshold``, or None.
@@ -301,7 +301,7 @@ class ValidationPass:
         while rows.size:
             part, rows = rows[:count], rows[count:]
             values = of.goal_values(part)
-            self._see(part, values)
+            self._record_values(part, values)
             total, largest = total + float(values.sum()), max(largest, float(values.max()))
             if proves_bound(total, largest, threshold):
                 return total
@@ -326,10 +326,10 @@ class ValidationPass:
             for name, values in of.per_sample(output, target).items():
                 found[name].append(values)
         self.values = {name: np.concatenate(parts) for name, parts in found.items()}
-        self._see(np.arange(of.samples), self.values[of.metric])
+        self._record_values(np.arange(of.samples), self.values[of.metric])
         return {f"val/{n}": Measured(float(values.mean())) for n, values in self.values.items()}
 
-    def _see(self, rows: npt.NDArray[np.int64], values: Values) -> None:
+    def _record_values(self, rows: npt.NDArray[np.int64], values: Values) -> None:
         self._seen[rows] = True
         self._goal_values[rows] = values
 

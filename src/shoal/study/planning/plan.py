@@ -224,7 +224,7 @@ def plan(
         draws=spec.budget.draws,
         runners=runners,
         evaluation_seconds=evaluation,
-        how=_how(spec, all(point.steps_measured for point in points)),
+        how=_describe_assumptions(spec, all(point.steps_measured for point in points)),
         unanswered=tuple(list_limitations(spec)),
         warnings=tuple(check_design(spec, workload, untrained, known, validation_noise)),
     )
@@ -292,7 +292,7 @@ def _processes(runners: int) -> str:
     return "one process" if runners == 1 else f"{runners} processes"
 
 
-def _how(spec: StudySpec, measured: bool) -> tuple[str, ...]:
+def _describe_assumptions(spec: StudySpec, measured: bool) -> tuple[str, ...]:
     budget = spec.budget
     reach = (
         f"to all {spec.steps} steps" if budget.full else f"to {budget.kappa:g} times those steps"
