@@ -6,8 +6,9 @@ import argparse
 import json
 import sys
 
-from benchmarks import elastic, order, storage, study, sync
+from benchmarks import elastic, order, study, sync
 from benchmarks.pairing import format_row
+from benchmarks.storage import suite as storage
 
 
 def main() -> None:

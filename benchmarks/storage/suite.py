@@ -1,0 +1,256 @@
+"""Study storage (``python -m benchmarks ledger``): archive import, analysis and concurrent writers.
+
+- ``archive_import``: import the whole archive with the default number of processes.
+- ``archive_import_one``: import each workload in one process, against pandas reading the same
+  files.
+- ``archive_size``: bytes on disk, against the original files.
+- ``archive_analysis``: from loaded data, compute steps to result over the first 100 (or 50)
+  COMPLETE trials of each search, and the best value under eight budgets. Both sides must agree.
+- ``archive_load``, ``archive_memory``: shoal's load time and peak memory. The limit is 2 GiB.
+- ``writers``: rows lost when four runners each write 5,000 evaluations per second and a reader
+  polls.
+
+The full archive has 71,638,836 values in 454 searches. Its files take 3 GB, and the benchmark takes
+about 15 minutes on two cores, mostly in the pandas import. ``--quick`` uses 970,000 values.
+"""
+
+from __future__ import annotations
+
+import json
+import resource
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from importlib.util import find_spec
+from pathlib import Path
+
+import numpy as np
+
+from benchmarks.pairing import Row, measured, paired
+from benchmarks.storage import pandas_baseline
+from benchmarks.storage.analysis_worker import build_archive
+from benchmarks.storage.archive_tables import budgets, goals, key, trials_asked, write_tables
+from shoal._support.journal import JournalTail
+from shoal.storage.archive import import_archive
+from shoal.storage.compaction import compact
+from shoal.study.analysis.tables import read_study
+from shoal.testing.synthetic_archive import SyntheticArchive
+
+GROUPS = ("import", "analysis", "writers")
+
+WRITERS = 4
+RATE = 5_000
+DISK_BYTES = 6 << 30
+NO_PEER = "no peer: pandas is not installed; pip install 'shoal[bench]'"
+
+
+def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
+    rows: list[Row] = []
+    for group in GROUPS:
+        if group in groups:
+            print(f"ledger: {group} ...", file=sys.stderr, flush=True)
+            with tempfile.TemporaryDirectory(prefix="shoal-bench-") as name:
+                rows += {"import": import_rows, "analysis": analysis_rows, "writers": writer_rows}[
+                    group
+                ](Path(name), quick)
+    return [row.as_dict() for row in rows]
+
+
+def import_rows(directory: Path, quick: bool) -> list[Row]:
+    """Time the import of the whole archive, then of each workload against pandas."""
+    free = shutil.disk_usage(directory).free
+    if not quick and free < DISK_BYTES:
+        sys.exit(f"{directory} has {free >> 30} GB left; the full archive needs {DISK_BYTES >> 30}")
+    archive, files = build_archive(quick), directory / "archive"
+    values = archive.write(files)
+    started = time.perf_counter()
+    report = import_archive(files, directory / "all")
+    taken = time.perf_counter() - started
+    assert report.values == values and not report.problems, "the import is incomplete"
+    # In KiB. The import workers are the only child processes that have exited so far.
+    peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10
+    summary = f"{values} values of {report.trials} trials in {len(archive)} searches"
+    rows = [measured("archive_import", "seconds", [taken], note=f"{summary}; {peak} MiB a process")]
+    sizes = [_size(directory / "all"), _size(files)]
+    peer = "its files (lengths, not blocks)"
+    rows.append(
+        paired("archive_size", "bytes", sizes[:1], sizes[1:], peer=peer, note=summary),
+    )
+    if find_spec("pandas") is None:
+        print(f"ledger: {NO_PEER}", file=sys.stderr)
+        return rows
+    costs = [
+        import_both(files / workload.path, directory / str(i), ours_first=i % 2 == 0)
+        for i, workload in enumerate(archive.workloads)
+    ]
+    return [*rows, import_row(costs)]
+
+
+def import_both(files: Path, out: Path, *, ours_first: bool) -> tuple[float, float]:
+    """Time shoal and pandas on one workload. The second reader may benefit from the page cache."""
+
+    def ours() -> int:
+        return import_archive(files, out, processes=1).values
+
+    def theirs() -> int:
+        return sum(table.size for _, table in pandas_baseline.load(files).values())
+
+    seconds: dict[object, float] = {}
+    values: dict[object, int] = {}
+    for side in (ours, theirs) if ours_first else (theirs, ours):
+        started = time.perf_counter()
+        values[side] = side()
+        seconds[side] = time.perf_counter() - started
+    assert values[theirs] >= values[ours]
+    return seconds[ours], seconds[theirs]
+
+
+def import_row(costs: Sequence[tuple[float, float]]) -> Row:
+    ours, theirs = zip(*costs, strict=True)
+    summary = f"{len(costs)} workloads, {sum(ours):.0f} s and {sum(theirs):.0f} s together"
+    peer = "pandas.read_csv per trial"
+    return paired("archive_import_one", "seconds", ours, theirs, peer=peer, note=summary)
+
+
+def _size(directory: Path) -> int:
+    return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
+
+
+def analysis_rows(directory: Path, quick: bool) -> list[Row]:
+    """Time both analyses alternately on loaded data and check that they agree."""
+    archive = build_archive(quick)
+    values = write_tables(archive, directory)
+    repeats = 5
+    command = [sys.executable, "-m", "benchmarks.storage.analysis_worker", str(directory)]
+    command += ["quick" if quick else "full", str(repeats)]
+    ours: list[float] = []
+    theirs: list[float] = []
+    answers: dict[str, object] = {}
+    tables = peer_tables(archive) if find_spec("pandas") is not None else None
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
+        assert process.stdin is not None and process.stdout is not None
+        try:
+            loaded = json.loads(process.stdout.readline())
+            for number in range(2 * repeats):
+                if number % 4 in (0, 3):  # ours, theirs, theirs, ours
+                    process.stdin.write("\n")
+                    process.stdin.flush()
+                    ours.append(json.loads(process.stdout.readline())["seconds"])
+                elif tables is not None:
+                    started = time.perf_counter()
+                    answers = peer_answers(tables, archive)
+                    theirs.append(time.perf_counter() - started)
+            last = json.loads(process.stdout.readline())
+        finally:
+            process.kill()
+    searches = len(archive)
+    summary = f"{searches} searches and {8 * searches} budgets from {values} values"
+    if theirs:
+        assert answers == last["answers"], describe_differences(answers, last["answers"])
+        row = paired("archive_analysis", "seconds", ours, theirs, peer="pandas", note=summary)
+    else:
+        row = measured("archive_analysis", "seconds", ours, note=f"{summary}; {NO_PEER}")
+    memory_note = f"of which arrays {last['bytes']}; limit {2 << 30}"
+    return [
+        row,
+        measured("archive_load", "seconds", [loaded["load"]], note=summary),
+        measured("archive_memory", "bytes", [last["peak"]], note=memory_note),
+    ]
+
+
+def peer_tables(archive: SyntheticArchive) -> dict[str, tuple[list[int], pandas_baseline.Table]]:
+    """Build the pandas tables without going through files."""
+    found: dict[str, tuple[list[int], pandas_baseline.Table]] = {}
+    for search in archive.searches():
+        trial = np.repeat(search.ids, search.rows)
+        table = pandas_baseline.from_arrays(trial, search.step, search.values)
+        found[search.path] = (search.ids[search.status == "COMPLETE"].tolist(), table)
+    return found
+
+
+def peer_answers(
+    tables: dict[str, tuple[list[int], pandas_baseline.Table]], archive: SyntheticArchive
+) -> dict[str, object]:
+    """Run the analysis with pandas."""
+    found: dict[str, object] = {}
+    wanted, asked = goals(archive), trials_asked(archive)
+    by_steps, by_samples = budgets(archive)
+    for workload in archive.workloads:
+        goal, count = wanted[key(workload)], asked[key(workload)]
+        for batch in workload.counts:
+            path = f"{workload.path}/{batch}"
+            table = pandas_baseline.first_complete(*tables[path], count)
+            larger = goal.larger_is_better
+            answer = pandas_baseline.steps_to_result(table, goal.metric, goal.value, larger)
+            found[f"{path} steps"] = None if answer is None else list(answer)
+            for kind, unit, given in (("step", 1, by_steps), ("sample", batch, by_samples)):
+                for budget in given[key(workload)]:
+                    best = pandas_baseline.best_error(table, goal.metric, budget // unit, larger)
+                    found[f"{path} {kind} {budget}"] = best
+    return found
+
+
+def describe_differences(theirs: dict[str, object], ours: dict[str, object]) -> str:
+    """Describe the first results on which the two sides disagree."""
+    keys = sorted(theirs.keys() | ours.keys())
+    different = [k for k in keys if theirs.get(k, "none") != ours.get(k, "none")]
+    return "; ".join(f"{k}: {ours.get(k)} and {theirs.get(k)}" for k in different[:3])
+
+
+def writer_rows(directory: Path, quick: bool) -> list[Row]:
+    """Count the rows lost by four writers while a reader polls and a compaction runs."""
+    seconds = 3.0 if quick else 20.0
+    paths = [directory / "rows" / f"runner-{i}.jsonl" for i in range(WRITERS)]
+    processes = [
+        subprocess.Popen(
+            [
+                sys.executable, "-m", "benchmarks.storage.journal_worker",
+                str(path), str(i), str(RATE), str(seconds),
+            ],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        for i, path in enumerate(paths)
+    ]  # fmt: skip
+    seen = polls = 0
+    compacted = False
+    tails = [JournalTail(path) for path in paths]
+    try:
+        for process in processes:
+            assert process.stdout is not None
+            assert process.stdout.readline() == "ready\n", "a writer did not start"
+        start = time.time() + 0.5
+        for process in processes:
+            assert process.stdin is not None
+            process.stdin.write(f"{start}\n")
+            process.stdin.flush()
+        while any(process.poll() is None for process in processes):
+            seen += sum(row["kind"] == "eval" for tail in tails for row in tail.rows())
+            polls += 1
+            if not compacted and time.time() > start + seconds / 2:
+                compact(directory)
+                compacted = True
+            time.sleep(0.1)
+        reports = [json.loads(process.communicate()[0]) for process in processes]
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+    seen += sum(row["kind"] == "eval" for tail in tails for row in tail.rows())
+    written = sum(report["rows"] for report in reports)
+    tables = read_study(directory)
+    kept = sum(len(np.unique(tables.metric(k, "train/loss").step)) for k in tables.searches)
+    rates = [report["rows"] / report["seconds"] for report in reports]
+    note = (
+        f"{written} rows by {WRITERS} writers, slowest {min(rates):.0f} a second of {RATE} asked, "
+        f"longest write {max(report['worst'] for report in reports) * 1e3:.1f} ms, "
+        f"{sum(report['cpu'] for report in reports) / written * 1e6:.1f} us of CPU a row; "
+        f"{polls} polls and one compaction; the polling reader missed {written - seen}"
+    )
+    return [measured("writers", "rows lost", [float(written - kept)], note=note)]
