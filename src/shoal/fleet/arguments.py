@@ -15,7 +15,7 @@ from shoal.errors import UsageError
 from shoal.fleet.step.combined import unwrap_optimizer
 from shoal.fleet.step.schedulers import unwrap_scheduler
 from shoal.scaling import Rule, Schedule, Unscaled, check_optimizer, schedules
-from shoal.sync import AllReduce, SyncRule
+from shoal.sync import AllReduce, SlowMo, SyncRule
 
 
 def reject_unknown(function: str, unknown: Mapping[str, Any]) -> None:
@@ -122,15 +122,17 @@ def check_scaling(rule: Rule[Any]) -> Rule[Any]:
 
 
 def check_schedule(
-    schedule: Any, rule: Rule[Any], optimizers: list[torch.optim.Optimizer]
+    schedule: Any, rule: Rule[Any], sync: object, optimizers: list[torch.optim.Optimizer]
 ) -> Schedule:
-    """Return the run's schedule, after checking that it and the scaling rule fit the optimizers."""
+    """Return the run's schedule, after checking that it and the rules fit the optimizers."""
     for optimizer in optimizers:
         check_optimizer(rule, optimizer)
         has_lr = all(group.get("lr") is not None for group in optimizer.param_groups)
-        if not has_lr and (schedule is not None or not isinstance(rule, Unscaled)):
+        if not has_lr and (
+            schedule is not None or not isinstance(rule, Unscaled) or isinstance(sync, SlowMo)
+        ):
             raise UsageError(
-                f"{type(optimizer).__name__} has no lr for schedule= and scaling= to act on. Omit "
+                f"{type(optimizer).__name__} has no lr, which schedule=, scaling= and SlowMo need. Omit "
                 "them, or give the optimizer an lr."
             )
     if schedule is None:

@@ -130,7 +130,7 @@ def init(
     optimizers = check_optimizers(given, model, precision)
     optimizer = combine(optimizers)
     scaling = check_scaling(scaling if scaling is not None else Unscaled())
-    checked_schedule = check_schedule(schedule, scaling, optimizers)
+    checked_schedule = check_schedule(schedule, scaling, sync, optimizers)
     schedulers = check_schedulers(scheduler, optimizers)
     sync = check_sync(sync, deterministic=deterministic, batch_norm=batch_norm)
     options = RoundOptions(trigger=trigger, wire=wire, lost=lost, shards=shards)
@@ -170,7 +170,10 @@ def init(
         ),
     ).build()
     replica, executor = strategy.session.replica, strategy.session.executor
-    executor.rates.configure(list(dict.fromkeys([*optimizers, *given])), schedulers)
+    reference_batch = 0 if scaling == Unscaled() else scaling.reference_batch
+    executor.rates.configure(
+        list(dict.fromkeys([*optimizers, *given])), schedulers, reference_batch
+    )
     executor.prepare_model(batch_norm=batch_norm, precision=precision)
     if strategy.rule_driver is not None:
         executor.restrict_training_to(strategy.rule_driver.flat.parameters)

@@ -91,7 +91,7 @@ class TrainingLoop:
             return None
         while (plan := strategy.next_step()) is not None:
             session.epochs.follow_cursor()
-            self._rates.rewind(session.progress.completed_epochs)
+            self._update_rates(plan.global_batch)
             session.report("compute", plan)
             if plan.micro_batches:
                 self.step, session.in_step = TrainingStep(strategy, plan), True
@@ -124,7 +124,7 @@ class TrainingLoop:
         session, progress = self.session, self.session.progress
         self._in_epoch = False
         session.epochs.follow_cursor()
-        self._rates.rewind(progress.completed_epochs)
+        self._update_rates()
         if session.checkpoints is not None:
             self._rates.search()
         self._rates.end_batches(session.epochs.current)
@@ -134,6 +134,12 @@ class TrainingLoop:
         has_own_loop = session.epochs.current is None
         if progress.stopped and has_own_loop and session.lifecycle is Lifecycle.ACTIVE:
             self._finish()
+
+    def _update_rates(self, global_batch: int = 0) -> None:
+        progress = self.session.progress
+        self._rates.rewind(progress.completed_epochs)
+        if (clock := self._rates.clock) is not None:
+            clock.seek(self.session.executor.progress.cursor, progress.epoch, global_batch)
 
     def _forget_epoch(self) -> None:
         self.step, self._in_epoch, self.session.in_step = None, False, False

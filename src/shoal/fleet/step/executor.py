@@ -47,7 +47,6 @@ from shoal.fleet.step.reducer import GradientReducer
 from shoal.fleet.weights import unwrap_compiled
 from shoal.scaling.base import At, GradientNoise, Rule
 from shoal.scaling.learning_rate import LearningRate
-from shoal.scaling.unscaled import Unscaled
 from shoal.sync import AllReduce
 
 logger = logging.getLogger(__name__)
@@ -117,7 +116,6 @@ class StepExecutor:
         )
         self.managed_optimizer = ManagedOptimizer(optimizer, self.reducer.parameters)
         self.rates = self.managed_optimizer.rates
-        self._reference_batch = None if rule == Unscaled() else rule.reference_batch
         self.loss_scale: LossScale | None = None
         self.overflowed = False
         self.launched = False
@@ -436,8 +434,6 @@ class StepExecutor:
                     "before."
                 )
         state, factor, multiplier, momentum_factor = self._schedule()
-        reference_batch = self._reference_batch or self._plan.global_batch
-        self.rates.advance(self._at.samples, self.progress.samples, reference_batch)
         if self.loss_scale is not None:
             self.loss_scale = self.loss_scale.update(overflowed=self.overflowed)
         if self.overflowed:
@@ -471,7 +467,8 @@ class StepExecutor:
         if not self.overflowed:
             self.rule_state = self.rule.commit(state, self._at, noise)
         self.progress.commit(token=self._plan.membership.token, cursor=self._plan.stop)
-        self.rates.advance(self.progress.cursor, self.progress.samples, reference_batch)
+        if (clock := self.rates.clock) is not None:
+            clock.advance(self.progress.cursor, self._plan if self._steps_with_peers else None)
         self._end_step()
         return committed
 

@@ -21,8 +21,12 @@ from weakref import WeakValueDictionary
 from torch import Tensor
 from torch.optim import Optimizer
 
-from shoal.errors import UsageError
-from shoal.fleet.step.schedulers import SchedulerState, find_schedulers, unwrap_scheduler
+from shoal.fleet.step.schedulers import (
+    SchedulerClock,
+    SchedulerState,
+    find_schedulers,
+    unwrap_scheduler,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -57,22 +61,23 @@ class LearningRates:
         self._named: dict[str, Any] = {}
         self._found: WeakValueDictionary[str, Any] = WeakValueDictionary()
         self._searched_with: list[int] | None = None
-        self._driven: list[Any] = []
-        self._driven_steps = self._reference_batch = 0
+        self.clock: SchedulerClock | None = None
         # Each is an epoch with a result of `_capture`.
         self._after_batches: tuple[int, dict[str, Any]] | None = None
         self._rewind_to: tuple[int, dict[str, Any]] | None = None
         self._loaded: dict[str, Any] | None = None
         self._add_new_groups()
 
-    def configure(self, handles: Sequence[Optimizer], schedulers: Sequence[Any] | None) -> None:
+    def configure(
+        self, handles: Sequence[Optimizer], schedulers: Sequence[Any] | None, reference_batch: int
+    ) -> None:
         """Set the optimizers and wrappers that the script holds, and the schedulers that shoal steps."""
         self._handles = handles
         if schedulers is not None:
             self._hand_over()
-            self._driven = list(schedulers)
+        if schedulers:
+            self.clock = SchedulerClock(schedulers, reference_batch)
             self._named = {f"shoal.{i}": scheduler for i, scheduler in enumerate(schedulers)}
-        self._driven_at = self._driven_positions()
 
     def track(self, name: str, scheduler: Any) -> None:
         """Take note of a registered scheduler, unless it belongs to another optimizer."""
@@ -188,30 +193,6 @@ class LearningRates:
         """Return numbers that change when a scheduler is created or dropped."""
         return [len(self._found), *map(sys.getrefcount, self._handles)]
 
-    def advance(self, samples: int, epoch_samples: int | None, reference_batch: int) -> None:
-        """Step the schedulers of ``init(scheduler=)`` as often as a run at the reference batch would have.
-
-        The run keeps the ``reference_batch`` of its first call.
-        """
-        if not self._driven:
-            return
-        if self._driven_at != self._driven_positions():
-            raise UsageError(
-                "The script stepped a scheduler that shoal also steps. Remove either scheduler.step() "
-                "or scheduler= in shoal.init."
-            )
-        batch = self._reference_batch = self._reference_batch or reference_batch
-        epochs, rest = divmod(samples, epoch_samples) if epoch_samples else (0, samples)
-        steps_per_epoch = -(-(epoch_samples or 0) // batch)
-        while self._driven_steps < epochs * steps_per_epoch + rest // batch:
-            for scheduler in self._driven:
-                scheduler.step()
-            self._driven_steps += 1
-        self._driven_at = self._driven_positions()
-
-    def _driven_positions(self) -> list[object]:
-        return [getattr(scheduler, "last_epoch", None) for scheduler in self._driven]
-
     def mark_stepped(self) -> None:
         """Avoid torch's warning about the order of calls, after an update that it did not see."""
         for handle in self._handles:
@@ -285,7 +266,11 @@ class LearningRates:
         return {
             "is_user_owned": self.is_user_owned,
             "groups": [
-                {key: copy.deepcopy(v) for key, v in group.items() if not key.startswith("param")}
+                {
+                    key: copy.deepcopy(v)
+                    for key, v in group.items()
+                    if key not in ("params", "param_names")
+                }
                 for group in self._optimizer.param_groups
             ],
             "schedulers": {name: SchedulerState(s).state_dict() for name, s in schedulers.items()},
@@ -293,7 +278,7 @@ class LearningRates:
                 name: [indices[id(group)] for group in s.optimizer.param_groups]
                 for name, s in schedulers.items()
             },
-            "driven": [self._driven_steps, self._reference_batch],
+            "clock": self.clock and self.clock.state_dict(),
         }
 
     def _restore(self, state: Mapping[str, Any]) -> list[str]:
@@ -317,8 +302,8 @@ class LearningRates:
         schedulers = {**self._found, **self._named}
         for name in schedulers.keys() & state["schedulers"].keys():
             SchedulerState(schedulers[name]).load_state_dict(state["schedulers"][name])
-        self._driven_steps, self._reference_batch = state["driven"]
-        self._driven_at = self._driven_positions()
+        if self.clock is not None and state["clock"]:
+            self.clock.load_state_dict(state["clock"])
         return [name for name in state["schedulers"] if name not in schedulers]
 
 

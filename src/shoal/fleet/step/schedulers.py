@@ -1,4 +1,4 @@
-"""Find the script's learning-rate schedulers, and make their state serializable."""
+"""Find and step the script's learning-rate schedulers, and make their state serializable."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ from typing import Any
 
 import numpy as np
 from torch import Tensor
+
+from shoal.errors import UsageError
+from shoal.fleet.step.plan import StepPlan
 
 
 def is_scheduler(obj: object) -> bool:
@@ -37,6 +40,57 @@ def find_schedulers(optimizers: Sequence[object]) -> list[Any]:
     }
     nested = {id(inner) for outer in found.values() for inner in getattr(outer, "_schedulers", ())}
     return [scheduler for key, scheduler in found.items() if key not in nested]
+
+
+class SchedulerClock:
+    """Steps schedulers as often as a run at the reference batch would have.
+
+    A ``reference_batch`` of 0 stands for the run's first global batch.
+    """
+
+    def __init__(self, schedulers: Sequence[Any], reference_batch: int) -> None:
+        self._schedulers, self._batch = schedulers, reference_batch
+        self._counted_samples = self._epoch = 0
+        self._positions = self._read_positions()
+
+    def seek(self, samples: int, epoch: int, global_batch: int = 0) -> None:
+        """Catch up with the run between steps. An epoch's last partial batch counts as a step."""
+        self._batch = self._batch or global_batch
+        if not samples:  # the script may have loaded a scheduler state of its own
+            self._positions = self._read_positions()
+        self.advance(samples)
+        if self._batch and epoch != self._epoch and samples > self._counted_samples:
+            self._step(samples - self._counted_samples)
+        self._epoch = epoch
+
+    def advance(self, samples: int, plan: StepPlan | None = None) -> None:
+        """Catch up after a step. A plan at the reference batch counts once, whatever its actual size."""
+        if plan is not None and plan.global_batch == self._batch:
+            self._step(plan.stop - plan.start)
+        while 0 < self._batch <= samples - self._counted_samples:
+            self._step(self._batch)
+
+    def state_dict(self) -> dict[str, int]:
+        return {"batch": self._batch, "samples": self._counted_samples, "epoch": self._epoch}
+
+    def load_state_dict(self, state: Mapping[str, int]) -> None:
+        """Load a state, after the schedulers have loaded theirs."""
+        self._batch, self._counted_samples = state["batch"], state["samples"]
+        self._epoch, self._positions = state["epoch"], self._read_positions()
+
+    def _step(self, samples: int) -> None:
+        if self._positions != self._read_positions():
+            raise UsageError(
+                "The script stepped a scheduler that shoal also steps. Remove either scheduler.step() "
+                "or scheduler= in shoal.init."
+            )
+        for scheduler in self._schedulers:
+            scheduler.step()
+        self._counted_samples += samples
+        self._positions = self._read_positions()
+
+    def _read_positions(self) -> list[object]:
+        return [getattr(scheduler, "last_epoch", None) for scheduler in self._schedulers]
 
 
 class SchedulerState:
