@@ -176,7 +176,7 @@ def init(
     )
     executor.prepare_model(batch_norm=batch_norm, precision=precision)
     if strategy.rule_driver is not None:
-        executor.restrict_training_to(strategy.rule_driver.flat.parameters)
+        executor.on_unfrozen = strategy.rule_driver.add_parameters
     replica.keeps_lr = keep_lr
     replica.settings = {
         **settings,

@@ -168,8 +168,19 @@ def test_replacing_a_partial_gradient_is_rejected() -> None:
         recipe.train(local_batch=2)
 
 
-def test_a_sync_rule_needs_freezing_to_follow_init() -> None:
-    recipe, rule = RECIPES["unfreeze"], shoal.sync.Leader(sync_every=2)
+@pytest.mark.parametrize(
+    "name", ["Leader", "LocalSGD", "DiLoCo", "EASGD", "SlowMo", "Lookahead", "Downpour"]
+)
+def test_unfreezing_under_a_sync_rule_equals_exchanging_from_the_start(name: str, tmp_path) -> None:
+    recipe, rule = RECIPES["unfreeze"], getattr(shoal.sync, name)(sync_every=3)
+    expected = replace(recipe, model=classifier, setup=freeze_first).train(sync=rule)
+    assert_same_state(recipe.train(sync=rule), expected, 1e-6)
+    recipe.train(sync=rule, epochs=2, run_dir=tmp_path)
+    assert_same_state(recipe.train(sync=rule, run_dir=tmp_path, resume=True), expected, 1e-6)
+
+
+def test_powersgd_needs_freezing_to_follow_init() -> None:
+    recipe, rule = RECIPES["unfreeze"], shoal.sync.PowerSGD()
     with pytest.raises(shoal.UsageError, match=r"0\.weight .* just after shoal\.init"):
         recipe.train(sync=rule)
     advised = replace(recipe, model=classifier, setup=freeze_first)

@@ -6,7 +6,7 @@ hands out the leader's weights and statistics instead of its own.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, fields, replace
 from math import inf, isfinite, nan
 from typing import Any, Literal
@@ -24,6 +24,7 @@ from shoal.fleet.rounds.transport import BroadcastTransport, LeaderLost
 from shoal.sync.asynchronous import sync_with_server
 from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
 from shoal.sync.policies import AuxiliaryState, apply_policies, merge_statistics
+from shoal.sync.powersgd import PowerSGD
 from shoal.sync.scoring import accepts_leader, choose_leader, finite_rows
 from shoal.sync.stacked import Stacked, Wire
 from shoal.sync.states import BESIDE_WEIGHTS, reseat
@@ -48,6 +49,9 @@ class SyncDriver:
         self.rule, self.flat, self.transport = rule, flat, transport
         self.score = WorkerScore(rule, flat, auxiliary)
         self.shards = "shared"
+        self.can_add_parameters = False
+        """Whether weights travel only at sync points, where all workers agree on their layout."""
+        self._initial_indices, self._initial_size = set(flat.indices), flat.flat.numel()
         self._may_reduce = rule.reduces_gradients
         self._warmup_steps = rule.capabilities.warmup_steps
         self.traffic = TrafficLog(nodes={}, is_listed=False)
@@ -132,6 +136,50 @@ class SyncDriver:
             # Without rounds, the snapshot would never be refreshed.
             self.leader_snapshot = None
 
+    @torch.no_grad()
+    def add_parameters(self, indices: Iterable[int]) -> None:
+        """Start exchanging parameters that have been frozen, and therefore equal, on all workers.
+
+        Their part of the rule's state starts as at the beginning of a run, so this needs no peer.
+        """
+        flat, old = self.flat, self.flat.indices
+        if not (added := set(indices).difference(old)):
+            return
+        is_partitioned = isinstance(self.rule, PowerSGD) or self.rule.capabilities.fragments > 1
+        if is_partitioned or not self.can_add_parameters:
+            raise UsageError(
+                f"Parameter {flat.name_of(min(added))} was frozen at shoal.init. With PowerSGD, "
+                "fragments, trigger='background' or --groups, the exchanged parameters are fixed there. "
+                "To unfreeze it during the run, freeze it just after shoal.init instead of before."
+            )
+        sizes = [p.numel() for p in flat.parameters]
+        flat.select(sorted({*old, *added}))
+        places = [place for place, i in enumerate(flat.indices) if i not in added]
+
+        def widen(value: Tensor, initial: Tensor) -> Tensor:
+            wide = initial.to(value, copy=True)
+            parts = wide.split([p.numel() for p in flat.parameters], dim=-1)
+            for place, part in zip(places, value.split(sizes, dim=-1), strict=True):
+                parts[place].copy_(part)
+            return wide
+
+        fresh = self.rule.init(flat.x, Stacked(1), flat.layout)
+        for entry in fields(self._state):
+            value, initial = getattr(self._state, entry.name), getattr(fresh, entry.name)
+            if isinstance(value, Tensor) and value.shape[1:] == (sum(sizes),):
+                initial = flat.x if initial is None else initial  # an earlier copy of the weights
+                if initial.shape != value.shape:
+                    self._state = replace(self._state, **{entry.name: widen(value, initial)})
+        if self.server_state.value is not None:
+            self.server_state.value = widen(self.server_state.value, flat.x)
+        if (leader := self.leader_snapshot) is not None:
+            self.leader_snapshot = replace(leader, row=widen(leader.row, flat.flat))
+        slow = [(name.partition("."), v) for name, v in self.auxiliary.state_dict().items()]
+        self.auxiliary.load_state_dict({f"{places[int(n)]}.{key}": v for (n, _, key), v in slow})
+
+    def _unfrozen(self) -> list[int]:
+        return [i for i in self.flat.indices if i not in self._initial_indices]
+
     number = staticmethod(worker_number)
     """Maps a participant's name to its number in ``Exchange.members``."""
 
@@ -145,12 +193,16 @@ class SyncDriver:
             "lr": self.score.signals.lr,
             "visits": self.server_state.visits if self.server_state.value is not None else -1,
             "weights": self.transport.address,
-            "numbers": self.flat.flat.numel(),
+            "numbers": self._initial_size,
+            "unfrozen": format(sum(1 << i for i in self._unfrozen()), "x"),
         }
 
     def exchange(self, sync_point: Meeting, newcomers: frozenset[str], key: str) -> FleetExchange:
         """Create the exchange for a sync point."""
-        check_shapes(sync_point, newcomers, self.flat.flat.numel())
+        check_shapes(sync_point, newcomers, self._initial_size)
+        for name in sync_point.notes.keys() - newcomers:
+            if mask := int(str(sync_point.notes[name].get("unfrozen", 0)), 16):
+                self.add_parameters(i for i in range(mask.bit_length()) if mask >> i & 1)
         buffers = [note.get("buffers") for note in sync_point.notes.values()]
         self.auxiliary.expect(
             str(name) for reported in buffers if isinstance(reported, list) for name in reported
@@ -219,7 +271,8 @@ class SyncDriver:
         signals = replace(self.score.signals, counts=counts)
         reduced, state = self.rule.reduce_gradients(self._state, gradients, exchange, signals)
         exchange.confirm()
-        self._state = state
+        if state is not self._state and bool(finite_rows(reduced).all()):  # fp16 may overflow
+            self._state = state
         return reduced
 
     @property
@@ -294,6 +347,7 @@ class SyncDriver:
             "wire": self._wire,
             "state": state,
             "server": self.server_state.state_dict(),
+            "unfrozen": self._unfrozen(),
             "slow": self.auxiliary.state_dict(),
         }
 
@@ -309,6 +363,10 @@ class SyncDriver:
                     f"This worker has sync {name} {own}, but the fleet has {values[name]}. Start it with "
                     "the run's original script and arguments."
                 )
+        indices = sorted({*self._initial_indices, *values.get("unfrozen", ())})
+        if indices != self.flat.indices:
+            self.flat.select(indices)
+            self.leader_snapshot = None
         self._state = None
         if values["state"] is not None:
             state = self.rule.load_state_dict(values["state"])

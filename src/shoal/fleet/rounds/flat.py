@@ -36,7 +36,7 @@ It is not momentum, so rounds leave it alone unless it is not finite.
 
 
 class FlatWeights:
-    """The parameters that are trainable at construction, as one vector in row-major order.
+    """Selected parameters, at first the trainable ones, as one vector in row-major order.
 
     Most parameters become views of the vector. Those that need their own memory layout
     (``channels_last``, cuDNN's RNN weights) are copied in on each read and out on each write.
@@ -50,8 +50,23 @@ class FlatWeights:
     _copied: Sequence[tuple[Tensor, Tensor]] = ()
 
     def __init__(self, model: nn.Module) -> None:
-        self._indices = [i for i, p in enumerate(model.parameters()) if p.requires_grad]
-        self.parameters = [p for p in model.parameters() if p.requires_grad]
+        self._model = model
+        self._aliased: list[tuple[Tensor, Tensor]] = []
+        self.select([i for i, p in enumerate(model.parameters()) if p.requires_grad])
+
+    @property
+    def indices(self) -> list[int]:
+        """The selected parameters' positions in ``model.parameters()``, in ascending order."""
+        return self._indices
+
+    def name_of(self, index: int) -> str:
+        return list(unwrap_compiled(self._model).named_parameters())[index][0]
+
+    def select(self, indices: list[int]) -> None:
+        """Rebuild the vector from the current values of the parameters ``indices``."""
+        self.release()
+        model, parameters = self._model, list(self._model.parameters())
+        self._indices, self.parameters = indices, [parameters[i] for i in indices]
         if not self.parameters:
             raise UsageError("The model has nothing to train: no parameter requires a gradient.")
         kinds = {(str(p.device), str(p.dtype)) for p in self.parameters}
@@ -140,7 +155,7 @@ class FlatWeights:
 
     @torch.no_grad()
     def _attach(self) -> None:
-        self._aliased: list[tuple[Tensor, Tensor]] = []
+        self._aliased = []
         copied: list[tuple[Tensor, Tensor]] = []
         for parameter, view in zip(self.parameters, self.split(self._flat), strict=True):
             view.copy_(parameter)

@@ -83,6 +83,8 @@ class StepExecutor:
         overflowed: Whether the latest scaled gradients were not finite, which skips the update.
         signals: Numbers that the strategy may set after :meth:`begin`, to be summed over workers.
         defers_world_flags: Set after :meth:`begin` to keep planned membership changes out of a step.
+        on_unfrozen: Called before an update with the parameters that were frozen at first and now have a
+            gradient.
         on_wait: Called with True before a forward or backward pass waits for peers, and with False
             afterwards.
     """
@@ -128,7 +130,10 @@ class StepExecutor:
         self._norm_sync: BatchNormSynchronizer | None = None
         self._unverified_precision = ""
         self._checked_epoch = -1
-        self._unsynchronized: dict[int, str] = {}
+        self.on_unfrozen: Callable[[list[int]], None] | None = None
+        self._frozen_at_init = [
+            i for i, p in enumerate(self.reducer.parameters) if not p.requires_grad
+        ]
         self._plan: StepPlan | None = None
         self._grad_output: tuple[tuple[float, torch.dtype, torch.device], Tensor] | None = None
 
@@ -161,12 +166,6 @@ class StepExecutor:
                 "The model trains float16 parameters without loss scaling, so small gradients "
                 'underflow. Keep it in float32 and pass precision="bf16" for mixed precision.'
             )
-
-    def restrict_training_to(self, parameters: Iterable[nn.Parameter]) -> None:
-        """Reject gradients outside ``parameters``, which are the ones that a sync rule exchanges."""
-        allowed = set(parameters)
-        named = enumerate(unwrap_compiled(self.model).named_parameters())
-        self._unsynchronized = {i: name for i, (name, p) in named if p not in allowed}
 
     def begin(self, plan: StepPlan) -> None:
         """Start a step."""
@@ -375,6 +374,8 @@ class StepExecutor:
             # The scaling rule needs the gradient before any clipping.
             self._mean_square = _squared_norm(reducer.gradients())
         reducer.publish(self._usage)
+        if self.on_unfrozen and (unfrozen := [i for i in self._frozen_at_init if self._usage[i]]):
+            self.on_unfrozen(unfrozen)
         if plan.has_idle_workers and self._has_peers and 0 in plan.membership.ranks:
             self._unedited = reducer.clone_gradients()
         return True
@@ -426,13 +427,6 @@ class StepExecutor:
 
     def _commit(self) -> CommittedStep:
         assert self._plan is not None and self._sums is not None
-        for i, name in self._unsynchronized.items():
-            if self._usage[i]:
-                raise UsageError(
-                    f"Parameter {name} was frozen at shoal.init, so the sync rule does not exchange "
-                    "it. To unfreeze it during the run, freeze it just after shoal.init instead of "
-                    "before."
-                )
         state, factor, multiplier, momentum_factor = self._schedule()
         if self.loss_scale is not None:
             self.loss_scale = self.loss_scale.update(overflowed=self.overflowed)

@@ -39,6 +39,7 @@ class PeriodicStrategy(LocalStepStrategy):
         self, session: WorkerSession, *, rounds: SyncDriver, trigger: RoundTrigger, lost: LostPolicy
     ) -> None:
         super().__init__(session, rounds=rounds, trigger=trigger, lost=lost)
+        rounds.can_add_parameters = True
         self._reported_workers = 0
         self._leave_lock = threading.Lock()
         session.replica.register(STATE_KEY, self)
@@ -141,13 +142,13 @@ class PeriodicStrategy(LocalStepStrategy):
     def _reduce_gradients(self, loss: float, samples: float) -> bool:
         """Replace the gradients by the rule's reduction, or return False to abort the step."""
         flat, lineage = self.rounds.flat, self.progress.lineage
-        gradients = flat.gradients()
-        if math.isnan(loss):
-            gradients.fill_(loss)
 
         def reduce(exchange: FleetExchange) -> torch.Tensor | None:
             if self._is_step_cancelled or not any(self._gathered("reduces")):
                 return None
+            gradients = flat.gradients()  # the sync point may have added unfrozen parameters
+            if math.isnan(loss):
+                gradients.fill_(loss)
             if self.progress.lineage != lineage:  # healed: these gradients are for other weights
                 return self.rounds.reduce(exchange, gradients.zero_(), 0)
             return self.rounds.reduce(exchange, gradients, samples)
