@@ -56,7 +56,8 @@ def _accuracy_gain(output: Tensor, target: Tensor) -> Tensor:
         ({"loss": _mean_loss}, r"loss returned shape \(\) .* reduction='none'"),
         ({"loss": lambda o, t: 0.3}, "one value per sample"),
         ({"loss": _elementwise}, r"shape \(2, 2\) for 2 samples.*mean\(1\)"),
-        ({"metrics": {"error": _mean_loss}}, r"metrics\['error'\] .*reduction='none'"),
+        ({"loss_weight": len}, "scalar tensor"),
+        ({"micro_batch": 0}, "at least 1"),
         ({"metrics": {"gain": _accuracy_gain}}, "non-negative"),
         ({"metrics": {"val/error": classification_error}}, "without a slash"),
         ({"val": (X[:4], Y[:3])}, "4 inputs and 3 targets"),
@@ -111,8 +112,9 @@ class _Recurrent(nn.Module):
 
 
 def test_a_model_that_gives_more_than_one_tensor() -> None:
-    with pytest.raises(UsageError, match=r"returned tuple for 2 samples.*one tensor"):
-        _workload(model=_Recurrent, loss=lambda o, t: cross_entropy(o[0][:, 0], t))
+    assert not _workload(
+        model=_Recurrent, loss=lambda o, t: cross_entropy(o[0][:, 0], t)
+    ).is_stackable
     with pytest.raises(UsageError, match=r"a tensor of shape \(1, 2, 2\) for 2"):
         _workload(model=lambda: nn.Sequential(nn.Linear(3, 2), nn.Unflatten(0, (1, -1))))
 

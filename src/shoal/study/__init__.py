@@ -8,6 +8,7 @@ from shoal.trials.curve_spec import CurveSpec
 from shoal.trials.records import Budget, Goal
 from shoal.trials.space import Discrete, Integer, Linear, Log, ReverseLog, Space
 from shoal.workloads.load import load_workload
+from shoal.workloads.metrics import SetMetric
 from shoal.workloads.study_ghost_norm import GhostBatchNorm, ghost_batch_norm
 from shoal.workloads.study_workload import Workload, classification_error, cross_entropy
 
@@ -22,6 +23,7 @@ __all__ = [
     "Linear",
     "Log",
     "ReverseLog",
+    "SetMetric",
     "Space",
     "StudySpec",
     "Workload",

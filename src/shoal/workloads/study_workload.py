@@ -1,23 +1,40 @@
-"""The model, loss, metrics and data that a study trains with.
+"""The model, loss, metrics and data that runs, studies and simulations train with.
 
-Losses and metrics are per sample. That allows validation to stop early, outcomes to be resampled
-across batch sizes, and the training loss to be a plain mean at any batch size.
+Tensor data with per-sample losses and metrics can use the stacked engines. Everything else trains
+in an eager loop over :meth:`Workload.batches`.
 """
 
 from __future__ import annotations
 
+import copy
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+import inspect
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
+import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
+from torch.utils.data import default_collate
 
+from shoal.data.randomness import SampleRandomness
 from shoal.errors import UsageError
+from shoal.workloads.batches import (
+    GeneratorStates,
+    collate_samples,
+    hash_batch,
+    holds_fixed_pairs,
+    move_batch,
+    read_batch,
+    stack_pairs,
+)
 from shoal.workloads.fingerprint import describe_code, versioned
+from shoal.workloads.metrics import MetricAccumulator, SetMetric, WeightedMean, is_torchmetric
 from shoal.workloads.study_ghost_norm import GhostBatchNorm
 from shoal.workloads.user_errors import wrap_user_errors
 
@@ -30,20 +47,26 @@ PerSample: TypeAlias = Callable[[Tensor, Tensor], Tensor]
 SPLITS = ("train", "val", "test")
 _PROBE_SAMPLES = 2
 _COMPARED_SAMPLES = 8
+_HASHED_SAMPLES = 32
+_EVALUATION_BATCH = 128
+LAZY_PREFIX = "lazy-"
+"""Starts the fingerprint of a workload that reads its data on demand."""
 
 
 class MapDataset(Protocol):
-    """A map-style dataset of (input, target) pairs."""
+    """A map-style dataset."""
 
     def __len__(self) -> int: ...
 
-    def __getitem__(self, index: int, /) -> tuple[object, object]: ...
+    def __getitem__(self, index: int, /) -> Any: ...
 
 
 @versioned("cross_entropy", version=1)
-def cross_entropy(output: Tensor, target: Tensor) -> Tensor:
+def cross_entropy(output: Tensor, target: Tensor, label_smoothing: float = 0.0) -> Tensor:
     """Return the per-sample cross entropy of logits (samples, classes) and int64 targets."""
-    return nn.functional.cross_entropy(output, target, reduction="none")
+    return nn.functional.cross_entropy(
+        output, target, reduction="none", label_smoothing=label_smoothing
+    )
 
 
 @versioned("classification_error", version=1)
@@ -58,36 +81,57 @@ class Workload:
 
     Args:
         model: Builds a new model. It runs with torch's global generator forked and seeded.
-        loss: Maps (output, target) to losses of shape [B]. Training minimizes their mean.
-        train: ``(x, y)`` tensors, or a map-style dataset that is read into tensors once.
+        loss: Maps (output, target) to losses of shape [B]. Training minimizes their mean. With
+            ``loss_weight`` it returns one mean for the batch.
+        train: ``(x, y)`` tensors, or a map-style dataset. A dataset is read on demand, with fresh
+            augmentation in every epoch; see also :meth:`read_once`.
         val: Like ``train``. Goals and selection use this split.
         test: Like ``train``. It is reported but never used for selection.
         metrics: Functions like ``loss`` with non-negative values, where smaller is better. With
             :func:`cross_entropy` the defaults are ``cross_entropy_error`` and
-            ``classification_error``; otherwise the default is ``loss``.
+            ``classification_error``; otherwise the default is ``loss``. A torchmetrics object, a
+            ``SetMetric`` or a function that returns one number is computed on the whole split.
+        collate: DataLoader's ``collate_fn``.
+        forward: Maps (model, batch) to (output, target). By default a pair gives
+            ``(model(x), y)`` and a mapping gives ``(model(**batch), batch)``.
+        loss_weight: Maps a target to the number of items, such as tokens, that ``loss`` averages
+            over. Micro-batches are weighted by it.
+        micro_batch: The most samples per forward pass. Larger batches accumulate gradients.
         allow_batch_norm: Accept BatchNorm, although it makes the objective depend on the batch
             size.
 
     Raises:
-        UsageError: The splits are inconsistent, or a loss or metric is not per sample.
+        UsageError: The splits are inconsistent, or a loss or metric has the wrong shape.
     """
 
     name: str
-    model: Callable[[], nn.Module]
-    loss: PerSample
+    model: Callable[..., nn.Module]
+    loss: Callable[..., Tensor]
     train: Split | MapDataset
     val: Split | MapDataset
     test: Split | MapDataset | None = None
-    metrics: Mapping[str, PerSample] = field(default_factory=dict[str, PerSample])
+    metrics: Mapping[str, Any] = field(default_factory=dict[str, Any])
     allow_batch_norm: bool = False
+    collate: Callable[[list[Any]], Any] | None = None
+    forward: Callable[..., tuple[Any, Any]] | None = None
+    loss_weight: Callable[[Any], Any] | None = None
+    micro_batch: int | None = None
 
     def __post_init__(self) -> None:
         if not self.name:
             raise UsageError("workload.name must not be empty.")
-        for name in SPLITS:
-            given: Split | MapDataset | None = getattr(self, name)
-            if given is not None:
+        size = self.micro_batch
+        if size is not None and (type(size) is not int or size < 1):
+            raise UsageError(
+                f"workload.micro_batch must be an integer of at least 1, got {size!r}."
+            )
+        for name, given in self._datasets.items():
+            is_dataset = hasattr(given, "__len__") and hasattr(given, "__getitem__")
+            is_fixed = self.collate is None and self.forward is None and holds_fixed_pairs(given)
+            if isinstance(given, tuple) or is_fixed or not is_dataset:
                 object.__setattr__(self, name, materialize(given, f"workload.{name}"))
+        if self.is_lazy:
+            vars(self)["_generators"] = GeneratorStates(self._datasets.values())
         self._check_splits()
         object.__setattr__(self, "metrics", dict(self.metrics) or self._default_metrics())
         for name in self.metrics:
@@ -98,17 +142,202 @@ class Workload:
                 )
         self._check_functions()
 
-    def split(self, name: str) -> Split:
-        """Return ``(x, y)`` for "train", "val" or "test"; raise ``UsageError`` if it is missing."""
-        data: Split | None = getattr(self, name) if name in SPLITS else None  # pyright: ignore
-        if data is None:
-            have = ", ".join(split for split in SPLITS if getattr(self, split) is not None)
+    @property
+    def _datasets(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in SPLITS if getattr(self, name) is not None}
+
+    @property
+    def is_lazy(self) -> bool:
+        """Whether any split is read on demand."""
+        return not all(isinstance(data, tuple) for data in self._datasets.values())
+
+    @property
+    def is_stackable(self) -> bool:
+        """Whether a step is ``loss(model(x), y).mean()`` on tensors, as stacked engines require."""
+        return not (self.is_lazy or self._options) and vars(self)["_has_tensor_output"]
+
+    @property
+    def has_eval_loss(self) -> bool:
+        """Whether the loss works in eval mode. Detection models, for example, return no loss there."""
+        return vars(self)["_has_eval_loss"]
+
+    @property
+    def _options(self) -> dict[str, Any]:
+        names = ("collate", "forward", "loss_weight", "micro_batch")
+        return {name: getattr(self, name) for name in names if getattr(self, name) is not None}
+
+    @property
+    def collate_fn(self) -> Callable[[list[Any]], Any]:
+        """``collate`` or its default."""
+        return self.collate or (collate_samples if self.forward is None else default_collate)
+
+    def dataset(self, name: str) -> Any:
+        """Return "train", "val" or "test" without reading it; raise ``UsageError`` if it is missing."""
+        if name not in self._datasets:
+            have = ", ".join(self._datasets)
             raise UsageError(f"Unknown split {name!r}. The workload {self.name} has {have}.")
-        return data
+        return getattr(self, name)
+
+    def split(self, name: str) -> Split:
+        """Return a split as ``(x, y)``. For a dataset, this calls :meth:`read_once`."""
+        data = self.dataset(name)
+        return data if isinstance(data, tuple) else self.read_once().split(name)
 
     def samples(self, name: str) -> int:
         """Return the size of a split."""
-        return len(self.split(name)[0])
+        data = self.dataset(name)
+        return len(data[0] if isinstance(data, tuple) else data)
+
+    def read_once(self) -> Workload:
+        """Return this workload with its datasets read into tensors, as shoal 0.1.0 did.
+
+        That allows the stacked engines, but freezes any augmentation.
+
+        Raises:
+            UsageError: The samples are not (input, target) pairs of one shape.
+        """
+        if self.is_lazy and "_in_memory" not in vars(self):
+            with vars(self)["_generators"].replay():
+                splits = {n: materialize(d, f"workload.{n}") for n, d in self._datasets.items()}
+            vars(self)["_in_memory"] = replace(self, **splits)
+        return vars(self).get("_in_memory", self)
+
+    @property
+    def tunable(self) -> list[str]:
+        """The optional arguments of ``model``, ``loss`` and ``forward``."""
+        return sorted({n for f in (self.model, self.loss, self.forward) for n in _list_options(f)})
+
+    def tuned(self, values: Mapping[str, Any]) -> Workload:
+        """Pass each value to those of ``model``, ``loss`` and ``forward`` that have that argument.
+
+        The metrics stay the same, so that trials remain comparable.
+
+        Raises:
+            UsageError: A name is not in :attr:`tunable`.
+        """
+        if not values:
+            return self
+        if unknown := sorted(values.keys() - self.tunable):
+            raise UsageError(
+                f"Unknown parameter {unknown[0]!r}. The workload {self.name} takes "
+                f"{', '.join(self.tunable) or 'none'}. To tune a value, make it an argument of the "
+                "model or loss function and give it a default."
+            )
+        tuned = copy.copy(self)
+        for cached in ("fingerprint", "legacy_fingerprint", "_in_memory"):
+            vars(tuned).pop(cached, None)
+        for name in ("model", "loss", "forward"):
+            defaults = _list_options(getattr(self, name))
+            if given := {k: cast_like(defaults[k], v) for k, v in values.items() if k in defaults}:
+                vars(tuned)[name] = partial(getattr(self, name), **given)
+        return tuned
+
+    def batches(
+        self,
+        split: str,
+        rows: npt.ArrayLike | None = None,
+        *,
+        seed: int = 0,
+        epochs: npt.ArrayLike = 0,
+        size: int | None = None,
+    ) -> Iterator[Any]:
+        """Read ``rows`` (default: all) in batches of ``micro_batch``, else ``size``, else as one.
+
+        A sample's augmentation depends only on ``seed``, its epoch and its index.
+        """
+        data = self.dataset(split)
+        indices = np.arange(self.samples(split)) if rows is None else np.array(rows)
+        epochs = np.broadcast_to(epochs, indices.shape)
+        size = self.micro_batch or size or len(indices)
+        for start in range(0, len(indices), size):
+            part = indices[start : start + size]
+            if isinstance(data, tuple) and self.collate is None:
+                yield tuple(c.index_select(0, torch.as_tensor(part, device=c.device)) for c in data)
+            else:
+                samples = zip(epochs[start : start + size].tolist(), part.tolist(), strict=True)
+                yield read_batch(data, f"workload.{split}", samples, seed, self.collate_fn)
+
+    def predict(self, model: Callable[..., Any], batch: Any) -> tuple[Any, Any]:
+        """Return the (output, target) that the loss and metrics take."""
+        if self.forward is not None:
+            return self.forward(model, batch)
+        if isinstance(batch, Mapping):
+            return model(**batch), batch
+        if not isinstance(batch, list | tuple) or len(batch) != 2:
+            raise UsageError(
+                f"A batch ({type(batch).__name__}) is neither a pair nor a mapping. Set "
+                "workload.forward to a function from (model, batch) to (output, target)."
+            )
+        return model(batch[0]), batch[1]
+
+    def batch_loss(self, model: Callable[..., Any], batch: Any) -> tuple[Tensor, float]:
+        """Return a batch's mean loss and its weight, as ``Fleet.backward`` takes them."""
+        output, target = self.predict(model, batch)
+        loss = self.loss(output, target)
+        if self.loss_weight is None:
+            return loss.mean(), len(loss)
+        return loss, float(self.loss_weight(target))
+
+    def backward(self, model: nn.Module, batches: Iterable[Any]) -> tuple[Tensor, float]:
+        """Set the gradients of the weighted mean loss over ``batches``. Return it and its weight."""
+        device = next(model.parameters()).device
+        model.zero_grad(set_to_none=True)
+        total, first, weights = torch.zeros((), device=device), 0.0, 0.0
+        for batch in batches:
+            loss, weight = self.batch_loss(model, move_batch(batch, device))
+            if weight:
+                # Weights are relative to the first, so a single batch is not rescaled at all.
+                first = first or weight
+                loss = loss * (weight / first)
+                loss.backward()
+                total, weights = total + loss.detach(), weights + weight
+        if weights != first:
+            for tensor in (total, *(p.grad for p in model.parameters() if p.grad is not None)):
+                tensor.mul_(first / weights)
+        return total, weights
+
+    @torch.no_grad()
+    def accumulate(
+        self,
+        model: nn.Module,
+        split: str,
+        rows: npt.ArrayLike | None = None,
+        *,
+        metrics: Mapping[str, Any] | None = None,
+        until: Callable[[MetricAccumulator], bool] | None = None,
+    ) -> MetricAccumulator:
+        """Run a model in its current mode over a split. ``until`` can stop after any batch."""
+        device = next(model.parameters()).device
+        accumulator = MetricAccumulator(metrics or self.metrics, device)
+        with SampleRandomness(0, 0) as randomness:
+            randomness.at(0)  # Some models draw random numbers in eval mode too.
+            for batch in self.batches(split, rows, size=_EVALUATION_BATCH):
+                accumulator.update(*self.predict(model, move_batch(batch, device)))
+                if until is not None and until(accumulator):
+                    break
+        return accumulator
+
+    def evaluate(
+        self, model: nn.Module, split: str = "val", rows: npt.ArrayLike | None = None
+    ) -> dict[str, float]:
+        """Compute every metric in this process, in eval mode. The model's modes are restored."""
+        modes = [(module, module.training) for module in model.modules()]
+        try:
+            return self.accumulate(model.eval(), split, rows).compute()
+        finally:
+            for module, mode in modes:
+                module.training = mode
+
+    def mean_loss(self, model: nn.Module, split: str, rows: npt.ArrayLike | None = None) -> float:
+        """Return the loss of a model in eval mode, or of a copy in training mode if it has none."""
+        model = model if self.has_eval_loss else copy.deepcopy(model).train()
+        return self.accumulate(model, split, rows, metrics=self._loss_metric).compute()["loss"]
+
+    @property
+    def _loss_metric(self) -> dict[str, Any]:
+        return {
+            "loss": WeightedMean(self.loss, self.loss_weight) if self.loss_weight else self.loss
+        }
 
     def build(self, seed: int) -> nn.Module:
         """Build a model from ``seed`` without changing torch's CPU generator."""
@@ -124,7 +353,8 @@ class Workload:
         """The SHA-256 of the name, data, architecture and the user's model, loss and metric code.
 
         Comments, docstrings and blank lines are ignored. shoal's components count by version.
-        Installed packages and code without readable source count by name.
+        Installed packages and code without readable source count by name. A dataset that is read on
+        demand counts by its length and 32 evenly spaced samples.
         """
         return self._hash(legacy=False)
 
@@ -138,15 +368,35 @@ class Workload:
         digest = hashlib.sha256()
         for part in [self.name, *_describe_model(self.build(0), self.model, describe)]:
             digest.update(part.encode() + b"\0")
-        for name, function in {"loss": self.loss, **self.metrics}.items():
+        functions = {"loss": self.loss, **self.metrics}
+        if not legacy and functions["loss"] is not self.loss:
+            functions["train/loss"] = self.loss
+        for name, function in functions.items():
             digest.update(f"{name}\0{describe(function)}\0".encode())
-        for name in SPLITS:
-            if getattr(self, name) is not None:
+        for name, option in self._options.items():
+            digest.update(f"{name}\0{describe(option) if callable(option) else option}\0".encode())
+        for name, data in self._datasets.items():
+            if not isinstance(data, tuple):
+                digest.update(f"{name}\0{len(data)}\0{self._describe_samples(name)}\0".encode())
+            else:
                 for tensor in self.split(name):
                     digest.update(f"{name}\0{tensor.dtype}\0{tuple(tensor.shape)}\0".encode())
                     flat = tensor.detach().cpu().contiguous().view(-1)
                     digest.update(flat.view(torch.uint8).numpy().data)
-        return digest.hexdigest()
+        return (LAZY_PREFIX if self.is_lazy else "") + digest.hexdigest()
+
+    def _describe_samples(self, split: str) -> str:
+        rows = self.spread_rows(split, _HASHED_SAMPLES)
+        first, again = (
+            " ".join(map(hash_batch, self.batches(split, rows, size=4))) for _ in range(2)
+        )
+        # A dataset with a generator of its own does not repeat its samples.
+        return first if first == again else describe_code(type(self.dataset(split)))
+
+    def spread_rows(self, split: str, count: int) -> npt.NDArray[np.int64]:
+        """Return at most ``count`` evenly spaced indices, including the first and last."""
+        samples = self.samples(split)
+        return np.linspace(0, samples - 1, min(samples, count)).astype(np.int64)
 
     def check_batches(
         self, global_batches: Sequence[int], *, allow_batch_norm: bool = False
@@ -175,6 +425,10 @@ class Workload:
                 )
             if isinstance(module, GhostBatchNorm):
                 size = module.ghost_batch
+                if (self.micro_batch or size) % size:
+                    raise UsageError(
+                        f"micro_batch must be a multiple of ghost_batch = {size}, got {self.micro_batch}."
+                    )
                 odd = [batch for batch in global_batches if batch % size]
                 if odd:
                     raise UsageError(
@@ -182,68 +436,132 @@ class Workload:
                         "the batch sizes or ghost_batch."
                     )
 
-    def _default_metrics(self) -> dict[str, PerSample]:
+    def _default_metrics(self) -> dict[str, Any]:
         if self.loss is cross_entropy:
             return {
                 "classification_error": classification_error,
                 "cross_entropy_error": cross_entropy,
             }
-        return {"loss": self.loss}
+        return self._loss_metric
 
     def _check_splits(self) -> None:
-        shape, dtype = self.split("train")[0].shape[1:], self.split("train")[0].dtype
-        for name in SPLITS:
-            if getattr(self, name) is None:
+        shape, dtype = (), None
+        for name, data in self._datasets.items():
+            if not isinstance(data, tuple):
+                if len(data) == 0:
+                    raise UsageError(f"workload.{name} has no samples. Check its path and filters.")
+                next(self.batches(name, self.spread_rows(name, _PROBE_SAMPLES)))
                 continue
-            x, y = self.split(name)
+            x, y = data
+            if name == "train":
+                shape, dtype = x.shape[1:], x.dtype
             if len(x) != len(y) or len(x) == 0:
                 raise UsageError(
                     f"workload.{name} has {len(x)} inputs and {len(y)} targets. The counts must "
                     "be equal and at least 1."
                 )
-            if x.shape[1:] != shape or x.dtype != dtype:
+            if dtype is not None and (x.shape[1:] != shape or x.dtype != dtype):
                 raise UsageError(
                     f"workload.{name} has inputs of shape {tuple(x.shape[1:])}, {x.dtype}, but "
                     f"train has {tuple(shape)}, {dtype}. Preprocess all splits the same way."
                 )
 
+    def _probe(self, model: nn.Module, rows: Iterable[int]) -> tuple[Any, Any]:
+        samples = [(0, int(row)) for row in rows]
+        is_tensors = isinstance(self.train, tuple) and self.collate is None
+        collate = default_collate if is_tensors else self.collate_fn
+        batch = read_batch(self.train, "workload.train", samples, 0, collate)
+        with wrap_user_errors("workload.model, called with a batch of x,"):
+            return self.predict(model, batch)
+
     def _check_functions(self) -> None:
-        x, y = self.split("train")
-        rows = torch.arange(_PROBE_SAMPLES) % len(x)
+        rows = np.arange(_PROBE_SAMPLES) % self.samples("train")
         with wrap_user_errors("workload.model"):
             model = self.build(0).eval()
         if not any(p.requires_grad for p in model.parameters()):
             raise UsageError("workload.model returned a model without trainable parameters.")
         with torch.no_grad():
-            with wrap_user_errors("workload.model, called with a batch of x,"):
-                output = model(x[rows])
-            _check_output(output)
-            with wrap_user_errors("workload.loss"):
-                loss = self.loss(output, y[rows])
-            _check_per_sample("loss", loss, output, y[rows])
-            if not bool(torch.isfinite(loss).all()):
-                raise UsageError(
-                    f"workload.loss returned {loss.tolist()} before any training, so every trial "
-                    "would count as diverged. Check the data, model and loss for values that are "
-                    "not finite."
-                )
-            for name, metric in self.metrics.items():
-                with wrap_user_errors(f"workload.metrics[{name!r}]"):
-                    values = metric(output, y[rows])
-                _check_per_sample(f"metrics[{name!r}]", values, output, y[rows])
-                if bool((values < 0).any()):
-                    raise UsageError(
-                        f"workload.metrics[{name!r}] returned {values.min():g} for a sample. Metrics "
-                        "must be non-negative errors, such as 1 - accuracy, so that evaluation can "
-                        "stop early."
-                    )
+            output, target = self._probe(model, rows)
+            vars(self).update(_has_tensor_output=isinstance(output, Tensor), _has_eval_loss=True)
+            if self.is_stackable:
+                _check_output(output)
+            try:
+                self._check_loss(output, target)
+            except UsageError:
+                if self.is_stackable:
+                    raise
+                vars(self)["_has_eval_loss"] = False
+                self._check_loss(*self._probe(self.build(0).train(), rows))
+            vars(self)["metrics"] = {
+                name: self._check_metric(name, metric, output, target)
+                for name, metric in self.metrics.items()
+            }
+            if self.forward or self.loss_weight or not isinstance(output, Tensor):
+                return
             # Spread the samples out, since neighbors often share a target.
-            rows = torch.linspace(0, len(x) - 1, min(len(x), _COMPARED_SAMPLES)).long()
-            with wrap_user_errors("workload.model, called with a batch of x,"):
-                output = model(x[rows])
-            _check_independent("loss", self.loss, output, y[rows])
-            for name, metric in self.metrics.items():
-                _check_independent(f"metrics[{name!r}]", metric, output, y[rows])
+            count = min(self.micro_batch or _COMPARED_SAMPLES, _COMPARED_SAMPLES)
+            output, target = self._probe(model, self.spread_rows("train", count))
+            if self.has_eval_loss and isinstance(target, Tensor) and len(target) == len(output):
+                _check_independent("loss", self.loss, output, target)
+                for name, metric in self.metrics.items():
+                    if not isinstance(metric, SetMetric | WeightedMean):
+                        _check_independent(f"metrics[{name!r}]", metric, output, target)
+
+    def _check_loss(self, output: Any, target: Any) -> None:
+        with wrap_user_errors("workload.loss"):
+            loss = self.loss(output, target)
+        with wrap_user_errors("workload.loss_weight"):
+            weight = float(self.loss_weight(target)) if self.loss_weight else 1.0
+        if self.loss_weight is None:
+            _check_per_sample("loss", loss, output, target)
+        elif not isinstance(loss, Tensor) or loss.dim():
+            raise UsageError(
+                "With loss_weight, workload.loss must return the mean as a scalar tensor."
+            )
+        if weight and not bool(torch.isfinite(loss).all()):
+            raise UsageError(
+                f"workload.loss returned {loss.tolist()} before any training, so every trial "
+                "would count as diverged. Check the data, model and loss for values that are "
+                "not finite."
+            )
+
+    def _check_metric(self, name: str, metric: Any, output: Any, target: Any) -> Any:
+        """Return the metric as a per-sample function, a ``SetMetric`` or a ``WeightedMean``."""
+        if metric is self.loss:
+            metric = self._loss_metric["loss"]
+        with wrap_user_errors(f"workload.metrics[{name!r}]"), warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # Two samples are too few for many metrics.
+            metric = SetMetric(metric) if is_torchmetric(metric) else metric
+            if isinstance(metric, SetMetric | WeightedMean):
+                accumulator = MetricAccumulator({name: metric})
+                accumulator.update(output, target)
+                return metric
+            values = metric(output, target)
+        if isinstance(values, float) or getattr(values, "ndim", None) == 0:
+            return SetMetric(metric)
+        _check_per_sample(f"metrics[{name!r}]", values, output, target)
+        if bool((values < 0).any()):
+            raise UsageError(
+                f"workload.metrics[{name!r}] returned {values.min():g} for a sample. Metrics "
+                "must be non-negative errors, such as 1 - accuracy, so that evaluation can "
+                "stop early."
+            )
+        return metric
+
+
+def _list_options(function: Any) -> dict[str, Any]:
+    """Return the defaults of a callable's optional arguments."""
+    try:
+        arguments = inspect.signature(function).parameters
+    except (TypeError, ValueError):
+        return {}
+    return {name: a.default for name, a in arguments.items() if a.default is not a.empty}
+
+
+def cast_like(default: object, value: Any) -> Any:
+    """Give a whole number the type of an integer or boolean default. Searches draw only floats."""
+    is_whole = isinstance(value, float) and value.is_integer()
+    return type(default)(value) if is_whole and isinstance(default, int) else value
 
 
 def materialize(data: Split | MapDataset, name: str = "data") -> Split:
@@ -263,16 +581,14 @@ def materialize(data: Split | MapDataset, name: str = "data") -> Split:
             )
         return data
     try:
-        pairs = [data[index] for index in range(len(data))]
-        columns = [torch.stack([torch.as_tensor(p[c]) for p in pairs]) for c in (0, 1)]
+        return stack_pairs([data[index] for index in range(len(data))])
     except Exception as error:  # A user's dataset may raise anything.
         reason = " ".join(str(error).split()) or type(error).__name__
         raise UsageError(
             f"{name} ({type(data).__name__}) cannot be read as (input, target) tensors of one "
-            f"shape: {reason}. Pass (x, y) tensors or a map-style dataset with a fixed transform."
+            f"shape: {reason}. Pass (x, y) tensors or a map-style dataset, and set "
+            "workload.collate if shapes vary."
         ) from error
-    x, y = (c.float() if c.dtype == torch.float64 else c for c in columns)
-    return x, y.long() if y.dtype in (torch.int8, torch.int16, torch.int32) else y
 
 
 def _describe_model(
@@ -305,11 +621,12 @@ def _check_per_sample(name: str, values: object, output: Tensor, target: Tensor)
     if shape == (_PROBE_SAMPLES,):
         return
     hint = (
-        "Use reduction='none'."
+        "Use reduction='none', or set loss_weight to count the items in the mean."
         if shape == ()
         else "Reduce all but the batch axis, for example with values.flatten(1).mean(1)."
     )
-    if shape == _broadcast(output, target) != tuple(output.shape):
+    are_tensors = isinstance(output, Tensor) and isinstance(target, Tensor)
+    if are_tensors and shape == _broadcast(output, target) != tuple(output.shape):
         hint = (
             f"The output {tuple(output.shape)} was broadcast against the target "
             f"{tuple(target.shape)}. Match their shapes, for example with output.squeeze(1)."
