@@ -226,6 +226,17 @@ def test_keep_lr_false_lowers_the_whole_schedule(name, tmp_path):
     assert list(rates.values()) == pytest.approx(list(lower.plain()[1].values())[4:])
 
 
+@pytest.mark.parametrize("options", [{"drop_last": True}, {"limit_steps": 2}])
+def test_a_scheduler_that_shoal_steps_follows_short_epochs(options):
+    model, optimizers, (scheduler,), _ = Script(one_cycle).build()
+    with shoal.init(model, optimizers, scheduler=scheduler) as fleet:
+        for x, _ in fleet.steps(DATA, local_batch=7, max_steps=12, **options):
+            assert scheduler.last_epoch == fleet.step_count
+            fleet.backward(model(x).mean())
+            fleet.step()
+    assert scheduler.last_epoch == 12
+
+
 def test_fp16_skips_the_same_steps_with_exact_sums_and_noise_estimates():
     script = SCRIPTS["fp16"]
     script.check(*run_workers(2, lambda world: script.train(world, deterministic=True)))

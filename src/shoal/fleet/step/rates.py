@@ -117,35 +117,26 @@ class LearningRates:
             self._show(rates)
 
     def _show(self, rates: Sequence[float]) -> None:
-        self._add_new_groups()
         for i, group in enumerate(self._optimizer.param_groups):
             _write(group, rates[i])
             self._shown[i] = _read(group)
 
-    def _written(self) -> list[bool]:
-        # Identity also detects a write that happens to equal the scaled rate.
-        return [
-            (lr := group.get("lr")) is not shown and not (isinstance(lr, Tensor) and lr == shown)
-            for group, _, shown in zip(
-                self._optimizer.param_groups, self.base, self._shown, strict=True
-            )
-        ]
-
     def _detect_writes(self) -> None:
-        if not self.is_user_owned and (
-            any(self._written()) or "initial_lr" in self._optimizer.param_groups[0]
-        ):
-            self._hand_over()
+        self._add_new_groups()
+        if not self.is_user_owned:
+            groups = self._optimizer.param_groups
+            if "initial_lr" in groups[0] or any(map(_is_written, groups, self._shown)):
+                self._hand_over()
 
     def _hand_over(self) -> None:
         if self.is_user_owned:
             return
         self.is_user_owned, self._searched_with = True, None
-        for i, is_written in enumerate(self._written()):
-            group, base, shown = self._optimizer.param_groups[i], self._base[i], self._shown[i]
+        for i, base in enumerate(self.base):
+            group, shown = self._optimizer.param_groups[i], self._shown[i]
             if shown == base:
                 continue
-            if not is_written and "initial_lr" not in group:
+            if not _is_written(group, shown) and "initial_lr" not in group:
                 _write(group, base)
             elif _read(group) != base:
                 logger.warning(
@@ -310,6 +301,12 @@ class LearningRates:
 def _read(group: Mapping[str, Any]) -> float | None:
     lr = group.get("lr")
     return float(lr) if isinstance(lr, Tensor) else lr
+
+
+def _is_written(group: Mapping[str, Any], shown: float | None) -> bool:
+    # Identity also detects a write that happens to equal the scaled rate.
+    lr = group.get("lr")
+    return lr is not shown and not (isinstance(lr, Tensor) and float(lr) == shown)
 
 
 def _write(group: dict[str, Any], rate: float) -> None:
