@@ -9,7 +9,7 @@ REGULAR := not (nightly or gpu or install)
 SLOW := (slow or processes)
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: install demo demo-leader study test test-slow test-all test-install test-gpu nightly bench lint clean
+.PHONY: install demo demo-leader study test test-slow test-all test-install test-gpu nightly bench docs lint clean
 
 install: $(STAMP)
 
@@ -52,9 +52,12 @@ bench: install
 	$(BIN)/python -m benchmarks study
 	$(BIN)/python -m benchmarks sync
 
+docs: install
+	$(BIN)/python docs/generate.py
+
 lint: install
-	$(BIN)/ruff check src tests benchmarks examples
-	$(BIN)/ruff format --check src tests benchmarks examples
+	$(BIN)/ruff check src tests benchmarks examples docs/generate.py
+	$(BIN)/ruff format --check src tests benchmarks examples docs/generate.py
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/pyright
 

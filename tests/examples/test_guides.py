@@ -1,51 +1,132 @@
-"""The examples in the README and the guides run, and their links resolve."""
+"""The docs' examples run, their commands parse, their links resolve and the reference is current."""
 
 import re
+import runpy
+import shlex
 from pathlib import Path
 
 import pytest
 import torch
+import typer
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 import shoal
+from shoal.cli import application
+from shoal.study import load_spec, load_workload
 
 ROOT = Path(__file__).parents[2]
+PAGES = sorted(str(p.relative_to(ROOT)) for p in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 
 
-def find_examples(page):
-    """Return the page's Python blocks that import shoal."""
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), flags=re.DOTALL)
-    return [block for block in blocks if "import shoal" in block]
+def read(page):
+    return (ROOT / page).read_text(encoding="utf-8")
 
 
-def test_the_guide_trains(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    (loop,) = find_examples("docs/elastic.md")
-    exec(compile(loop, "elastic.md", "exec"), {"__name__": "__main__"})
-    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == ["0", "1", "2"]
+def find_blocks(page, language):
+    return re.findall(rf"```{language}\n(.*?)```", read(page), flags=re.DOTALL)
 
 
-def test_the_readme_trains(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (loop,) = find_examples("README.md")
+def select_side(diff, sign):
+    return "\n".join(line[1:] for line in diff.splitlines() if line[:1] in (" ", sign))
+
+
+def run_example(code, **names):
+    try:
+        exec(code, names)
+    finally:
+        if "fleet" in names:
+            names["fleet"].close()
+    return names
+
+
+def make_context():
+    """Build the objects that the guides' fragments assume."""
+    torch.manual_seed(0)
     model = nn.Linear(2, 2)
-    data = (torch.randn(640, 2), torch.randint(0, 2, (640,)))
-    names = {
+    data = TensorDataset(torch.randn(32, 2), torch.randint(2, (32,)))
+    return {
+        "torch": torch,
+        "shoal": shoal,
         "model": model,
         "optimizer": torch.optim.SGD(model.parameters(), lr=0.1),
         "loss_fn": nn.functional.cross_entropy,
         "train_set": data,
         "test_set": data,
-        "metric_fn": lambda model, batch: {"loss": (model(batch[0]).sum(), len(batch[0]))},
+        "loader": DataLoader(data, batch_size=8),
+        "accuracy": lambda m, b: {"accuracy": ((m(b[0]).argmax(1) == b[1]).sum(), len(b[1]))},
     }
-    exec(compile(loop, "README.md", "exec"), names)
-    assert names["fleet"].samples_seen == 10 * 640
-    assert shoal.__name__ in loop and (tmp_path / "model.safetensors").exists()
 
 
-@pytest.mark.parametrize(
-    "page", ["README.md", *(f"docs/{p.name}" for p in (ROOT / "docs").glob("*.md"))]
-)
-def test_relative_links_resolve(page):
-    links = re.findall(r"\]\(([^)#:]+)(?:#[^)]*)?\)", (ROOT / page).read_text())
-    assert all((ROOT / page).parent.joinpath(link).exists() for link in links), links
+DIFFS = find_blocks("docs/porting.md", "diff")
+FRAGMENTS = [
+    *(select_side(diff, "+") for diff in DIFFS if "shoal.init" in diff),
+    *find_blocks("docs/sync-rules.md", "python"),
+]
+
+
+@pytest.fixture(autouse=True)
+def _work_in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def test_readme_example_trains_and_saves():
+    (code,) = find_blocks("README.md", "python")
+    assert run_example(code)["fleet"].samples_seen == 3 * 1024
+    assert Path("model.safetensors").exists()
+
+
+def test_quickstart_example_learns():
+    (code,) = find_blocks("docs/quickstart.md", "python")
+    assert run_example(code)["scores"]["accuracy"] > 0.9
+
+
+def test_ported_loop_equals_the_plain_loop():
+    plain, ported = (run_example(select_side(DIFFS[0], sign), **make_context()) for sign in "-+")
+    assert torch.equal(plain["model"].weight, ported["model"].weight)
+
+
+@pytest.mark.parametrize("index", range(len(FRAGMENTS)))
+def test_fragment_trains(index):
+    trained = run_example(FRAGMENTS[index], **make_context())["model"]
+    assert not torch.equal(trained.weight, make_context()["model"].weight)
+
+
+def test_study_example_loads(tmp_path):
+    Path("regression.py").write_text(find_blocks("docs/studies.md", "python")[0])
+    Path("study.toml").write_text(find_blocks("docs/studies.md", "toml")[0])
+    spec = load_spec("study.toml")
+    workload = load_workload(spec.workload, {}, base=tmp_path)
+    assert spec.goals[0].metric.removeprefix("val/") in workload.metrics
+
+
+def test_commands_and_options_exist():
+    root = typer.main.get_command(application())
+    text = "".join(block for page in PAGES for block in find_blocks(page, "sh"))
+    for line in re.findall(r"^shoal (.*)", text, flags=re.MULTILINE):
+        command, words = root, shlex.split(line, comments=True)
+        while hasattr(command, "commands"):
+            command = command.commands[words.pop(0)]
+        assert command.make_context("shoal", words).params, line
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_links_resolve(page):
+    for path, anchor in re.findall(r"\]\(([^)#:\s]*)(?:#([^)]*))?\)", read(page)):
+        target = (ROOT / page).parent / path if path else ROOT / page
+        assert target.exists()
+        if anchor:
+            headings = re.findall(r"^#+ (.*)", read(target).lower(), flags=re.MULTILINE)
+            assert anchor in [re.sub(r"[^\w -]", "", text).replace(" ", "-") for text in headings]
+
+
+def test_architecture_paths_exist():
+    paths = re.findall(r"`(\w+/[\w/]*\.py)`", read("docs/architecture.md"))
+    assert paths and [path for path in paths if not (ROOT / "src/shoal" / path).exists()] == []
+
+
+@pytest.mark.slow
+def test_reference_is_current():
+    pages = runpy.run_path(str(ROOT / "docs/generate.py"))["render_pages"]()
+    stale = [name for name, text in pages.items() if text != read(f"docs/{name}")]
+    assert not stale, "Run `make docs`."

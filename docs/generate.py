@@ -1,0 +1,134 @@
+"""Generate cli.md and api.md from help texts and docstrings. ``make docs`` runs this."""
+
+import inspect
+import pkgutil
+import re
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import typer
+
+import shoal.cli
+
+NOTICE = "Generated from the source by `make docs`. Do not edit."
+# A module stands for the classes and functions that it exports.
+API = {
+    "Training": ["shoal.init", "shoal.Fleet", "shoal.fleet.training_step.TrainingStep", "shoal"],
+    "Scaling rules": ["shoal.scaling"],
+    "Schedules": ["shoal.schedules"],
+    "Sync rules": ["shoal.sync"],
+    "Studies": ["shoal.study"],
+    "Data": ["shoal.data"],
+    "Reports": ["shoal.report"],
+}
+WITH_MEMBERS = {"Fleet", "TrainingStep", "Rule", "SyncRule", "Exchange"}
+
+
+def format_prose(text: str) -> str:
+    text = re.sub(r":\w+:`~?", "`", text).replace("``", "`")
+    parts = re.sub(r"::$", ":", text, flags=re.MULTILINE).split("`")
+    parts[::2] = [re.sub(r"([*<])(?=\S)", r"\\\1", part) for part in parts[::2]]
+    return "`".join(parts)
+
+
+def format_docstring(text: str | None) -> Iterator[str]:
+    """Convert a Google-style docstring to Markdown blocks."""
+    for block in inspect.cleandoc(text or "").split("\n\n"):
+        heading, _, body = block.partition("\n")
+        body = textwrap.dedent(body)
+        if heading in ("Args:", "Attributes:", "Raises:"):
+            items = re.sub(r"^([\w*, ]+):", r"- `\1`:", body, flags=re.MULTILINE)
+            yield f"{heading}\n\n{format_prose(items)}"
+        elif heading == "Example:":
+            yield f"```pycon\n{body}\n```"
+        elif block:
+            yield block if block.startswith("    ") else format_prose(block)
+
+
+def format_signature(name: str, value: Any) -> str:
+    parts = []
+    for parameter in inspect.signature(value).parameters.values():
+        if parameter.name in ("self", "unknown") or parameter.name.startswith("_"):
+            continue
+        if parameter.kind is parameter.KEYWORD_ONLY and not any(p[0] == "*" for p in parts):
+            parts.append("*")
+        text = str(parameter.replace(annotation=parameter.empty))
+        parts.append(re.sub(r"<function (\S+) at \w+>", r"\1", text))
+    call = textwrap.fill(f"{name}({', '.join(parts)})", 100, subsequent_indent="    ")
+    return f"```python\n{call}\n```"
+
+
+def describe_object(path: str, value: Any, level: int = 3) -> Iterator[str]:
+    name = path.rpartition(".")[2]
+    yield f"{'#' * level} `{path}`"
+    has_signature = inspect.isfunction(value) or inspect.isfunction(value.__init__)
+    if has_signature and name not in WITH_MEMBERS:
+        yield format_signature(name, value)
+    yield from format_docstring(value.__doc__)
+    if name in WITH_MEMBERS:
+        for key, member in vars(value).items():
+            if key[0] != "_" and (inspect.isfunction(member) or isinstance(member, property)):
+                yield from describe_object(f"{name}.{key}", member, level + 1)
+
+
+def find_exports(path: str) -> dict[str, Any]:
+    module = pkgutil.resolve_name(path)
+    if not inspect.ismodule(module):
+        return {path: module}
+    names = getattr(module, "__all__", None) or [
+        name for name, value in vars(module).items() if inspect.getmodule(value) is module
+    ]
+    return {f"{path}.{name}": getattr(module, name) for name in names if name[0] != "_"}
+
+
+def describe_api() -> Iterator[str]:
+    yield " · ".join(f"[{title}](#{title.lower().replace(' ', '-')})" for title in API)
+    seen = set()
+    for title, paths in API.items():
+        yield f"## {title}"
+        for path in paths:
+            for name, value in find_exports(path).items():
+                if (inspect.isclass(value) or inspect.isfunction(value)) and value not in seen:
+                    seen.add(value)
+                    yield from describe_object(name, value)
+
+
+def describe_command(path: str, command: Any) -> Iterator[str]:
+    yield f"## `{path}`"
+    yield from format_docstring(command.help)
+    rows = []
+    for parameter in command.params:
+        if parameter.hidden:
+            continue
+        if parameter.param_type_name == "argument":
+            usage = parameter.metavar or parameter.name.upper()
+        else:
+            usage = ", ".join(parameter.opts + parameter.secondary_opts)
+            if not parameter.is_flag:
+                usage += f" {parameter.metavar or 'VALUE'}"
+        default = "required" if parameter.required else parameter.default
+        default = "" if default is None or default is False else str(default)
+        cells = [f"`{usage}`", default, format_prose(" ".join((parameter.help or "").split()))]
+        rows.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
+    if rows:
+        yield "\n".join(["| Argument | Default | Description |", "|---|---|---|", *rows])
+    for name, subcommand in getattr(command, "commands", {}).items():
+        if not subcommand.hidden:
+            yield from describe_command(f"{path} {name}", subcommand)
+
+
+def render_pages() -> dict[str, str]:
+    command = typer.main.get_command(shoal.cli.application())
+    _, *exit_codes = format_docstring(shoal.cli.__doc__)
+    pages = {
+        "cli.md": ["# CLI reference", NOTICE, *exit_codes, *describe_command("shoal", command)],
+        "api.md": ["# API reference", NOTICE, *describe_api()],
+    }
+    return {name: "\n\n".join(blocks) + "\n" for name, blocks in pages.items()}
+
+
+if __name__ == "__main__":
+    for name, text in render_pages().items():
+        Path(__file__).with_name(name).write_text(text, encoding="utf-8")
