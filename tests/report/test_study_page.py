@@ -339,9 +339,9 @@ def test_boundary_optima_produce_warnings(study: StudyAnalysis):
     changed = replace(study, goals=(replace(study.main, edges=flagged), *study.goals[1:]))
     assert any("boundary of their range: sgd at 1, 4." in note for note in list_warnings(changed))
     assert changed.exit_status == 3
-    said = "\n".join(check_reliability(changed))
-    assert "sgd at batch 4: boundary: lr at its upper side" in said
-    assert "sgd at batch 1: boundary: lr at its lower side" in said and "recenter" in said
+    reported = "\n".join(check_reliability(changed))
+    assert "sgd at batch 4: boundary: lr at its upper side" in reported
+    assert "sgd at batch 1: boundary: lr at its lower side" in reported and "recenter" in reported
     assert format_by_curve([("b", 2), ("a", 4), ("a", 1)]) == "a at 1, 4; b at 2"
 
 

@@ -74,6 +74,6 @@ def test_fixed_shards_are_disjoint_and_each_is_shuffled_anew_every_pass():
         (lambda: ShardedSampler(samples=2, seed=0, workers=3), "of 2 samples for 3 workers"),
     ],
 )
-def test_a_number_out_of_range_is_named(make, message):
+def test_out_of_range_error_names_the_value(make, message):
     with pytest.raises(UsageError, match=message):
         make()

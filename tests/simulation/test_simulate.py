@@ -306,7 +306,7 @@ def test_faulty_worker_never_leads(fault):
     )
 
 
-def test_a_lie_does_harm_unless_followers_verify():
+def test_false_loss_is_harmful_unless_followers_verify():
     bad = {1: (WorkerFault(kind="flip"), WorkerFault(kind="lie", scale=0.0))}
     loss = "cross_entropy_error"
     ends = {}

@@ -318,7 +318,7 @@ def test_plain_csv_with_a_column_per_metric(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "message"),
     [
         ("step,trial,val/x\n0,1,1\n", "no column 'global_batch'"),
         ("step,trial,global_batch\n0,1,1\n", "no metric"),
@@ -327,9 +327,9 @@ def test_plain_csv_with_a_column_per_metric(tmp_path):
         ("step,trial,global_batch,val/x\n0,1,8,1,2,3\n", "evaluations.csv"),
     ],
 )
-def test_broken_csv_is_named(tmp_path, content, said):
+def test_broken_csv_is_named(tmp_path, content, message):
     (tmp_path / "evaluations.csv").write_text(content)
-    with pytest.raises(UsageError, match=said):
+    with pytest.raises(UsageError, match=message):
         import_csv(tmp_path, tmp_path / "out")
     assert not (tmp_path / "out" / "tables").exists()
 
@@ -402,14 +402,14 @@ def test_truncated_csv(tmp_path, wide):
     """Spreadsheets may omit the final newline, but missing cells mean truncation."""
     content = EVALUATIONS.replace("\n", ",=\n").replace("x,=", "x,kind") if wide else EVALUATIONS
     whole = (tmp_path / "evaluations.csv", tmp_path / "whole", 2, "last value")
-    for cut, (path, out, values, said) in (
+    for cut, (path, out, values, message) in (
         (1, whole),
         (7 if wide else 6, (whole[0], tmp_path / "cut", 1, "line skipped")),
     ):
         path.write_text(content[:-cut])
         report = import_csv(tmp_path, out)
         (problem,) = report.problems
-        assert problem.path == str(path) and said in problem.reason
+        assert problem.path == str(path) and message in problem.reason
         assert report.values == values
     (tmp_path / "evaluations.csv").write_text(content)
     (tmp_path / "trials.csv").write_text(TRIALS[: -len(",diverged,9\n")])

@@ -50,7 +50,7 @@ def test_later_rows_are_added_and_parts_merged(tmp_path, monkeypatch):
 
 
 def test_rows_read_twice_count_once(tmp_path):
-    """A journal whose covered bytes were forgotten is read again beside the parts."""
+    """If a journal's compacted offset is lost, its rows are read again in addition to the parts."""
     write_study(tmp_path)
     before = shown(read_study(tmp_path))
     compact(tmp_path)
@@ -74,7 +74,7 @@ def test_archived_journals_hold_every_row(tmp_path):
     for path in (tmp_path / "rows").iterdir():
         assert path.suffix == ".gz"
         assert gzip.decompress(path.read_bytes()) == lines[path.name.split(".")[0]]
-    # The tables can be made again from them.
+    # The tables can be rebuilt from them.
     for path in (tmp_path / "tables").iterdir():
         path.unlink()
     assert shown(read_study(tmp_path)) == before
@@ -172,7 +172,7 @@ def test_killed_compactions_lose_nothing(tmp_path):
     code = textwrap.dedent("""
         import sys
         from shoal.storage import compaction, store
-        store.connect(store.Path("."))  # so that the kill falls into the work, not into imports
+        store.connect(store.Path("."))  # so that the kill hits the compaction and not the imports
         print("ready", flush=True)
         while True:
             print(compaction.compact(sys.argv[1]).number, flush=True)

@@ -195,10 +195,10 @@ def test_a_killed_writer_loses_nothing_it_had_written(tmp_path):
     try:
         assert killed.stdout is not None
         for _ in range(300):
-            said = int(killed.stdout.readline())
+            reported = int(killed.stdout.readline())
         os.kill(killed.pid, signal.SIGKILL)
         killed.wait()
-        said = max([said, *(int(line) for line in killed.stdout if line.endswith("\n"))])
+        reported = max([reported, *(int(line) for line in killed.stdout if line.endswith("\n"))])
         assert other.stdout is not None
         other.stdout.read()
     finally:
@@ -207,5 +207,5 @@ def test_a_killed_writer_loses_nothing_it_had_written(tmp_path):
     first, second = read_study(tmp_path)
     steps = [e.step for e in first.curves[0].evaluations]
     assert steps == list(range(len(steps)))
-    assert len(steps) > said
+    assert len(steps) > reported
     assert len(second.curves[0].evaluations) == EVALUATIONS

@@ -18,7 +18,7 @@ from shoal.testing.sync_formulas import FORMULAS
 
 @dataclass(frozen=True, kw_only=True)
 class Sound(SyncRule[Counters]):
-    """Local SGD again, to be broken below."""
+    """A copy of local SGD that the subclasses below break."""
 
     sync_every: int = 3
 
@@ -75,7 +75,7 @@ class NeverSilent(Sound):
 
 
 class FollowsTheFirst(Sound):
-    """Takes whatever comes first among losses that are not a number."""
+    """Picks the first NaN loss as the best."""
 
     def exchange_round(
         self, state: Counters, x: Tensor, exchange: Exchange, signals: Signals
@@ -88,7 +88,7 @@ class FollowsTheFirst(Sound):
 
 
 class LeavesWhatIsUnused(Sound):
-    """Averages only the numbers that have just had a gradient."""
+    """Averages only the elements that had a gradient in the last step."""
 
     unused: ClassVar[list[Tensor]] = []
 

@@ -192,7 +192,7 @@ def test_three_parameter_groups_are_one_step_each_time() -> None:
     assert exchange.traffic.sent_bytes["mean"] == (1 + 3) * 2 * flat.numel() * 4 - 2 * 9 * 4
 
 
-def test_a_save_at_step_five_of_a_period_of_eight_meets_its_round_at_step_eight() -> None:
+def test_resuming_mid_period_keeps_the_round_schedule() -> None:
     for rule in (
         Leader(sync_every=8, global_sync_every=8),
         LocalSGD(sync_every=8),

@@ -24,7 +24,7 @@ def trained(rule: SyncRule[Any], device: str) -> tuple[Tensor, AuxiliaryState]:
     """Weights after some steps toward zero, and the momentum that was carried along."""
     generator = torch.Generator().manual_seed(1)
     x = torch.randn((WORKERS, 12), generator=generator).to(device)
-    # As in a worker's process, losses and counts are the processor's, and so are an optimizer's counts.
+    # As in a real worker, losses, counts and the optimizer's step counts are on the CPU.
     losses = torch.tensor([0.3, 0.2, 0.7, 0.4], dtype=torch.float64)
     counts = torch.tensor([8.0, 8.0, 4.0, 0.0], dtype=torch.float64)
     signals = Signals(

@@ -97,12 +97,12 @@ PAIRS: dict[str, tuple[object, Callable[[int, int], naive.Trace]]] = {
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 8])
 @pytest.mark.parametrize("name", list(PAIRS))
-def test_the_rule_is_its_formula(name: str, workers: int) -> None:
+def test_rule_matches_its_formula(name: str, workers: int) -> None:
     rule, formula = PAIRS[name]
     found = integer_trace(rule, workers=workers, steps=STEPS)  # pyright: ignore[reportArgumentType]
     expected = formula(workers, STEPS)
     for number, (row, wanted) in enumerate(zip(found, expected, strict=True)):
-        # Three workers, and the products of many steps, round.
+        # Rounding errors come from three workers and from products over many steps.
         assert row == pytest.approx(wanted, rel=1e-12, abs=1e-12), f"step {number}"
         if workers != 3 and number < 8:
             assert row == wanted, f"step {number}"
@@ -121,7 +121,7 @@ def test_last_downpour_worker_keeps_the_pushes_of_departed_workers() -> None:
     outcome = rule.after_step(state, outcome.x[:1] + 100.0, alone, Signals())
     assert outcome.x.tolist() == alone.server.tolist() == [[111.0]]
     for _ in range(20):
-        x = outcome.x * 1.1  # what a server adds up is not this, bit for bit
+        x = outcome.x * 1.1  # the server's sum differs by rounding
         outcome = rule.after_step(outcome.state, x, alone, Signals())
         assert torch.equal(outcome.x, x)
     torch.testing.assert_close(alone.server, x)

@@ -74,7 +74,7 @@ def test_in_place_pull_gives_the_same_bits(
         outcomes.append(rule.after_step(state, x, Follower(leader), signals))
     plain, over = outcomes
     assert torch.equal(plain.x, over.x) and plain.pulls == over.pulls
-    # Only where nothing can come after the pull, and what is there is worth going on from.
+    # Only if the pull is the last operation and the current weights are usable.
     assert (over.x.data_ptr() == starts[1].data_ptr()) is (harm == "none")
 
 
@@ -89,7 +89,7 @@ def test_the_first_round_comes_after_the_last_step_of_the_period_and_nothing_pul
     assert moved == [False, False, True, False, False, True, False]
 
 
-def test_local_pull_first_then_the_global_one_on_what_it_left() -> None:
+def test_local_pull_precedes_the_global_pull() -> None:
     x = torch.tensor([[0.0], [16.0], [100.0], [116.0]])
     rule = Leader(sync_every=1, global_sync_every=2, pull=0.5, global_pull=0.25, groups=2)
     exchange = Stacked(4, groups=rule.groups)
@@ -180,14 +180,14 @@ def liar_round(verify: bool) -> Outcome[LeaderState]:
 def test_a_false_low_loss_does_harm_without_verify_and_none_with_it() -> None:
     assert liar_round(verify=False).x.tolist() == [[100.0], [51.0], [50.5]]
     outcome = liar_round(verify=True)
-    # both refuse it, and the next best leads: the liar too
+    # both reject it, and all workers follow the runner-up
     assert outcome.x.tolist() == [[50.5], [1.5], [1.0]]
     assert [event.kind for event in outcome.events] == ["round", "refused", "refused"]
     assert outcome.state.leader == outcome.events[0].values["leader"] == 2
     assert outcome.events[0].values["margin"] == pytest.approx(0.1)
 
 
-def test_each_group_passes_over_its_own_liar_and_so_does_the_fleet() -> None:
+def test_false_losses_are_rejected_in_groups_and_globally() -> None:
     x = torch.tensor([[100.0], [2.0], [1.0], [200.0], [4.0], [8.0]])
     rule = Leader(
         sync_every=1, global_sync_every=1, pull=0.5, global_pull=1.0, verify=True, groups=2
@@ -333,7 +333,7 @@ def test_a_newcomer_takes_its_donors_place_without_its_losses() -> None:
         ({"anchor": 0.1, "pull": 0.0}, "anchor=0.1 needs pull"),
     ],
 )
-def test_bad_settings_are_one_clear_line(settings: dict[str, object], message: str) -> None:
+def test_bad_settings_give_a_one_line_error(settings: dict[str, object], message: str) -> None:
     with pytest.raises(UsageError, match=message) as caught:
         Leader(**settings)  # pyright: ignore[reportArgumentType]
     assert "\n" not in str(caught.value)
@@ -347,13 +347,13 @@ def test_groups_must_divide_the_workers() -> None:
 def test_the_workers_must_form_the_groups_that_the_rule_asks_for() -> None:
     with pytest.raises(UsageError, match=r"2 groups, but the workers form 1"):
         Leader(groups=2).init(torch.zeros(4, 1), Stacked(4))
-    Leader(groups=2).init(torch.zeros(1, 1), Stacked(1))  # alone it is one all the same
+    Leader(groups=2).init(torch.zeros(1, 1), Stacked(1))  # a single worker is still a leader
 
 
 def test_both_scalings_of_the_pull_are_printed() -> None:
     assert str(pull_scalings(0.1, lr=5e-4)) == "pull fraction 0.1 = penalty weight 200"
-    told = scalings_of(Leader(groups=2, pull=0.5, global_pull=0.25), lr=0.5)
-    assert {name: found.penalty_weight for name, found in told.items()} == {
+    scalings = scalings_of(Leader(groups=2, pull=0.5, global_pull=0.25), lr=0.5)
+    assert {name: found.penalty_weight for name, found in scalings.items()} == {
         "pull": 1.0,
         "global_pull": 0.5,
     }

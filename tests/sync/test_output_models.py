@@ -10,7 +10,7 @@ from shoal.sync import Stacked
 from shoal.sync.output_models import compute_output_weights
 
 
-def test_leader_mean_and_mean_of_the_near() -> None:
+def test_leader_mean_and_near_mean_models() -> None:
     x = torch.tensor([[4.0, 0.0], [0.0, 4.0], [2.0, 2.0], [90.0, 90.0]])
     before = x.clone()
     found = compute_output_weights(x, [0.5, 0.25, 0.26, 7.0], Stacked(4), margin=0.25, step=1)

@@ -25,21 +25,21 @@ class Kept:
     """A minimal served variable."""
 
     def __init__(self) -> None:
-        self.held = VariableState(value=torch.zeros(1, 4), visits=0)
+        self.held = VariableState(value=torch.zeros(1, 4), version=0)
 
     def view(self) -> VariableState:
         return self.held
 
-    def gave(self, visits: int) -> None:
+    def record_pull(self, version: int) -> None:
         pass
 
     def add(self, sender: str, number: int, change: Tensor) -> int:
         self.held = VariableState(
-            value=self.held.value + change, visits=1, counted={sender: number}
+            value=self.held.value + change, version=1, counted={sender: number}
         )
         return 1
 
-    def inherit(self, view: VariableState, met: int) -> None:
+    def accept_handover(self, view: VariableState, met: int) -> None:
         self.held = view
 
 
@@ -73,7 +73,7 @@ def test_slow_variable_checksum_does_not_time_out(
     with connect(server) as client:
         assert client.push("a", 3, torch.ones(1, 4)) == 1
         view = client.fetch(torch.empty(1, 4))
-    assert (view.value.tolist(), view.visits, view.counted) == ([[1.0] * 4], 1, {"a": 3})
+    assert (view.value.tolist(), view.version, view.counted) == ([[1.0] * 4], 1, {"a": 3})
 
 
 @pytest.mark.slow
@@ -87,12 +87,12 @@ def test_slow_snapshot_checksum_does_not_time_out(
 
 
 def test_a_variable_is_handed_over_whole(server: WeightServer) -> None:
-    given = VariableState(value=torch.rand(1, 4), visits=3, counted={"b": 2})
+    given = VariableState(value=torch.rand(1, 4), version=3, counted={"b": 2})
     with connect(server) as client:
         client.hand_over(given, met=1)
         view = client.fetch(torch.empty(1, 4))
     assert torch.equal(view.value, given.value)
-    assert (view.visits, view.counted) == (3, {"b": 2})
+    assert (view.version, view.counted) == (3, {"b": 2})
 
 
 def test_hung_server_times_out(server: WeightServer) -> None:

@@ -166,8 +166,8 @@ def _select_committed(rows: Sequence[Row], events: Sequence[Row]) -> tuple[list[
     from shoal.launcher.summary import NEW_STARTS, committed_rows
 
     whole = [row for row in rows if "row" in row and math.isfinite(to_float(row.get("commits")))]
-    begun = [to_float(row.get("time")) for row in events if row.get("kind") in NEW_STARTS]
-    since = max((time for time in begun if math.isfinite(time)), default=0.0)
+    start_times = [to_float(row.get("time")) for row in events if row.get("kind") in NEW_STARTS]
+    since = max((time for time in start_times if math.isfinite(time)), default=0.0)
     chain = committed_rows(whole, since)
     ids = {row["row"] for row in chain}
     return chain, [row for row in whole if row["row"] in ids]
@@ -386,8 +386,8 @@ def _count_worker_samples(rows: Sequence[Row], micro_batch: int) -> int:
             continue
         begin, end, workers, rank = map(int, values)
         if (end - begin, workers) not in cuts:
-            dealt = shares(end - begin, micro_batch, workers)
-            cuts[end - begin, workers] = [sum(m.stop - m.start for m in own) for own in dealt]
+            assigned = shares(end - begin, micro_batch, workers)
+            cuts[end - begin, workers] = [sum(m.stop - m.start for m in own) for own in assigned]
         total += cuts[end - begin, workers][rank]
     return total
 

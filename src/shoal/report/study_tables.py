@@ -284,7 +284,7 @@ def tabulate_noise_scales(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) 
         if fit is not None and usable:
             verdict = (
                 "within a factor of 10"
-                if scale.foretells(fit.b_crit.value)
+                if scale.predicts(fit.b_crit.value)
                 else "not within a factor of 10"
             )
         rows.append(

@@ -287,7 +287,7 @@ class SimulatedSnapshot:
     done: int
 
 
-class SnapshotExchange(AsyncExchange):
+class SimulatedSnapshotExchange(AsyncExchange):
     """An ``Exchange`` for one worker, backed by the snapshots that existed at its round."""
 
     def __init__(
@@ -324,7 +324,7 @@ class SnapshotExchange(AsyncExchange):
 class SimulatedFetch:
     """Snapshots in transit, with the view and signals of the round that requested them."""
 
-    view: SnapshotExchange
+    view: SimulatedSnapshotExchange
     sources: tuple[int, ...]
     arrival: float
     signals: Signals
@@ -430,7 +430,7 @@ class AsyncLeaderScheduler(AsyncScheduler):
         else:
             self._fetch(row, view, signals)
 
-    def _fetch(self, row: int, view: SnapshotExchange, signals: Signals) -> None:
+    def _fetch(self, row: int, view: SimulatedSnapshotExchange, signals: Signals) -> None:
         """Start snapshot transfers without blocking the worker."""
         cluster, member = self.cluster, self.cluster.members[row]
         size = self._snapshot_bytes()
@@ -445,7 +445,9 @@ class AsyncLeaderScheduler(AsyncScheduler):
             arrival = begin + cost.seconds
         self.exchange.traffic.take()
         sources = tuple(dict.fromkeys(view.wanted))
-        frozen = SnapshotExchange(row, view.members, view.group_of, view.snapshots, view.score)
+        frozen = SimulatedSnapshotExchange(
+            row, view.members, view.group_of, view.snapshots, view.score
+        )
         self._fetches[member.number] = SimulatedFetch(
             view=frozen, sources=sources, arrival=arrival, signals=signals
         )
@@ -478,7 +480,7 @@ class AsyncLeaderScheduler(AsyncScheduler):
         cluster, member = self.cluster, self.cluster.members[row]
         view = fetch.view  # uses the ranks from that round, even if membership has changed
         own_row = cluster.x[row : row + 1]
-        signals = replace(fetch.signals, judge=self._judge(row))
+        signals = replace(fetch.signals, judge=self._make_scorer(row))
         outcome = self.rule.exchange_round(self.states[member.number], own_row, view, signals)
         self._apply_policies(row, outcome, view)
         own_row.copy_(outcome.x)
@@ -493,7 +495,9 @@ class AsyncLeaderScheduler(AsyncScheduler):
             if event.kind in ("replaced", "refused"):
                 cluster.record_event(event.kind, member.ready, step=event.step, **event.values)
 
-    def _apply_policies(self, row: int, outcome: Outcome[Any], view: SnapshotExchange) -> None:
+    def _apply_policies(
+        self, row: int, outcome: Outcome[Any], view: SimulatedSnapshotExchange
+    ) -> None:
         """Apply the momentum and statistics policies after a pull."""
         stack = self.cluster.stack
         policy, statistics = self.rule.momentum_policy, self.rule.statistics_policy
@@ -506,10 +510,10 @@ class AsyncLeaderScheduler(AsyncScheduler):
                 for name, value in view.snapshots[source].buffers.items():
                     stack.buffers[name][row] = value
 
-    def _view(self, row: int) -> SnapshotExchange:
+    def _view(self, row: int) -> SimulatedSnapshotExchange:
         members = self.cluster.members
         here = {member.number for member in members}
-        return SnapshotExchange(
+        return SimulatedSnapshotExchange(
             row,
             [member.number for member in members],
             [member.group for member in members],
@@ -521,10 +525,10 @@ class AsyncLeaderScheduler(AsyncScheduler):
         return replace(
             self.signals[number],
             scores=cluster.scores(self.rule.capabilities.score, row),
-            judge=self._judge(row),
+            judge=self._make_scorer(row),
         )
 
-    def _judge(self, row: int) -> Any:
+    def _make_scorer(self, row: int) -> Any:
         cluster, member = self.cluster, self.cluster.members[row]
 
         def judge(x: Tensor) -> list[float]:

@@ -147,9 +147,9 @@ def forecast_rule(
         return RuleForecast(steps=1, passive_steps=0, reduces=True)
     passive_steps, moves_before, updates_state = 0, False, False
     for step in range(1, _MAX_STEPS + 1):
-        begun = rule.before_step(state, x)
-        is_passive = begun[0] is x and begun[1] is state
-        moves_before = moves_before or begun[0] is not x
+        prepared = rule.before_step(state, x)
+        is_passive = prepared[0] is x and prepared[1] is state
+        moves_before = moves_before or prepared[0] is not x
         state = rule.observe(state, Signals())
         is_due = rule.is_due(state) if rule.period is not None else step >= _COMMIT_STEPS
         if not is_due and not updates_state and not moves_before:

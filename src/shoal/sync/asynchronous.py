@@ -106,11 +106,11 @@ def sync_with_server(
     if bool(finite_rows(x).all()):
         return rule.exchange_round(state, x, exchange, signals)
     fresh = exchange.fetch(0).clone()
-    begun = replace(rule.init(fresh, Stacked(1)), steps=state.steps)
+    initial_state = replace(rule.init(fresh, Stacked(1)), steps=state.steps)
     worker = exchange.members[exchange.ranks[0]]
     return Outcome(
         x=fresh,
-        state=begun,
+        state=initial_state,
         events=(Event(kind="replaced", step=state.steps, values={"worker": worker}),),
         pulls=(Pull(toward="server", fraction=1.0, rows=(0,), replaced=(0,)),),
         is_round=True,

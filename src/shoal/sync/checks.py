@@ -15,12 +15,12 @@ def check_choice(owner: str, field: str, value: object, choices: Sequence[str]) 
 
 
 def check_momentum_policy(owner: str, value: object) -> None:
-    """Refuse an unknown policy for momentum buffers."""
+    """Validate the policy for momentum buffers."""
     check_choice(owner, "momentum_policy", value, ("keep", "reset", "interpolate"))
 
 
 def check_statistics_policy(owner: str, value: object) -> None:
-    """Refuse an unknown policy for BatchNorm statistics."""
+    """Validate the policy for BatchNorm statistics."""
     check_choice(owner, "statistics_policy", value, ("own", "leader", "mean", "recompute"))
 
 

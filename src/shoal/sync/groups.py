@@ -49,7 +49,7 @@ def rebalance_groups(group_of: Sequence[int]) -> tuple[int, ...]:
     The highest ranks leave an oversized group.
 
     Example:
-        >>> rebalance_groups([0, 0, 0, 2])        # group 1 has died out
+        >>> rebalance_groups([0, 0, 0, 2])        # group 1 has no members left
         (0, 0, 1, 2)
     """
     if not group_of:

@@ -55,7 +55,7 @@ RULES: dict[str, type[ShippedRule]] = {
         Independent,
     )
 }
-"""The rules shoal ships, by name."""
+"""The built-in rules by name."""
 
 
 # The state's type depends on the name, so it is not known to the type checker.

@@ -129,7 +129,7 @@ class _RoundWorker:
     def _begin_sync(self, scores: Sequence[float] | None) -> FleetExchange:
         note: dict[str, object] = {
             "score": None if scores is None else float(scores[0]),
-            "visits": self._server_state.visits if self._server_state.value is not None else -1,
+            "visits": self._server_state.version if self._server_state.value is not None else -1,
             "weights": self._transport.address,
         }
         sync_point = self._world.meet(note)

@@ -288,7 +288,7 @@ class WeightServer:
         request.start_reply(200, flat.length_bytes, headers)
         with self._track_upload():
             self._send(request, flat.pieces(0, flat.length_bytes))
-        variable.gave(state.visits)
+        variable.record_pull(state.version)
 
     def _update_variable(self, request: HttpRequest) -> dict[str, int]:
         request.connection.settimeout(self.idle_seconds)
@@ -309,8 +309,8 @@ class WeightServer:
                     number = int(headers["shoal-number"])
                     return {"visits": variable.add(headers["shoal-visitor"], number, value)}
                 state = state_from_headers(value, headers)
-                variable.inherit(state, int(headers["shoal-met"]))
-                return {"visits": state.visits}
+                variable.accept_handover(state, int(headers["shoal-met"]))
+                return {"visits": state.version}
             except VariableMoved:
                 raise HttpError(STATUS_MOVED, "The variable has moved to another worker.") from None
 

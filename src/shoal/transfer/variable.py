@@ -45,12 +45,12 @@ class VariableState:
     """A read-only version of the variable.
 
     Attributes:
-        visits: Number of updates applied.
+        version: Number of updates applied.
         counted: The last sequence number applied for each sender.
     """
 
     value: Tensor
-    visits: int
+    version: int
     counted: Mapping[str, int] = field(default_factory=dict[str, int])
 
 
@@ -65,7 +65,7 @@ class ServedVariable(Protocol):
         """Return the current state, or None if there is none."""
         ...
 
-    def gave(self, visits: int) -> None:
+    def record_pull(self, version: int) -> None:
         """Record that a client has pulled the version with this update count."""
         ...
 
@@ -73,7 +73,7 @@ class ServedVariable(Protocol):
         """Apply an update at most once and return the update count, or raise ``VariableMoved``."""
         ...
 
-    def inherit(self, view: VariableState, met: int) -> None:
+    def accept_handover(self, view: VariableState, met: int) -> None:
         """Take over from a leaving primary that has seen ``met`` sync points.
 
         Raises:
@@ -101,13 +101,13 @@ def checksum(flat: TensorBytes) -> str:
 
 def state_to_headers(view: VariableState) -> dict[str, str]:
     counted = json.dumps(dict(view.counted), separators=(",", ":"))
-    return {"Shoal-Visits": str(view.visits), "Shoal-Counted": counted}
+    return {"Shoal-Visits": str(view.version), "Shoal-Counted": counted}
 
 
 def state_from_headers(value: Tensor, headers: Mapping[str, str]) -> VariableState:
     """Invert :func:`state_to_headers`, given lowercase header names."""
-    visits, counted = int(headers["shoal-visits"]), json.loads(headers["shoal-counted"])
-    return VariableState(value=value, visits=visits, counted=counted)
+    version, counted = int(headers["shoal-visits"]), json.loads(headers["shoal-counted"])
+    return VariableState(value=value, version=version, counted=counted)
 
 
 class VariableClient:
@@ -155,7 +155,7 @@ class VariableClient:
         return self._send("POST", named, change)
 
     def hand_over(self, view: VariableState, met: int) -> None:
-        """Make the server the new primary. See :meth:`ServedVariable.inherit`."""
+        """Make the server the new primary. See :meth:`ServedVariable.accept_handover`."""
         self._send("PUT", {**state_to_headers(view), "Shoal-Met": str(met)}, view.value)
 
     def _send(self, method: str, named: Mapping[str, str], value: Tensor) -> int:

@@ -34,7 +34,7 @@ class GroupBoardLink(BoardLink):
 
     @property
     def group_sizes(self) -> tuple[int, ...]:
-        """Workers that have come to the barrier and are not dead."""
+        """Live workers that have reached the barrier."""
         return tuple(
             sum(board.get(s, 4) > 0 and not board.get(s, 2) for s in range(board.workers))
             for board in self._boards
@@ -116,7 +116,7 @@ def train(
     rounds: list[dict[str, Any]] = []
     _watch(loop, rounds, die)
     numbers = torch.arange(samples)
-    InterGroupLink.announce = _tell_knock  # type: ignore[method-assign]
+    InterGroupLink.announce = _report_join_request  # type: ignore[method-assign]
     fleet.probe(numbers[:8], lambda m, x: (m(x) * len(x), len(x)))
     if getattr(rule, "score", "own") != "probe":
         loop.rounds.score.probe = None
@@ -162,9 +162,9 @@ def train(
     return result
 
 
-def _tell_knock(link: InterGroupLink) -> None:
+def _report_join_request(link: InterGroupLink) -> None:
     """Report that the group has requested its first inter-group sync."""
-    processes.tell("knocks")
+    processes.tell("join request")
 
 
 def _hash(fleet: shoal.Fleet) -> str:

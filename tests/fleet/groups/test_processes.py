@@ -83,21 +83,21 @@ class Groups:
         self.gone.add(which)
 
     def until(self, which: tuple[int, int], step: int) -> None:
-        self._hear(which, lambda said: said[0] == "step" and said[1] >= step)
+        self._hear(which, lambda message: message[0] == "step" and message[1] >= step)
 
-    def until_it_knocks(self, which: tuple[int, int]) -> None:
+    def until_join_request(self, which: tuple[int, int]) -> None:
         """Wait until the group requests an inter-group sync."""
-        self._hear(which, lambda said: said == "knocks")
+        self._hear(which, lambda message: message == "join request")
 
     def begun_at(self, which: tuple[int, int]) -> int:
         """The step at which a worker entered its first epoch."""
-        return self._hear(which, lambda said: said[0] == "epoch")[2]
+        return self._hear(which, lambda message: message[0] == "epoch")[2]
 
     def _hear(self, which: tuple[int, int], is_it: Callable[[Any], bool]) -> Any:
         while True:
-            said = self.workers[which].message(60)
-            if is_it(said):
-                return said
+            message = self.workers[which].message(60)
+            if is_it(message):
+                return message
 
     def finish(self, seconds: float = 90.0) -> dict[tuple[int, int], dict[str, Any]]:
         """Collect all results, and check that each group's members agreed after every step."""
@@ -154,7 +154,7 @@ def test_two_groups_of_two(groups: Any, tmp_path: Path) -> None:
         )
         assert seen == Counter(range(SAMPLES)), epoch
     assert {r["samples_seen"] for r in found.values()} == {4 * SAMPLES // 2}
-    # All began with the first worker's weights, wherever they were.
+    # All groups started from the first worker's weights.
     for result in found.values():
         assert max(result["weights"]) <= 1.0
     # Group 1 has a handicap in its loss, so it follows: x + pull (z - x), and the leader stays.
@@ -165,7 +165,7 @@ def test_two_groups_of_two(groups: Any, tmp_path: Path) -> None:
         assert row["leader"] == following[step]["leader"] == [0]
         assert row["after"] == row["before"]
         assert following[step]["after"] == (x + (z - x) * PULL).tolist()
-    # What is delivered is the leader's model, and one worker of the fleet writes it.
+    # The output model is the leader's, and exactly one worker writes it.
     assert [found[which]["primary"] for which in ids] == [True, False, False, False]
     from safetensors.torch import load_file
 
@@ -174,7 +174,7 @@ def test_two_groups_of_two(groups: Any, tmp_path: Path) -> None:
     assert load_file(saved)["weight"].tolist() == found[ids[0]]["weights"]
 
 
-def meetings(
+def shared_rounds(
     one: dict[str, Any], other: dict[str, Any]
 ) -> list[tuple[dict[str, Any], dict[str, Any]]]:
     """Rounds in which both took part."""
@@ -200,29 +200,29 @@ def test_a_rank_0_that_dies_in_a_round_costs_its_group_that_round(
 ) -> None:
     """It dies before the inter-group sync, or before broadcasting the result."""
     run = groups()
-    doomed, heir, other = (group, 0), (group, 1), (1 - group, 0)
+    doomed, successor, other = (group, 0), (group, 1), (1 - group, 0)
     for which in [(g, s) for g in (0, 1) for s in (0, 1)]:
         own = {"die": (moment, 2)} if which == doomed else {}
         run.start(which[0], epochs=5, hold_at=9 if which[0] != group else None, **own)
     run.open()
     run.dies(doomed)
-    run.until(heir, 10)
+    run.until(successor, 10)
     found = run.finish()
-    (lost,) = lost_of(found[heir])
+    (lost,) = lost_of(found[successor])
     assert lost["step"] == 8
     assert [lost_of(found[1 - group, s]) for s in (0, 1)] == [[], []]
-    mine, theirs = rounds_of(found[heir]), rounds_of(found[other])
+    mine, theirs = rounds_of(found[successor]), rounds_of(found[other])
     assert 8 not in mine and 4 in mine and len(mine) >= 3
     if moment == "between":
-        # The other group held that round with the one that died, of whom the heir knows nothing.
+        # The other group completed that round with the dead rank 0. Its successor has no record of it.
         assert theirs[8]["groups"] == [0, 1]
         assert theirs[8]["sync_key"] not in {row["sync_key"] for row in mine.values()}
         if group == 0:  # whose weights may not have been fetched before it died
             was_lost = theirs[8]["kinds"] == ["lost_round"]
             there = theirs[8]["before"] if was_lost else pulled(theirs[8], lost["after"])
             assert theirs[8]["after"] == there
-    # From its next round on the group takes part again; its weights were no half pull.
-    pairs = meetings(found[0, group == 0], found[1, group == 1])
+    # The group takes part in the next round, and no partial pull reached its weights.
+    pairs = shared_rounds(found[0, group == 0], found[1, group == 1])
     assert any(row["step"] > 8 for row, _ in pairs)
     for leader, follower in pairs:
         assert leader["groups"] == [0, 1]
@@ -232,7 +232,7 @@ def test_a_rank_0_that_dies_in_a_round_costs_its_group_that_round(
 
 
 def test_a_group_that_was_lost_comes_back_with_the_leaders_weights(groups: Any) -> None:
-    """Uneven groups; the smaller one is killed whole while the larger goes on, and one worker returns."""
+    """With uneven groups, kill the smaller one while the larger trains, then restart one worker."""
     run = groups()
     ids = [run.start(g, epochs=8, hold_at=14) for g in (0, 0, 1)]
     run.open()
@@ -240,7 +240,7 @@ def test_a_group_that_was_lost_comes_back_with_the_leaders_weights(groups: Any) 
     run.kill(ids[2])
     run.until(ids[0], 14)
     back = run.start(1, epochs=8)
-    run.until_it_knocks(back)  # two steps before the others' round
+    run.until_join_request(back)  # two steps before the others' round
     run.go_on()
     found = run.finish()
     first, *_ = found[back]["rounds"]
@@ -248,8 +248,8 @@ def test_a_group_that_was_lost_comes_back_with_the_leaders_weights(groups: Any) 
     (led,) = [r for r in rounds_of(found[ids[0]]).values() if r["sync_key"] == first["sync_key"]]
     assert led["step"] >= 16
     assert first["after"] == led["before"] == led["after"]
-    # It goes on where the others are in their parts, and follows in the next round.
-    pairs = meetings(found[ids[0]], found[back])
+    # It resumes at the other groups' offset and follows the leader in the next round.
+    pairs = shared_rounds(found[ids[0]], found[back])
     assert pairs
     for leader, follower in pairs:
         assert follower["after"] == pulled(follower, leader["before"])
@@ -312,21 +312,21 @@ def test_membership_can_change_while_waiting_for_a_slower_group(groups: Any) -> 
     run.start(0, epochs=6)
     slow = run.start(1, epochs=6, hold_at=6)
     run.open()
-    run.until((0, 0), 7)  # it comes to the round at step 8 at once, group 1 not before all is done
+    run.until((0, 0), 7)  # it reaches the round at step 8 at once; group 1 arrives only at the end
     joiner = run.start(0, epochs=6)
     run.boards[0].ask_to_leave(0)
     assert run.workers[0, 0].wait(30) == 0
     run.boards[0].mark_dead(0)
     run.gone.add((0, 0))
-    # The wait was given up with it; the joiner comes in it, or in the next one.
+    # The wait was aborted too. The joiner is admitted in this wait or the next.
     until(lambda: run.boards[0].commits(joiner[1]) > 0, "the joiner as a member")
     run.go_on()
     assert run.begun_at(joiner) in (8, 12)
     found = run.finish()
     assert [row["step"] for row in lost_of(found[0, 1])] == [8]
     assert {r["samples_seen"] for r in found.values()} == {6 * SAMPLES // 2}
-    assert len(meetings(found[0, 1], found[slow])) >= 2
-    # Every sample once an epoch by whoever was there; of the first two epochs some were the leaver's.
+    assert len(shared_rounds(found[0, 1], found[slow])) >= 2
+    # Each sample is trained once per epoch. The leaver trained some in the first two epochs.
     for epoch in range(2, 6):
         drawn = [n for r in found.values() for e, ns in r["drawn"] if e == epoch for n in ns]
         assert Counter(drawn) == Counter(range(SAMPLES))
@@ -383,7 +383,7 @@ RULES = [
 @pytest.mark.parametrize("rule", RULES, ids=repr)
 def test_every_rule_acts_between_groups(groups: Any, rule: Any) -> None:
     """All members of a group agree in everything after every step, and a whole group returns."""
-    # A rule without rounds meets every 64 steps, for the sake of those that come.
+    # A rule without rounds still has a sync point every 64 steps, to admit joiners.
     epochs = 6 if rule.period else 16
     run = groups()
     held = {"hold_at": 12, "hold_seconds": 0.2}

@@ -41,7 +41,7 @@ for epoch in fleet.epochs({EPOCHS}):
         fleet.backward(model(batch))
         fleet.step()
         if not (here / "finish").exists():
-            # The run lasts until a replacement has come, which has torch to import.
+            # The run must last until the replacement has imported torch and joined.
             time.sleep(0.1 if fleet.step_count < 24 else 0.3)
 own = fleet.evaluate(torch.arange({SAMPLES}), lambda m, x: {{"w": (m.weight[x].sum(), len(x))}})
 best = fleet.evaluate(
@@ -84,7 +84,7 @@ def test_a_group_is_lost_and_its_replacement_begins_with_the_leaders_weights(
     (entered,) = one.until_events("group_entered", 1)
     assert (entered["group"], entered["worker"]) == (1, "w2")
     assert entered["untrained_samples"] > 0 and entered["step"] > 20
-    # Two rounds and more are held by both groups.
+    # Both groups take part in at least two rounds.
     begun = len(one.events("round"))
     until(lambda: len(one.events("round")) >= begun + 2, "rounds of both groups")
     one.finish()
@@ -93,7 +93,7 @@ def test_a_group_is_lost_and_its_replacement_begins_with_the_leaders_weights(
     assert sorted(found) == ["w0", "w2"]
     assert [found[name]["primary"] for name in ("w0", "w2")] == [True, False]
     assert found["w0"]["samples"] == EPOCHS * SAMPLES // 2
-    # Group 1 has a handicap in its loss, so the leader is group 0, whose model is delivered.
+    # Group 1's loss is inflated, so group 0 leads and provides the output model.
     from safetensors.torch import load_file
 
     assert load_file(tmp_path / "model.safetensors")["weight"].tolist() == found["w0"]["weight"]
@@ -108,7 +108,7 @@ def test_a_group_is_lost_and_its_replacement_begins_with_the_leaders_weights(
     assert [group["times_empty"] for group in summary["groups"]] == [0, 1]
 
 
-def test_a_group_whose_loss_is_not_finite_begins_again_and_the_run_goes_on(run: Any) -> None:
+def test_group_with_nonfinite_loss_restarts_and_the_run_continues(run: Any) -> None:
     bad = "fleet.backward(model(batch) * (float('nan') if name == 'w1' and fleet.step_count == 6 else 1))"
     one = run(TRAIN.replace("fleet.backward(model(batch))", bad), "--groups", "2", "--workers", "2")
     (entered,) = one.until_events("group_entered", 1)
@@ -119,8 +119,8 @@ def test_a_group_whose_loss_is_not_finite_begins_again_and_the_run_goes_on(run: 
     assert ended == {"w0": (0, "finished"), "w1": (65, "diverged"), "w2": (0, "finished")}
     found = ends(one)
     assert sorted(found) == ["w0", "w2"]
-    assert max(found["w2"]["weight"]) <= 1.0  # it had the leader's
-    # Both groups are on this machine; each worker tells what all rounds have cost.
+    assert max(found["w2"]["weight"]) <= 1.0  # it had the leader's weights
+    # Both groups are on this machine. Each worker reports the traffic of all rounds.
     for row in one.events("round"):
         assert row["payload_by_link"] == {"intra": row["payload_bytes"], "inter": 0}
     totals = {row["worker"]: row for row in one.events("rounds")}

@@ -30,7 +30,7 @@ from shoal.transfer.shm import SharedTensorPool
 from tests.fleet.real_fleet import FailsOnce
 
 HOLD_SECONDS = 30.0
-"""A fleet waits no longer than this for somebody to come or to go."""
+"""How long a fleet waits for a worker to join or leave."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,7 +90,7 @@ class Job:
 
     @property
     def is_changing(self) -> bool:
-        """Whether workers come or go."""
+        """Whether any worker joins or leaves."""
         return bool(self.enters or self.leaves or self.quits) or self.falls_silent is not None
 
 
@@ -130,7 +130,7 @@ class Net(nn.Module):
 
 
 def data(samples: int) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Inputs, labels, and which sample it is."""
+    """Return inputs, labels and sample indices."""
     generator = torch.Generator().manual_seed(3)
     x = torch.randn(samples, 6, generator=generator)
     y = (x @ torch.randn(6, 3, generator=generator)).argmax(1)
@@ -153,7 +153,7 @@ def in_turn(board: str, slot: int, jobs: Sequence[Job], workers: int) -> None:
 
 def take_part(board: str, slot: int, job: Job, workers: int) -> dict[str, Any]:
     """Run one worker in one fleet."""
-    # The names of files; no supervisor tells this process apart from the others.
+    # Without a supervisor, the worker needs an explicit name for its files.
     os.environ["RANK"] = str(slot)
     late = slot in job.enters
     if late:
@@ -205,7 +205,7 @@ class Life:
         except SystemExit:
             return self._result("left")
         except Mistake:
-            # It has other things to do, and the others go on to their end meanwhile.
+            # The worker stays alive while the others finish.
             _await(Path(f"{self.board}.ended"))
             return self._result("caught")
         except UsageError as error:
@@ -423,7 +423,7 @@ def _die_lending(number: int) -> None:
 
 
 def _die_in_transfer(number: int) -> None:
-    """SIGKILL as soon as the first bytes of this worker's broadcast of that number are out on the network."""
+    """SIGKILL this worker once the given broadcast has sent its first bytes."""
     broadcast, calls = HttpTransport.broadcast, 0
 
     def deadly(self: HttpTransport, row: Any, line: Any, meeting: Any, key: str) -> Any:

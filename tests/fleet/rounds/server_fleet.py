@@ -72,7 +72,7 @@ def take_part(address: str, name: str, task: Task, directory: str) -> dict[str, 
         "steps": steps,
         "seen": fleet.samples_seen,
         "center": served["center"].model.counts.tolist() if "center" in served else [],
-        "visits": fleet._rounds.server_state.visits,
+        "visits": fleet._rounds.server_state.version,
     }
     fleet.close()
     return result

@@ -137,7 +137,7 @@ class SupervisedFleet:
         return torch.frombuffer(bytearray(raw), dtype=torch.int64) if raw else torch.empty(0)
 
     def until_steps(self, more: int, *names: str) -> None:
-        """Wait until each of these workers has made so many more steps."""
+        """Wait until each of these workers has taken the given number of further steps."""
         size = self.task.local_batch
         wanted = {name: len(self.rows(name)) + more * size for name in names}
 
@@ -149,7 +149,7 @@ class SupervisedFleet:
         until(all_there, f"{more} steps of {names}")
 
     def leave(self, name: str) -> dict[str, Any]:
-        """Ask a worker to leave, and see it go."""
+        """Ask a worker to leave and wait until it has."""
         self.registry.request_leave(name)
         return self.result(name)
 

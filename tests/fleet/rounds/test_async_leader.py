@@ -72,8 +72,10 @@ class Worker:
             transport=ChainTransport(world),
             wire="full",
         )
-        meeting = Meeting(Membership(names=(name,), ranks=(0,), token="t"), {name: {}}, frozenset())
-        exchange = self.rounds.exchange(meeting, frozenset(), "key")
+        sync_point = Meeting(
+            Membership(names=(name,), ranks=(0,), token="t"), {name: {}}, frozenset()
+        )
+        exchange = self.rounds.exchange(sync_point, frozenset(), "key")
         self.rounds.admit(exchange, frozenset(), is_new=False)
         self.server = WeightServer("127.0.0.1", TOKEN, 5.0)
         self.puller = BackgroundFetcher(TOKEN, idle_seconds=5.0)
@@ -133,7 +135,7 @@ def fleet() -> Iterator[Any]:
 
 def test_a_follower_is_pulled_toward_the_best(fleet: Any) -> None:
     first, second = fleet(2)
-    assert first.turn(1.0, loss=0.5) == []  # nobody else is known
+    assert first.turn(1.0, loss=0.5) == []  # no peer is known yet
     assert second.turn(3.0, loss=0.9) == ["round"]
     assert second.weight == 2.0
     assert first.turn(1.0, loss=0.4) == ["round"]
@@ -175,7 +177,7 @@ def test_last_worker_checkpoints_its_own_model(fleet: Any) -> None:
     first.turn(1.0, loss=0.5)
     second.turn(3.0, loss=0.9)
     assert second.rounds.leader_snapshot is not None
-    del second.follower._board.kept["w0"]  # as when its process has ended
+    del second.follower._status_store.kept["w0"]  # as when its process has ended
     second.turn(2.0, loss=0.9)
     assert second.rounds.leader_snapshot is None
 
@@ -267,9 +269,9 @@ def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
         return answered
 
     fakes: Any = SimpleNamespace(lease=lease), accounts, SimpleNamespace(clock=clock)
-    board, here, executor = fakes
+    lease_store, here, executor = fakes
     own = RemoteLeaseClient(
-        board,
+        lease_store,
         "w0",
         here,
         executor,
@@ -277,7 +279,7 @@ def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
         RunRecorder(SingleWorld(), name="w0", run_dir=None, owns_events=False),
         period=16,
         lost="again",
-        patience_seconds=1.0,
+        timeout_seconds=1.0,
     )
     own.begin_period(["w0", "w1"], token="t", global_batch=2 * size)
     cut = Batching(
@@ -333,7 +335,7 @@ def test_late_sample_counts_do_not_shift_a_lone_workers_schedule() -> None:
         Mock(),
         period=4,
         lost="again",
-        patience_seconds=1.0,
+        timeout_seconds=1.0,
     )
     leases.begin_period(["w0"], token="t", global_batch=4)
     for step in range(1, 9):

@@ -65,7 +65,9 @@ def test_a_leaders_weights_enter_each_host_once() -> None:
     lines: list[list[int]] = []
 
     class Told(ChainTransport):
-        def broadcast(self, row: Tensor, line: Sequence[int], meeting: Meeting, key: str) -> Tensor:
+        def broadcast(
+            self, row: Tensor, line: Sequence[int], sync_point: Meeting, key: str
+        ) -> Tensor:
             lines.append(list(line))
             return row
 
@@ -131,28 +133,28 @@ def test_workers_share_one_target_after_a_sync_without_a_round() -> None:
     notes = {"w0": {"since": 12}, "w1": {"since": 100}, "w2": {"since": 3}}
     targets = set()
     for rank, name in enumerate(names):
-        board = FakeBoard()
-        trigger, rounds = TotalCountTrigger(board), FakeRounds(Leader())
+        counter = FakeStepCounter()
+        trigger, rounds = TotalCountTrigger(counter), FakeRounds(Leader())
         rounds.since = notes[name]["since"]
-        meeting = Meeting(Membership(names=names, ranks=(rank,), token="t"), notes, frozenset())
+        sync_point = Meeting(Membership(names=names, ranks=(rank,), token="t"), notes, frozenset())
         assert not trigger.is_due(rounds, [12, 100, 3], before=3)
-        trigger.begin(rounds, "key", meeting)
-        targets.add(board.target)
+        trigger.begin(rounds, "key", sync_point)
+        targets.add(counter.target)
         assert trigger.is_due(rounds, [12, 100, 80], before=3)
-        trigger.begin(rounds, "next", meeting)
-        assert board.target == 3 * 64
+        trigger.begin(rounds, "next", sync_point)
+        assert counter.target == 3 * 64
     assert targets == {3 * 64 - 115}
 
 
 class FakeRounds:
-    """What a trigger looks at."""
+    """The driver state that a trigger reads."""
 
     def __init__(self, rule: SyncRule[Any]) -> None:
         self.rule, self.since = rule, 0
 
 
-class FakeBoard:
-    """Notes the target of the present round."""
+class FakeStepCounter:
+    """Records the target of the current round."""
 
     def begin_round(self, key: str, target: int, members: Sequence[str] = ()) -> None:
         self.target = target
@@ -289,7 +291,7 @@ def test_state_not_initialized_to_zero_is_not_momentum(
     [torch.optim.NAdam, torch.optim.Rprop, torch.optim.ASGD, torch.optim.Adam],
     ids=lambda kind: kind.__name__,
 )
-def test_a_parameter_that_others_alone_have_used_can_be_trained_here_later(
+def test_parameter_first_used_by_peers_can_be_trained_locally(
     kind: type[torch.optim.Optimizer],
 ) -> None:
     """Receiving its momentum must leave the optimizer state complete."""
@@ -306,7 +308,7 @@ def test_a_parameter_that_others_alone_have_used_can_be_trained_here_later(
         one.zero_grad()
         one[2](torch.ones(5, 4)).square().sum().backward()
         updates.step()
-    assert torch.equal(model[2].weight, plain[2].weight), "as if it had begun by itself"
+    assert torch.equal(model[2].weight, plain[2].weight), "as if it had trained alone"
 
 
 def test_parameters_that_no_optimizer_updates_have_no_momentum() -> None:

@@ -20,18 +20,18 @@ from tests.fleet.rounds.thread_fleet import ThreadFleet, Worker
 
 def test_workers_with_other_learning_rates_are_equal_after_an_average() -> None:
     """A slow worker is behind in its schedule, and a smaller batch has another rate."""
-    crew = ThreadFleet([nn.Linear(3, 2) for _ in range(2)], SlowMo(sync_every=1))
-    crew.meet(lambda worker, exchange: None)
+    fleet = ThreadFleet([nn.Linear(3, 2) for _ in range(2)], SlowMo(sync_every=1))
+    fleet.meet(lambda worker, exchange: None)
 
     def turn(worker: Worker, exchange: FleetExchange) -> torch.Tensor:
         worker.rounds.round(exchange)
         return worker.rounds.flat.flat.clone()
 
     for rates in ((0.1, 0.2), (0.3, 0.2), (0.3, 0.1)):
-        for worker, lr in zip(crew.workers, rates, strict=True):
+        for worker, lr in zip(fleet.workers, rates, strict=True):
             worker.rounds.flat.flat.add_(lr)
             worker.rounds.observe(lr=lr, loss=1.0, samples=1)
-        one, other = crew.meet(turn)
+        one, other = fleet.meet(turn)
         assert torch.equal(one, other)
 
 
@@ -53,13 +53,13 @@ class Coded(nn.Module):
 
 def led(**settings: Any) -> ThreadFleet:
     """Three workers that have made a step; the last one leads."""
-    crew = ThreadFleet(
+    fleet = ThreadFleet(
         [Coded(number) for number in range(3)], Leader(sync_every=1, pull=0.5, **settings)
     )
-    crew.meet(lambda worker, exchange: None)
-    for worker in crew.workers:
+    fleet.meet(lambda worker, exchange: None)
+    for worker in fleet.workers:
         worker.rounds.observe(lr=0.1, loss=1.0 - 0.1 * worker.rank, samples=1)
-    return crew
+    return fleet
 
 
 @pytest.mark.parametrize(("which", "whose"), [("leader", 2.0), ("mean", 0.0), ("near", 0.0)])
@@ -71,39 +71,39 @@ def test_output_model_includes_the_leaders_buffers(which: Which, whose: float) -
         assert isinstance(served, Coded) and served.numbers == {whose}
         return dict(served.state_dict())
 
-    crew = led()
-    first, *others = crew.meet(deliver)
+    fleet = led()
+    first, *others = fleet.meet(deliver)
     assert all(torch.equal(first[name], other[name]) for other in others for name in first)
-    assert [worker.model.numbers for worker in crew.workers] == [{0.0}, {1.0}, {2.0}], "untouched"
+    assert [worker.model.numbers for worker in fleet.workers] == [{0.0}, {1.0}, {2.0}], "untouched"
 
 
 def test_buffers_follow_the_statistics_policy() -> None:
     for policy, expected in (("own", [0.0, 1.0, 2.0]), ("leader", [2.0, 2.0, 2.0])):
-        crew = led(statistics_policy=policy)
-        crew.meet(lambda worker, exchange: worker.rounds.round(exchange))
-        assert [worker.model.numbers for worker in crew.workers] == [{one} for one in expected]
+        fleet = led(statistics_policy=policy)
+        fleet.meet(lambda worker, exchange: worker.rounds.round(exchange))
+        assert [worker.model.numbers for worker in fleet.workers] == [{one} for one in expected]
 
 
 def test_a_worker_that_is_replaced_whole_gets_the_leaders_buffers() -> None:
-    crew = led()
-    crew.workers[1].rounds.flat.flat.fill_(torch.nan)
-    crew.meet(lambda worker, exchange: worker.rounds.round(exchange))
-    assert [worker.model.numbers for worker in crew.workers] == [{0.0}, {2.0}, {2.0}]
+    fleet = led()
+    fleet.workers[1].rounds.flat.flat.fill_(torch.nan)
+    fleet.meet(lambda worker, exchange: worker.rounds.round(exchange))
+    assert [worker.model.numbers for worker in fleet.workers] == [{0.0}, {2.0}, {2.0}]
 
 
 def test_worker_that_alone_lost_the_leader_skips_the_round() -> None:
-    crew = ThreadFleet([nn.Linear(3, 2) for _ in range(6)], Leader(sync_every=1, pull=0.5))
-    crew.meet(lambda worker, exchange: None)
-    for worker in crew.workers:
+    fleet = ThreadFleet([nn.Linear(3, 2) for _ in range(6)], Leader(sync_every=1, pull=0.5))
+    fleet.meet(lambda worker, exchange: None)
+    for worker in fleet.workers:
         worker.rounds.observe(lr=0.1, loss=float(worker.rank), samples=1)
-    unlucky, awaited = crew.workers[-1], list[int]()
+    unlucky, awaited = fleet.workers[-1], list[int]()
 
-    def broadcast(row: torch.Tensor, line: Sequence[int], meeting: Meeting, key: str) -> Any:
+    def broadcast(row: torch.Tensor, line: Sequence[int], sync_point: Meeting, key: str) -> Any:
         awaited.append(line[0])
         raise LeaderLost(line[0], "it was killed")
 
     unlucky.rounds.transport.broadcast = broadcast  # type: ignore[method-assign]
-    events = crew.meet(lambda worker, exchange: worker.rounds.round(exchange))
+    events = fleet.meet(lambda worker, exchange: worker.rounds.round(exchange))
     assert [one.kind for found in events for one in found] == ["round"] * 5 + ["lost_round"]
     assert awaited == [0, 1]
     assert unlucky.rounds.since == 0

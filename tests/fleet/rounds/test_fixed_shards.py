@@ -36,7 +36,7 @@ class Fleet:
             micro_batch=local_batch,
         )
         self.used: dict[str, list[int]] = {}
-        self.meetings = 0
+        self.sync_count = 0
 
     @property
     def pool(self) -> ReplicatedLeases:
@@ -53,15 +53,19 @@ class Fleet:
             name: {"period": pool.period if name in drawn else "-", "drawn": drawn.get(name, 0)}
             for name in names
         }
-        meeting = Meeting(Membership(names=tuple(names), ranks=(0,), token="t"), notes)
+        sync_point = Meeting(Membership(names=tuple(names), ranks=(0,), token="t"), notes)
         known = [name for name in names if name in drawn]
-        self.assigner.commit(meeting, known, together=False)
-        self.meetings += 1
+        self.assigner.commit(sync_point, known, together=False)
+        self.sync_count += 1
         global_batch = self.cut.policy.global_batch(self.cut.local_batch, len(names))
         self.assigner.assign(
-            self.cut, meeting, global_batch=global_batch, steps=steps, period=str(self.meetings)
+            self.cut,
+            sync_point,
+            global_batch=global_batch,
+            steps=steps,
+            period=str(self.sync_count),
         )
-        # As it travels to newcomers and into checkpoints.
+        # Round-trip the state, as healing and checkpoints do.
         kept = json.loads(json.dumps(self.assigner.state_dict(self.assigner.seen)))
         self.assigner.load_state_dict(kept)
 
@@ -120,9 +124,9 @@ def test_shards_stay_disjoint_and_accounted_under_membership_changes(
         pool = fleet.pool
         trained = [position for rows in fleet.used.values() for position in rows]
         assert len(trained) == len(set(trained)) == pool.allocator.used
-        dealt = sum(fleet.held(name) for name in names)
-        assert dealt > 0, "as long as there are workers the run goes on"
-        assert pool.cursor + dealt + pool.count_free() == pool.epoch_span[1]
+        assigned = sum(fleet.held(name) for name in names)
+        assert assigned > 0, "as long as there are workers the run continues"
+        assert pool.cursor + assigned + pool.count_free() == pool.epoch_span[1]
         assert fleet.assigner.parts is not None
         parts_held = fleet.assigner.parts.held
         for name, spans in pool.allocator.leases.items():
@@ -139,7 +143,7 @@ def test_abandoned_shard_goes_to_a_joiner_or_is_discarded() -> None:
     fleet = Fleet(24, local_batch=4)
     fleet.meet(["w0", "w1", "w2"], {})
     fleet.meet(["w0", "w1"], {"w0": 8, "w1": 8})
-    # Nobody has part 2: with the others' 8 samples each the epoch is over.
+    # Shard 2 has no owner, so the epoch ends after 8 samples from each of the others.
     assert (fleet.pool.allocator.used, fleet.pool.allocator.discarded, fleet.pool.epoch) == (
         16,
         8,

@@ -35,7 +35,7 @@ def some_spans(draw: st.DrawFn) -> list[Span]:
     return found
 
 
-# What becomes of a worker's lease: drawn to the end, in part, announced lost, or nobody heard of it.
+# A lease is drawn fully, drawn partly, reported lost, or never reported.
 FATES = ("all", "some", "gone", "silent")
 TURN = st.fixed_dictionaries(
     {
@@ -70,10 +70,10 @@ class History:
         everything = [position for part in held.values() for position in part]
         assert len(everything) == len(set(everything)), "leases are disjoint"
         assert all(position // pool.samples == epoch for position in everything)
-        # As it travels to newcomers and into checkpoints.
+        # Round-trip the state, as healing and checkpoints do.
         pool = self.pool = ReplicatedLeases.from_state(json.loads(json.dumps(pool.state_dict())))
         if turn["is_old"]:
-            # Read from a checkpoint: whatever was drawn since went with the weights.
+            # After loading a checkpoint, samples drawn since then are lost with the weights.
             pool.resume()
         else:
             self._settle(turn, held)
@@ -176,22 +176,22 @@ def test_a_lease_is_drawn_once_and_in_order(
 def test_leases_split_steps_like_all_reduce(
     free: int, steps: int, global_batch: int, micro_batch: int, workers: int
 ) -> None:
-    dealt = plan_leases(
+    assigned = plan_leases(
         free, steps=steps, global_batch=global_batch, micro_batch=micro_batch, workers=workers
     )
-    assert sum(dealt.counts) == min(free, steps * global_batch)
-    assert dealt.steps == min(steps, -(-free // global_batch))
+    assert sum(assigned.counts) == min(free, steps * global_batch)
+    assert assigned.steps == min(steps, -(-free // global_batch))
     full = [sum(map(len, share)) for share in shares(global_batch, micro_batch, workers)]
-    assert list(dealt.sizes) == full and sum(full) == global_batch
-    for count, size in zip(dealt.counts, dealt.sizes, strict=True):
-        # Nobody needs more steps for its part than there are.
-        assert count <= size * dealt.steps
+    assert list(assigned.sizes) == full and sum(full) == global_batch
+    for count, size in zip(assigned.counts, assigned.sizes, strict=True):
+        # Every worker's share fits into the planned steps.
+        assert count <= size * assigned.steps
 
 
 def test_a_short_last_step_leaves_some_ranks_without_samples() -> None:
-    dealt = plan_leases(11, steps=4, global_batch=8, micro_batch=2, workers=4)
-    assert dealt.steps == 2 and dealt.counts == (4, 3, 2, 2)
-    lease = WorkerLease([(0, 2)], size=2, micro_batch=2, steps=dealt.steps)
+    assigned = plan_leases(11, steps=4, global_batch=8, micro_batch=2, workers=4)
+    assert assigned.steps == 2 and assigned.counts == (4, 3, 2, 2)
+    lease = WorkerLease([(0, 2)], size=2, micro_batch=2, steps=assigned.steps)
     lease.done = 1
     assert not lease.has_samples and not lease.is_over
 

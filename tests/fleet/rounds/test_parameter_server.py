@@ -34,7 +34,7 @@ class Rows:
         self.others: dict[str, PostedRow] = {}
 
     def post(self, row: Any) -> None:
-        """Nobody reads it."""
+        """Discard the row."""
 
     def rows(self) -> dict[str, PostedRow]:
         return self.others
@@ -61,13 +61,15 @@ class Worker:
             transport=self.transport,
             wire=wire,
         )
-        self.board = Rows()
+        self.status_store = Rows()
         self.client = ParameterServerClient(
-            self.rounds, self.transport, self.board, name, TOKEN, idle_seconds=2.0
+            self.rounds, self.transport, self.status_store, name, TOKEN, idle_seconds=2.0
         )
-        meeting = Meeting(Membership(names=(name,), ranks=(0,), token="t"), {name: {}}, frozenset())
+        sync_point = Meeting(
+            Membership(names=(name,), ranks=(0,), token="t"), {name: {}}, frozenset()
+        )
         self.rounds.admit(
-            self.rounds.exchange(meeting, frozenset(), "k"), frozenset(), is_new=False
+            self.rounds.exchange(sync_point, frozenset(), "k"), frozenset(), is_new=False
         )
 
     def train(self, change: float) -> None:
@@ -76,7 +78,9 @@ class Worker:
         self.flat.write(self.flat.x + change)
         self.rounds.observe(lr=0.1, loss=1.0, samples=1)
 
-    def visit(self, change: float = 0.0, *, names: Sequence[str] = ("w0", "w1", "w2")) -> list[str]:
+    def sync_with_server(
+        self, change: float = 0.0, *, names: Sequence[str] = ("w0", "w1", "w2")
+    ) -> list[str]:
         """Take a step and run a round. Return the event kinds."""
         if change:
             self.train(change)
@@ -116,8 +120,8 @@ def meet(
 
     def take_part(rank: int) -> Sequence[Any]:
         worker = workers[rank]
-        meeting = Meeting(Membership(names=names, ranks=(rank,)), told, frozenset(leaving))
-        exchange: Any = worker.rounds.exchange(meeting, frozenset(newcomers), "k")
+        sync_point = Meeting(Membership(names=names, ranks=(rank,)), told, frozenset(leaving))
+        exchange: Any = worker.rounds.exchange(sync_point, frozenset(newcomers), "k")
         exchange.confirm = together.wait
         try:
             events = worker.client.meet(exchange)
@@ -149,12 +153,12 @@ def fleet() -> Iterator[Any]:
 
 def test_workers_push_updates_and_pull_the_sum(fleet: Any) -> None:
     first, second, third = fleet(3)
-    second.visit(1.0)
-    third.visit(10.0)
-    first.visit(100.0)
+    second.sync_with_server(1.0)
+    third.sync_with_server(10.0)
+    first.sync_with_server(100.0)
     assert (second.weight, third.weight, first.weight) == (1.0, 11.0, 111.0)
-    assert first.seen == 111.0 and first.rounds.server_state.visits == 3
-    second.visit(1.0)
+    assert first.seen == 111.0 and first.rounds.server_state.version == 3
+    second.sync_with_server(1.0)
     assert second.weight == 112.0
 
 
@@ -170,29 +174,29 @@ def test_a_push_whose_answer_is_lost_counts_once(fleet: Any) -> None:
         return found
 
     first.rounds.server_state.add = adds_and_breaks
-    second.visit(1.0)
-    second.visit(1.0)
+    second.sync_with_server(1.0)
+    second.sync_with_server(1.0)
     assert asked == [1, 1, 2]
     assert first.seen == 2.0 and second.weight == 2.0
 
 
 def test_pushes_of_live_workers_survive_failover(fleet: Any) -> None:
     first, second, third = fleet(3)
-    second.visit(1.0)
-    third.visit(10.0)
-    first.visit(100.0)  # nobody else has seen this one
+    second.sync_with_server(1.0)
+    third.sync_with_server(10.0)
+    first.sync_with_server(100.0)  # no peer has seen this update
     first.transport.close()
     second.train(1.0)
     with pytest.raises(ServerLost, match="parameter server"):
-        second.visit()
+        second.sync_with_server()
     assert second.weight == 2.0, "nothing has changed"
     (event,) = meet([second, third])
     assert event.kind == "server_lost"
     assert event.values == {"worker": 2, "visits": 3, "missing": 0}
-    assert second.visit() == []
-    third.visit(10.0)
+    assert second.sync_with_server() == []
+    third.sync_with_server(10.0)
     assert third.weight == second.seen == 22.0
-    second.visit(1.0)
+    second.sync_with_server(1.0)
     assert second.weight == 23.0
 
 
@@ -200,9 +204,9 @@ def test_push_missing_from_all_copies_is_resent(fleet: Any) -> None:
     """EASGD pulls before it pushes, so even the newest copy lacks its owner's last push."""
     first, second, third = fleet(3, EASGD(sync_every=1, alpha=0.5))
     second.train(8.0)
-    second.visit()  # of the weights before the step: 0
+    second.sync_with_server()  # of the weights before the step: 0
     second.train(8.0)
-    second.visit()  # of 8: adds 4
+    second.sync_with_server()  # of 8: adds 4
     assert first.seen == 4.0
     third.train(0.0)
     first.transport.close()
@@ -210,15 +214,15 @@ def test_push_missing_from_all_copies_is_resent(fleet: Any) -> None:
     assert event.values == {"worker": 1, "visits": 2, "missing": 0}
     assert second.seen == 4.0
     second.train(0.0)
-    second.visit()  # of 12: another 4
-    assert second.seen == 8.0 and second.rounds.server_state.visits == 3
+    second.sync_with_server()  # of 12: another 4
+    assert second.seen == 8.0 and second.rounds.server_state.version == 3
 
 
 def test_backup_has_everything_after_a_sync_point(fleet: Any) -> None:
     first, second, third = fleet(3)
-    second.visit(1.0)
-    third.visit(10.0)
-    first.visit(100.0)
+    second.sync_with_server(1.0)
+    third.sync_with_server(10.0)
+    first.sync_with_server(100.0)
     assert meet([first, second, third], leaving=["w2"]) == []
     first.transport.close()
     (event,) = meet([second])
@@ -233,11 +237,11 @@ def test_pushes_that_died_with_their_workers_are_counted(fleet: Any) -> None:
 
     def adds_after_the_third(*push: Any) -> int:
         first.rounds.server_state.add = add
-        third.visit(8.0)
+        third.sync_with_server(8.0)
         return add(*push)
 
     first.rounds.server_state.add = adds_after_the_third
-    second.visit(8.0)
+    second.sync_with_server(8.0)
     first.transport.close()
     (event,) = meet([second])
     assert event.values == {"worker": 1, "visits": 1, "missing": 1}
@@ -245,24 +249,24 @@ def test_pushes_that_died_with_their_workers_are_counted(fleet: Any) -> None:
 
 def test_handover_skips_an_unreachable_backup(fleet: Any) -> None:
     first, second, third, fourth = fleet(4)
-    third.visit(10.0)
-    first.visit(100.0)
+    third.sync_with_server(10.0)
+    first.sync_with_server(100.0)
     second.transport.close()
     first.client.hand_over()
     assert third.rounds.server_state.is_primary and not first.rounds.server_state.is_primary
     fourth.train(1000.0)
     with pytest.raises(ServerLost):
-        fourth.visit()
-    third.visit(10.0)  # it has the variable, and needs no meeting for a visit
+        fourth.sync_with_server()
+    third.sync_with_server(10.0)  # it has the variable and can sync without a sync point
     assert third.seen == 120.0
     assert meet([third, fourth]) == [], "nothing is lost"
-    fourth.visit()
+    fourth.sync_with_server()
     assert fourth.weight == third.seen == 1120.0
 
 
 def test_handover_during_a_sync_point_is_not_lost(fleet: Any) -> None:
     first, second, third = fleet(3)
-    first.visit(100.0)
+    first.sync_with_server(100.0)
     stale = notes_of([second, third])
     first.client.hand_over()
     with pytest.raises(ExchangeFailed, match="after sending its metadata"):
@@ -277,22 +281,22 @@ def test_primarys_samples_commit_once_a_peer_has_pulled_them(
     first, second = fleet(2)
     used = []
     for drawn in (8, 16, 24):
-        first.visit(1.0)
+        first.sync_with_server(1.0)
         used.append(first.client.count_durable(drawn))
         if drawn < 24:
-            second.visit(1.0)
-            visits = 2 * drawn // 8
-            until(lambda visits=visits: first.rounds.server_state.given == visits, "the fetch")
+            second.sync_with_server(1.0)
+            version = 2 * drawn // 8
+            until(lambda version=version: first.rounds.server_state.given == version, "the fetch")
     assert used == [0, 8, 16]
     assert second.client.count_durable(24) == 24
 
 
 def test_deposed_primary_does_not_hand_over(fleet: Any) -> None:
     first, second, third = fleet(3)
-    first.visit(100.0)
-    third.visit(1.0)
+    first.sync_with_server(100.0)
+    third.sync_with_server(1.0)
     meet([second, third])
-    second.visit(10.0)
+    second.sync_with_server(10.0)
     first.client.hand_over()
     assert second.seen == 111.0 and second.rounds.server_state.is_primary
     assert not third.rounds.server_state.is_primary
@@ -311,17 +315,17 @@ def test_interrupted_round_resumes(fleet: Any) -> None:
     second.flat.write(second.flat.x + 8.0)
     second.train(1.0)
     with pytest.raises(ServerLost):
-        second.visit()
+        second.sync_with_server()
     first.transport.close()
     meet([second, third])
-    second.visit()
+    second.sync_with_server()
     assert (second.weight, second.seen) == (5.0, 4.0)
 
 
 def test_leaving_primary_hands_over(fleet: Any) -> None:
     first, second, third = fleet(3)
-    second.visit(1.0)
-    first.visit(100.0)
+    second.sync_with_server(1.0)
+    first.sync_with_server(100.0)
     assert meet([first, second, third], leaving=["w0"]) == []
     assert (
         second.seen == 101.0
@@ -329,18 +333,18 @@ def test_leaving_primary_hands_over(fleet: Any) -> None:
         and not first.rounds.server_state.is_primary
     )
     first.transport.close()
-    third.visit(10.0)
+    third.sync_with_server(10.0)
     assert third.weight == 111.0
 
 
 def test_deposed_primary_stops_serving(fleet: Any) -> None:
     first, second, third = fleet(3)
-    second.visit(1.0)
+    second.sync_with_server(1.0)
     meet([second, third])
-    first.visit(100.0)
-    first.board.others = {"w1": PostedRow(row={"met": 2}, age_seconds=0.0)}
+    first.sync_with_server(100.0)
+    first.status_store.others = {"w1": PostedRow(row={"met": 2}, age_seconds=0.0)}
     with pytest.raises(ServerLost, match="has become the primary"):
-        first.visit(100.0)
+        first.sync_with_server(100.0)
     first.rounds.load_state_dict(second.rounds.state_dict())
     first.client.forget()
     first.train(1.0)
@@ -348,39 +352,39 @@ def test_deposed_primary_stops_serving(fleet: Any) -> None:
     first.flat.write(second.flat.x)
     meet([first, second, third], newcomers=["w0"])
     assert first.seen == 1.0 and first.rounds.server_state.is_primary
-    first.visit(100.0)
+    first.sync_with_server(100.0)
     assert first.seen == 101.0
 
 
 def test_weights_that_are_not_finite_are_replaced_by_the_servers(fleet: Any) -> None:
     first, second, _ = fleet(3)
-    first.visit(3.0)
-    assert second.visit(float("nan")) == ["replaced"]
+    first.sync_with_server(3.0)
+    assert second.sync_with_server(float("nan")) == ["replaced"]
     assert second.weight == first.seen == 3.0
     buffers = [state["momentum_buffer"] for state in second.optimizer.state.values()]
     assert buffers and not any(bool(buffer.any()) for buffer in buffers)
     norm: Any = second.model.body[1]
     assert not norm.running_mean.any() and bool((norm.running_var == 1).all())
-    second.visit(1.0)
+    second.sync_with_server(1.0)
     assert first.seen == 4.0
 
 
 @pytest.mark.parametrize(("wire", "item"), [("full", 4), ("bf16", 2)])
 def test_round_costs_one_model_each_way(fleet: Any, wire: Wire, item: int) -> None:
     first, second, _ = fleet(3, wire=wire)
-    second.visit(1.0)
+    second.sync_with_server(1.0)
     size = item * second.flat.flat.numel()
     assert second.rounds.traffic.sent_bytes == {"push": size, "fetch": size}
     assert second.transport.sent_bytes == second.transport.received_bytes == size
     until(lambda: first.transport.sent_bytes == size, "the server's count")
-    first.visit(1.0)
-    assert not first.rounds.traffic.sent_bytes, "the server visits itself"
+    first.sync_with_server(1.0)
+    assert not first.rounds.traffic.sent_bytes, "the primary syncs locally"
 
 
 def test_state_dict_includes_the_server(fleet: Any) -> None:
     first, second, third = fleet(3)
-    second.visit(1.0)
-    first.visit(100.0)
+    second.sync_with_server(1.0)
+    first.sync_with_server(100.0)
     state = first.rounds.state_dict()
     assert state["server"]["visits"] == 2 and state["server"]["value"][0, 0] == 101.0
     for worker in (first, second, third):

@@ -32,14 +32,14 @@ def test_pushes_count_once_through_membership_changes_and_failover(
     with SupervisedFleet(tmp_path, task, workers=3, life=server_fleet.take_part) as place:
         place.until_steps(2 * PERIOD, "w0", "w1", "w2")
         place.workers["w2"].suspend()
-        place.until_steps(3 * PERIOD, "w0", "w1")  # nobody waits for it
+        place.until_steps(3 * PERIOD, "w0", "w1")  # the others do not wait for it
         place.workers["w2"].proceed()
         place.until_steps(PERIOD, "w2")
-        place.kill("w0")  # the first in rank has the variable
+        place.kill("w0")  # rank 0 is the primary
         place.until_steps(2 * PERIOD, "w1", "w2")
         place.add()
         place.until_steps(PERIOD, "w1", "w2", "w3")
-        left = place.leave("w1")  # and now it is this one's
+        left = place.leave("w1")  # this worker is now the primary
         place.until_steps(PERIOD, "w2", "w3")
         dead = counted(place.rows("w0"), task.samples)
         place.hurry()
@@ -49,10 +49,10 @@ def test_pushes_count_once_through_membership_changes_and_failover(
     assert left["how"] == "left"
     center = torch.tensor(slow["center"])
     assert slow["center"] == quick["center"]
-    # What the living pushed is there exactly once, and nothing of the dead one's twice.
+    # Survivors' pushes are applied exactly once, and the dead worker's at most once.
     of_the_dead = center - living
     assert of_the_dead.min() >= 0 and bool((of_the_dead <= dead).all())
-    # Nor is anything lost with the dead one: what nobody else had of it is trained again.
+    # Samples whose updates only the dead worker held are trained again.
     assert center.min() >= task.epochs
     (lost,) = [row for row in events if row["kind"] == "server_lost"]
     assert lost["worker"] in ("w1", "w2")
@@ -110,7 +110,7 @@ def test_no_updates_are_lost_if_the_primary_dies_at_a_sync_point(
             (first,) = [member for member in place.registry.alive() if member.name == "w0"]
             return first.row.get("phase") == "quorum" and monotonic() - first.phase_started_at > 0.5
 
-        until(waits, "w0 in the meeting")
+        until(waits, "w0 at the sync point")
         place.kill("w0")
         place.hurry()
         (tmp_path / "w1.proceeds").touch()

@@ -31,15 +31,15 @@ def leader(every: int, **settings: Any) -> Leader:
 
 
 class Launch:
-    """Three processes that go through some fleets, one after the other."""
+    """Three processes that run several fleets in sequence."""
 
     def __init__(self, directory: Path, jobs: Sequence[Job]) -> None:
         self.directory, self.jobs = directory, jobs
         self.herd = Herd(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"})
         ports = [_free_port() for _ in jobs]
-        patience = [job.join_seconds for job in jobs]
+        join_timeouts = [job.join_seconds for job in jobs]
         coordinator = self.herd.start(
-            sync_processes.coordinate, ports, patience, name="coordinator"
+            sync_processes.coordinate, ports, join_timeouts, name="coordinator"
         )
         addresses: Any = coordinator.message(60)
         self.boards = {
@@ -63,7 +63,7 @@ class Launch:
         self.herd.close()
 
     def until(self, slot: int, steps: int) -> None:
-        """Wait until a worker has begun so many steps."""
+        """Wait until a worker has started the given number of steps."""
         while len(self.told[slot]) < steps:
             self._hear(slot)
 
@@ -172,7 +172,7 @@ def steady(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
             shape_of={1: 9},
             enters={1: 3},
             epochs=4,
-            hold_seconds=0.01,  # nobody enters in the end
+            hold_seconds=0.01,  # no worker ends up joining
         ),
     ]
     found: dict[str, Any] = {"directory": directory}
@@ -362,7 +362,7 @@ def test_a_resumed_fleet_begins_where_the_leader_was(steady: dict[str, Any]) -> 
     kept, resumed = steady["kept"][0], steady["resumed"][0]
     assert [row["step"] for row in steady["kept"][1] if row["kind"] == "round"] == [5, 10, 15]
     for result in resumed:
-        # After the last step, of which no round was held; and not beside what w0 had beside its own.
+        # No round followed the last step, and w0's auxiliary state is not reused.
         assert result["entered"] == kept[1]["final"]
         assert result["begun"] == {"statistics": kept[1]["ended"]["statistics"], "momentum": [0.0]}
     assert kept[0]["ended"]["momentum"][0] > 0
@@ -410,12 +410,12 @@ def test_idle_worker_after_a_caught_error_does_not_block_peers(
     results, _ = steady["silent"]
     assert [result["how"] for result in results] == ["ended", "caught", "ended"]
     assert len(results[1]["rows"]) == 2
-    # What it had trained went into weights that nobody has: the others have trained it as well.
+    # Its updates were lost, so the other workers trained its samples again.
     assert counted([results[0], results[2]]) == dict.fromkeys(range(96), 2)
     assert (results[0]["used"], results[0]["discarded"]) == (192, 0)
 
 
-def test_the_leader_is_there_to_be_saved_when_all_stop_early(steady: dict[str, Any]) -> None:
+def test_leader_can_be_saved_when_all_workers_stop_early(steady: dict[str, Any]) -> None:
     from safetensors.torch import load_file
 
     results, _ = steady["stops"]
@@ -505,7 +505,7 @@ def test_a_follower_that_dies_costs_nothing_but_its_samples(tmp_path: Path, lost
         assert result["used"] + result["discarded"] == everything and result["finite"]
     if lost == "again":
         assert results[0]["discarded"] == 0
-        # Its last meeting was after 8 steps; what it drew later is trained by the others.
+        # Its last sync was after 8 steps. The others train what it drew later.
         settled = Counter(row for rows in launch.told[1][:8] for row in rows)
         assert trained + settled == dict.fromkeys(range(job.samples), job.epochs)
     else:
@@ -539,7 +539,7 @@ def test_a_leader_that_dies_in_its_transfer_costs_one_round_at_most(
     rounds = {row["step"]: row["leader"] for row in events if row["kind"] == "round"}
     lost = [row["step"] for row in events if row["kind"] == "lost_round"]
     assert rounds[4] == "w1"
-    # Either a follower had all of it and handed it on, or the next best leads: both have one's weights.
+    # Either a follower relayed the full weights or the runner-up leads. Both survivors agree.
     before, after = ([result["first_weights"][step] for result in results] for step in (6, 7))
     assert before[0] != before[1]
     assert (after[0] == after[1]) is (8 not in lost), (rounds, lost)

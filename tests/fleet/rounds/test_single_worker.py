@@ -347,7 +347,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("name", list(BAD))
-def test_settings_that_cannot_be_used(name: str) -> None:
+def test_invalid_settings(name: str) -> None:
     settings, text = BAD[name]
     model, optimizer = task()
     with pytest.raises(UsageError, match=text) as raised:
@@ -506,7 +506,7 @@ def test_center_is_rejected_for_a_rule_without_one(rule: SyncRule[Any] | None) -
 def test_when_no_loss_is_finite_it_stops_and_keeps_the_last_good_state(
     rule: SyncRule[Any], tmp_path: Path
 ) -> None:
-    """Also where no checkpoint had been due."""
+    """This holds even if no checkpoint was due."""
     model, optimizer = task()
     fleet = shoal.init(model, optimizer, sync=rule, run_dir=tmp_path)
     with pytest.raises(DivergedError, match=r"step [0-9]+.*checkpoint"):

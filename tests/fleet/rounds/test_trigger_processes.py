@@ -46,7 +46,7 @@ def test_training_survives_joins_leaves_hangs_and_kills(tmp_path: Path, trigger:
     account = [row for row in events if row["kind"] == "account"][-1]
     assert account["drawn"] == account["used"] + account["discarded"] == everything
     assert account["discarded"] == 0
-    # Nothing is left out; what those that were gone had drawn of their leases was trained twice.
+    # No sample is skipped. Samples drawn by the lost workers were trained twice.
     twice = torch.bincount(trained, minlength=task.samples) - task.epochs
     assert twice.min() == 0
     assert twice.sum() <= 2 * (2 * PERIOD * task.local_batch)

@@ -84,14 +84,14 @@ class ThreadFleet:
     def __init__(self, models: Sequence[nn.Module], rule: SyncRule[Any]) -> None:
         room = ThreadChannels(len(models))
         self.workers = [Worker(room, rank, model, rule) for rank, model in enumerate(models)]
-        self._meetings = 0
+        self._sync_count = 0
 
     def meet(self, act: Callable[[Worker, FleetExchange], T]) -> list[T]:
         """Call ``act`` on all workers at a sync point and return the results."""
-        self._meetings += 1
+        self._sync_count += 1
         names = tuple(worker.name for worker in self.workers)
         notes = {worker.name: worker.rounds.metadata() for worker in self.workers}
-        key = f"meeting{self._meetings}"
+        key = f"meeting{self._sync_count}"
 
         def part(worker: Worker) -> T:
             here = Membership(names=names, ranks=(worker.rank,), token="t")

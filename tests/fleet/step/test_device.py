@@ -159,7 +159,7 @@ def test_a_transferred_server_variable_stays_on_the_host() -> None:
     with pretended_gpu():
         there = torch.ones(1, 3, device="cuda")
         seat = ParameterServer(value=there)
-        seat.inherit(VariableState(value=2 * there, visits=1), met=0)
+        seat.accept_handover(VariableState(value=2 * there, version=1), met=0)
         assert seat.add("somebody", 1, torch.ones(1, 3)) == 2
         assert seat.value is not None and seat.value.tolist() == [[3.0, 3.0, 3.0]]
 

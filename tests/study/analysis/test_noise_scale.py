@@ -121,7 +121,7 @@ def test_blocks_widen_the_interval_of_slow_noise():
 def test_negative_norm_gives_no_estimate():
     rows = [NoiseMeasurement(k, 1.0 + k, 8.0, 1.0) for k in range(6)]
     found = noise_scale(rows, small_batch=SMALL, large_batch=LARGE, train_samples=None)
-    assert math.isnan(found.value) and not found.foretells(30)
+    assert math.isnan(found.value) and not found.predicts(30)
     assert all(math.isnan(scale) for _, _, scale in found.bins)
 
 
@@ -129,8 +129,8 @@ def test_within_a_decade():
     found = noise_scale(
         measured(200, 1.0, 26.5), small_batch=SMALL, large_batch=LARGE, train_samples=None
     )
-    assert found.foretells(26.5) and found.foretells(200) and found.foretells(3)
-    assert not found.foretells(300) and not found.foretells(2)
+    assert found.predicts(26.5) and found.predicts(200) and found.predicts(3)
+    assert not found.predicts(300) and not found.predicts(2)
 
 
 def test_bad_input_gives_a_one_line_error():

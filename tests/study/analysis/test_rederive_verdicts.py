@@ -258,7 +258,7 @@ def test_noise_scale(samples):
         again.append(rederive.noise_scale(rows, small, large, samples or math.inf, 5, drawn))
     assert tuple(found.interval) == pytest.approx(np.percentile(again, [2.5, 97.5]))
     for b_crit in np.geomspace(mine / 30, mine * 30, 12):
-        assert found.foretells(b_crit) == (abs(math.log10(mine / b_crit)) <= 1)
+        assert found.predicts(b_crit) == (abs(math.log10(mine / b_crit)) <= 1)
 
 
 def test_best_settings_and_their_isotonic_fit(analysis, searches):

@@ -16,7 +16,7 @@ from shoal.study import Budget, StudySpec
 from shoal.study.analysis.steps_to_result import GoalStatus
 from shoal.study.analysis.tables import StudyTables, read_study
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.runner_pool import GROWN, RunnerPool, StudyGrown
+from shoal.study.execution.runner_pool import EXTENDED, RunnerPool, StudyExtended
 from shoal.study.run import begin, open_study
 from shoal.study.status import read_status
 from shoal.study.summary import summarize_study
@@ -209,7 +209,7 @@ def test_outdated_runner_exits_after_an_extension(tmp_path: Path) -> None:
             begin(StudyDirectory(tmp_path / "grown"), spec, confirm_seeds=3)
         return False
 
-    with pytest.raises(StudyGrown, match="extended after this run began"):
+    with pytest.raises(StudyExtended, match="extended after this run began"):
         work(tmp_path / "grown", small, grows, "one")
     done = [key for key in spec.searches() if _end(tmp_path / "grown", key)]
     assert len(done) == 1
@@ -221,7 +221,7 @@ def test_outdated_runner_exits_after_an_extension(tmp_path: Path) -> None:
 def test_runner_processes_of_the_smaller_study_are_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    statuses = iter([GROWN] * 5 + [0])
+    statuses = iter([EXTENDED] * 5 + [0])
 
     class Process:
         def __init__(self, *_: Any, **__: Any) -> None:

@@ -54,7 +54,7 @@ class GroupSyncDriver(SyncDriver):
         staged._count_from(self._counted())
         staged._state, staged.score.signals = self._state, self.score.signals
         staged.score.losses.extend(self.score.losses)
-        staged.server_state = ParameterServer(self.server_state.value, self.server_state.visits)
+        staged.server_state = ParameterServer(self.server_state.value, self.server_state.version)
         return staged
 
     def load_other_group(self, values: Mapping[str, Any]) -> None:

@@ -42,7 +42,7 @@ START_SECONDS = 60.0
 """How long groups wait for each other before the first step."""
 
 # Wait for a slow group as long as it lives. The supervisor kills workers that hang.
-_PATIENCE_SECONDS = 3600.0
+_TIMEOUT_SECONDS = 3600.0
 # How long a group that reconnects for the final sync waits for the other live groups.
 _REGROUP_SECONDS = 25.0
 _RETRY_SECONDS = 0.1
@@ -116,7 +116,7 @@ class InterGroupConnection:
     ) -> None:
         self.link = InterGroupLink(link, number)
         self.world = ElasticWorld(
-            self.link, timing=ElasticTimeouts(patience_seconds=_PATIENCE_SECONDS), device=device
+            self.link, timing=ElasticTimeouts(patience_seconds=_TIMEOUT_SECONDS), device=device
         )
         self.world.attach(holder)
         self.transport = HttpTransport(
@@ -175,7 +175,7 @@ class GroupRepresentative:
         self._connection: InterGroupConnection | None = None
         self._connections = 0
         self._regroup_until = -inf
-        self._meetings = 0
+        self._sync_count = 0
         self.present: PendingOperation | None = None
 
     def find_running(self, operation: InterGroupOp, lineage: str) -> PendingOperation | None:
@@ -243,11 +243,13 @@ class GroupRepresentative:
         connection: InterGroupConnection,
         group_progress: GroupProgress,
     ) -> dict[str, Any]:
-        begun = time.monotonic()
+        started = time.monotonic()
         while True:
-            patient = time.monotonic() - begun < START_SECONDS
+            is_starting = time.monotonic() - started < START_SECONDS
             try:
-                result = self._try_sync(operation, connection, group_progress, patient=patient)
+                result = self._try_sync(
+                    operation, connection, group_progress, is_starting=is_starting
+                )
             except ExchangeFailed:
                 connection.world.settle(None)
                 continue
@@ -266,7 +268,7 @@ class GroupRepresentative:
         connection: InterGroupConnection,
         group_progress: GroupProgress,
         *,
-        patient: bool,
+        is_starting: bool,
     ) -> dict[str, Any] | None:
         """Attend one sync point. None means retry."""
         own = self._rounds.stage(
@@ -276,7 +278,7 @@ class GroupRepresentative:
             transport=connection.transport,
         )
         self._holder.tree = None
-        self._meetings += 1
+        self._sync_count += 1
         note = {
             **own.metadata(),
             "group": self.link.group,
@@ -287,9 +289,9 @@ class GroupRepresentative:
             "ended": group_progress.ended,
             "stopped": group_progress.stopped,
             "expected": max(1, sum(size > 0 for size in self.link.group_sizes)),
-            "patient": patient,
+            "patient": is_starting,
             "regrouping": time.monotonic() < self._regroup_until,
-            "meetings": self._meetings,
+            "meetings": self._sync_count,
         }
         if group_progress.is_new and self._rounds.rule.capabilities.replaces_nonfinite:
             note["score"] = inf
@@ -442,11 +444,11 @@ class InterGroupPlan:
     def waits_for_more(self) -> bool:
         """Whether to retry because groups are missing at the start, or after an early stop."""
         starting = all(note["starting"] for note in self._notes)
-        patient = all(note["patient"] for note in self._notes)
+        is_starting = all(note["patient"] for note in self._notes)
         wanted = max(int(note["expected"]) for note in self._notes)
         # Groups that stop early disconnect first, so the quorum does not wait for them.
         regrouping = self.is_last and any(note.get("regrouping") for note in self._notes)
-        return ((starting and patient) or regrouping) and len(self._notes) < wanted
+        return ((starting and is_starting) or regrouping) and len(self._notes) < wanted
 
     @property
     def key(self) -> str:

@@ -35,7 +35,7 @@ class GroupSegment:
 
     @property
     def start(self) -> int:
-        """Offset of the part within an epoch."""
+        """Offset of the segment within an epoch."""
         return self.samples * self.group // self.groups
 
     @property

@@ -56,13 +56,13 @@ class AsyncLeaderFollower:
     def __init__(
         self,
         rounds: SyncDriver,
-        board: StatusStore,
+        status_store: StatusStore,
         server: WeightServer,
         puller: BackgroundFetcher,
         name: str,
         count: Callable[[FetchedSnapshot], None] = lambda _: None,
     ) -> None:
-        self._rounds, self._board = rounds, board
+        self._rounds, self._status_store = rounds, status_store
         self._server, self._puller, self._name = server, puller, name
         self._count = count
         self._published = 0
@@ -100,14 +100,14 @@ class AsyncLeaderFollower:
         rounds = self._rounds
         own = rounds.metadata()["score"]
         score = float(own) if isinstance(own, int | float) else nan
-        rows = {name: posted.row for name, posted in self._board.rows().items()}
+        rows = {name: posted.row for name, posted in self._status_store.rows().items()}
         rows.pop(self._name, None)
         best = min((_score(row) for row in rows.values() if row.get("key")), default=inf)
         key = ""
         if isfinite(score) and score <= best:
             key, best = self._publish(), score
         rows[self._name] = {"score": score, "key": key, "weights": self._server.address}
-        self._board.post(rows[self._name])
+        self._status_store.post(rows[self._name])
         known = sorted(rows, key=rank_order)
         reported = [_score(rows[name]) for name in known]
         # A worker can lead only if it published the weights that it scored.

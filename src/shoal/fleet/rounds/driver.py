@@ -191,7 +191,7 @@ class SyncDriver:
             "buffers": self.auxiliary.buffer_names() if exchanges_momentum else [],
             "since": self.since,
             "lr": self.score.signals.lr,
-            "visits": self.server_state.visits if self.server_state.value is not None else -1,
+            "visits": self.server_state.version if self.server_state.value is not None else -1,
             "weights": self.transport.address,
             "numbers": self._initial_size,
             "unfrozen": format(sum(1 << i for i in self._unfrozen()), "x"),

@@ -26,7 +26,7 @@ class ParameterServer:
 
     Attributes:
         value: ``[1, d]``, or None until the rule places it.
-        visits: The version: the number of pushes that ``value`` includes.
+        version: The number of pushes that ``value`` includes.
         counted: Each asynchronous client's last applied sequence number.
         is_primary: Whether this is the asynchronous primary.
         met: The number of sync points seen, which identifies a stale primary.
@@ -34,7 +34,7 @@ class ParameterServer:
     """
 
     value: Tensor | None = None
-    visits: int = 0
+    version: int = 0
     counted: Mapping[str, int] = field(default_factory=dict[str, int])
     is_primary: bool = False
     met: int = 0
@@ -46,7 +46,7 @@ class ParameterServer:
         with self._lock:
             if self.value is None:
                 return None
-            return VariableState(value=self.value, visits=self.visits, counted=self.counted)
+            return VariableState(value=self.value, version=self.version, counted=self.counted)
 
     def take(self, view: VariableState, *, is_primary: bool = False) -> None:
         """Replace the state, as a copy or as the primary."""
@@ -54,7 +54,7 @@ class ParameterServer:
             self._set(view)
             self.is_primary = is_primary
 
-    def saw(self, view: VariableState) -> None:
+    def cache_pull(self, view: VariableState) -> None:
         """Cache a pulled state, unless this worker has become the primary meanwhile."""
         with self._lock:
             if not self.is_primary:
@@ -71,9 +71,9 @@ class ParameterServer:
             if not self.is_primary or self.value is None:
                 return None
             self.is_primary = False
-            return VariableState(value=self.value, visits=self.visits, counted=self.counted)
+            return VariableState(value=self.value, version=self.version, counted=self.counted)
 
-    def inherit(self, view: VariableState, met: int) -> None:
+    def accept_handover(self, view: VariableState, met: int) -> None:
         """Accept a handover from the previous primary."""
         with self._lock:
             if met != self.met:
@@ -84,9 +84,9 @@ class ParameterServer:
                 self._set(replace(view, value=view.value.cpu()))
                 self.is_primary = True
 
-    def gave(self, visits: int) -> None:
+    def record_pull(self, version: int) -> None:
         """Record that another worker has pulled this version."""
-        self.given = max(self.given, visits)
+        self.given = max(self.given, version)
 
     def add(self, client: str, number: int, change: Tensor) -> int:
         """Apply a push at most once, and return the new version. Non-finite pushes are dropped."""
@@ -97,29 +97,29 @@ class ParameterServer:
                 self.counted = {**self.counted, client: number}
                 if bool(finite_rows(change).all()):
                     self.value = self.value + change
-                    self.visits += 1
-            return self.visits
+                    self.version += 1
+            return self.version
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for checkpoints and joiners."""
         with self._lock:
             return {
                 "value": self.value,
-                "visits": self.visits,
+                "visits": self.version,
                 "counted": dict(self.counted),
             }
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Load a state as a cached copy."""
         with self._lock:
-            self.value, self.visits = values["value"], int(values["visits"])
+            self.value, self.version = values["value"], int(values["visits"])
             # An older checkpoint has none.
             self.counted = {str(k): int(n) for k, n in values.get("counted", {}).items()}
             self.is_primary = False
             self.given = 0
 
     def _set(self, view: VariableState) -> None:
-        self.value, self.visits, self.counted = view.value, view.visits, view.counted
+        self.value, self.version, self.counted = view.value, view.version, view.counted
 
 
 class SynchronousServerRound:
@@ -138,8 +138,8 @@ class SynchronousServerRound:
         self._world, self._server_state, self._wired = world, server_state, wired
         self._rank = sync_point.membership.ranks[0]
         self._workers = sync_point.membership.workers
-        self._value, self._visits = server_state.value, server_state.visits
-        self._told: set[int] = set()
+        self._value, self._version = server_state.value, server_state.version
+        self._local_calls: set[int] = set()
 
     @property
     def value(self) -> Tensor:
@@ -147,10 +147,10 @@ class SynchronousServerRound:
         assert self._value is not None, "a rule places its variable in init"
         return self._value
 
-    def align(self, visits: list[int]) -> None:
+    def align(self, versions: list[int]) -> None:
         """Send the newest copy to rank 0, given each rank's version (-1 for none)."""
-        best = max(range(len(visits)), key=lambda rank: (visits[rank], -rank))
-        if visits[0] >= visits[best] or self._workers == 1:
+        best = max(range(len(versions)), key=lambda rank: (versions[rank], -rank))
+        if versions[0] >= versions[best] or self._workers == 1:
             return
         if self._rank == best:
             assert self._value is not None
@@ -160,7 +160,7 @@ class SynchronousServerRound:
             assert value is not None, "every worker was given a view when it came"
             self._value = torch.empty_like(value)
             self._world.receive(self._value, best).wait()
-            self._visits = visits[best]
+            self._version = versions[best]
 
     def place(self, value: Tensor) -> None:
         """Set the initial value."""
@@ -172,15 +172,15 @@ class SynchronousServerRound:
         if self._rank == 0:
             assert self._value is not None, "a rule places its variable in init"
             found = self._wired(self._value)
-            self._own(_FETCH)
+            self._record_local_call(_FETCH)
             return found
         assert self._value is not None
-        self._ask(_FETCH)
+        self._send_request(_FETCH)
         reply = torch.empty_like(self._value)
         self._world.receive(reply, 0).wait()
         seen = torch.zeros(1, dtype=torch.int64)
         self._world.receive(seen, 0).wait()
-        self._value, self._visits = reply.clone(), int(seen)
+        self._value, self._version = reply.clone(), int(seen)
         return reply
 
     def push(self, change: Tensor) -> None:
@@ -189,27 +189,27 @@ class SynchronousServerRound:
         if self._rank == 0:
             assert self._value is not None
             self._value = self._value + change
-            self._visits += 1
-            self._own(_PUSH)
+            self._version += 1
+            self._record_local_call(_PUSH)
             return
-        self._ask(_PUSH)
+        self._send_request(_PUSH)
         self._world.send(change.contiguous(), 0).wait()
         assert self._value is not None
-        self._value, self._visits = self._value + change, self._visits + 1
+        self._value, self._version = self._value + change, self._version + 1
 
     def commit(self) -> None:
         """Apply the staged changes."""
-        self._server_state.value, self._server_state.visits = self._value, self._visits
+        self._server_state.value, self._server_state.version = self._value, self._version
 
-    def _ask(self, what: int) -> None:
+    def _send_request(self, what: int) -> None:
         self._world.send(torch.tensor([what]), 0).wait()
 
-    def _own(self, what: int) -> None:
+    def _record_local_call(self, what: int) -> None:
         """Serve the other ranks once rank 0 has both pulled and pushed."""
-        self._told.add(what)
-        if len(self._told) < 2 or self._workers == 1:
+        self._local_calls.add(what)
+        if len(self._local_calls) < 2 or self._workers == 1:
             return
-        self._told.clear()
+        self._local_calls.clear()
         for rank in range(1, self._workers):
             self._serve(rank)
 
@@ -221,10 +221,10 @@ class SynchronousServerRound:
             self._world.receive(asked, rank).wait()
             if int(asked) == _FETCH:
                 self._world.send(self._wired(value).contiguous(), rank).wait()
-                self._world.send(torch.tensor([self._visits]), rank).wait()
+                self._world.send(torch.tensor([self._version]), rank).wait()
             else:
                 change = torch.empty_like(value)
                 self._world.receive(change, rank).wait()
                 value = value + change
-                self._visits += 1
+                self._version += 1
             self._value = value

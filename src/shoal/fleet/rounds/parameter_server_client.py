@@ -45,7 +45,7 @@ class _LocalConnection:
     def fetch(self, like: Tensor) -> VariableState:
         view = self._server_state.view()
         assert view is not None, "a rule places its variable in init"
-        return VariableState(value=view.value.to(like), visits=view.visits, counted=view.counted)
+        return VariableState(value=view.value.to(like), version=view.version, counted=view.counted)
 
     def push(self, client: str, number: int, change: Tensor) -> int:
         return self._server_state.add(client, number, change.detach().cpu())
@@ -72,15 +72,15 @@ class ParameterServerExchange(AsyncExchange):
 
     def fetch(self, row: int) -> Tensor:
         """Pull the server's value."""
-        found = self._once(self._fetch)
+        found = self._call_or_replay(self._fetch)
         assert found is not None, "a retried round must make the same calls"
         return found
 
     def push(self, row: int, change: Tensor) -> None:
         """Add to the server variable."""
-        self._once(lambda: self._push(change))
+        self._call_or_replay(lambda: self._push(change))
 
-    def _once(self, ask: Callable[[], Tensor | None]) -> Tensor | None:
+    def _call_or_replay(self, ask: Callable[[], Tensor | None]) -> Tensor | None:
         if self._asked == len(self._answers):
             self._answers.append(ask())
         self._asked += 1
@@ -98,20 +98,25 @@ class ParameterServerClient:
         self,
         rounds: SyncDriver,
         transport: HttpTransport,
-        board: StatusStore,
+        status_store: StatusStore,
         name: str,
         token: str,
         *,
         idle_seconds: float,
     ) -> None:
-        self._rounds, self._transport, self._board, self._name = rounds, transport, board, name
+        self._rounds, self._transport, self._status_store, self._name = (
+            rounds,
+            transport,
+            status_store,
+            name,
+        )
         self._token, self._idle = token, idle_seconds
         self._server_state = rounds.server_state
         transport.server.variable = self._server_state
         rounds.server_variable = self.center
         self._failover = ParameterServerFailover(
             self._server_state,
-            board,
+            status_store,
             name,
             connect=lambda worker, address: self._connect(worker, address, wire="fp32"),
             push_again=self._push_again,
@@ -119,7 +124,7 @@ class ParameterServerClient:
         # Worker names repeat after a resume, so they cannot identify clients.
         self._client = uuid.uuid4().hex[:8]
         self._connection: _ServerConnection = _LocalConnection(self._server_state)
-        self._under_way: ParameterServerExchange | None = None
+        self._pending_exchange: ParameterServerExchange | None = None
         # The last push: its sequence number, its update, and whether it awaits a reply.
         self._number = 0
         self._sent: Tensor | None = None
@@ -134,7 +139,7 @@ class ParameterServerClient:
 
     def forget(self) -> None:
         """Drop pending work after loading another worker's state."""
-        self._under_way = self._sent = None
+        self._pending_exchange = self._sent = None
         self._is_open = False
         self._failover.forget()
 
@@ -183,18 +188,18 @@ class ParameterServerClient:
             ServerLost: Failover is needed. Calling again afterwards resumes the round.
         """
         present = list(names) if self._name in names else [*names, self._name]
-        self._under_way = self._under_way or ParameterServerExchange(
+        self._pending_exchange = self._pending_exchange or ParameterServerExchange(
             present, self._name, self._fetch, self._push
         )
-        self._under_way.begin()
+        self._pending_exchange.begin()
         if self._server_state.is_primary and self._failover.is_deposed:
             raise ServerLost("another worker has become the primary")
         try:
             with self._connect_to_primary():
-                events = self._rounds.run_server_round(self._under_way)
+                events = self._rounds.run_server_round(self._pending_exchange)
         except (TransferError, VariableMoved) as error:
             raise ServerLost(str(error)) from error
-        self._under_way = None
+        self._pending_exchange = None
         return events
 
     def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
@@ -205,7 +210,7 @@ class ParameterServerClient:
     @property
     def is_interrupted(self) -> bool:
         """Whether an interrupted round must finish before the weights change."""
-        return self._under_way is not None
+        return self._pending_exchange is not None
 
     def apply_arrived(self) -> tuple[Event, ...]:
         """Do nothing, because server rounds finish before they return."""
@@ -229,8 +234,8 @@ class ParameterServerClient:
 
     def _fetch(self) -> Tensor:
         view = self._connection.fetch(self._rounds.flat.x)
-        self.fetched_at = self._failover.known_version = view.visits
-        self._server_state.saw(view)
+        self.fetched_at = self._failover.known_version = view.version
+        self._server_state.cache_pull(view)
         return view.value
 
     def _push(self, change: Tensor) -> None:
@@ -247,10 +252,10 @@ class ParameterServerClient:
             return
         try:
             with self._connect_to_primary():
-                visits = self._connection.push(self._client, self._number, self._sent)
+                version = self._connection.push(self._client, self._number, self._sent)
         except (TransferError, VariableMoved) as error:
             raise ExchangeFailed(f"Could not resend the last push: {error}") from error
-        self.pushed_as = self._failover.known_version = visits
+        self.pushed_as = self._failover.known_version = version
 
     @contextmanager
     def _connect(self, worker: str, address: str, *, wire: str) -> Iterator[VariableClient]:

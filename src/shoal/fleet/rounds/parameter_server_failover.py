@@ -38,13 +38,13 @@ class ParameterServerFailover:
     def __init__(
         self,
         server_state: ParameterServer,
-        board: StatusStore,
+        status_store: StatusStore,
         name: str,
         *,
         connect: Callable[[str, str], AbstractContextManager[VariableClient]],
         push_again: Callable[[], None],
     ) -> None:
-        self._server_state, self._board, self._name = server_state, board, name
+        self._server_state, self._status_store, self._name = server_state, status_store, name
         self._connect, self._push_again = connect, push_again
         self.primary = self.address = ""
         self.known_version = 0
@@ -72,7 +72,7 @@ class ParameterServerFailover:
         """Whether the others have chosen a primary at a sync point that this worker missed."""
         return any(
             read_int(posted.row, "met") > self._server_state.met
-            for posted in self._board.rows().values()
+            for posted in self._status_store.rows().values()
         )
 
     @property
@@ -95,7 +95,7 @@ class ParameterServerFailover:
         known = [name for name in names if name not in exchange.newcomers]
         stay = [name for name in names if name not in sync_point.leaving]
         primary = stay[0] if stay else names[0]
-        had = _freshest([name for name in known if notes[name].get("has_server")], notes)
+        had = _most_recent_holder([name for name in known if notes[name].get("has_server")], notes)
         loss = _loss(known, notes) if had is None else notes[had].get("loss")
         self._loss = loss if isinstance(loss, Mapping) else None
         self._server_state.met = 1 + max(
@@ -103,7 +103,7 @@ class ParameterServerFailover:
         )
         if had != primary:
             if self._name == primary:
-                self._take_over(had or _freshest(known, notes) or primary, exchange)
+                self._take_over(had or _most_recent_holder(known, notes) or primary, exchange)
             exchange.needs_confirmation = True
             exchange.confirm()
             self.known_version = 0
@@ -116,7 +116,7 @@ class ParameterServerFailover:
             if self._name == stay[1]:
                 self._server_state.take(self._fetch_state(primary, exchange))
         if self._name == primary:
-            self._board.post({"met": self._server_state.met})
+            self._status_store.post({"met": self._server_state.met})
         self._agreed_in = exchange
         return events
 
@@ -127,7 +127,7 @@ class ParameterServerFailover:
             else self._fetch_state(source, exchange)
         )
         assert view is not None, "a rule places its variable in init"
-        own = VariableState(value=view.value.cpu(), visits=view.visits, counted=view.counted)
+        own = VariableState(value=view.value.cpu(), version=view.version, counted=view.counted)
         self._server_state.take(own, is_primary=True)
 
     def _fetch_state(self, source: str, exchange: FleetExchange) -> VariableState:
@@ -153,9 +153,9 @@ class ParameterServerFailover:
         self._loss = None
         if self._name != self.primary:
             return ()
-        visits = self._server_state.visits
-        missing = max(0, read_int(loss, "heard") - visits)
-        values = {"worker": read_int(loss, "worker"), "visits": visits, "missing": missing}
+        version = self._server_state.version
+        missing = max(0, read_int(loss, "heard") - version)
+        values = {"worker": read_int(loss, "worker"), "visits": version, "missing": missing}
         return (Event(kind="server_lost", step=step, values=values),)
 
     def hand_over(self) -> bool:
@@ -175,13 +175,13 @@ class ParameterServerFailover:
         return False
 
 
-def _freshest(names: Sequence[str], notes: Mapping[str, Note]) -> str | None:
+def _most_recent_holder(names: Sequence[str], notes: Mapping[str, Note]) -> str | None:
     return max(names, key=lambda name: read_int(notes[name], "visits"), default=None)
 
 
 def _loss(known: Sequence[str], notes: Mapping[str, Note]) -> dict[str, object] | None:
     """Describe which copy replaces a lost server, or return None at the start of a run."""
-    source = _freshest(known, notes)
+    source = _most_recent_holder(known, notes)
     if source is None:
         return None
     known_version = max(read_int(notes[name], "heard") for name in known)

@@ -61,7 +61,7 @@ class RemoteLeaseClient:
 
     def __init__(
         self,
-        board: LeaseStore,
+        store: LeaseStore,
         name: str,
         accounts: PeriodicLeaseClient,
         executor: LocalStepExecutor,
@@ -70,13 +70,13 @@ class RemoteLeaseClient:
         *,
         period: int,
         lost: LostPolicy,
-        patience_seconds: float,
+        timeout_seconds: float,
     ) -> None:
-        self._board, self._name = board, name
+        self._store, self._name = store, name
         self._accounts, self._executor = accounts, executor
         self._progress, self._recorder = progress, recorder
         self._period, self._again = period, lost == "again"
-        self._timeout_seconds = patience_seconds
+        self._timeout_seconds = timeout_seconds
         self.accounted = self.unshared = self._discarded = 0
         self.stay: Sequence[str] = ()
         self._drawn = 0
@@ -104,7 +104,7 @@ class RemoteLeaseClient:
         """Wait for the current lease state, for a final checkpoint."""
         if not self._to_restore:
             self._checkpoint, self._checkpoint_request = (
-                dict(wait_for_reply(self._board.state_dict(), self._timeout_seconds)),
+                dict(wait_for_reply(self._store.state_dict(), self._timeout_seconds)),
                 None,
             )
 
@@ -113,13 +113,13 @@ class RemoteLeaseClient:
         request = self._checkpoint_request
         if request is not None and request.done() and request.exception() is None:
             self._checkpoint = dict(request.result())
-        self._checkpoint_request = self._board.state_dict()
+        self._checkpoint_request = self._store.state_dict()
         return bool(self._checkpoint)
 
     def record_drawn(self, samples: int) -> None:
         """Report the samples of a completed step."""
         self._drawn += samples
-        self._board.record_drawn(self._drawn)
+        self._store.record_drawn(self._drawn)
         # Learning rate schedules follow the global sample count, not this worker's.
         if self._counts_request is not None and self._counts_request.done():
             request, self._counts_request = self._counts_request, None
@@ -128,17 +128,17 @@ class RemoteLeaseClient:
 
     def commit_durable(self, count_durable: Callable[[int], int]) -> None:
         """Commit the samples whose updates would survive this worker's failure, without blocking."""
-        self._board.commit(count_durable(self._drawn))
+        self._store.commit(count_durable(self._drawn))
         # A lone worker's estimate is exact, and a late reply would make its schedule depend on timing.
-        self._counts_request = self._board.counts() if len(self.stay) > 1 else None
+        self._counts_request = self._store.counts() if len(self.stay) > 1 else None
 
     def commit(self) -> None:
         """Commit all drawn samples and wait for the acknowledgment."""
-        wait_for_reply(self._board.commit(self._drawn), self._timeout_seconds)
+        wait_for_reply(self._store.commit(self._drawn), self._timeout_seconds)
 
     def commit_shared(self) -> None:
         """Commit all drawn samples after a sync point has shared their updates."""
-        self._board.commit(self._drawn)
+        self._store.commit(self._drawn)
         self.unshared = 0
 
     def commit_and_refresh(self, count_durable: Callable[[int], int], *, is_writer: bool) -> None:
@@ -152,12 +152,12 @@ class RemoteLeaseClient:
                 self._checkpoint, epoch=progress.epoch, samples=progress.samples
             )
             # The supervisor ignores this unless its table is fresh.
-            wait_for_reply(self._board.restore(mark), self._timeout_seconds)
+            wait_for_reply(self._store.restore(mark), self._timeout_seconds)
             self._to_restore = False
         committed = count_durable(self._drawn)
         self.unshared = self._drawn - committed
-        wait_for_reply(self._board.commit(committed), self._timeout_seconds)
-        account = wait_for_reply(self._board.counts(), self._timeout_seconds)
+        wait_for_reply(self._store.commit(committed), self._timeout_seconds)
+        account = wait_for_reply(self._store.counts(), self._timeout_seconds)
         self.accounted = account.used + account.discarded
         lost, self._discarded = account.discarded - self._discarded, account.discarded
         if is_writer:
@@ -216,7 +216,7 @@ class RemoteLeaseClient:
         left = batching.samples - stop if epoch == self._progress.epoch else batching.samples
         steps = left // (2 * max(1, len(self.stay)) * size)
         count = size * min(_LEASED_PERIODS * self._period, max(1, steps))
-        self._lease_request = self._board.lease(
+        self._lease_request = self._store.lease(
             self._progress.epoch, batching.samples, count, again=self._again
         )
 
@@ -232,12 +232,12 @@ class RemoteLeaseClient:
         return max(1, plan.sizes[self.stay.index(self._name)] if self._name in self.stay else 1)
 
 
-def wait_for_reply(asked: Future[T], patience_seconds: float) -> T:
+def wait_for_reply(asked: Future[T], timeout_seconds: float) -> T:
     """Wait for the supervisor's reply, raising ResumableStop on timeout."""
     try:
-        return asked.result(patience_seconds)
+        return asked.result(timeout_seconds)
     except TimeoutError:
         raise ResumableStop(
-            f"The run's control endpoint did not answer for {patience_seconds:g} s. The run can be "
+            f"The run's control endpoint did not answer for {timeout_seconds:g} s. The run can be "
             "resumed."
         ) from None

@@ -118,9 +118,9 @@ class SyncPointRunner:
         kinds = {name: str(self.present.notes[name].get("kind", "open")) for name in self.known}
         found = {kind: name for name, kind in kinds.items() if kind != "open"}
         if len(found) > 1:
-            said = " and ".join(f"{name} {_CALLS[kind]}" for kind, name in found.items())
+            description = " and ".join(f"{name} {_CALLS[kind]}" for kind, name in found.items())
             raise UsageError(
-                f"Workers made different calls: {said}. Call fleet.evaluate and fleet.predict on all "
+                f"Workers made different calls: {description}. Call fleet.evaluate and fleet.predict on all "
                 "of them, not inside `if fleet.is_primary`."
             )
 

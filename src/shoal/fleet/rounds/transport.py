@@ -81,7 +81,7 @@ class BroadcastTransport(Protocol):
         ...
 
     def close(self) -> None:
-        """Free sockets and threads. Harmless when called twice."""
+        """Release sockets and threads. Safe to call twice."""
         ...
 
 
@@ -105,7 +105,7 @@ class ChainTransport:
 
     @property
     def socket_sent_bytes(self) -> int:
-        """It has no connections of its own."""
+        """This transport opens no connections."""
         return 0
 
     @property
@@ -242,11 +242,11 @@ class HttpTransport:
         self.shared_bytes += fetched.payload_bytes if fetched.shared else 0
         self._received = self._received + fetched.socket
 
-    def count_connection(self, visit: VariableClient) -> None:
+    def count_connection(self, client: VariableClient) -> None:
         """Count the bytes of a parameter server connection."""
-        self.received_bytes += visit.fetched_bytes
-        self._pushed_bytes += visit.pushed_bytes
-        self._received = self._received + visit.socket
+        self.received_bytes += client.fetched_bytes
+        self._pushed_bytes += client.pushed_bytes
+        self._received = self._received + client.socket
 
     def close(self) -> None:
         """Give running downloads time to finish, then stop serving."""

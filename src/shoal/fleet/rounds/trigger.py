@@ -103,8 +103,8 @@ class TotalCountTrigger:
 
     name = "total-count"
 
-    def __init__(self, board: SharedStepCounter | None) -> None:
-        self._board = board
+    def __init__(self, counter: SharedStepCounter | None) -> None:
+        self._counter = counter
         self._from = 0
         self._target = 1
         self._was_due = False
@@ -125,21 +125,21 @@ class TotalCountTrigger:
             0 if self._was_due else sum(read_int(sync_point.notes[name], "since") for name in names)
         )
         self._target = max(1, period * len(names) - done)
-        if self._board is not None:
-            self._board.begin_round(key, self._target, names)
+        if self._counter is not None:
+            self._counter.begin_round(key, self._target, names)
 
     def stepped(self, rounds: SyncDriver, *, is_over: bool) -> None:
         """Report the count. A worker that is out of samples forces a sync point to get more."""
-        if self._board is not None:
-            self._board.count(self._target if is_over else rounds.since - self._from)
+        if self._counter is not None:
+            self._counter.count(self._target if is_over else rounds.since - self._from)
 
     def is_reached(self, rounds: SyncDriver) -> bool:
         """Check the shared step count."""
         if rounds.rule.period is None:
             return False
-        if self._board is None:
+        if self._counter is None:
             return rounds.is_due
-        return self._board.is_due
+        return self._counter.is_due
 
     def is_due(self, rounds: SyncDriver, since: Sequence[int], before: int) -> bool:
         """Check the exact counts reported at the sync point."""

@@ -105,7 +105,7 @@ class AsyncStrategy(LocalStepStrategy):
             session.recorder,
             period=rounds.rule.period or DEFAULT_PERIOD_STEPS,
             lost=lost,
-            patience_seconds=world.timing.patience_seconds,
+            timeout_seconds=world.timing.patience_seconds,
         )
         self._departed: frozenset[str] = frozenset()
         self._failovers = 0

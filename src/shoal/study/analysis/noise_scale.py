@@ -65,7 +65,7 @@ class NoiseScale:
     bins: tuple[tuple[float, float, float], ...]
     measurements: int
 
-    def foretells(self, b_crit: float) -> bool:
+    def predicts(self, b_crit: float) -> bool:
         """Return whether B_simple is within a factor of 10 of ``b_crit``."""
         return math.isfinite(self.value) and 1 / DECADE <= self.value / b_crit <= DECADE
 

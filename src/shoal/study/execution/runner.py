@@ -37,7 +37,7 @@ from shoal.study.execution.claims import ClaimLost, ClaimStore, SearchClaim
 from shoal.study.execution.device import exact_arithmetic
 from shoal.study.execution.engine_factory import EngineFactory
 from shoal.study.execution.extension import FinishedSearches
-from shoal.study.execution.runner_pool import FULL_DISK, STOPPED, StudyGrown, is_full_disk
+from shoal.study.execution.runner_pool import FULL_DISK, STOPPED, StudyExtended, is_full_disk
 from shoal.study.execution.search import SearchScheduler
 from shoal.study.execution.search_run import (
     SearchBackend,
@@ -85,7 +85,7 @@ class StudyRunner:
 
         Raises:
             UsageError: The workload cannot be trained.
-            StudyGrown: The study was extended meanwhile. Its measurements remain valid.
+            StudyExtended: The study was extended meanwhile. Its measurements remain valid.
             OSError: The disk is full. Earlier measurements are kept.
         """
         with (
@@ -160,7 +160,7 @@ class StudyRunner:
         # Normalize the spec, since another version may have omitted defaults.
         there = spec_from_canonical(content["spec"]).canonical()
         if there != self._spec.canonical() or confirm_seeds(self._directory) != self._seeds:
-            raise StudyGrown(
+            raise StudyExtended(
                 f"The study in {self._directory.path} was extended after this run began. Run it "
                 "again with the current spec."
             )

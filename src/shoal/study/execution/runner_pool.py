@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 STOPPED = 75
 FULL_DISK = 74
-GROWN = 76
+EXTENDED = 76
 _POLL_SECONDS = 0.2
 _MAX_FAILURES = 3
 _STARTUP_SECONDS = 10.0
@@ -37,10 +37,10 @@ class DiskFull(ShoalError):
     """The study's disk is full. Earlier measurements are kept."""
 
 
-class StudyGrown(ShoalError):
+class StudyExtended(ShoalError):
     """The study was extended after this runner started."""
 
-    exit_code = GROWN
+    exit_code = EXTENDED
 
 
 class RunnersStopped(ShoalError):
@@ -136,7 +136,7 @@ class RunnerPool:
     def _ended(self, runner: _RunnerProcess, status: int) -> None:
         if status == 0:
             return
-        if status == GROWN:
+        if status == EXTENDED:
             # The replacement reads the extended spec.
             self._start(runner.place)
             return
