@@ -36,13 +36,13 @@ class OneRow:
 
     is_together = True
 
-    def __init__(self, shared: _SharedState, rank: int) -> None:
-        self._shared, self._rank = shared, rank
+    def __init__(self, meeting: _SharedState, rank: int) -> None:
+        self._shared, self._rank = meeting, rank
         self._server_calls: set[str] = set()
         self.ranks = (rank,)
-        self.workers = shared.stacked.workers
-        self.members = shared.stacked.members
-        self.group_of = shared.stacked.group_of
+        self.workers = meeting.stacked.workers
+        self.members = meeting.stacked.members
+        self.group_of = meeting.stacked.group_of
 
     def mean(self, x: Tensor, *, weights: Tensor | None = None) -> Tensor:
 
