@@ -245,11 +245,9 @@ class GroupRepresentative:
     ) -> dict[str, Any]:
         started = time.monotonic()
         while True:
-            is_starting = time.monotonic() - started < START_SECONDS
+            may_wait = time.monotonic() - started < START_SECONDS
             try:
-                result = self._try_sync(
-                    operation, connection, group_progress, is_starting=is_starting
-                )
+                result = self._try_sync(operation, connection, group_progress, may_wait=may_wait)
             except ExchangeFailed:
                 connection.world.settle(None)
                 continue
@@ -268,7 +266,7 @@ class GroupRepresentative:
         connection: InterGroupConnection,
         group_progress: GroupProgress,
         *,
-        is_starting: bool,
+        may_wait: bool,
     ) -> dict[str, Any] | None:
         """Attend one sync point. None means retry."""
         own = self._rounds.stage(
@@ -289,7 +287,7 @@ class GroupRepresentative:
             "ended": group_progress.ended,
             "stopped": group_progress.stopped,
             "expected": max(1, sum(size > 0 for size in self.link.group_sizes)),
-            "patient": is_starting,
+            "patient": may_wait,
             "regrouping": time.monotonic() < self._regroup_until,
             "meetings": self._sync_count,
         }
@@ -444,11 +442,11 @@ class InterGroupPlan:
     def waits_for_more(self) -> bool:
         """Whether to retry because groups are missing at the start, or after an early stop."""
         starting = all(note["starting"] for note in self._notes)
-        is_starting = all(note["patient"] for note in self._notes)
+        may_wait = all(note["patient"] for note in self._notes)
         wanted = max(int(note["expected"]) for note in self._notes)
         # Groups that stop early disconnect first, so the quorum does not wait for them.
         regrouping = self.is_last and any(note.get("regrouping") for note in self._notes)
-        return ((starting and is_starting) or regrouping) and len(self._notes) < wanted
+        return ((starting and may_wait) or regrouping) and len(self._notes) < wanted
 
     @property
     def key(self) -> str:
