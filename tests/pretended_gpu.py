@@ -196,6 +196,7 @@ def pretended_gpu() -> Iterator[SimulatedGpu]:
         "is_available": lambda: True,
         "is_bf16_supported": lambda *_: True,
         "device_count": lambda: 1,
+        "get_device_properties": lambda *_: mock.Mock(total_memory=2**34),
         "current_device": lambda: 0,
         "set_device": lambda _: None,
         "manual_seed": lambda _: None,

@@ -126,7 +126,14 @@ def test_examples_are_recipes(example):
 
 BAD = [
     ({"slowdowns": {"0": "slow"}}, "slowdowns.0 must be a number"),
-    ({"optimizer": {"betas": [0.9]}}, "two numbers"),
+    ({"optimizer": {"name": "adamw", "betas": [0.9]}}, "two numbers"),
+    ({"optimizer": {"name": "adam", "momentum": 0.5}}, "no option 'momentum'"),
+    ({"optimizer": {"clip": 0}}, "clip must be positive"),
+    ({"workers": 10**7}, "at most 16,384"),
+    (
+        {"events": [{"kind": "join", "at_samples": 1, "workers": 10**7}]},
+        "including those that join",
+    ),
     ({"events": [{"kind": "join", "at_samples": 1e3, "workers": 1.5}]}, "events[0].workers"),
     ({"workers": 4}, "Missing required key 'workload'"),
     ({"workload": "digits_tiny"}, "Missing required key 'rule'"),
@@ -196,3 +203,20 @@ inter = { latency_seconds = 1e-3, bytes_per_second = 1e6 }
     assert sorted(found.faults) == [0, 2]
     assert found.resolved_network.inter.latency_seconds == 1e-3
     assert found.resolved_network.node(2) == 1
+
+
+def test_loose_values_of_released_recipes_are_accepted():
+    values = {
+        "workload": "digits_tiny",
+        "rule": {"name": "independent"},
+        "samples": 64,
+        "workers": 2,
+        "slowdowns": {"0": "2.5"},
+        "pace": {"jitter": False},
+        "optimizer": {"name": "sgd", "betas": [], "eps": "1e-6"},
+        "network": {"nodes": {"0": "left", "1": "left"}},
+        "events": [{"kind": "leave", "at_samples": 20.5}],
+    }
+    (setup,) = parse_recipe(values).setups.values()
+    assert (setup.slowdowns, setup.pace.jitter, setup.events[0].at_samples) == ({0: 2.5}, 0, 20.5)
+    assert setup.resolved_network.name(0, 1) == "intra"

@@ -101,3 +101,82 @@ def test_legacy_study_keeps_its_trials_across_a_library_upgrade(install, tmp_pat
         assert draw_trials(resumed, key, 0, 4) == draw_trials(old, key, 0, 4)
         assert directory.spec()["hash"] == old.hash
         assert open_study(directory.path)[1].matches_workload(make_workload(library))
+
+
+CONFIGURED = """
+import argparse, dataclasses, enum, numpy, torch
+@dataclasses.dataclass(slots=True)
+class Config:
+    value: float
+class Plain:
+    def __init__(self, value):
+        self.value = value
+    def method(self, output, target):
+        return output * self.value
+config = {}
+def uses_global(output, target):
+    return output * config.value
+def uses_default(output, target, value=config.value):
+    return output * value
+method = Plain(config.value).method
+"""
+
+
+@pytest.mark.parametrize("loss", ["uses_global", "uses_default", "method"])
+@pytest.mark.parametrize(
+    "config",
+    [
+        "Config({})",
+        "Plain(numpy.array({}))",
+        "argparse.Namespace(value={})",
+        "enum.Enum('E', dict(a={})).a",
+    ],
+)
+def test_changed_config_is_noticed(install, config, loss):
+    first, same, changed = (
+        describe_code(getattr(install(CONFIGURED.format(config.format(value)), "project"), loss))
+        for value in ("0.0", "0.00", "0.300")
+    )
+    assert first == same != changed
+
+
+class Noisy:
+    def __init__(self, generator=None, scale=1):
+        self.generator, self.scale = generator, scale
+
+    def __len__(self):
+        return 64
+
+    def __getitem__(self, index):
+        return torch.randn(4, generator=self.generator) * self.scale, index % 3
+
+
+@pytest.mark.parametrize("has_generator", [False, True])
+def test_study_that_began_with_its_data_read_once_resumes_that_way(
+    install, tmp_path, has_generator
+):
+    base = make_workload(install(LIBRARY))
+
+    def make_dataset():
+        torch.manual_seed(0)
+        return Noisy(torch.Generator().manual_seed(1) if has_generator else None)
+
+    data = make_dataset()
+    frozen = replace(base, train=[data[index] for index in range(64)])
+    old = replace(spec(), workload=frozen, recorded_fingerprint=frozen.legacy_fingerprint)
+    directory = StudyDirectory(tmp_path / "study")
+    directory.begin({"hash": old.hash, "confirm_seeds": 0, "spec": old.canonical()})
+    for _ in range(2):
+        study = replace(spec(), workload=replace(base, train=make_dataset()))
+        resumed = begin(directory, study, confirm_seeds=0)
+        assert study.resolved.is_lazy and resumed.hash == old.hash
+        assert torch.equal(resumed.resolved.train[0], frozen.train[0])
+
+
+def test_changed_augmentation_is_refused(install, tmp_path):
+    base, directory = make_workload(install(LIBRARY)), StudyDirectory(tmp_path / "study")
+    first, same, changed = (spec(workload=replace(base, train=Noisy(scale=s))) for s in (1, 1, 2))
+    begin(directory, first, confirm_seeds=0)
+    assert begin(directory, same, confirm_seeds=0).resolved.is_lazy
+    with pytest.raises(UsageError, match="the workload's data"):
+        begin(directory, changed, confirm_seeds=0)

@@ -195,7 +195,7 @@ def test_differences_are_listed_one_per_line() -> None:
     )
     assert here.difference(there) == [
         "workload_parameters.widths: [16] here, [17] there",
-        "the workload's data, or the source of its model, loss or metrics",
+        "the workload's data, or the source of its model, loss or metrics, or their config",
         "curves.sgd.space.lr.min: 0.001 here, 0.01 there",
         "goals.0.value: 0.1 here, 0.2 there",
         'goals.1.metric: "val/classification_error" here, nothing there',
@@ -315,10 +315,10 @@ BAD = [
     ("weight_decay = 1e-4", "weight_decay = nan", "weight_decay must be finite"),
     ("weight_decay = 1e-4", "momentum = 0.9", "both fixed and searched"),
     ("weight_decay = 1e-4", "beta1 = 0.9", "'beta1'. nesterov with .* has lr, momentum"),
-    ('optimizer = "nesterov"', 'optimizer = "adam"', "optimizer 'adam'.*sgd"),
+    ('optimizer = "nesterov"', 'optimizer = "lars"', "optimizer 'lars'.*sgd"),
     ('optimizer = "nesterov"', "optimizer = 3", "optimizer must be a string, got 3"),
     ('optimizer = "nesterov"', "", "curves.decayed .*`optimizer`"),
-    ('schedule = "linear_decay"', 'schedule = "cosine"', "schedule 'cosine'.*constant"),
+    ('schedule = "linear_decay"', 'schedule = "cyclic"', "schedule 'cyclic'.*constant"),
     ('schedule = "linear_decay"', "", "'decay_steps'. nesterov with the schedule constant"),
     ('optimizer = "nesterov"', 'optimizer = "sgd"', "'momentum'. sgd with the schedule"),
     (
@@ -329,6 +329,7 @@ BAD = [
     ("[curves.sgd.space]", '["curves"."s g d".space]', "not named after an optimizer"),
     ('workload = "digits_mlp"', "workload = 3", "workload must be a string, got 3"),
     ("{ widths = [16] }", "3", "workload_parameters must be a table, got 3"),
+    ("[4, 8, 16]", str(list(range(200, 0, -1))), r"195, \.\.\.\]"),
     ("name = ", "name : ", "is not TOML"),
 ]
 

@@ -20,6 +20,7 @@ import torch
 
 from shoal import __version__
 from shoal.engines.contract import Engine
+from shoal.engines.eager import estimate_state_bytes, get_resident_bytes
 from shoal.engines.registry import EngineConfig, EngineName, build_engine
 from shoal.engines.task import Task
 from shoal.engines.verification import (
@@ -96,6 +97,22 @@ def autotune(task: Task, *, search_steps: float = 0.0, trials: int = 64) -> Engi
     ``search_steps`` is the expected number of trial steps in a search and sets the time budget.
     ``trials`` is how many trials a search runs at once and limits the stack size.
     """
+    refusal = None
+    if not task.is_stackable:
+        refusal = "its workload or curve needs the eager loop"
+    elif trials * estimate_state_bytes(task.initial(0), task.kind) > get_resident_bytes(
+        task.device
+    ):
+        refusal = "it would keep too many paused trials in memory"
+    if refusal:
+        return EngineChoice(
+            candidate=_POOL,
+            speedup=1.0,
+            step_seconds={},
+            refusals=dict.fromkeys(_ENGINES, refusal),
+            seconds=0.0,
+            made_with=describe_platform(task.device),
+        )
     # The budget starts after the first eager step, which pays for torch's lazy initialization.
     tuner = _Autotuner(task, trials=trials)
     tuner.limit += max(MIN_BUDGET_SECONDS, BUDGET_FRACTION * search_steps * tuner.plain.seconds)

@@ -34,6 +34,14 @@ class SavedTrial:
     recent_loss: float
 
 
+class TunedWeights(dict[str, Tensor]):
+    """Weights by name, with the values that their model was built with; see ``Workload.tuned``."""
+
+    def __init__(self, weights: Mapping[str, Tensor], tuned: Mapping[str, float]) -> None:
+        super().__init__(weights)
+        self.tuned = tuned
+
+
 class Engine(Protocol):
     """Trains trials of one workload, optimizer and global batch."""
 

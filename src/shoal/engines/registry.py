@@ -10,7 +10,7 @@ from shoal.engines.contract import Engine
 from shoal.engines.cuda_graphs import CudaGraphRecorder, GraphRecorder, RecordedProgram
 from shoal.engines.eager import EagerEngine
 from shoal.engines.layers import LayersProgram
-from shoal.engines.parameter_stack import RowLayout
+from shoal.engines.parameter_stack import NotStackable, RowLayout
 from shoal.engines.stacked import StackedEngine, StackedProgram
 from shoal.engines.task import Task
 from shoal.engines.vmap import VmapProgram
@@ -55,6 +55,8 @@ def build_engine(
     """
     if candidate.engine == "pool":
         return EagerEngine(task)
+    if not task.is_stackable:
+        raise NotStackable("its workload or curve needs the eager loop")
     layout = RowLayout(task.initial(0))
     program: StackedProgram
     if candidate.engine == "layers":

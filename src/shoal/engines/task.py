@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import numpy as np
 import numpy.typing as npt
@@ -10,11 +11,11 @@ import torch
 from torch import Tensor, nn
 
 from shoal.data import Order
-from shoal.engines.optimizers import Floats, RowHyperparameters
+from shoal.engines.optimizers import SLOTS, Floats, RowHyperparameters
 from shoal.errors import UsageError
 from shoal.trials.curve_spec import CurveSpec, OptimizerName
 from shoal.trials.records import Trial
-from shoal.trials.schedule import linear_decay
+from shoal.trials.schedule import lr_factor
 from shoal.workloads.study_workload import Workload
 
 
@@ -26,15 +27,17 @@ class BatchTask:
     global_batch: int
     device: torch.device = field(default_factory=lambda: torch.device("cpu"))
 
-    inputs: Tensor = field(init=False, repr=False)
-    targets: Tensor = field(init=False, repr=False)
-
     def __post_init__(self) -> None:
         if self.global_batch < 1:
             raise UsageError(f"global_batch must be at least 1, got {self.global_batch}.")
-        x, y = self.workload.split("train")
-        object.__setattr__(self, "inputs", x.to(self.device).contiguous())
-        object.__setattr__(self, "targets", y.to(self.device).contiguous())
+
+    @cached_property
+    def inputs(self) -> Tensor:
+        return self.workload.split("train")[0].to(self.device).contiguous()
+
+    @cached_property
+    def targets(self) -> Tensor:
+        return self.workload.split("train")[1].to(self.device).contiguous()
 
     def initial(self, seed: int) -> nn.Module:
         """Build the model in training mode, leaving the global RNG state unchanged."""
@@ -58,6 +61,17 @@ class Task(BatchTask):
     def kind(self) -> OptimizerName:
         return self.curve.optimizer
 
+    @cached_property
+    def is_stackable(self) -> bool:
+        """Whether stacked engines support the workload, the optimizer and all parameters."""
+        curve = self.curve
+        is_plain = not curve.workload_parameters and "clip" not in (*curve.space, *curve.fixed)
+        return is_plain and self.kind in SLOTS and self.workload.is_stackable
+
+    def tuned_values(self, trial: Trial) -> dict[str, float]:
+        """Return the parameters of a trial that go to the workload."""
+        return {name: trial.parameters[name] for name in self.curve.workload_parameters}
+
     @property
     def decays(self) -> bool:
         """Whether any trial may have a weight decay other than 0."""
@@ -77,7 +91,9 @@ class Task(BatchTask):
         )
 
     def order(self, trial: Trial) -> TrialOrder:
-        return TrialOrder(seed=trial.seed, samples=len(self.inputs), global_batch=self.global_batch)
+        return TrialOrder(
+            seed=trial.seed, samples=self.workload.samples("train"), global_batch=self.global_batch
+        )
 
 
 @dataclass(frozen=True)
@@ -89,10 +105,10 @@ class _TrialSchedule:
 
     def __call__(self, start: int, steps: int) -> Floats:
         lr = self.parameters["lr"]
-        if self.schedule == "constant":
+        if self.schedule == "constant" and "warmup_steps" not in self.parameters:
             return np.full(steps, lr)
-        length, end = self.parameters["decay_steps"], self.parameters["end_factor"]
-        return lr * np.array([linear_decay(t, length, end) for t in range(start, start + steps)])
+        span = range(start, start + steps)
+        return lr * np.array([lr_factor(self.schedule, t, self.parameters) for t in span])
 
 
 Indices = npt.NDArray[np.int64]

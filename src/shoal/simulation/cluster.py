@@ -94,7 +94,7 @@ class SimulatedCluster:
 
     def _training(self) -> ReplicaTrainer:
         setup = self.setup
-        plain = EagerTrainer(self.stack, setup.workload, setup.optimizer)
+        plain = EagerTrainer(self.stack, setup.workload, setup.optimizer, setup.seed)
         if setup.mode == "loop":
             return plain
         try:
@@ -294,14 +294,17 @@ class SimulatedCluster:
     def draw_steps(self, row: int, steps: int) -> WorkerSteps:
         """Draw the samples and learning rates for a worker's next steps."""
         member, batch = self.members[row], self.setup.local_batch
-        samples = self.leases.sample(member.number, steps * batch).reshape(steps, batch)
+        drawn = self.leases.sample_with_epochs(member.number, steps * batch)
+        samples, epochs = (values.reshape(steps, batch) for values in drawn)
         if steps:
             member.recent = samples[-_RECENT_STEPS:].reshape(-1)
         first = member.done
         lr = np.full(steps, self.lr)
         if member.faults.listed:
             lr *= [member.faults.lr_factor(first + step) for step in range(steps)]
-        return WorkerSteps(row=row, samples=samples, lr=lr, first=first, faults=member.faults)
+        return WorkerSteps(
+            row=row, samples=samples, lr=lr, first=first, faults=member.faults, epochs=epochs
+        )
 
     def record_steps(self, row: int, steps: int, stop: float) -> None:
         """Record that a worker computed ``steps`` steps, ending at time ``stop``."""

@@ -25,6 +25,8 @@ ModeName = Literal["auto", "vectorised", "loop"]
 ModelName = Literal["leader", "mean", "near_best", "best", "center"]
 ClusterEventKind = Literal["join", "leave", "kill"]
 
+MAX_WORKERS = 16_384
+
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterEvent:
@@ -148,6 +150,11 @@ class SimulationConfig:
         for name in ("workers", "samples", "local_batch", "lease_steps", "probe_samples"):
             if getattr(self, name) < 1:
                 raise UsageError(f"{name} must be at least 1, got {getattr(self, name)}.")
+        if self.capacity > MAX_WORKERS:
+            raise UsageError(
+                f"Cannot simulate {self.capacity:,} workers. Use at most {MAX_WORKERS:,}, "
+                "including those that join."
+            )
         choices = {
             "trigger": TRIGGERS,
             "mode": get_args(ModeName),
@@ -172,6 +179,12 @@ class SimulationConfig:
             raise UsageError(
                 f"Unknown target metric {self.target[0]!r}. {self.workload.name} measures "
                 f"{', '.join(sorted(self.workload.metrics))}."
+            )
+        goal = self.target[0] if self.target else None
+        if goal and getattr(self.workload.metrics[goal], "larger_is_better", False):
+            raise UsageError(
+                f"The target needs a metric where smaller is better, but {goal} is a score. Use "
+                "SetMetric(metric, value=lambda score: 1 - score)."
             )
         if self.split == "test" and self.workload.test is None:
             raise UsageError(f"{self.workload.name} has no test split. Use split = 'val'.")

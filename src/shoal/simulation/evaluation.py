@@ -7,10 +7,11 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.func import functional_call
 
 from shoal.data.order import Indices
+from shoal.engines.eager import load_weights
 from shoal.simulation.config import SimulationConfig
 from shoal.simulation.training import ReplicaStack
 from shoal.sync.policies import recompute_statistics
@@ -26,12 +27,16 @@ class ReplicaEvaluator:
     def __init__(self, workload: Workload, stack: ReplicaStack) -> None:
         self._workload, self._stack = workload, stack
         self._model = workload.build(0).eval()
-        self._x, self._y = workload.split("train")
 
     def metrics(
         self, vector: Tensor, buffers: Mapping[str, Tensor], split: str
     ) -> dict[str, float]:
         """Return the mean of each metric over ``split``."""
+        if not self._workload.has_tensor_metrics:
+            # Many whole-set metrics reject the outputs of a diverged model.
+            if not bool(torch.isfinite(vector).all()):
+                return dict.fromkeys(self._workload.metrics, math.nan)
+            return self._workload.evaluate(self._load(vector, buffers), split)
         x, y = self._workload.split(split)
         names = list(self._workload.metrics)
         sums = dict.fromkeys(names, 0.0)
@@ -50,11 +55,13 @@ class ReplicaEvaluator:
         samples: Indices | None = None,
     ) -> float:
         """Return the mean loss on the given training samples, or on the validation set if None."""
-        if samples is None:
-            x, y = self._workload.split("val")
-        else:
+        split = "val" if samples is None else "train"
+        if not self._workload.is_stackable:
+            return self._workload.mean_loss(self._load(vector, buffers), split, samples)
+        x, y = self._workload.split(split)
+        if samples is not None:
             rows = torch.from_numpy(samples)
-            x, y = self._x.index_select(0, rows), self._y.index_select(0, rows)
+            x, y = x.index_select(0, rows), y.index_select(0, rows)
         total = 0.0
         for part, wanted in zip(
             x.split(_EVALUATION_BATCH), y.split(_EVALUATION_BATCH), strict=True
@@ -67,10 +74,12 @@ class ReplicaEvaluator:
         self, vector: Tensor, buffers: Mapping[str, Tensor], samples: Indices
     ) -> dict[str, Tensor]:
         """Return the buffers with BatchNorm statistics recomputed on training samples."""
-        model = self._workload.build(0)
-        model.load_state_dict(dict(self._stack.named(vector, buffers)))
-        x = self._x.index_select(0, torch.from_numpy(samples))
-        return {**buffers, **recompute_statistics(model, x.split(_STATISTICS_BATCH))}
+        model, workload = self._load(vector, buffers), self._workload
+        batches = workload.batches("train", samples, size=_STATISTICS_BATCH)
+        return {**buffers, **recompute_statistics(model, batches, workload.predict)}
+
+    def _load(self, vector: Tensor, buffers: Mapping[str, Tensor]) -> nn.Module:
+        return load_weights(self._model, self._stack.named(vector, buffers))
 
     def losses(self, vectors: Tensor, samples: Sequence[Indices | None]) -> list[float]:
         """Return the loss of each row of ``vectors``, using that row's samples and buffers."""
@@ -111,7 +120,12 @@ class OutputModelEvaluator:
         if "best" in wanted:
             each = [self._metrics(x[row], [row]) for row in all_rows]
             key = self._setup.target[0] if self._setup.target else next(iter(each[0]))
-            values = [scores[key] if math.isfinite(scores[key]) else math.inf for scores in each]
+            sign = (
+                -1 if getattr(self._setup.workload.metrics[key], "larger_is_better", False) else 1
+            )
+            values = [
+                sign * scores[key] if math.isfinite(scores[key]) else math.inf for scores in each
+            ]
             result["best"] = each[int(np.argmin(values))]
         if "center" in wanted and center is not None:
             result["center"] = self._metrics(center[0], all_rows)

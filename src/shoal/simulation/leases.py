@@ -43,6 +43,10 @@ class SharedSampler(SampleAllocator):
 
     def sample(self, worker: int, count: int) -> Indices:
         """Return the dataset indices of the worker's next ``count`` samples."""
+        return self.sample_with_epochs(worker, count)[0]
+
+    def sample_with_epochs(self, worker: int, count: int) -> tuple[Indices, Indices]:
+        """Like :meth:`sample`, but also return each sample's epoch."""
         name = str(worker)
         missing = count - span_length(self.undrawn(name))
         size = 0
@@ -52,7 +56,7 @@ class SharedSampler(SampleAllocator):
         self._pending_sizes[worker].append(count)
         spans = self.draw(name, count) or [(0, 0)]
         positions = np.concatenate([np.arange(*span, dtype=np.int64) for span in spans])
-        return _look_up(positions, self._samples, self._order)
+        return _look_up(positions, self._samples, self._order), positions // self._samples
 
     def commit_round(self, workers: Iterable[int]) -> None:
         """Count everything these workers have drawn as used."""
@@ -87,8 +91,8 @@ class ShardedSampler(SharedSampler):
         self._seed, self._workers = seed, workers
         self._cursors: defaultdict[int, int] = defaultdict(int)
 
-    def sample(self, worker: int, count: int) -> Indices:
-        """Return the next ``count`` indices of the worker's shard. The allocator only counts them."""
+    def sample_with_epochs(self, worker: int, count: int) -> tuple[Indices, Indices]:
+        """Draw from the worker's shard. The allocator only counts the samples."""
         self.lease(str(worker), count)
         self.draw(str(worker), count)
         shard = worker % self._workers
@@ -99,7 +103,7 @@ class ShardedSampler(SharedSampler):
         def order(epoch: int) -> Order:
             return shard_order(size=size, seed=self._seed, worker=worker, epoch=epoch)
 
-        return shard + self._workers * _look_up(positions, size, order)
+        return shard + self._workers * _look_up(positions, size, order), positions // size
 
 
 def _look_up(positions: Indices, size: int, order: Callable[[int], Order]) -> Indices:

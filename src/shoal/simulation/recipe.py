@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from shoal._support.config import ConfigTable, check_type, error_context, read_toml
+from shoal.engines.optimizers import SLOTS
 from shoal.errors import UsageError
 from shoal.scaling import schedules
 from shoal.simulation.clock import StepTimeModel, WorkerStall
@@ -18,6 +19,7 @@ from shoal.simulation.network import LinkClass, NetworkTopology
 from shoal.simulation.training import OptimizerConfig
 from shoal.sync.pulling import scalings_of
 from shoal.sync.registry import by_name
+from shoal.trials.torch_optimizers import TORCH_OPTIMIZERS, list_options
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
 
@@ -26,6 +28,7 @@ T = TypeVar("T")
 _RUN_KEYS = tuple(entry.name for entry in fields(SimulationConfig) if entry.name != "workload")
 _RECIPE_KEYS = ("name", "workload", "workload_parameters", "runs")
 _TOML_TYPES = {"int": int, "float": float, "bool": bool, "tuple": list}
+_MAY_BE_FRACTIONAL = ("at_samples", "from_step", "workers_per_node")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,12 +117,21 @@ def _build(cls: type[T], table: ConfigTable, **parsed: object) -> T:
         if name in parsed or not (name in table or is_required):
             continue
         kind = _TOML_TYPES.get(str(entry.type).split()[0].partition("[")[0], str)
+        if kind in (int, float) and table.path:
+            _convert_number(table, name)
         value = table.values.get(name)
         if kind is int and isinstance(value, float) and value.is_integer():  # such as 1e5
             parsed[name] = int(value)
         else:
-            parsed[name] = table.require(name, kind)
+            parsed[name] = table.require(name, float if name in _MAY_BE_FRACTIONAL else kind)
     return cls(**parsed)
+
+
+def _convert_number(table: ConfigTable, key: str) -> None:
+    """Accept a quoted number or a boolean, as shoal 0.1.0 did in some nested tables."""
+    if isinstance(table.values.get(key), str | bool):
+        with suppress(ValueError):
+            table.values[key] = float(table.values[key])
 
 
 def _parse_named(table: ConfigTable, create: Callable[..., T]) -> T:
@@ -130,19 +142,36 @@ def _parse_named(table: ConfigTable, create: Callable[..., T]) -> T:
 def _parse_optimizer(table: ConfigTable) -> OptimizerConfig:
     if "name" in table:
         table.values["kind"] = check_type(table.values.pop("name"), str, table.path_of("name"))
-    if "betas" in table and len(table.list_of("betas", float)) != 2:
+    kind = table.get("kind", str, "")
+    if "betas" in table and "adam" in kind and len(table.list_of("betas", float)) != 2:
         raise UsageError(f"optimizer.betas must be two numbers, got {table.values['betas']}.")
-    return _build(OptimizerConfig, table)
+    table.values |= table.table("options").values
+    table.values.pop("options", None)
+    options: dict[str, float] = {}
+    if kind in TORCH_OPTIMIZERS and kind not in SLOTS:
+        for key in list_options(kind):
+            if key in table and key != "lr":
+                _convert_number(table, key)
+                options[key] = check_type(table.values.pop(key), float, table.path_of(key))
+    return _build(OptimizerConfig, table, options=options)
 
 
 def _parse_network(table: ConfigTable) -> NetworkTopology:
     links = {key: _build(LinkClass, table.table(key)) for key in ("intra", "inter") if key in table}
     nodes = table.table("nodes")
-    placement = {_parse_worker(key, nodes): nodes.require(key, int) for key in nodes}
+    # A node is only a label, so it may also be a host name.
+    placement = {
+        _parse_worker(key, nodes): node
+        if isinstance(node, str | float | bool)
+        else nodes.require(key, int)
+        for key, node in nodes.values.items()
+    }
     return _build(NetworkTopology, table, nodes=placement, **links)
 
 
 def _parse_slowdowns(table: ConfigTable) -> dict[int, float]:
+    for key in table:
+        _convert_number(table, key)
     return {_parse_worker(key, table): float(table.require(key, float)) for key in table}
 
 

@@ -6,9 +6,8 @@ vectorized trainers work on the same rows and agree up to rounding.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Protocol
 
 import numpy as np
@@ -16,13 +15,20 @@ import torch
 from torch import Size, Tensor, nn
 
 from shoal.data.order import Indices
-from shoal.engines.eager import TORCH_SLOTS, create_torch_optimizer, train_step
+from shoal.engines.eager import (
+    TORCH_SLOTS,
+    apply_gradients,
+    create_torch_optimizer,
+    get_weights,
+    seed_step,
+)
 from shoal.engines.optimizers import SLOTS, Floats, RowHyperparameters
-from shoal.engines.parameter_stack import NotStackable, ParameterStack, RowLayout, initial_tensors
+from shoal.engines.parameter_stack import NotStackable, ParameterStack, RowLayout
 from shoal.errors import UsageError
 from shoal.simulation.faults import FaultInjector
 from shoal.sync.policies import AuxiliaryState
-from shoal.trials.curve_spec import OptimizerName
+from shoal.trials.curve_spec import OPTIMIZER_NAMES, OptimizerName
+from shoal.trials.torch_optimizers import build_optimizer, list_options
 from shoal.workloads.study_workload import Workload
 
 
@@ -30,13 +36,14 @@ from shoal.workloads.study_workload import Workload
 class WorkerSteps:
     """Consecutive steps of one worker, starting at its step ``first``.
 
-    ``samples`` has shape (steps, local_batch) and ``lr`` has shape (steps,).
+    ``samples`` and their ``epochs`` have shape (steps, local_batch) and ``lr`` has shape (steps,).
     """
 
     row: int
     samples: Indices
     lr: Floats
     first: int = 0
+    epochs: Indices | None = None
     faults: FaultInjector = field(default_factory=lambda: FaultInjector(worker=0))
 
     @property
@@ -49,6 +56,7 @@ class WorkerSteps:
             self,
             samples=self.samples[first:last],
             lr=self.lr[first:last],
+            epochs=None if self.epochs is None else self.epochs[first:last],
             first=self.first + first,
         )
 
@@ -95,7 +103,9 @@ class OptimizerConfig:
     """The optimizer of all workers, with the semantics of ``torch.optim``.
 
     ``momentum`` applies to ``heavy_ball`` and ``nesterov``. ``betas`` and ``eps`` apply to
-    ``adamw``.
+    ``adamw``. Other ``torch.optim`` classes go by their lower-case names and keep torch's defaults,
+    except for ``lr``, ``options`` and fields that differ from their defaults here. ``clip`` is the
+    maximum gradient norm, applied after any exchange of gradients.
     """
 
     kind: OptimizerName = "heavy_ball"
@@ -104,11 +114,13 @@ class OptimizerConfig:
     weight_decay: float = 0.0
     betas: tuple[float, float] = (0.9, 0.999)
     eps: float = 1e-8
+    clip: float | None = None
+    options: Mapping[str, float] = field(default_factory=dict[str, float], hash=False)
 
     def __post_init__(self) -> None:
-        if self.kind not in SLOTS:
+        if self.kind not in OPTIMIZER_NAMES:
             raise UsageError(
-                f"Unknown optimizer {self.kind!r}. Expected one of: {', '.join(SLOTS)}."
+                f"Unknown optimizer {self.kind!r}. Expected one of: {', '.join(OPTIMIZER_NAMES)}."
             )
         if not (self.lr >= 0 and 0 <= self.momentum < 1 and self.weight_decay >= 0):
             raise UsageError(
@@ -116,28 +128,81 @@ class OptimizerConfig:
                 f"{self.lr:g}, {self.momentum:g} and {self.weight_decay:g}."
             )
         object.__setattr__(self, "betas", tuple(self.betas))
+        if self.clip is not None and not self.clip > 0:
+            raise UsageError(f"optimizer.clip must be positive, got {self.clip}.")
+        known = [] if self.kind in SLOTS else list_options(self.kind)
+        for name in self._torch_options if known else self.options:
+            if name not in known:
+                raise UsageError(
+                    f"{self.kind} has no option {name!r}. It has {', '.join(known) or 'none'}."
+                )
+
+    @property
+    def _torch_options(self) -> dict[str, float]:
+        names = ("momentum", "weight_decay", "eps")
+        given = {n: getattr(self, n) for n in names if getattr(self, n) != getattr(type(self), n)}
+        if self.betas != type(self).betas:
+            given |= {f"beta{i}": beta for i, beta in enumerate(self.betas, 1)}
+        return {"lr": self.lr, **given, **self.options}
+
+    def build(self, parameters: Iterable[Tensor]) -> torch.optim.Optimizer:
+        """Create an optimizer that has no stacked form."""
+        return build_optimizer(self.kind, parameters, self._torch_options)
 
     @property
     def slots(self) -> tuple[str, ...]:
-        return SLOTS[self.kind]
+        return SLOTS.get(self.kind, ())
 
 
 class ReplicaStack(ParameterStack):
     """The replicas of up to ``capacity`` workers. Active workers occupy the first rows.
 
     Rows have no padding, so a sync rule transfers exactly the bytes of the parameters.
-    ``steps`` holds the optimizer's step count for each row.
+    ``steps`` holds the optimizer's step count for each row. All rows share ``frozen``.
     """
 
     def __init__(self, model: nn.Module, optimizer: OptimizerConfig, capacity: int) -> None:
         try:
             layout = RowLayout(model, alignment=1)
-            if layout.frozen:
-                raise NotStackable(f"it has frozen parameters ({', '.join(layout.frozen)})")
         except NotStackable as error:
             raise UsageError(f"Cannot simulate {type(model).__name__}: {error}.") from error
+        self.frozen, layout.frozen = layout.frozen, {}
         super().__init__(layout, capacity, optimizer.slots)
         self.steps = [0] * capacity
+        self._state_shapes: dict[str, dict[str, Size]] = {}
+        if optimizer.kind not in SLOTS:
+            self._add_slots(optimizer)
+
+    def _add_slots(self, config: OptimizerConfig) -> None:
+        """Find an optimizer's state by stepping it once on placeholders."""
+        views = self.layout.views(self.parameters[0])
+        parameters = {
+            name: torch.ones_like(view, requires_grad=True) for name, view in views.items()
+        }
+        for parameter in parameters.values():
+            parameter.grad = torch.ones_like(parameter)
+        optimizer = config.build(parameters.values())
+        optimizer.step()
+        for name, parameter in parameters.items():
+            for key, value in optimizer.state[parameter].items():
+                if key != "step":
+                    self._state_shapes.setdefault(key, {})[name] = value.shape
+        for key, shapes in self._state_shapes.items():
+            self.slots[key] = self.parameters.new_zeros(
+                self.capacity, sum(s.numel() for s in shapes.values())
+            )
+        self._bind_views()
+
+    def get_torch_state(self, row: int) -> dict[str, dict[str, Tensor]]:
+        """Return views of a row's optimizer state by parameter, for an optimizer outside ``SLOTS``."""
+        state = {
+            name: {"step": torch.tensor(float(self.steps[row]))} for name in self.layout.slices
+        }
+        for key, shapes in self._state_shapes.items():
+            parts = self.slots[key][row].split([shape.numel() for shape in shapes.values()])
+            for (name, shape), part in zip(shapes.items(), parts, strict=True):
+                state[name][key] = part.view(shape)
+        return state
 
     @property
     def capacity(self) -> int:
@@ -155,7 +220,10 @@ class ReplicaStack(ParameterStack):
     @torch.no_grad()
     def load_model(self, row: int, model: nn.Module) -> None:
         """Load a model's weights into a row and reset its optimizer state."""
-        self.load(row, initial_tensors(model))
+        self.clear(row)
+        weights = get_weights(model)
+        for name, view in self.weights(row).items():
+            view.copy_(weights[name])
         self.steps[row] = 0
 
     @torch.no_grad()
@@ -201,7 +269,7 @@ class ReplicaStack(ParameterStack):
 
     def named(self, vector: Tensor, buffers: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
         """Build a state dict from a flat parameter vector and buffers."""
-        return {**self.layout.views(vector), **buffers}
+        return {**self.layout.views(vector), **self.frozen, **buffers}
 
 
 def _put(rows: Tensor, value: Tensor) -> None:
@@ -215,9 +283,12 @@ class EagerTrainer:
 
     name = "loop"
 
-    def __init__(self, stack: ReplicaStack, workload: Workload, optimizer: OptimizerConfig) -> None:
+    def __init__(
+        self, stack: ReplicaStack, workload: Workload, optimizer: OptimizerConfig, seed: int = 0
+    ) -> None:
         self._stack, self._workload, self._optimizer = stack, workload, optimizer
-        self._inputs, self._targets = workload.split("train")
+        self._seed = seed
+        self._tensors = workload.split("train") if workload.is_stackable else None
         self._settings = to_hyperparameters(optimizer, np.zeros(1))
         self._at: dict[int, tuple[nn.Module, torch.optim.Optimizer]] = {}
 
@@ -228,47 +299,79 @@ class EagerTrainer:
         layout = self._stack.layout
         result = torch.zeros((len(work), layout.numel), dtype=layout.dtype)
         losses: dict[int, Floats] = {}
+        weights: list[float] = []
         for one in work:
             model, optimizer = self._get_replica(one.row)
-            optimizer.zero_grad(set_to_none=True)
-            loss = self._forward(model, torch.from_numpy(one.samples[0]))
-            loss.backward()
+            loss, weight = self._backward(model, optimizer, one, 0)
+            weights.append(weight)
             losses[one.row] = np.array([loss.item()])
             views = list(layout.views(result[one.row]).values())
-            for view, parameter in zip(views, model.parameters(), strict=True):
+            for view, parameter in zip(views, _list_trained(optimizer), strict=True):
                 if parameter.grad is not None:
                     view.copy_(parameter.grad)
             one.faults.corrupt(views, one.first)
+        if len(set(weights)) > 1:
+            # The mean of the rows then is the gradient of the mean over all workers' tokens.
+            result *= result.new_tensor(weights).unsqueeze(1) * (len(weights) / sum(weights))
         return result, losses
 
     def update(self, work: Sequence[WorkerSteps], gradients: Tensor) -> None:
         for one, row in zip(work, gradients, strict=True):
-            model, optimizer = self._get_replica(one.row)
-            for group in optimizer.param_groups:
-                group["lr"] = float(one.lr[0])
-            views = self._stack.layout.views(row.contiguous())
-            for name, parameter in model.named_parameters():
-                parameter.grad = views[name]
-            optimizer.step()
-            self._stack.steps[one.row] += 1
+            _, optimizer = self._get_replica(one.row)
+            # Clipping works in place, and the rows may share memory.
+            views = self._stack.layout.views(
+                row.clone() if self._optimizer.clip else row.contiguous()
+            )
+            for parameter, view in zip(_list_trained(optimizer), views.values(), strict=True):
+                parameter.grad = view
+            self._step(one.row, optimizer, float(one.lr[0]))
 
-    def _forward(self, model: nn.Module, rows: Tensor) -> Tensor:
-        x, y = self._inputs.index_select(0, rows), self._targets.index_select(0, rows)
-        return self._workload.loss(model(x), y).mean()
+    def _backward(
+        self, model: nn.Module, optimizer: torch.optim.Optimizer, work: WorkerSteps, step: int
+    ) -> tuple[Tensor, float]:
+        workload, samples = self._workload, work.samples[step]
+        if self._tensors is None:
+            epochs = 0 if work.epochs is None else work.epochs[step]
+            batches = workload.batches("train", samples, seed=self._seed, epochs=epochs)
+            with seed_step(
+                self._seed, work.first + step, self._stack.layout.device, work.faults.worker
+            ):
+                return workload.backward(model, batches)
+        (x, y), rows = self._tensors, torch.from_numpy(samples)
+        optimizer.zero_grad(set_to_none=True)
+        loss = workload.loss(model(x.index_select(0, rows)), y.index_select(0, rows)).mean()
+        loss.backward()
+        return loss.detach(), len(rows)
+
+    def _step(self, row: int, optimizer: torch.optim.Optimizer, lr: float) -> None:
+        stack, config = self._stack, self._optimizer
+        if config.kind in SLOTS:
+            apply_gradients(optimizer, lr, config.clip)
+        else:
+            states = dict(
+                zip(_list_trained(optimizer), stack.get_torch_state(row).values(), strict=True)
+            )
+            # A new or reset row is all zeros, but an optimizer's initial state need not be.
+            if any(slot[row].any() for slot in stack.slots.values()):
+                optimizer.state.update({p: dict(state) for p, state in states.items()})
+            else:
+                optimizer = config.build(states)
+            apply_gradients(optimizer, lr, config.clip)
+            for parameter, state in optimizer.state.items():
+                for key, value in state.items():
+                    _put(states[parameter][key], value)
+        stack.steps[row] += 1
 
     def _run(self, work: WorkerSteps) -> Floats:
         model, optimizer = self._get_replica(work.row)
-
-        def corrupt(step: int) -> None:
-            work.faults.corrupt([p.grad for p in model.parameters() if p.grad is not None], step)
-
         is_faulty = work.faults.touch_gradients
         losses: list[Tensor] = []
-        samples = torch.from_numpy(work.samples)
-        for step, (rows, rate) in enumerate(zip(samples.unbind(0), work.lr.tolist(), strict=True)):
-            edit = partial(corrupt, work.first + step) if is_faulty else None
-            losses.append(train_step(optimizer, rate, partial(self._forward, model, rows), edit))
-        self._stack.steps[work.row] += work.steps
+        for step, rate in enumerate(work.lr.tolist()):
+            losses.append(self._backward(model, optimizer, work, step)[0])
+            if is_faulty:
+                gradients = [p.grad for p in model.parameters() if p.grad is not None]
+                work.faults.corrupt(gradients, work.first + step)
+            self._step(work.row, optimizer, rate)
         return torch.stack(losses).double().numpy() if losses else np.zeros(0)
 
     def _get_replica(self, row: int) -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -277,24 +380,30 @@ class EagerTrainer:
             self._at[row] = self._build_replica(row)
         model, optimizer = self._at[row]
         if self._optimizer.kind == "adamw":
-            for parameter in model.parameters():
+            for parameter in _list_trained(optimizer):
                 optimizer.state[parameter]["step"].fill_(float(self._stack.steps[row]))
         return model, optimizer
 
     def _build_replica(self, row: int) -> tuple[nn.Module, torch.optim.Optimizer]:
         stack = self._stack
         model = self._workload.build(0).train()
-        views = stack.layout.views(stack.parameters[row])
+        views = stack.named(stack.parameters[row], {})
         for name, parameter in model.named_parameters():
             parameter.data = views[name]
         for name, rows in stack.buffers.items():
             owner, _, leaf = name.rpartition(".")
             model.get_submodule(owner)._buffers[leaf] = rows[row]
+        if self._optimizer.kind not in SLOTS:
+            return model, self._optimizer.build(model.parameters())
         optimizer = create_torch_optimizer(self._optimizer.kind, self._settings, model)
-        for name, parameter in model.named_parameters():
+        for name, parameter in zip(stack.layout.slices, _list_trained(optimizer), strict=True):
             state = optimizer.state[parameter]
             for slot, rows in stack.slots.items():
                 state[TORCH_SLOTS[slot]] = stack.layout.views(rows[row])[name]
             if self._optimizer.kind == "adamw":
                 state["step"] = torch.zeros(())
         return model, optimizer
+
+
+def _list_trained(optimizer: torch.optim.Optimizer) -> list[Tensor]:
+    return optimizer.param_groups[0]["params"]

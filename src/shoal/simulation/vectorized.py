@@ -13,10 +13,11 @@ import torch
 from torch import Tensor
 
 from shoal.engines.layers import LayersProgram
-from shoal.engines.optimizers import LONG_ROW, Floats, StackedOptimizer
-from shoal.engines.parameter_stack import NotStackable, ParameterStack
+from shoal.engines.optimizers import LONG_ROW, SLOTS, Floats, StackedOptimizer
+from shoal.engines.parameter_stack import NotStackable, ParameterStack, initial_tensors
 from shoal.engines.stacked import StackedProgram, StackedStep
 from shoal.engines.task import BatchTask
+from shoal.engines.verification import summarize_error
 from shoal.engines.vmap import VmapProgram
 from shoal.simulation.training import OptimizerConfig, ReplicaStack, WorkerSteps, to_hyperparameters
 from shoal.workloads.study_workload import Workload
@@ -92,6 +93,10 @@ class VectorizedTrainer:
         together: int | None = None,
     ) -> None:
         self._stack, self._optimizer, self._local_batch = stack, optimizer, local_batch
+        if not workload.is_stackable or stack.frozen:
+            raise NotStackable("its data, model or loss needs the eager loop")
+        if optimizer.kind not in SLOTS or optimizer.clip is not None:
+            raise NotStackable("its optimizer or clipping needs the eager loop")
         task = BatchTask(workload=workload, global_batch=local_batch, device=stack.layout.device)
         self._program, self.name, self._together = _choose_program(task, stack, together)
         turns = 1 if self._program.shares_gradients else self._together
@@ -234,7 +239,23 @@ def _choose_program(
         return LayersProgram(task, stack.layout, rows), "layers", rows
     except NotStackable:
         rows = min(together or _amortizing_rows(numel), stack.capacity)
-        return VmapProgram(task, stack.layout), "vmap", rows
+        return _create_vmap_program(task, stack), "vmap", rows
+
+
+@torch.no_grad()
+def _create_vmap_program(task: BatchTask, stack: ReplicaStack) -> VmapProgram:
+    """Take a step on a scratch row, since vmap rejects dropout and branches only when it runs."""
+    program = VmapProgram(task, stack.layout)
+    scratch = ParameterStack(stack.layout, 1, (), gradient_rows=1)
+    scratch.load(0, initial_tensors(task.initial(0)))
+    samples = torch.arange(task.global_batch) % len(task.inputs)
+    work = [WorkerSteps(row=0, samples=samples.numpy(), lr=np.zeros(1))]
+    collector = _GradientCollector(scratch, work, scratch.gradients.clone())
+    try:
+        program.step(StackedStep(scratch, 1, samples, torch.empty(1), collector, 0))
+    except Exception as error:  # User models can raise anything under vmap.
+        raise NotStackable(summarize_error(error)) from error
+    return program
 
 
 def _choose_rows(numel: int, local_batch: int) -> int:

@@ -5,23 +5,28 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+import reprlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Literal
 
+from shoal._support.config import error_context
 from shoal.errors import UsageError
 from shoal.study.grid import Grid
 from shoal.trials.curve_spec import CurveSpec
 from shoal.trials.records import Budget, Goal, SearchKey, hardest
 from shoal.workloads.load import load_workload
-from shoal.workloads.study_workload import Workload
+from shoal.workloads.study_workload import LAZY_PREFIX, Workload
 
 __all__ = ["FORMAT", "StudySpec", "canonical_json"]
 
 FORMAT = 1
 """Version of the canonical spec. Changing it changes every trial seed and address."""
+
+MAX_SEARCHES = 100_000
+"""Limit on curves x batch sizes x repeats."""
 
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 
@@ -89,6 +94,10 @@ class StudySpec:
                 "source changed, or it generates unseeded random data. Restore the workload, or "
                 "start a new study in another directory."
             )
+        workload = self._as_recorded(workload)
+        for name, curve in self.curves.items():
+            with error_context(f"curves.{name}"):
+                workload.tuned(dict.fromkeys(curve.workload_parameters))
         workload.check_batches(self.global_batches, allow_batch_norm=self.allow_batch_norm)
         metric = self.goals[0].metric.partition("/")[2]
         if metric not in workload.metrics:
@@ -96,19 +105,30 @@ class StudySpec:
                 f"Unknown goal metric 'val/{metric}'. The workload {workload.name} measures "
                 f"{', '.join(sorted(workload.metrics))}."
             )
+        if getattr(workload.metrics[metric], "larger_is_better", False):
+            raise UsageError(
+                f"Goals need a metric where smaller is better, but {metric} is a score. Use "
+                "SetMetric(metric, value=lambda score: 1 - score)."
+            )
         return workload
+
+    def _as_recorded(self, workload: Workload) -> Workload:
+        """Read the data once if the study began that way, so that its objective stays the same."""
+        is_lazy = (self.recorded_fingerprint or LAZY_PREFIX).startswith(LAZY_PREFIX)
+        return workload if is_lazy or workload.collate or workload.forward else workload.read_once()
 
     def matches_workload(self, workload: Workload) -> bool:
         """Return whether the study began with ``workload``; true if none is recorded."""
-        return (
-            self.recorded_fingerprint in (None, workload.fingerprint)
-            or self.migrated_fingerprint == workload.fingerprint
-            or self.recorded_fingerprint == workload.legacy_fingerprint
-        )
+        workload = self._as_recorded(workload)
+        if self.recorded_fingerprint in (None, workload.fingerprint):
+            return True
+        if self.migrated_fingerprint is not None:
+            return self.migrated_fingerprint == workload.fingerprint
+        return self.recorded_fingerprint == workload.legacy_fingerprint
 
     def with_fingerprint(self, recorded: str) -> StudySpec:
         """Return a copy that derives trial addresses from an older fingerprint of its workload."""
-        workload = self.resolved
+        workload = replace(self, recorded_fingerprint=recorded)._as_recorded(self.resolved)
         spec = replace(
             self, recorded_fingerprint=recorded, migrated_fingerprint=workload.fingerprint
         )
@@ -178,7 +198,9 @@ class StudySpec:
         for key in [*here, *(k for k in there if k not in here)]:
             mine, theirs = here.get(key, "nothing"), there.get(key, "nothing")
             if mine != theirs and key == "workload_fingerprint":
-                lines.append("the workload's data, or the source of its model, loss or metrics")
+                lines.append(
+                    "the workload's data, or the source of its model, loss or metrics, or their config"
+                )
             elif mine != theirs:
                 lines.append(f"{key}: {mine} here, {theirs} there")
         if not lines and self.hash != other.hash:
@@ -247,11 +269,16 @@ class StudySpec:
                 raise UsageError(f"global_batches must be integers of at least 1, got {batch!r}.")
         if list(batches) != sorted(set(batches)):
             raise UsageError(
-                f"global_batches must be distinct and ascending, got {list(batches)}. Use "
-                f"{sorted(set(batches))}."
+                f"global_batches must be distinct and ascending, got {reprlib.repr(list(batches))}. Use "
+                f"{reprlib.repr(sorted(set(batches)))}."
             )
         if type(self.repeats) is not int or self.repeats < 1:
             raise UsageError(f"repeats must be an integer of at least 1, got {self.repeats!r}.")
+        if (searches := len(self.curves) * len(batches) * self.repeats) > MAX_SEARCHES:
+            raise UsageError(
+                f"A study may have at most {MAX_SEARCHES:,} searches, got {searches:,}. Use fewer "
+                "curves, batch sizes or repeats."
+            )
         if type(self.seed) is not int or not 0 <= self.seed < 2**63:
             raise UsageError(f"seed must be an integer in [0, 2**63), got {self.seed!r}.")
         for name, curve in self.curves.items():
@@ -259,7 +286,7 @@ class StudySpec:
                 if batch not in batches:
                     raise UsageError(
                         f"curves.{name}.space_at has batch size {batch}, which is not in "
-                        f"global_batches {list(batches)}. Add it there or remove the override."
+                        f"global_batches {reprlib.repr(list(batches))}. Add it there or remove the override."
                     )
 
     def _check_goals(self) -> None:

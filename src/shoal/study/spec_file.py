@@ -13,7 +13,7 @@ from shoal.errors import UsageError
 from shoal.study.directory import StudyDirectory
 from shoal.study.grid import Grid
 from shoal.study.spec import FORMAT, StudySpec
-from shoal.trials.curve_spec import OPTIMIZERS, CurveSpec
+from shoal.trials.curve_spec import OPTIMIZER_NAMES, CurveSpec
 from shoal.trials.records import Budget, Goal
 from shoal.trials.space import SCALES, Scale, Space
 
@@ -114,10 +114,10 @@ def open_study(path: Path | str) -> tuple[StudyDirectory, StudySpec]:
 
 def _read_curve(name: str, table: ConfigTable) -> CurveSpec:
     table.check_keys(_CURVE)
-    if "optimizer" not in table and name not in OPTIMIZERS:
+    if "optimizer" not in table and name not in OPTIMIZER_NAMES:
         raise UsageError(
             f"{table.path} is not named after an optimizer. Set its `optimizer` to one of "
-            f"{', '.join(OPTIMIZERS)}."
+            f"{', '.join(OPTIMIZER_NAMES)}."
         )
     overrides, fixed = table.table("space_at"), table.table("fixed")
     for key in overrides:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal
 
 from shoal.errors import UsageError
 from shoal.trials.schedule import SCHEDULE_PARAMETERS, ScheduleName
 from shoal.trials.space import LIMITS, Space
+from shoal.trials.torch_optimizers import TORCH_OPTIMIZERS, list_options
 
-OptimizerName = Literal["sgd", "heavy_ball", "nesterov", "adamw"]
+OptimizerName = str
 
 OPTIMIZERS: Mapping[str, Mapping[str, float | None]] = {
     "sgd": {"lr": None, "weight_decay": 0.0},
@@ -19,6 +20,8 @@ OPTIMIZERS: Mapping[str, Mapping[str, float | None]] = {
     "adamw": {"lr": None, "beta1": 0.9, "beta2": 0.999, "eps": 1e-8, "weight_decay": 0.01},
 }
 """Default hyperparameters per optimizer. None marks a required one."""
+
+OPTIMIZER_NAMES = tuple({**OPTIMIZERS, **TORCH_OPTIMIZERS})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,10 +35,15 @@ class CurveSpec:
         nesterov     v <- momentum v + g,  w <- w - lr (g + momentum v)
         adamw        Adam with decoupled ``weight_decay``
 
+    Other ``torch.optim`` classes go by their lower-case names and take their own numeric arguments.
+    Every curve may set ``warmup_steps`` and ``clip``, the maximum gradient norm. Any other parameter
+    goes to the workload; see ``Workload.tuned``.
+
     Args:
         space: The search space for all batch sizes.
         spaces: Overrides per batch size, with the same parameters in the same order.
-        schedule: "linear_decay" adds the parameters ``decay_steps`` and ``end_factor``.
+        schedule: "linear_decay" and "cosine" add the parameters ``decay_steps`` and ``end_factor``,
+            which is 0 by default for "cosine".
         fixed: Values of parameters that are not searched.
 
     Raises:
@@ -49,9 +57,9 @@ class CurveSpec:
     fixed: Mapping[str, float] = field(default_factory=dict[str, float])
 
     def __post_init__(self) -> None:
-        if self.optimizer not in OPTIMIZERS:
+        if self.optimizer not in OPTIMIZER_NAMES:
             raise UsageError(
-                f"Unknown optimizer {self.optimizer!r}. Expected one of: {', '.join(OPTIMIZERS)}."
+                f"Unknown optimizer {self.optimizer!r}. Expected one of: {', '.join(OPTIMIZER_NAMES)}."
             )
         if self.schedule not in SCHEDULE_PARAMETERS:
             raise UsageError(
@@ -71,8 +79,20 @@ class CurveSpec:
     @property
     def defaults(self) -> dict[str, float | None]:
         """The default of every parameter; None if it must be searched or fixed."""
-        wanted: dict[str, float | None] = dict(OPTIMIZERS[self.optimizer])
+        wanted: dict[str, float | None] = dict(OPTIMIZERS.get(self.optimizer, {"lr": None}))
         return wanted | dict.fromkeys(SCHEDULE_PARAMETERS[self.schedule])
+
+    @property
+    def _own_parameters(self) -> list[str]:
+        options = [] if self.optimizer in OPTIMIZERS else list_options(self.optimizer)
+        decay = ["end_factor"] if self.schedule == "cosine" else []
+        return list(dict.fromkeys([*self.defaults, *options, *decay, "warmup_steps", "clip"]))
+
+    @property
+    def workload_parameters(self) -> list[str]:
+        """The searched and fixed parameters that go to the model or loss."""
+        own = self._own_parameters
+        return [name for name in (*self.space, *self.fixed) if name not in own]
 
     def space_at(self, global_batch: int) -> Space:
         """Return the search space for a batch size."""
@@ -81,7 +101,7 @@ class CurveSpec:
     def parameters(self, global_batch: int, unit: tuple[float, ...]) -> dict[str, float]:
         """Return the searched, fixed and default parameters at the point ``unit``."""
         given = dict(self.fixed) | self.space_at(global_batch).parameters(unit)
-        found = {name: given.get(name, value) for name, value in self.defaults.items()}
+        found = self.defaults | given
         return {name: value for name, value in found.items() if value is not None}
 
     def draws_as(self, other: CurveSpec, global_batches: Sequence[int]) -> bool:
@@ -105,18 +125,21 @@ class CurveSpec:
 
     def _check_parameters(self) -> None:
         known = self.defaults
-        for name in [*self.space, *self.fixed]:
-            if name not in known:
+        for name in self.workload_parameters:
+            if name in LIMITS:
                 raise UsageError(
                     f"Unknown parameter {name!r}. {self.optimizer} with the schedule "
-                    f"{self.schedule} has {', '.join(known)}."
+                    f"{self.schedule} has {', '.join(self._own_parameters)}."
                 )
         for name, value in self.fixed.items():
             if name in self.space:
                 raise UsageError(
                     f"The parameter {name!r} is both fixed and searched. Remove one of them."
                 )
-            LIMITS[name].check(name, value, value)
+            if name in LIMITS:
+                LIMITS[name].check(name, value, value)
+            elif not math.isfinite(value):
+                raise UsageError(f"{name} must be finite, got {value}.")
         for name, value in known.items():
             if value is None and name not in self.space and name not in self.fixed:
                 raise UsageError(

@@ -17,6 +17,9 @@ from typing import Literal, NamedTuple
 
 from shoal.errors import UsageError
 
+MAX_TRIALS = 100_000
+"""The most trials that one search may ask for."""
+
 
 class Outcome(StrEnum):
     """How a trial ended."""
@@ -178,6 +181,8 @@ class Budget:
     def __post_init__(self) -> None:
         if self.feasible < 1:
             raise UsageError(f"trials must be at least 1, got {self.feasible}.")
+        if self.feasible > MAX_TRIALS:
+            raise UsageError(f"trials must be at most {MAX_TRIALS:,}, got {self.feasible:,}.")
         if self.draws < self.feasible:
             raise UsageError(
                 f"draw_limit must be at least the number of trials ({self.feasible}), got "

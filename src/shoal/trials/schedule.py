@@ -1,4 +1,4 @@
-"""Constant and linearly decaying learning rates for trials.
+"""Learning rate schedules for trials: constant, linear or cosine, after an optional warm-up.
 
 The decay's length, in optimizer steps, and its final factor are searched like the learning rate.
 Deriving the length from the budget would make S depend on the budget.
@@ -8,6 +8,7 @@ Source: Shallue et al. 2019.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, overload
@@ -15,11 +16,12 @@ from typing import Literal, overload
 import torch
 from torch import Tensor
 
-ScheduleName = Literal["constant", "linear_decay"]
+ScheduleName = Literal["constant", "linear_decay", "cosine"]
 
 SCHEDULE_PARAMETERS: Mapping[str, tuple[str, ...]] = {
     "constant": (),
     "linear_decay": ("decay_steps", "end_factor"),
+    "cosine": ("decay_steps",),
 }
 """The parameters that each schedule requires."""
 
@@ -42,16 +44,26 @@ def linear_decay(
 
 
 def lr_factor(schedule: str, step: int, parameters: Mapping[str, float]) -> float:
-    """Return a trial's learning rate factor after ``step`` completed updates."""
+    """Return a trial's learning rate factor after ``step`` completed updates.
+
+    The factor rises linearly from 0 for ``warmup_steps``. The decay starts after that.
+    """
+    warmup = round(parameters.get("warmup_steps", 0))
+    if step < warmup:
+        return step / warmup
+    step -= warmup
     if schedule == "constant":
         return 1.0
+    if schedule == "cosine":
+        end, done = parameters.get("end_factor", 0.0), min(1.0, step / parameters["decay_steps"])
+        return end + (1 - end) * (1 + math.cos(math.pi * done)) / 2
     assert schedule == "linear_decay", schedule
     return linear_decay(step, parameters["decay_steps"], parameters["end_factor"])
 
 
 @dataclass(frozen=True, kw_only=True)
 class DecayRange:
-    """The searched range of a linear decay's length, in steps."""
+    """The searched range of a decay's length, in steps."""
 
     low: float
     high: float

@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar, TypeAlias
+from typing import Any, ClassVar, TypeAlias
 
 from shoal.errors import UsageError
 
@@ -272,6 +272,8 @@ LIMITS: Mapping[str, ParameterLimits] = {
     "weight_decay": ParameterLimits(0.0),
     "decay_steps": ParameterLimits(1.0),
     "end_factor": ParameterLimits(0.0),
+    "warmup_steps": ParameterLimits(0.0),
+    "clip": ParameterLimits(0.0, open_below=True),
 }
 """The valid range of every optimizer and schedule parameter."""
 
@@ -337,3 +339,9 @@ def scale_facts(scale: Scale) -> dict[str, object]:
     if isinstance(scale, Integer) and scale.log:
         facts["log"] = True
     return facts
+
+
+def cast_like(default: object, value: Any) -> Any:
+    """Give a whole number the type of an integer or boolean default. Searches draw only floats."""
+    is_whole = isinstance(value, float) and value.is_integer()
+    return type(default)(value) if is_whole and isinstance(default, int) else value

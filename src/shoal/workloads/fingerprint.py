@@ -10,23 +10,29 @@ is the text that shoal 0.1.0 hashed, so trial addresses stay the same. Never edi
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import dis
+import enum
 import hashlib
 import inspect
 import io
 import json
 import sys
 import tokenize
+from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, TypeVar, cast
 
+import numpy as np
 import torch
 from torch import Tensor
+
+from shoal.workloads.metrics import SetMetric, WeightedMean, is_torchmetric
 
 _DOCSTRINGS = {
     (before, tokenize.STRING, tokenize.NEWLINE)
@@ -64,10 +70,11 @@ def describe_code(code: object, *, legacy: bool = False) -> str:
     """Describe a callable and the values, functions and classes that it uses.
 
     The description follows closures, globals in the user's modules, ``functools.partial``
-    arguments and instance attributes. It omits comments, docstrings and blank lines. Code without
-    readable source is described by its name.
+    arguments, instance attributes and config objects. It omits comments, docstrings and blank lines.
+    Code without readable source is described by its name.
 
-    With ``legacy``, installed code is described by its source, as shoal 0.1.0 did.
+    With ``legacy``, installed code is described by its source and config objects are skipped, as
+    in shoal 0.1.0.
     """
     walker = _CodeWalker(legacy)
     lines = list(walker.describe(code))
@@ -82,6 +89,7 @@ class _CodeWalker:
         self.pending: deque[object] = deque()
         self._legacy = legacy
         self._seen: set[int | str] = set()
+        self._configs: list[object] = []
 
     def describe(self, code: object) -> Iterator[str]:
         """Describe one callable and its values, and queue the code that it uses."""
@@ -92,6 +100,8 @@ class _CodeWalker:
             bound = cast("partial[Any]", code)
             yield from self.describe(bound.func)
             yield from self._describe_values({**_numbered(bound.args), **bound.keywords})
+        elif isinstance(code, SetMetric | WeightedMean):
+            yield from self._describe_values(vars(code))
         elif (source := _read_source(code)) is None:
             yield from self._describe_without_source(code)
         elif not self._legacy and _is_library_code(code):
@@ -103,6 +113,8 @@ class _CodeWalker:
             yield from _strip_comments(source)
             if _package_of(code) != "torch":
                 yield from self._describe_values(_used_by(code))
+            if not self._legacy:
+                yield from self._describe_values(_bound_to(code))
 
     def _describe_component(self, component: _Component) -> Iterator[str]:
         values = dict(component.settings)
@@ -144,6 +156,11 @@ class _CodeWalker:
             elif (entries := _entries(value)) is not None:
                 self._seen.add(id(value))
                 yield f"{name} holds"
+                yield from self._describe_values(entries)
+            elif not self._legacy and (entries := _config_entries(value)) is not None:
+                self._seen.add(id(value))
+                self._configs.append(entries)  # Keep them alive, so that no id is reused.
+                yield f"{name} has"
                 yield from self._describe_values(entries)
 
 
@@ -321,6 +338,42 @@ def _entries(value: object) -> Mapping[str, object] | None:
     if isinstance(value, list | tuple):
         return _numbered(cast("Sequence[object]", value))
     return None
+
+
+def _config_entries(value: Any) -> Mapping[str, object] | None:
+    """Return the settings of a config object, or None for any other object."""
+    kind = type(value)
+    if isinstance(value, enum.Enum):
+        return {"name": value.name, "value": value.value}
+    if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
+        return {"bytes": hashlib.sha256(value.tobytes()).hexdigest()}
+    if isinstance(value, Mapping) and _package_of(kind) != "os":
+        return {str(key): entry for key, entry in value.items()}
+    if is_torchmetric(value):
+        names = [*inspect.signature(kind.__init__).parameters, "op"]
+        return {"class": kind.__name__} | {name: getattr(value, name, None) for name in names}
+    if to_dict := getattr(kind, "to_diff_dict", None):  # A Hugging Face config.
+        return {k: v for k, v in to_dict(value).items() if not k.endswith("_version")}
+    own = {"class": kind} if _is_user_code(kind, "__main__") else {}
+    if dataclasses.is_dataclass(value):
+        return own | {f.name: getattr(value, f.name, None) for f in dataclasses.fields(value)}
+    # Datasets count by their samples. Their attributes include paths and caches.
+    is_plain = own and not hasattr(kind, "__len__")
+    if is_plain or isinstance(value, Namespace | SimpleNamespace | torch.nn.modules.loss._Loss):
+        attributes = getattr(value, "__dict__", {})
+        public = {k: v for k, v in attributes.items() if not k.startswith("_")}
+        return own | public | attributes.get("_buffers", {})
+    return None
+
+
+def _bound_to(code: Any) -> dict[str, object]:
+    """Collect a method's object or a function's defaults, which may come from a config."""
+    if inspect.ismethod(code):
+        return {"self": code.__self__}
+    function = vars(code).get("__init__") if inspect.isclass(code) else code
+    if not inspect.isfunction(function):
+        return {}
+    return _numbered(function.__defaults__ or ()) | (function.__kwdefaults__ or {})
 
 
 def _numbered(values: Sequence[object]) -> dict[str, object]:

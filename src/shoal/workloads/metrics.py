@@ -83,10 +83,11 @@ class MetricAccumulator:
 
     def compute(self) -> dict[str, float]:
         """Return every metric, or raise ``UsageError`` if one is not a single number."""
-        return {name: self._compute(name, metric) for name, metric in self._metrics.items()}
+        return {name: self.compute_one(name) for name in self._metrics}
 
-    def _compute(self, name: str, metric: Any) -> float:
-        state = self._states[name]
+    def compute_one(self, name: str) -> float:
+        """Return one metric over the batches so far."""
+        metric, state = self._metrics[name], self._states[name]
         if isinstance(metric, WeightedMean):
             return sum(v * w for v, w in state) / sum(w for _, w in state) if state else math.nan
         if not isinstance(metric, SetMetric):

@@ -24,6 +24,7 @@ from torch.utils.data import default_collate
 
 from shoal.data.randomness import SampleRandomness
 from shoal.errors import UsageError
+from shoal.trials.space import cast_like
 from shoal.workloads.batches import (
     GeneratorStates,
     collate_samples,
@@ -48,7 +49,7 @@ SPLITS = ("train", "val", "test")
 _PROBE_SAMPLES = 2
 _COMPARED_SAMPLES = 8
 _HASHED_SAMPLES = 32
-_EVALUATION_BATCH = 128
+EVALUATION_BATCH = 128
 LAZY_PREFIX = "lazy-"
 """Starts the fingerprint of a workload that reads its data on demand."""
 
@@ -155,6 +156,11 @@ class Workload:
     def is_stackable(self) -> bool:
         """Whether a step is ``loss(model(x), y).mean()`` on tensors, as stacked engines require."""
         return not (self.is_lazy or self._options) and vars(self)["_has_tensor_output"]
+
+    @property
+    def has_tensor_metrics(self) -> bool:
+        """Whether the workload is stackable and all its metrics are per sample."""
+        return self.is_stackable and all(map(callable, self.metrics.values()))
 
     @property
     def has_eval_loss(self) -> bool:
@@ -311,7 +317,7 @@ class Workload:
         accumulator = MetricAccumulator(metrics or self.metrics, device)
         with SampleRandomness(0, 0) as randomness:
             randomness.at(0)  # Some models draw random numbers in eval mode too.
-            for batch in self.batches(split, rows, size=_EVALUATION_BATCH):
+            for batch in self.batches(split, rows, size=EVALUATION_BATCH):
                 accumulator.update(*self.predict(model, move_batch(batch, device)))
                 if until is not None and until(accumulator):
                     break
@@ -331,10 +337,11 @@ class Workload:
     def mean_loss(self, model: nn.Module, split: str, rows: npt.ArrayLike | None = None) -> float:
         """Return the loss of a model in eval mode, or of a copy in training mode if it has none."""
         model = model if self.has_eval_loss else copy.deepcopy(model).train()
-        return self.accumulate(model, split, rows, metrics=self._loss_metric).compute()["loss"]
+        return self.accumulate(model, split, rows, metrics=self.loss_metric).compute()["loss"]
 
     @property
-    def _loss_metric(self) -> dict[str, Any]:
+    def loss_metric(self) -> dict[str, Any]:
+        """The loss as the metric ``loss``."""
         return {
             "loss": WeightedMean(self.loss, self.loss_weight) if self.loss_weight else self.loss
         }
@@ -442,7 +449,7 @@ class Workload:
                 "classification_error": classification_error,
                 "cross_entropy_error": cross_entropy,
             }
-        return self._loss_metric
+        return self.loss_metric
 
     def _check_splits(self) -> None:
         shape, dtype = (), None
@@ -528,7 +535,7 @@ class Workload:
     def _check_metric(self, name: str, metric: Any, output: Any, target: Any) -> Any:
         """Return the metric as a per-sample function, a ``SetMetric`` or a ``WeightedMean``."""
         if metric is self.loss:
-            metric = self._loss_metric["loss"]
+            metric = self.loss_metric["loss"]
         with wrap_user_errors(f"workload.metrics[{name!r}]"), warnings.catch_warnings():
             warnings.simplefilter("ignore")  # Two samples are too few for many metrics.
             metric = SetMetric(metric) if is_torchmetric(metric) else metric
@@ -556,12 +563,6 @@ def _list_options(function: Any) -> dict[str, Any]:
     except (TypeError, ValueError):
         return {}
     return {name: a.default for name, a in arguments.items() if a.default is not a.empty}
-
-
-def cast_like(default: object, value: Any) -> Any:
-    """Give a whole number the type of an integer or boolean default. Searches draw only floats."""
-    is_whole = isinstance(value, float) and value.is_integer()
-    return type(default)(value) if is_whole and isinstance(default, int) else value
 
 
 def materialize(data: Split | MapDataset, name: str = "data") -> Split:

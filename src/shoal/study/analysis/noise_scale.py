@@ -17,16 +17,16 @@ Source: McCandlish et al. 2018, appendix A.1, with a finite-population term.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from shoal.engines.contract import Engine
-from shoal.engines.eager import EagerEngine
+from shoal.engines.contract import Engine, TunedWeights
+from shoal.engines.eager import EagerEngine, load_weights
 from shoal.engines.task import Task
 from shoal.errors import UsageError
 from shoal.study.analysis.intervals import ConfidenceInterval
@@ -156,25 +156,8 @@ def _blocks(count: int, block: int, random: np.random.Generator) -> np.ndarray:
     return ((starts[:, None] + np.arange(block)) % count).reshape(-1)[:count]
 
 
-class ReplayWorkload(Protocol):
-    """The part of ``Workload`` that a replay needs."""
-
-    def build(self, seed: int) -> nn.Module:
-        """Build a new model."""
-        ...
-
-    def split(self, name: str) -> tuple[Tensor, Tensor]:
-        """Return the inputs and targets of a split."""
-        ...
-
-    @property
-    def loss(self) -> Callable[[Tensor, Tensor], Tensor]:
-        """The per-sample loss."""
-        ...
-
-
 def replay(
-    workload: ReplayWorkload,
+    workload: Workload,
     engine: Engine,
     trial: Trial,
     steps: Sequence[int],
@@ -191,33 +174,25 @@ def replay(
     Raises:
         UsageError: There are fewer than 2 micro-batches, or too few training samples.
     """
-    inputs, targets = workload.split("train")
+    samples = workload.samples("train")
     need = small_batch * micro_batches
-    if micro_batches < 2 or need > len(inputs):
+    if micro_batches < 2 or need > samples:
         raise UsageError(
-            f"Expected at least 2 micro-batches that fit in the {len(inputs)} training samples, "
+            f"Expected at least 2 micro-batches that fit in the {samples} training samples, "
             f"got {micro_batches} of size {small_batch}."
         )
-    model = workload.build(trial.seed)
     engine.admit(trial)
+    if isinstance(weights := engine.weights(trial.id), TunedWeights):
+        workload = workload.tuned(weights.tuned)
+    model = workload.build(trial.seed).train()
     random = np.random.default_rng([seed, trial.seed])
     found: list[NoiseMeasurement] = []
     try:
         for step in steps:
             engine.advance({trial.id: step})
-            rows = torch.from_numpy(random.permutation(len(inputs))[:need]).to(inputs.device)
-            found.append(
-                _measure(
-                    model,
-                    workload,
-                    engine.weights(trial.id),
-                    inputs,
-                    targets,
-                    rows,
-                    step,
-                    small_batch,
-                )
-            )
+            rows = random.permutation(samples)[:need].reshape(micro_batches, small_batch)
+            batches = [workload.batches("train", part, seed=seed, epochs=step) for part in rows]
+            found.append(_measure(model, workload, engine.weights(trial.id), batches, step))
     finally:
         engine.release(trial.id)
     return found
@@ -271,26 +246,17 @@ def noise_scale_of_winner(
 
 def _measure(
     model: nn.Module,
-    workload: ReplayWorkload,
+    workload: Workload,
     weights: Mapping[str, Tensor],
-    inputs: Tensor,
-    targets: Tensor,
-    rows: Tensor,
+    batches: Sequence[Iterable[Any]],
     step: int,
-    small_batch: int,
 ) -> NoiseMeasurement:
-    trained = {name for name, p in model.named_parameters() if p.requires_grad}
+    trained = [p for _, p in sorted(model.named_parameters()) if p.requires_grad]
     total: list[Tensor] = []
     squares, losses = 0.0, 0.0
-    batches = rows.split(small_batch)
     for part in batches:
-        state = {
-            name: t.detach().to(inputs.device, copy=True).requires_grad_(name in trained)
-            for name, t in weights.items()
-        }
-        output = torch.func.functional_call(model, state, (inputs[part],))
-        loss = workload.loss(output, targets[part]).mean()
-        gradients = torch.autograd.grad(loss, [state[n] for n in sorted(trained)])
+        loss, _ = workload.backward(load_weights(model, weights), part)
+        gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in trained]
         squares += sum(float(g.double().square().sum()) for g in gradients)
         losses += float(loss.detach())
         total = [t + g for t, g in zip(total, gradients, strict=True)] if total else list(gradients)

@@ -12,7 +12,7 @@ from shoal.engines.registry import build_engine
 from shoal.engines.task import Task
 from shoal.study.design import assumed_steps
 from shoal.study.directory import StudyDirectory
-from shoal.study.execution.evaluation import TrialEvaluator
+from shoal.study.execution.evaluation import StreamingEvaluator, TrialEvaluator
 from shoal.study.spec import StudySpec
 from shoal.trials.records import CONFIRM, SearchKey
 
@@ -40,10 +40,13 @@ class EngineFactory:
         )
         return build_engine(task, self._choice(key, task).candidate)
 
-    def measuring(self, key: SearchKey) -> TrialEvaluator:
+    def measuring(self, key: SearchKey) -> TrialEvaluator | StreamingEvaluator:
         """Build an evaluator for a search."""
         full = self._spec.budget.full and key.repeat != CONFIRM
-        return TrialEvaluator(self._spec.resolved, self._spec.goals, full=full, device=self._device)
+        workload, curve = self._spec.resolved, self._spec.curves[key.curve]
+        is_plain = workload.has_tensor_metrics and not curve.workload_parameters
+        create = TrialEvaluator if is_plain else StreamingEvaluator
+        return create(workload, self._spec.goals, full=full, device=self._device)
 
     def _choice(self, key: SearchKey, task: Task) -> EngineChoice:
         """Reuse the first recorded choice; on another kind of machine, verify it first."""

@@ -22,21 +22,25 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from shoal.engines.contract import Engine
+from shoal.engines.contract import Engine, TunedWeights
+from shoal.engines.eager import load_weights
 from shoal.engines.trial_progress import DIVERGED_FACTOR, has_diverged
 from shoal.errors import UsageError
 from shoal.study.execution.validation import (
+    BLOCK_SAMPLES,
     EvaluationModel,
     MetricComputer,
     TrialEvaluationState,
     ValidationBlock,
     ValidationPass,
+    Values,
     proves_bound,
 )
 from shoal.trials.records import Evaluation, Goal, Measured, hardest
-from shoal.workloads.study_workload import Workload
+from shoal.workloads.metrics import MetricAccumulator
+from shoal.workloads.study_workload import EVALUATION_BATCH, Workload
 
 TRAIN_SAMPLES = 1024
 """Number of evenly spaced samples used for training metrics."""
@@ -48,6 +52,8 @@ _KEPT_SAMPLES = 2000
 """Validation sets below this size store more evaluations."""
 _MAX_GOAL_RATIO = 2.5
 """A mean above this multiple of the goal is never near it, however large its outliers."""
+_LOSS = "/loss"
+"""The key of the loss among metrics, whose own names have no slash."""
 
 
 def kept_points(samples: int) -> int:
@@ -66,21 +72,14 @@ class PerSampleMetric:
     values: npt.NDArray[np.float32]
 
 
-class TrialEvaluator:
-    """Evaluate trials. With ``full``, measure every metric and split and never exit early.
+class EvaluatorBase:
+    """Tracks goals and divergence. ``full`` measures every metric and split without early exit.
 
     Raises:
         UsageError: The goals do not all use the same validation metric of the workload.
     """
 
-    def __init__(
-        self,
-        workload: Workload,
-        goals: Sequence[Goal],
-        *,
-        full: bool = False,
-        device: torch.device | None = None,
-    ) -> None:
+    def __init__(self, workload: Workload, goals: Sequence[Goal], full: bool) -> None:
         hardest(goals)
         split, _, self._metric = goals[0].metric.partition("/")
         if split != "val" or self._metric not in workload.metrics:
@@ -92,20 +91,142 @@ class TrialEvaluator:
         self._workload = workload
         self._goals = tuple(goals)
         self._full = full
-        self._forward = EvaluationModel(workload, device=device)
-        self._meter = MetricComputer(workload, self._metric, self._forward)
-        self._test = None if workload.test is None else self._forward.prepared("test")
         count = workload.samples("train")
-        rows = torch.from_numpy(np.arange(min(count, TRAIN_SAMPLES)) * count) // min(
+        self._train_rows = torch.from_numpy(np.arange(min(count, TRAIN_SAMPLES)) * count) // min(
             count, TRAIN_SAMPLES
         )
-        self._train = self._forward.prepared("train", rows)
+        self._samples = workload.samples("val")
         # A partial sum is a useful bound only if smaller is better.
         self._easiest = (
             math.inf if full or goals[0].larger_is_better else max(g.value for g in goals)
         )
         self._trials: dict[int, TrialEvaluationState] = {}
         self._outcomes: dict[int, list[PerSampleMetric]] = {}
+
+    def _get_state(self, trial: int, step: int, block_loss: float) -> TrialEvaluationState:
+        memory = self._trials.get(trial)
+        if memory is None:
+            if step != 0:
+                raise ValueError(
+                    f"Cannot evaluate trial {trial} at step {step} without its initial loss. "
+                    "Evaluate it at step 0 or load its state first."
+                )
+            memory = TrialEvaluationState(
+                block_loss=block_loss,
+                heavy=np.zeros(self._samples, dtype=bool),
+                kept=[0] * len(self._goals),
+            )
+            self._trials[trial] = memory
+        return memory
+
+    def outcomes(self, trial: int) -> list[PerSampleMetric]:
+        """Return the per-sample outcomes of the last evaluation, if it was near a goal."""
+        return self._outcomes.get(trial, [])
+
+    def forget(self, trial: int) -> None:
+        """Drop a trial's state, if any."""
+        self._trials.pop(trial, None)
+        self._outcomes.pop(trial, None)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the per-trial state as JSON values."""
+        return {
+            "format": 1,
+            "trials": {
+                str(number): {
+                    "block_loss": _encode_float(memory.block_loss),
+                    "heavy": base64.b64encode(np.packbits(memory.heavy).tobytes()).decode(),
+                    "heavy_mean": memory.heavy_mean,
+                    "met": sorted(memory.met),
+                    "kept": memory.kept,
+                }
+                for number, memory in self._trials.items()
+            },
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Replace the per-trial state. An unknown format raises ``UsageError``."""
+        if state.get("format") != 1:
+            raise UsageError(
+                f"Expected evaluator state in format 1, got {state.get('format')}. Use the "
+                "version of shoal that wrote it."
+            )
+        self._outcomes.clear()
+        self._trials = {}
+        for number, entry in state["trials"].items():
+            bits = np.frombuffer(base64.b64decode(entry["heavy"]), dtype=np.uint8)
+            self._trials[int(number)] = TrialEvaluationState(
+                block_loss=float(entry["block_loss"]),
+                heavy=np.unpackbits(bits, count=self._samples).astype(bool),
+                heavy_mean=entry["heavy_mean"],
+                met=set(entry["met"]),
+                kept=_by_goal(entry.get("kept", 0), len(self._goals)),
+            )
+
+    def _has_diverged(
+        self, memory: TrialEvaluationState, block_loss: float, losses: tuple[float, float]
+    ) -> bool:
+        first, recent = losses
+        reference = memory.block_loss
+        if not block_loss <= DIVERGED_FACTOR * reference or not math.isfinite(block_loss):
+            return True
+        if math.isnan(first) and math.isnan(recent):  # Before the first step.
+            return False
+        limit = DIVERGED_FACTOR * max(first, reference) if math.isfinite(first) else -math.inf
+        return not (recent <= limit and math.isfinite(recent))
+
+    def _newly_met(self, memory: TrialEvaluationState, metrics: Mapping[str, Measured]) -> bool:
+        met = {n for n, goal in enumerate(self._goals) if goal.is_met_by(metrics[goal.metric])}
+        is_new = bool(met - memory.met)
+        memory.met |= met
+        return is_new
+
+    def _ends_early_from(self, values: Values, total: float) -> float:
+        """Return the mean above which no resampled validation set would meet a goal."""
+        goal = self._easiest
+        if not (math.isfinite(total) and math.isfinite(goal)):
+            return goal
+        # The typical non-zero value. For a 0/1 error it is 1 in any sample order.
+        size = max(float((values**2).sum()) / total if total > 0 else 1.0, goal)
+        return min(_wilson_upper_limit(goal, size, self._samples), _MAX_GOAL_RATIO * goal)
+
+    def _is_kept(self, values: Values, memory: TrialEvaluationState, *, crossed: bool) -> bool:
+        """Decide whether to store outcomes: the value is near a goal whose quota is not used up."""
+        reach = NEAR_GOAL_STANDARD_ERRORS * float(values.std()) / math.sqrt(len(values))
+        near = [n for n, g in enumerate(self._goals) if abs(values.mean() - g.value) <= reach]
+        if crossed:
+            return bool(near)
+        most = kept_points(len(values))
+        is_kept = any(memory.kept[n] < most for n in near)
+        for n in near:
+            memory.kept[n] += 1
+        return is_kept
+
+    def _outcomes_of(self, per_sample: Mapping[str, Values]) -> list[PerSampleMetric]:
+        return [
+            PerSampleMetric(metric=f"val/{name}", values=values.astype(np.float32))
+            for name, values in per_sample.items()
+            # Other metrics are stored only if they need one bit per sample.
+            if name == self._metric or np.isin(values, (0.0, 1.0)).all()
+        ]
+
+
+class TrialEvaluator(EvaluatorBase):
+    """Evaluates trials of a workload that ``has_tensor_metrics``."""
+
+    def __init__(
+        self,
+        workload: Workload,
+        goals: Sequence[Goal],
+        *,
+        full: bool = False,
+        device: torch.device | None = None,
+    ) -> None:
+        super().__init__(workload, goals, full)
+        self._forward = EvaluationModel(workload, device=device)
+        self._meter = MetricComputer(workload, self._metric, self._forward)
+        self._test = None if workload.test is None else self._forward.prepared("test")
+        self._train = self._forward.prepared("train", self._train_rows)
 
     @property
     def block_inputs(self) -> Tensor:
@@ -170,12 +291,12 @@ class TrialEvaluator:
         losses: tuple[float, float],
     ) -> Evaluation:
         """Continue after the first block. ``weights`` is None if they are already bound."""
-        memory = self._get_state(trial, step, block)
+        memory = self._get_state(trial, step, block.loss)
         diverged = self._has_diverged(memory, block.loss, losses)
         self._outcomes.pop(trial, None)
-        threshold = self._ends_early_from(block) * self._meter.samples
+        threshold = self._ends_early_from(block.values, block.total) * self._samples
         if proves_bound(block.total, block.largest, threshold):
-            bound = block.total / self._meter.samples
+            bound = block.total / self._samples
             metrics = {f"val/{self._metric}": Measured(bound, ">=")}
             return Evaluation(step=step, metrics=metrics, diverged=diverged)
         if weights is not None:
@@ -183,130 +304,128 @@ class TrialEvaluator:
         run = ValidationPass(self._meter, block)
         reached = run.try_early_exit(memory, threshold)
         if reached is not None:
-            metrics = {f"val/{self._metric}": Measured(reached / self._meter.samples, ">=")}
+            metrics = {f"val/{self._metric}": Measured(reached / self._samples, ">=")}
         else:
             metrics = run.whole()
         run.remember(memory, self._easiest)
         crossed = self._newly_met(memory, metrics)
-        if reached is None and self._is_kept(run, memory, crossed=crossed):
-            self._outcomes[trial] = self._outcomes_of(run)
+        if reached is None and self._is_kept(run.values[self._metric], memory, crossed=crossed):
+            self._outcomes[trial] = self._outcomes_of(run.values)
         if crossed or self._full:
             metrics |= self._meter.means("test", self._test) if self._test is not None else {}
             metrics |= self._meter.means("train", self._train)
         return Evaluation(step=step, metrics=metrics, diverged=diverged)
-
-    def _get_state(self, trial: int, step: int, block: ValidationBlock) -> TrialEvaluationState:
-        memory = self._trials.get(trial)
-        if memory is None:
-            if step != 0:
-                raise ValueError(
-                    f"Cannot evaluate trial {trial} at step {step} without its initial loss. "
-                    "Evaluate it at step 0 or load its state first."
-                )
-            memory = TrialEvaluationState(
-                block_loss=block.loss,
-                heavy=np.zeros(self._meter.samples, dtype=bool),
-                kept=[0] * len(self._goals),
-            )
-            self._trials[trial] = memory
-        return memory
-
-    def outcomes(self, trial: int) -> list[PerSampleMetric]:
-        """Return the per-sample outcomes of the last evaluation, if it was near a goal."""
-        return self._outcomes.get(trial, [])
 
     def measure(self, weights: Mapping[str, Tensor], split: str) -> dict[str, Measured]:
         """Measure every metric on a complete split."""
         self._forward.bind(weights)
         return self._meter.means(split, self._forward.prepared(split))
 
-    def forget(self, trial: int) -> None:
-        """Drop a trial's state, if any."""
-        self._trials.pop(trial, None)
-        self._outcomes.pop(trial, None)
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the per-trial state as JSON values."""
-        return {
-            "format": 1,
-            "trials": {
-                str(number): {
-                    "block_loss": _encode_float(memory.block_loss),
-                    "heavy": base64.b64encode(np.packbits(memory.heavy).tobytes()).decode(),
-                    "heavy_mean": memory.heavy_mean,
-                    "met": sorted(memory.met),
-                    "kept": memory.kept,
-                }
-                for number, memory in self._trials.items()
-            },
-        }
+class StreamingEvaluator(EvaluatorBase):
+    """Evaluates any workload batch by batch, in dataset order.
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Replace the per-trial state. An unknown format raises ``UsageError``."""
-        if state.get("format") != 1:
-            raise UsageError(
-                f"Expected evaluator state in format 1, got {state.get('format')}. Use the "
-                "version of shoal that wrote it."
-            )
-        self._outcomes.clear()
-        self._trials = {}
-        for number, entry in state["trials"].items():
-            bits = np.frombuffer(base64.b64decode(entry["heavy"]), dtype=np.uint8)
-            self._trials[int(number)] = TrialEvaluationState(
-                block_loss=float(entry["block_loss"]),
-                heavy=np.unpackbits(bits, count=self._meter.samples).astype(bool),
-                heavy_mean=entry["heavy_mean"],
-                met=set(entry["met"]),
-                kept=_by_goal(entry.get("kept", 0), len(self._goals)),
-            )
+    Only a goal on a per-sample metric allows an early exit and stored outcomes.
+    """
 
-    def _has_diverged(
-        self, memory: TrialEvaluationState, block_loss: float, losses: tuple[float, float]
-    ) -> bool:
-        first, recent = losses
-        reference = memory.block_loss
-        if not block_loss <= DIVERGED_FACTOR * reference or not math.isfinite(block_loss):
-            return True
-        if math.isnan(first) and math.isnan(recent):  # Before the first step.
-            return False
-        limit = DIVERGED_FACTOR * max(first, reference) if math.isfinite(first) else -math.inf
-        return not (recent <= limit and math.isfinite(recent))
+    def __init__(
+        self,
+        workload: Workload,
+        goals: Sequence[Goal],
+        *,
+        full: bool = False,
+        device: torch.device | None = None,
+    ) -> None:
+        super().__init__(workload, goals, full)
+        self._device = device
+        self._model: nn.Module | None = None
+        self._tuned: Mapping[str, float] = {}
 
-    def _newly_met(self, memory: TrialEvaluationState, metrics: Mapping[str, Measured]) -> bool:
-        met = {n for n, goal in enumerate(self._goals) if goal.is_met_by(metrics[goal.metric])}
-        is_new = bool(met - memory.met)
-        memory.met |= met
-        return is_new
+    def evaluate_portion(self, engine: Engine, steps: Mapping[int, int]) -> dict[int, Evaluation]:
+        """Evaluate trials that ``engine`` has trained to ``steps``, keyed by trial id."""
+        results: dict[int, Evaluation] = {}
+        for trial, step in steps.items():
+            weights, losses = engine.weights(trial), engine.losses(trial)
+            self._outcomes.pop(trial, None)
+            try:
+                results[trial] = self._evaluate(trial, step, self._bind(weights), losses)
+            except Exception:
+                if not has_diverged(weights.values(), *losses):
+                    raise
+                metrics = {f"val/{self._metric}": Measured(math.nan)}
+                results[trial] = Evaluation(step=step, metrics=metrics, diverged=True)
+        return results
 
-    def _ends_early_from(self, block: ValidationBlock) -> float:
-        """Return the mean above which no resampled validation set would meet a goal."""
-        total, goal = block.total, self._easiest
-        if not (math.isfinite(total) and math.isfinite(goal)):
-            return goal
-        # The typical non-zero value. For a 0/1 error it is 1 in any sample order.
-        size = max(float((block.values**2).sum()) / total if total > 0 else 1.0, goal)
-        return min(_wilson_upper_limit(goal, size, self._meter.samples), _MAX_GOAL_RATIO * goal)
+    def measure(self, weights: Mapping[str, Tensor], split: str) -> dict[str, Measured]:
+        """Measure every metric on a complete split."""
+        model = self._bind(weights)
+        return self._label(split, self._workload.tuned(self._tuned).accumulate(model, split))
 
-    def _is_kept(self, run: ValidationPass, memory: TrialEvaluationState, *, crossed: bool) -> bool:
-        """Decide whether to store outcomes: the value is near a goal whose quota is not used up."""
-        values = run.values[self._metric]
-        reach = NEAR_GOAL_STANDARD_ERRORS * float(values.std()) / math.sqrt(len(values))
-        near = [n for n, g in enumerate(self._goals) if abs(values.mean() - g.value) <= reach]
-        if crossed:
-            return bool(near)
-        most = kept_points(len(values))
-        is_kept = any(memory.kept[n] < most for n in near)
-        for n in near:
-            memory.kept[n] += 1
-        return is_kept
+    def _bind(self, weights: Mapping[str, Tensor]) -> nn.Module:
+        tuned = weights.tuned if isinstance(weights, TunedWeights) else {}
+        if self._model is None or tuned != self._tuned:
+            self._model = self._workload.tuned(tuned).build(0).to(self._device).eval()
+            self._tuned = tuned
+        return load_weights(self._model, weights)
 
-    def _outcomes_of(self, run: ValidationPass) -> list[PerSampleMetric]:
-        return [
-            PerSampleMetric(metric=f"val/{name}", values=values.astype(np.float32))
-            for name, values in run.values.items()
-            # Other metrics are stored only if they need one bit per sample.
-            if name == self._metric or np.isin(values, (0.0, 1.0)).all()
-        ]
+    def _label(self, split: str, result: MetricAccumulator) -> dict[str, Measured]:
+        return {f"{split}/{n}": Measured(result.compute_one(n)) for n in self._workload.metrics}
+
+    def _evaluate(
+        self, trial: int, step: int, model: nn.Module, losses: tuple[float, float]
+    ) -> Evaluation:
+        workload = self._workload.tuned(self._tuned)
+        result, block_loss, bound = self._validate(workload, model)
+        if block_loss is None:
+            # Without a loss in eval mode, only the training loss can show divergence.
+            rows = np.arange(min(BLOCK_SAMPLES, self._samples))
+            known = self._trials.get(trial)
+            block_loss = known.block_loss if known else workload.mean_loss(model, "val", rows)
+        memory = self._get_state(trial, step, block_loss)
+        diverged = self._has_diverged(memory, block_loss, losses)
+        if bound is not None:
+            metrics = {f"val/{self._metric}": Measured(bound, ">=")}
+            return Evaluation(step=step, metrics=metrics, diverged=diverged)
+        metrics = self._label("val", result)
+        crossed = self._newly_met(memory, metrics)
+        values = {n: torch.cat(v).numpy() for n, v in result.per_sample.items() if n != _LOSS}
+        if self._metric in values and self._is_kept(values[self._metric], memory, crossed=crossed):
+            self._outcomes[trial] = self._outcomes_of(values)
+        if crossed or self._full:
+            if workload.test is not None:
+                metrics |= self._label("test", workload.accumulate(model, "test"))
+            rows = self._train_rows.numpy()
+            metrics |= self._label("train", workload.accumulate(model, "train", rows))
+        return Evaluation(step=step, metrics=metrics, diverged=diverged)
+
+    def _validate(
+        self, workload: Workload, model: nn.Module
+    ) -> tuple[MetricAccumulator, float | None, float | None]:
+        """Return the pass, the loss on the first block, and the bound if the pass ended early."""
+        seen, total, largest = 0, 0.0, 0.0
+        block_loss = bound = threshold = None
+
+        def is_decided(result: MetricAccumulator) -> bool:
+            nonlocal seen, total, largest, block_loss, bound, threshold
+            seen += workload.micro_batch or EVALUATION_BATCH
+            if parts := result.per_sample.get(self._metric):
+                values = MetricComputer.checked(self._metric, parts[-1])
+                total, largest = total + float(values.sum()), max(largest, float(values.max()))
+            if seen < min(BLOCK_SAMPLES, self._samples):
+                return False
+            if threshold is None:
+                block_loss = result.compute_one(_LOSS) if workload.has_eval_loss else None
+                threshold = (
+                    self._ends_early_from(torch.cat(parts).numpy(), total) if parts else math.inf
+                )
+            if seen < self._samples and proves_bound(total, largest, threshold * self._samples):
+                bound = total / self._samples
+            return bound is not None
+
+        loss = {_LOSS: workload.loss_metric["loss"]} if workload.has_eval_loss else {}
+        metrics = {**workload.metrics, **loss}
+        result = workload.accumulate(model, "val", metrics=metrics, until=is_decided)
+        return result, block_loss, bound
 
 
 def _wilson_upper_limit(goal: float, size: float, samples: int) -> float:

@@ -106,7 +106,10 @@ class EvaluationModel:
         usual, _ = self(data, slice(None))
         self._is_channels_last = True
         self.bind(weights)
-        other, _ = self(data, slice(None))
+        try:
+            other, _ = self(data, slice(None))
+        except Exception:  # Tensor.view, for one, needs the usual layout.
+            return False
         difference = float((other.double() - usual.double()).norm())
         return difference <= _TOLERANCE * float(usual.double().norm())
 
@@ -183,7 +186,8 @@ class MetricComputer:
         output, target = self.forward(self.val, torch.from_numpy(rows))
         return self.checked(self.metric, self.workload.metrics[self.metric](output, target))
 
-    def checked(self, name: str, values: Tensor) -> Values:
+    @staticmethod
+    def checked(name: str, values: Tensor) -> Values:
         """Convert metric values to float64, or raise ``UsageError`` if any is negative."""
         array = values.detach().double().cpu().numpy()
         if array.size and array.min() < 0:

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from shoal._support.format import format_bytes, format_duration
-from shoal.engines.optimizers import SLOTS
+from shoal.engines.eager import estimate_state_bytes
 from shoal.errors import UsageError
 from shoal.storage.study_writer import packed_bytes
 from shoal.study.analysis.results import settings_of
@@ -267,11 +267,9 @@ def _seconds(spec: StudySpec, end: int, step: float, evaluation: float) -> float
 
 
 def _paused_bytes(spec: StudySpec, workload: Workload, curve: str) -> int:
-    model = workload.build(0)
-    parameters = sum(p.numel() * p.element_size() for p in model.parameters() if p.requires_grad)
-    state = sum(t.numel() * t.element_size() for t in model.state_dict().values())
-    slots = len(SLOTS[spec.curves[curve].optimizer])
-    return spec.budget.feasible * (state + slots * parameters)
+    return spec.budget.feasible * estimate_state_bytes(
+        workload.build(0), spec.curves[curve].optimizer
+    )
 
 
 def _row_bytes(spec: StudySpec, workload: Workload) -> int:

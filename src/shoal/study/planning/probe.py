@@ -68,7 +68,7 @@ def step_seconds(
         raise UsageError(
             f"In the workload {spec.resolved.name}, a training step at global batch "
             f"{global_batch} failed ({reason}). Check that loss(model(x), y).mean().backward() "
-            "works."
+            "works. If memory ran out, set the workload's micro_batch."
         ) from error
     return taken / (done - 1)
 
@@ -89,8 +89,11 @@ def initial_error(workload: Workload, metric: str, *, seeds: int = 3) -> Initial
     joined = torch.cat(every)
     return InitialError(
         mean=tuple(float(values.mean()) for values in every),
-        is_zero_one=bool(((joined == 0) | (joined == 1)).all()),
-        spread=float(torch.stack([v.std(correction=0) / v.mean() for v in every]).mean()),
+        is_zero_one=callable(workload.metrics[metric])
+        and bool(((joined == 0) | (joined == 1)).all()),
+        spread=float(
+            torch.stack([v.std(correction=0) / v.mean() for v in every]).nan_to_num().mean()
+        ),
     )
 
 
@@ -106,6 +109,10 @@ def _one_thread() -> Generator[None, None, None]:
 
 @torch.no_grad()
 def _values(workload: Workload, model: torch.nn.Module, metric: str) -> torch.Tensor:
+    if not workload.has_tensor_metrics:
+        result = workload.accumulate(model, "val")
+        mean = torch.tensor([result.compute()[metric]], dtype=torch.float64)
+        return torch.cat(result.per_sample.get(metric, [mean]))
     blocks = zip(*(part.split(_BLOCK) for part in workload.split("val")), strict=True)
     measure = workload.metrics[metric]
     return torch.cat([measure(model(x), y).double() for x, y in blocks])

@@ -102,6 +102,12 @@ def _validation(
     spec: StudySpec, workload: Workload, initial: InitialError, measured: float | None
 ) -> Iterator[str]:
     count, goal = workload.samples("val"), spec.hardest_goal
+    if not callable(workload.metrics[goal.metric.partition("/")[2]]):
+        yield (
+            f"validation: {goal.metric} has no per-sample values, so every evaluation reads all "
+            f"{count} samples and the report cannot estimate validation noise."
+        )
+        return
     if measured is not None:
         need = math.ceil(count * (measured / _NOISE) ** 2)
         why = f"measured: resampling moves the steps by {100 * measured:.0f} %"
@@ -149,7 +155,7 @@ def _resolution(spec: StudySpec, steps: Mapping[tuple[str, int], int]) -> Iterat
 
 def _decays(spec: StudySpec) -> Iterator[str]:
     for name, curve in spec.curves.items():
-        if curve.schedule != "linear_decay":
+        if curve.schedule == "constant":
             continue
         seen: set[str] = set()
         for batch in spec.global_batches:
