@@ -26,6 +26,7 @@ from shoal.fleet.rounds.output_model import Which, check_which
 from shoal.fleet.rounds.score import LossSum, ProbeScorer
 from shoal.fleet.source import BatchSource
 from shoal.fleet.strategies.base import SyncStrategy
+from shoal.fleet.trackers import ExperimentTrackers, to_scalars
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.fleet.weights import write_weights
 from shoal.sync.scoring import check_probe
@@ -41,9 +42,11 @@ class Fleet:
     :meth:`source` and :meth:`begin_step` instead.
     """
 
-    def __init__(self, strategy: SyncStrategy, *, policy: BatchPolicy) -> None:
+    def __init__(
+        self, strategy: SyncStrategy, *, policy: BatchPolicy, trackers: ExperimentTrackers
+    ) -> None:
         self._strategy, self._session, self._policy = strategy, strategy.session, policy
-        self._loop = TrainingLoop(strategy)
+        self._loop, self._trackers = TrainingLoop(strategy), trackers
         self._replica, self._progress = self._session.replica, self._session.progress
         self._model, self._rounds = self._session.executor.model, strategy.rule_driver
         self._world = self._session.world
@@ -419,6 +422,24 @@ class Fleet:
         """
         return self._evaluator(dataset, local_batch, collate, which).predict(predict_fn)
 
+    def log(self, values: Mapping[str, Any]) -> None:
+        """Record the primary's ``values`` at :attr:`step_count`, in ``log_with``'s trackers and on disk.
+
+        Any worker may call it at any time; values are not averaged over workers. The run directory gets
+        them in ``logged/WORKER.jsonl``.
+
+        Args:
+            values: numbers or one-element tensors by name. Nested dicts give names such as ``val/loss``.
+        """
+        if self._closed:
+            raise UsageError("fleet.log() was called on a closed fleet. Log before closing it.")
+        scalars = to_scalars(values)
+        if self.is_primary:
+            self._session.recorder.record_values(scalars, self._progress)
+            self._trackers.write(scalars, self.step_count)
+        else:
+            self._trackers.close()  # this worker may have been the primary
+
     def gather(self, value: Any) -> list[Any]:
         """Return every worker's ``value``, in rank order, with tensors on the CPU.
 
@@ -542,6 +563,7 @@ class Fleet:
             if self._rounds is not None:
                 self._rounds.flat.release()
             session.recorder.close()
+            self._trackers.close(failed=not is_clean and not session.world.left)
 
     def __enter__(self) -> Fleet:
         return self

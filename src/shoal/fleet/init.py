@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -40,6 +41,7 @@ from shoal.fleet.step.combined import combine
 from shoal.fleet.step.device import check_precision, move_to_device, warm_up
 from shoal.fleet.step.norm import check_batch_norm
 from shoal.fleet.strategies.factory import RoundOptions, StrategyFactory
+from shoal.fleet.trackers import ExperimentTrackers, check_trackers
 from shoal.scaling import Rule, Schedule, Unscaled
 from shoal.sync import SyncRule
 
@@ -66,6 +68,7 @@ def init(
     resume: bool | None = None,
     keep_lr: bool = True,
     checkpoint_seconds: float | None = None,
+    log_with: str | Sequence[str] | None = None,
     world: World | None = None,
     **unknown: Any,
 ) -> Fleet:
@@ -106,6 +109,8 @@ def init(
         resume: continue from the newest checkpoint in ``run_dir``. ``shoal run`` uses ``--resume``.
         keep_lr: on a resume, keep the run's base learning rate. False takes the optimizer's instead.
         checkpoint_seconds: the least time between checkpoints; 60 by default.
+        log_with: the trackers for :meth:`Fleet.log`: ``"tensorboard"``, ``"mlflow"``, ``"wandb"`` or a list
+            of them. Each needs the extra of that name.
         world: the membership and its collectives. By default it follows from the environment.
 
     Raises:
@@ -136,6 +141,7 @@ def init(
     options = RoundOptions(trigger=trigger, wire=wire, lost=lost, shards=shards)
     policy, seed = _policy(batch_policy), check_seed(seed)
     check_precision(precision, model)
+    tracker_names = check_trackers(log_with)
     checkpoint_seconds = _checkpoint_interval(checkpoint_seconds)
     device = _device(device)
     if deterministic and device.type == "cuda":
@@ -143,7 +149,8 @@ def init(
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     world = world if world is not None else _world(device)
     directory = run_dir or os.environ.get("SHOAL_RUN_DIR")
-    checkpoints = _checkpoints(directory, group_link(world), checkpoint_seconds, resume)
+    link = group_link(world)
+    checkpoints = _checkpoints(directory, link, checkpoint_seconds, resume)
     check_batch_norm(batch_norm, world)
     move_to_device(model, optimizer, device)
     if deterministic:
@@ -184,8 +191,10 @@ def init(
         "sync": f"{sync!r} {options!r}",
         "trained_parameters": [name for name, p in model.named_parameters() if p.requires_grad],
     }
+    is_first_group = link is None or link.group == 0
+    trackers = ExperimentTrackers(tracker_names, strategy.session, may_purge=is_first_group)
     world.attach(replica)
-    return Fleet(strategy, policy=policy)
+    return Fleet(strategy, policy=policy, trackers=trackers)
 
 
 def _checkpoints(

@@ -173,6 +173,11 @@ class RunRecorder:
             self.notify(event, _format_change(event))
         return bool(changes)
 
+    def record_values(self, values: dict[str, float], progress: TrainingProgress) -> None:
+        """Write the values of ``fleet.log``."""
+        where = {"step": progress.step, "samples": progress.cursor, "time": time.time()}
+        self._append(f"logged/{self._name}.jsonl", {**where, "values": values})
+
     def account(self, *, step: int, used: int, discarded: int, lost: int, is_due: bool) -> None:
         """Record what became of the samples drawn under local steps.
 
