@@ -6,12 +6,14 @@
 temporary name, synced and renamed. One that is damaged later is skipped in favor of the previous
 one. Checkpoints do not depend on the number of workers, and only the primary writes them.
 
+Format 2 keeps large frozen parameters outside DCP's files (:mod:`shoal.fleet.frozen`). A checkpoint
+without them has format 1.
+
 DCP's ``.metadata`` file is a pickle. It is checked against an allowlist of types before DCP loads it.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 import os
@@ -22,6 +24,7 @@ import time
 import warnings
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -29,12 +32,19 @@ import torch
 from torch import Tensor
 
 from shoal.errors import UsageError
+from shoal.fleet.frozen import PREFIX, FrozenTensor, file_sha256, load_frozen
 from shoal.fleet.progress import TrainingProgress
-from shoal.transfer.serialization import allocate_tensors, flatten_state, unflatten_state
+from shoal.transfer.serialization import (
+    allocate_tensors,
+    copy_to_host,
+    flatten_state,
+    unflatten_state,
+)
 
 logger = logging.getLogger(__name__)
 
 KEPT = 3
+FORMAT = 2
 _DAMAGE = (OSError, ValueError, KeyError, TypeError, AttributeError)
 
 
@@ -44,6 +54,7 @@ class Checkpointer:
     Attributes:
         on_event: Receives a ``checkpoint`` event for each completed background write, and a
             ``checkpoint_failed`` event for any failed write. It is called on the training thread.
+        long_operation: Wraps the work on frozen parameters, which blocks the training thread.
     """
 
     def __init__(self, directory: Path, *, every_seconds: float) -> None:
@@ -54,6 +65,8 @@ class Checkpointer:
         self._damaged: set[Path] = set()
         self._events: deque[dict[str, Any]] = deque()
         self.on_event: Callable[[dict[str, Any]], None] = lambda event: None
+        self.long_operation: Callable[[], AbstractContextManager[None]] = nullcontext
+        self._frozen_sums: dict[str, str] = {}
 
     def newest_step(self) -> int:
         """Return the step of the newest complete checkpoint, or -1."""
@@ -94,20 +107,38 @@ class Checkpointer:
         self._join()
         self._last_write = time.monotonic()
         tree = snapshot()
-        if _is_up_to_date(self._directory / _name(step), tree):
-            return
+        with self.long_operation() if tree.get("frozen") else nullcontext():
+            if _is_up_to_date(self._directory / _name(step), tree):
+                return
+            # A parameter seen for the first time may be a moving average, which the next step changes.
+            has_new = bool(set(tree.get("frozen", ())) - self._frozen_sums.keys())
+            self._start(self._hash_frozen(tree), step, is_periodic=not wait)
+            if wait or has_new:
+                self._join()
+
+    def _hash_frozen(self, tree: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Mark frozen parameters for separate storage, but copy those that have changed."""
+        if not tree.get("frozen"):
+            return tree
+        model = dict(tree["model"])
+        for name in tree["frozen"]:
+            frozen = FrozenTensor.from_tensor(model[name])
+            is_same = self._frozen_sums.get(name, frozen.sha256) == frozen.sha256
+            model[name] = frozen if is_same else copy_to_host(frozen.tensor)
+            self._frozen_sums[name] = frozen.sha256
+        return {**tree, "model": model}
+
+    def _start(self, tree: Mapping[str, Any], step: int, *, is_periodic: bool) -> None:
         # A new thread defaults to GPU 0, where torch would take another worker's memory.
         gpu = torch.cuda.current_device() if torch.cuda.is_initialized() else None
 
         def work() -> None:
             if gpu is not None:
                 torch.cuda.set_device(gpu)
-            self._write(tree, step, is_periodic=not wait)
+            self._write(tree, step, is_periodic=is_periodic)
 
         self._thread = threading.Thread(target=work, name="shoal-checkpoint", daemon=False)
         self._thread.start()
-        if wait:
-            self._join()
 
     def close(self) -> None:
         """Wait for any write in progress."""
@@ -193,14 +224,20 @@ def _step_of(path: Path) -> int:
 def _save(tree: Mapping[str, Any], part: Path) -> None:
     from torch.distributed.checkpoint.state_dict_saver import save
 
+    model, earlier = tree.get("model", {}), sorted(part.parent.glob("step-*"), reverse=True)
+    frozen = {k: v.store(part, earlier) for k, v in model.items() if isinstance(v, FrozenTensor)}
+    if frozen:  # A reader of format 1 rejects the model for its missing entries.
+        tree = {**tree, "model": {k: v for k, v in model.items() if k not in frozen}}
     skeleton, tensors = flatten_state(tree)
     _call_dcp(save, tensors, part)
-    (part / "state.json").write_text(json.dumps({"tree": skeleton}, allow_nan=True))
+    (part / "state.json").write_text(json.dumps({"tree": skeleton, "frozen": frozen}))
     sums = {}
     for path in sorted(part.iterdir()):
-        sums[path.name] = {"bytes": path.stat().st_size, "sha256": _digest(path)}
+        sha256 = path.name[len(PREFIX) :] if path.name.startswith(PREFIX) else file_sha256(path)
+        sums[path.name] = {"bytes": path.stat().st_size, "sha256": sha256}
         _sync(path)
-    (part / "manifest.json").write_text(json.dumps({"format": 1, "files": sums}, indent=1))
+    manifest = {"format": FORMAT if frozen else 1, "files": sums}
+    (part / "manifest.json").write_text(json.dumps(manifest, indent=1))
     _sync(part / "manifest.json")
 
 
@@ -208,12 +245,16 @@ def _read(path: Path) -> dict[str, Any]:
     from torch.distributed.checkpoint.state_dict_loader import load
 
     _check_files(path)
-    skeleton = json.loads((path / "state.json").read_text())["tree"]
+    document = json.loads((path / "state.json").read_text())
+    skeleton = document["tree"]
     tensors = allocate_tensors(skeleton)
     with (path / ".metadata").open("rb") as file:
         _MetadataUnpickler(file).load()
     _call_dcp(load, tensors, path)
-    return unflatten_state(skeleton, tensors)
+    tree = unflatten_state(skeleton, tensors)
+    for name, description in document.get("frozen", {}).items():
+        tree["model"][name] = load_frozen(path, description)
+    return tree
 
 
 def _call_dcp(operation: Callable[..., object], tensors: dict[str, Tensor], path: Path) -> None:
@@ -252,11 +293,13 @@ class _MetadataUnpickler(pickle.Unpickler):
 def _check_files(path: Path) -> None:
     """Raise ValueError or OSError unless all files match the manifest."""
     manifest = json.loads((path / "manifest.json").read_text())
+    if manifest.get("format", 1) > FORMAT:
+        raise ValueError(f"format {manifest['format']} needs a newer version of shoal")
     for name, expected in manifest["files"].items():
         file = path / name
         if not file.is_file() or file.stat().st_size != expected["bytes"]:
             raise ValueError(f"{name} is missing or truncated")
-        if _digest(file) != expected["sha256"]:
+        if file_sha256(file) != expected["sha256"]:
             raise ValueError(f"{name} has the wrong checksum")
 
 
@@ -301,6 +344,7 @@ def _find_diverged(tree: Mapping[str, Any]) -> str | None:
     """Name the first entry that shows divergence. Masks and best-so-far values may be infinite."""
     exempt, buffers = set(tree.get("initially_nonfinite", ())), set(tree.get("buffers", ()))
     for name, value in tree.get("model", {}).items():
+        value = value.tensor if isinstance(value, FrozenTensor) else value
         allow_inf = name in buffers or name.endswith("_extra_state")
         if name not in exempt and not is_finite(value, allow_inf=allow_inf):
             return name
@@ -308,11 +352,6 @@ def _find_diverged(tree: Mapping[str, Any]) -> str | None:
         if name.startswith("shoal.") and not is_finite(value):
             return "the sync rule's state"
     return None if is_finite(tree.get("optimizer")) else "the optimizer's state"
-
-
-def _digest(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _sync(path: Path) -> None:

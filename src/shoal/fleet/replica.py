@@ -15,6 +15,7 @@ from torch import Tensor
 from shoal.distributed.base import Position, Tree
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import is_finite
+from shoal.fleet.frozen import copy_snapshot, list_frozen
 from shoal.fleet.progress import FORMAT, EvaluationState, TrainingProgress
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.executor import StepExecutor
@@ -158,10 +159,13 @@ class Replica:
         self.progress.commits = 0
         self.progress.lineage = uuid.uuid4().hex[:16]
 
-    def snapshot(self) -> dict[str, Tree]:
+    def snapshot(self, *, share_frozen: bool = False) -> dict[str, Tree]:
         """Copy the whole state to host memory.
 
         A GPU may have no room for a copy, and the threads that write or send it do not use streams.
+
+        Args:
+            share_frozen: refer to large frozen parameters instead of copying them.
         """
         rule, state = self.executor.rule, self.executor.rule_state
         extra = {name: obj.state_dict() for name, obj in self._registered.items()}
@@ -177,6 +181,7 @@ class Replica:
             "progress": self.progress.state_dict(),
             "evaluation": self.evaluation.state_dict(),
             "model": model,
+            "frozen": list_frozen(self._model),
             "model_metadata": _plain_metadata(model),
             "buffers": [name for name, _ in self._model.named_buffers(remove_duplicate=False)],
             "reshaped_buffers": self.executor.buffers.reshaped(),
@@ -205,7 +210,7 @@ class Replica:
             tree |= {
                 key: early[key] for key in ("initially_trainable", "trainable") if key in early
             }
-        return copy_to_host(tree)
+        return copy_snapshot(tree, share_frozen=share_frozen)
 
     def restore(self, tree: dict[str, Tree]) -> None:
         """Load a peer's snapshot.

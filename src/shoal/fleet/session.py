@@ -152,7 +152,7 @@ class WorkerSession:
         self._total_samples: int | None = None
         self.executor.on_wait = lambda waiting: recorder.phase("exchange" if waiting else "compute")
         if checkpoints is not None:
-            checkpoints.on_event = recorder.event
+            checkpoints.on_event, checkpoints.long_operation = recorder.event, recorder.busy
 
     @property
     def has_left(self) -> bool:
@@ -328,5 +328,8 @@ class WorkerSession:
     def write_checkpoint(self, *, wait: bool, state: dict[str, Any] | None = None) -> None:
         """Write ``state``, by default the replica's current one."""
         if self.checkpoints is not None:
-            snapshot = self.replica.snapshot if state is None else lambda: state
-            self.checkpoints.write(snapshot, self.progress.step, wait=wait)
+            self.checkpoints.write(
+                lambda: state or self.replica.snapshot(share_frozen=True),
+                self.progress.step,
+                wait=wait,
+            )

@@ -134,7 +134,9 @@ def recompute_statistics(
 
     Deviates: The code of Teng et al. leaves dropout on in this pass, although evaluation has it off.
     """
-    copied = clone_module(model).eval()
+    copied = clone_module(
+        model, shared=[p for p in model.parameters() if not p.requires_grad]
+    ).eval()
     layers = {
         name: layer for name, layer in copied.named_modules() if isinstance(layer, _BatchNorm)
     }
@@ -264,11 +266,11 @@ def _interpolate_rows(buffer: Tensor, source: Tensor, pull: Pull) -> Tensor:
 ModuleT = TypeVar("ModuleT", bound=nn.Module)
 
 
-def clone_module(model: ModuleT) -> ModuleT:
+def clone_module(model: ModuleT, shared: Iterable[Tensor] = ()) -> ModuleT:
     """Deep-copy a model, detaching any cached non-leaf tensors.
 
     ``deepcopy`` rejects such tensors. ``weight_norm`` and ``spectral_norm`` cache one, as do modules that
-    keep a hidden state or attention maps.
+    keep a hidden state or attention maps. The copies of the ``shared`` parameters use the same memory.
 
     Example:
         >>> import torch
@@ -278,9 +280,12 @@ def clone_module(model: ModuleT) -> ModuleT:
         True
     """
     kept = [vars(module) for module in model.modules()]
-    return deepcopy(
-        model, {id(result): result.detach().clone() for result in _find_nonleaf_tensors(kept)}
-    )
+    memo = {id(result): result.detach().clone() for result in _find_nonleaf_tensors(kept)}
+    for parameter in shared:
+        if type(parameter) is nn.Parameter:
+            # A separate object, so that casting or moving the copy leaves the original alone.
+            memo[id(parameter)] = nn.Parameter(parameter.data, parameter.requires_grad)
+    return deepcopy(model, memo)
 
 
 def _find_nonleaf_tensors(value: Any) -> Iterator[Tensor]:

@@ -42,10 +42,10 @@ class GroupReplica(Replica):
             self._checkpoints = held
         self.started()
 
-    def snapshot(self) -> dict[str, Tree]:
+    def snapshot(self, *, share_frozen: bool = False) -> dict[str, Tree]:
         """Copy the state at the last commit."""
         with self.lock:
-            return super().snapshot()
+            return super().snapshot(share_frozen=share_frozen)
 
     def restore(self, tree: dict[str, Tree]) -> None:
         """Load another member's state."""

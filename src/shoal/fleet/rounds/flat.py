@@ -121,8 +121,8 @@ class FlatWeights:
 
     @torch.no_grad()
     def copy_model(self, model: nn.Module, row: Tensor) -> nn.Module:
-        """Return a copy of ``model`` with the weights ``row``, ``[d]``."""
-        copied = copy_for_evaluation(model)
+        """Return a copy of ``model`` with the weights ``row``, ``[d]``, that shares its other parameters."""
+        copied = copy_for_evaluation(model, set(model.parameters()) - set(self.parameters))
         parameters = list(copied.parameters())
         for i, value in zip(self._indices, self.split(row), strict=True):
             parameters[i].copy_(value)
@@ -172,10 +172,10 @@ class FlatWeights:
         )
 
 
-def copy_for_evaluation(model: nn.Module) -> nn.Module:
+def copy_for_evaluation(model: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:
     """Copy a model that is being trained, in eval mode and with the same precision."""
     model = unwrap_compiled(model)
-    copied = clone_module(model)
+    copied = clone_module(model, shared)
     copied.zero_grad()
     inherit_autocast(copied, model)
     return copied.eval()

@@ -18,7 +18,7 @@ from shoal.fleet.rounds.flat import copy_for_evaluation, put_statistics
 from shoal.fleet.rounds.sync_point import SyncPointRunner, read_int
 from shoal.fleet.step.buffers import BYTES
 from shoal.fleet.step.local import LocalStepExecutor
-from shoal.fleet.weights import load_model_state
+from shoal.fleet.weights import load_model_state, unwrap_compiled
 from shoal.sync.base import Pull, SyncRule
 from shoal.sync.output_models import compute_output_weights
 from shoal.sync.policies import merge_statistics
@@ -113,7 +113,13 @@ def load_output_model(
     which: Which, step: int, state: Mapping[str, Any], model: nn.Module
 ) -> OutputModel:
     """Load a received output model into a copy of ``model``."""
-    copied = copy_for_evaluation(model)
+    frozen = [
+        parameter
+        for name, parameter in unwrap_compiled(model).named_parameters()
+        if not parameter.requires_grad and name in state
+        if torch.equal(parameter, state[name].to(parameter.device))
+    ]
+    copied = copy_for_evaluation(model, frozen)
     load_model_state(copied, state)
     return OutputModel(which=which, step=step, model=copied)
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from shoal.distributed.base import Tree
+from shoal.fleet.frozen import copy_snapshot
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
-from shoal.transfer.serialization import copy_to_host
 
 
 class RoundReplica(Replica):
@@ -14,9 +14,9 @@ class RoundReplica(Replica):
 
     rounds: SyncDriver
 
-    def snapshot(self) -> dict[str, Tree]:
+    def snapshot(self, *, share_frozen: bool = False) -> dict[str, Tree]:
         """Copy the state, substituting the leader's weights and buffers if there is a leader."""
-        tree = super().snapshot()
+        tree = super().snapshot(share_frozen=share_frozen)
         rounds, model = self.rounds, self.executor.model
         if rounds.leader_snapshot is None:
             return tree
@@ -30,4 +30,5 @@ class RoundReplica(Replica):
         )
         auxiliary.take(rounds.leader_snapshot.auxiliary_state(auxiliary.read()))
         # The substituted tensors are still on the model's device.
-        return tree if rounds.flat.flat.device.type == "cpu" else copy_to_host(tree)
+        on_host = rounds.flat.flat.device.type == "cpu"
+        return tree if on_host else copy_snapshot(tree, share_frozen=share_frozen)

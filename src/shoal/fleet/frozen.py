@@ -1,0 +1,87 @@
+"""Store large frozen parameters once per run.
+
+Each one is a file of raw bytes in native order, ``frozen-SHA256``, which checkpoints share through
+hard links. Every checkpoint directory is therefore complete, and can be copied or deleted alone.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from shoal.transfer.serialization import allocate_tensors, copy_to_host
+
+MIN_BYTES = 2**16
+"""Smaller parameters are not worth a file each."""
+PREFIX = "frozen-"
+
+
+def list_frozen(model: nn.Module) -> list[str]:
+    """Return the state keys of the parameters to store separately."""
+    return [
+        name
+        for name, value in model.state_dict(keep_vars=True).items()
+        if type(value) is nn.Parameter and not value.requires_grad
+        if value.layout == torch.strided and value.nbytes >= MIN_BYTES
+    ]
+
+
+def copy_snapshot(tree: dict[str, Any], *, share_frozen: bool) -> dict[str, Any]:
+    """Copy a state to host memory, except for its frozen parameters with ``share_frozen``."""
+    shared = {name: tree["model"][name] for name in tree["frozen"] if share_frozen}
+    copied = copy_to_host({**tree, "model": {**tree["model"], **dict.fromkeys(shared)}})
+    copied["model"].update(shared)
+    return copied
+
+
+@dataclass(frozen=True, eq=False)
+class FrozenTensor:
+    """A live parameter and the checksum that it had at the checkpoint's step."""
+
+    tensor: Tensor
+    sha256: str
+
+    @classmethod
+    def from_tensor(cls, tensor: Tensor) -> FrozenTensor:
+        # Version counters would miss writes through `.data`, as in most moving averages.
+        return cls(tensor, hashlib.sha256(_as_bytes(tensor)).hexdigest())
+
+    def store(self, directory: Path, earlier: Iterable[Path]) -> dict[str, Any]:
+        """Link an intact file of an ``earlier`` checkpoint or write a new one, and describe it."""
+        path = directory / f"{PREFIX}{self.sha256}"
+        for source in (checkpoint / path.name for checkpoint in earlier):
+            with suppress(OSError):  # some file systems have no hard links
+                if not path.exists() and file_sha256(source) == self.sha256:
+                    os.link(source, path)
+        if not path.exists():
+            path.write_bytes(_as_bytes(self.tensor))
+            if file_sha256(path) != self.sha256:
+                raise ValueError("a frozen parameter changed while it was written")
+        dtype = str(self.tensor.dtype).removeprefix("torch.")
+        return {"tensor": path.name, "dtype": dtype, "shape": list(self.tensor.shape)}
+
+
+def load_frozen(directory: Path, description: Mapping[str, Any]) -> Tensor:
+    """Read the tensor that :meth:`FrozenTensor.store` described."""
+    ((name, tensor),) = allocate_tensors(description).items()
+    with (directory / Path(name).name).open("rb") as file:
+        if file.readinto(_as_bytes(tensor)) != tensor.nbytes:
+            raise ValueError(f"{name} is truncated")
+    return tensor
+
+
+def file_sha256(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _as_bytes(tensor: Tensor) -> memoryview:
+    return tensor.cpu().resolve_conj().contiguous().view(-1).view(torch.uint8).numpy().data
