@@ -124,7 +124,7 @@ class Fleet:
         An epoch is complete when its loop body ends. A run that was interrupted before that, during an
         evaluation for example, runs the body again with the batches that are left, which may be none.
         At the end the run directory gets a checkpoint and ``model.safetensors``, unless the script has
-        written a file of that name.
+        written a file of that name. The user's module then holds the model that :meth:`evaluate` uses.
 
         Args:
             total: epochs of the whole run, at least 1. Also the default length of the schedule.
@@ -527,8 +527,10 @@ class Fleet:
         """Atomically write the model as one safetensors file. Only the primary writes.
 
         Args:
-            which: as for :meth:`evaluate`. Where replicas differ, this is the model as of the end of
-                training or of its last evaluation.
+            which: as for :meth:`evaluate`. Saving needs no other worker, so during training ``Leader`` saves
+                the latest round's leader. Other output models are current only right after an evaluation.
+                Otherwise shoal warns, and saves this worker's own model by default, or the last exchanged
+                model of the kind that ``which`` names.
         """
         if self.is_primary:
             check_which(which, self._rounds.rule if self._rounds else None)

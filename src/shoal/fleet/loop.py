@@ -48,6 +48,7 @@ class TrainingLoop:
         session, progress = self.session, self.session.progress
         if session.lifecycle is Lifecycle.FINISHED:  # a second loop continues the run
             session.lifecycle, progress.stopped = Lifecycle.ACTIVE, StopPoint.NONE
+            session.replica.overlay.remove()
         if not self._is_member(total):
             return
         self.strategy.begin("open")

@@ -21,7 +21,7 @@ from shoal.fleet.step.combined import split
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.loss_scale import LossScale
 from shoal.fleet.step.schedulers import SchedulerState, is_scheduler, unwrap_scheduler
-from shoal.fleet.weights import load_model_state, unwrap_compiled
+from shoal.fleet.weights import WeightOverlay, load_model_state, unwrap_compiled
 from shoal.scaling.base import optimizer_kind
 from shoal.transfer.serialization import copy_to_host
 
@@ -79,6 +79,8 @@ class Replica:
         self._announced_kind = ""
         self._healed_for: tuple[str, str] = ("", "")
         self._model = unwrap_compiled(executor.model)
+        # Where replicas differ, shows the output model in the user's module after training.
+        self.overlay = WeightOverlay(self._model)
         self._initially_trainable = self._trainable()
         self._initially_nonfinite: list[str] = []
         self._is_training = False

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
-from torch import nn
+from torch import Tensor, nn
 
 from shoal._support.fs import atomic_path
 
@@ -49,6 +49,59 @@ def load_model_state(
     own = getattr(model.state_dict(), "_metadata", {})
     restored._metadata = {name: {**own[name], **(metadata or {}).get(name, {})} for name in own}
     model.load_state_dict(restored)
+
+
+class WeightOverlay:
+    """Put another model's weights and buffers into a module, reversibly.
+
+    A tensor that the user writes to afterwards keeps the user's value.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = unwrap_compiled(model)
+        # For each live tensor: its original value, the overlaid value and its version counter.
+        self._entries: dict[Tensor, tuple[Tensor, Tensor, int]] = {}
+        self.is_applied = False
+
+    def apply(self, source: nn.Module) -> None:
+        """Load ``source``, a copy of the module that must stay unchanged."""
+        values = source.state_dict()
+        state = self._model.state_dict(keep_vars=True)
+        self._write({live: values[k] for k, live in state.items() if isinstance(live, Tensor)})
+
+    def _write(self, values: Mapping[Tensor, Tensor]) -> None:
+        self.is_applied = True
+        for live, value in values.items():
+            if live.data_ptr() != value.data_ptr() and not torch.equal(live, value):
+                self._entries[live] = live.detach().clone(), value, live._version
+                _assign(live, value)
+
+    def remove(self) -> dict[Tensor, Tensor]:
+        """Restore the original values, and return the overlaid ones."""
+        entries, self._entries, self.is_applied = self._entries, {}, False
+        removed: dict[Tensor, Tensor] = {}
+        for live, (original, value, version) in entries.items():
+            if live._version == version and torch.equal(live, value.to(live)):
+                _assign(live, original)
+                removed[live] = value.to(live)
+        return removed
+
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Restore the original values for the duration of the block."""
+        was_applied, values = self.is_applied, self.remove()
+        try:
+            yield
+        finally:
+            if was_applied:
+                self._write(values)
+
+
+def _assign(live: Tensor, value: Tensor) -> None:
+    if live.shape == value.shape:
+        live.data.copy_(value)
+    else:  # training can resize a buffer
+        live.data = value.to(live, copy=True)
 
 
 def write_weights(

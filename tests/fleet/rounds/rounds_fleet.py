@@ -335,6 +335,7 @@ class Life:
 
     def _result(self, how: str) -> dict[str, Any]:
         fleet, job = self.fleet, self.job
+        fleet._replica.overlay.remove()  # report this worker's own weights
         loop: Any = fleet._strategy
         accounts = getattr(loop, "accounts", None)
         pool = None if accounts is None else accounts._assigner.pool

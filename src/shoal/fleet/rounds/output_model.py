@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 import torch
@@ -22,6 +23,8 @@ from shoal.fleet.weights import load_model_state, unwrap_compiled
 from shoal.sync.base import Pull, SyncRule
 from shoal.sync.output_models import compute_output_weights
 from shoal.sync.policies import merge_statistics
+
+_log = logging.getLogger(__name__)
 
 Which = Literal["leader", "mean", "near", "center", "own"]
 WHICH: tuple[Which, ...] = ("leader", "mean", "near", "center", "own")
@@ -48,19 +51,67 @@ def check_which(which: object, rule: SyncRule[Any] | None) -> None:
         )
 
 
-def select_for_save(
-    served: Mapping[str, OutputModel], which: Which, own: nn.Module, *, step: int, is_alone: bool
-) -> nn.Module:
-    """Return the output model ``which`` without communicating, or ``own`` if no peer can have a newer one."""
-    output = served.get(which)
-    if which == "own" or step == 0 or (is_alone and (output is None or output.step != step)):
-        return own
-    if output is None:
-        raise UsageError(
-            f"Cannot save the {which} model, because the workers have not exchanged it yet. Save after "
-            f"fleet.epochs() has ended, or after fleet.evaluate(..., which={which!r})."
+class LocalModelSelector:
+    """Chooses an output model without communicating, and warns if that is a substitute."""
+
+    def __init__(
+        self, served: Mapping[str, OutputModel], rounds: SyncDriver, own: nn.Module
+    ) -> None:
+        self._served, self._rounds, self._own = served, rounds, own
+        self._warned: set[str] = set()
+
+    def for_save(self, which: Which | None, *, step: int, is_alone: bool) -> nn.Module:
+        """Return the model to save. ``is_alone``: no peer can have a newer one."""
+        wanted: Which = which or self._rounds.default_output
+        output = self._served.get(wanted)
+        if output is not None and output.step == step:
+            return output.model
+        if wanted == "own" or step == 0 or is_alone:
+            return self._own
+        if which is None or self._rounds.reduces or self._tracks(wanted):
+            return self.latest(wanted)
+        advice = (
+            f"Save after fleet.epochs() has ended, or after fleet.evaluate(..., which={which!r})."
         )
-    return output.model
+        if output is None:
+            raise UsageError(
+                f"Cannot save the {which} model, because the workers have not exchanged it yet. {advice}"
+            )
+        _log.warning(
+            "Saving the %s model of step %d at step %d. %s", which, output.step, step, advice
+        )
+        return output.model
+
+    def latest(self, which: Which) -> nn.Module:
+        """Return the latest round's leader if it is wanted and known, and otherwise this worker's model."""
+        rounds, leader = self._rounds, self._rounds.leader_snapshot
+        if rounds.reduces:
+            return self._own  # replicas are equal
+        if which != "leader" or leader is None:
+            self._warn_once(
+                f"Using this worker's own model, because it has no current copy of the {which} model. "
+                "Evaluate or save after fleet.epochs() has ended to get that model."
+            )
+            return self._own
+        model, policy = rounds.flat.copy_model(self._own, leader.row), rounds.rule.statistics_policy
+        if leader.statistics is not None:
+            put_statistics(model, leader.statistics)
+        elif rounds.auxiliary.has_norm and policy == "own" and not leader.is_own:
+            self._warn_once(
+                "Using the leader's weights with this worker's BatchNorm statistics. Pass "
+                "statistics_policy='leader' to the sync rule to send the leader's in every round."
+            )
+        if rounds.auxiliary.has_norm and policy == "recompute" and rounds.score.probe is not None:
+            rounds.score.probe.recompute_statistics(model)
+        return model
+
+    def _tracks(self, which: Which) -> bool:
+        return which == "leader" and self._rounds.leader_snapshot is not None
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            _log.warning("%s", text)
 
 
 def list_outputs(rule: SyncRule[Any]) -> tuple[Which, ...]:
@@ -159,6 +210,12 @@ class OutputModelCache:
         served = self.served.get(which)
         is_present = served is not None and served.step == self._progress.step
         return served.model if served is not None and is_present else self._executor.model
+
+    def advance(self, step: int) -> None:
+        """Keep the models of ``step`` current after its sync point has raised the step count."""
+        for which, output in self.served.items():
+            if output.step == step:
+                self.served[which] = replace(output, step=self._progress.step)
 
     def sync_final_models(self) -> bool:
         """Open the final sync point and exchange all models. Return False if the peers have moved on."""

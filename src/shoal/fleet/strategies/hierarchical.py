@@ -25,7 +25,12 @@ from shoal.fleet.groups.representative import GroupProgress, GroupRepresentative
 from shoal.fleet.groups.segment import GroupSegment
 from shoal.fleet.progress import StopPoint
 from shoal.fleet.rounds.events import log_degenerate, log_pull, log_totals
-from shoal.fleet.rounds.output_model import OutputModel, Which, load_output_model, select_for_save
+from shoal.fleet.rounds.output_model import (
+    LocalModelSelector,
+    OutputModel,
+    Which,
+    load_output_model,
+)
 from shoal.fleet.session import Lifecycle, WorkerSession
 from shoal.fleet.socket_meter import SocketMeter
 from shoal.fleet.source import BatchSource
@@ -58,6 +63,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         assert isinstance(session.replica, GroupReplica)
         self.replica, self.rounds = session.replica, rounds
         self.served: dict[str, OutputModel] = {}
+        self._selector = LocalModelSelector(self.served, rounds, session.executor.model)
         self._representative, self._link = representative, link
         self._meter = SocketMeter(session.world, rounds)
         self._segment: GroupSegment | None = None
@@ -362,13 +368,8 @@ class HierarchicalStrategy(AllReduceStrategy):
         return self.served[which].model
 
     def model_for_save(self, which: Which | None) -> nn.Module:
-        return select_for_save(
-            self.served,
-            which or self.rounds.default_output,
-            self.session.executor.model,
-            step=self.progress.step,
-            is_alone=self.session.has_left,
-        )
+        step, has_left = self.progress.step, self.session.has_left
+        return self._selector.for_save(which, step=step, is_alone=has_left)
 
     def close(self) -> None:
         super().close()

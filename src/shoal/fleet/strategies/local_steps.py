@@ -7,7 +7,6 @@ without waiting for any peer.
 
 from __future__ import annotations
 
-import logging
 from abc import abstractmethod
 from collections.abc import Iterable
 from typing import Any, cast
@@ -24,7 +23,7 @@ from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.events import log_pull, log_totals
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.leases import PeriodicLeaseClient, WorkerLease, plan_local_step
-from shoal.fleet.rounds.output_model import WHICH, OutputModelCache, Which, select_for_save
+from shoal.fleet.rounds.output_model import WHICH, LocalModelSelector, OutputModelCache, Which
 from shoal.fleet.rounds.sync_point import SyncPointRunner, read_int
 from shoal.fleet.rounds.trigger import RoundRunner, RoundTrigger
 from shoal.fleet.session import Lifecycle, WorkerSession
@@ -33,8 +32,6 @@ from shoal.fleet.step.checksum import DATA_MISMATCH
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import SyncStrategy
-
-_log = logging.getLogger(__name__)
 
 STATE_KEY = "shoal.sync"
 DEFAULT_PERIOD_STEPS = 64
@@ -65,6 +62,8 @@ class LocalStepStrategy(SyncStrategy):
             gathered=self._on_quorum,
         )
         self.outputs = OutputModelCache(rounds, self.sync_points, self.executor, self.progress)
+        self._selector = LocalModelSelector(self.outputs.served, rounds, self.executor.model)
+        self._overlay = session.replica.overlay
         self.accounts = PeriodicLeaseClient(
             rounds, self.sync_points, self.progress, session.recorder, lost
         )
@@ -173,7 +172,10 @@ class LocalStepStrategy(SyncStrategy):
             self.session.epochs.follow_peers()
             self._epoch = self.sync_points.epoch
         if done:
+            step = self.progress.step
             self._commit_sync_point()
+            if any(self._gathered("evaluates")) or all(self._gathered("stops")):
+                self.outputs.advance(step)
         return done
 
     @abstractmethod
@@ -367,13 +369,26 @@ class LocalStepStrategy(SyncStrategy):
         session = self.session
         wanted: Which = which or self.rounds.default_output
         if wanted == "own" or self.progress.step == 0:
-            return self.executor.model
+            return self._own_model()
         if session.in_step:
             return self._model_between_steps(wanted)
         is_past = session.replica.expected_kind in ("train", "evaluate", "end")
         if not (session.is_detached or is_past):
-            self._exchange_output(wanted)
+            with self._overlay.suspended():
+                self._exchange_output(wanted)
         return self.outputs.current_model(wanted)
+
+    def _own_model(self) -> nn.Module:
+        if not self._overlay.is_applied:
+            return self.executor.model
+        with self._overlay.suspended():
+            return self.rounds.flat.copy_model(self.executor.model, self.rounds.flat.x[0])
+
+    def _show_output(self) -> None:
+        """Load the output model into the user's module, for code such as ``save_pretrained``."""
+        output = self.outputs.current_model(self.rounds.default_output)
+        if output is not self.executor.model:
+            self._overlay.apply(output)
 
     def _exchange_output(self, which: Which) -> None:
         if self.outputs.sync_model(which):
@@ -393,13 +408,8 @@ class LocalStepStrategy(SyncStrategy):
         elif self._is_in_lockstep:
             self._exchange_output(which)
             return self.outputs.current_model(which)
-        _log.warning(
-            "Evaluating this worker's own model at step %d, because other workers have left the loop "
-            "over the batches. Evaluate after that loop to get the %s model.",
-            self.progress.step,
-            which,
-        )
-        return self.executor.model
+        # Some peers have left the loop over the batches.
+        return self._selector.latest(which)
 
     @property
     def _is_in_lockstep(self) -> bool:
@@ -409,13 +419,12 @@ class LocalStepStrategy(SyncStrategy):
         return not changed and same_step and all(self._gathered("in_step"))
 
     def model_for_save(self, which: Which | None) -> nn.Module:
-        return select_for_save(
-            self.outputs.served,
-            which or self.rounds.default_output,
-            self.executor.model,
-            step=self.progress.step,
-            is_alone=self.session.has_left or self.membership.workers == 1,
-        )
+        if which == "own":
+            return self._own_model()
+        if self._overlay.is_applied and which in (None, self.rounds.default_output):
+            return self.executor.model  # the script may have merged an adapter into the shared base
+        is_alone = self.session.has_left or self.membership.workers == 1
+        return self._selector.for_save(which, step=self.progress.step, is_alone=is_alone)
 
     # Stopping and leaving
 
@@ -429,6 +438,7 @@ class LocalStepStrategy(SyncStrategy):
         if not self.world.left and self.session.source is not None:
             self._synchronize()
         self.session.lifecycle = Lifecycle.LEFT
+        self._show_output()
 
     def finalize(self) -> None:
         if not self.outputs.sync_final_models():
@@ -440,6 +450,7 @@ class LocalStepStrategy(SyncStrategy):
         recorder.phase("user")
         log_totals(recorder, self.rounds, self._runner.meter, step=step, trigger=self._trigger_name)
         self._end_sync_point()
+        self._show_output()
 
     def close(self) -> None:
         self.disconnect()

@@ -64,6 +64,8 @@ def main() -> None:
 
     fleet = shoal.init(model, optimizer, sync=leader(), seed=SEED)
     trained: list[list[int]] = []
+    # Read inside the loop, because afterwards the model holds the leader's weights.
+    weights = nn.utils.parameters_to_vector(model.parameters()).detach()
     for _ in fleet.epochs(EPOCHS):
         for inputs, targets, rows in fleet.batches(data, local_batch=LOCAL_BATCH):
             if name in options.misled:
@@ -73,11 +75,11 @@ def main() -> None:
             # Slow the steps down so that the launcher can inject a fault at the scripted step.
             time.sleep(options.pace)
             trained.append(rows.tolist())
+            weights = nn.utils.parameters_to_vector(model.parameters()).detach()
             if is_over(len(trained)):
                 break
         if is_over(len(trained)):
             break
-    weights = nn.utils.parameters_to_vector(model.parameters()).detach().clone()
     torch.save({"trained": trained, "weights": weights}, options.directory / f"{name}.pt")
 
 
