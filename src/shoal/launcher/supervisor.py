@@ -344,6 +344,12 @@ class Supervisor:
             member = self.registry.get(hang.name)
             assert member is not None
             self._outputs.record("hang", worker=hang.name, phase=hang.phase, seconds=hang.seconds)
+            if hang.phase not in ("start", "silent"):
+                self._outputs.record(
+                    "note",
+                    text=f"Killing {hang.name}, which made no progress for {hang.seconds:.0f} s. If it was "
+                    "working, wrap that code in `with fleet.long_operation():`, or raise --hang-seconds.",
+                )
             self._exits.on_hang(member)
             self._workers.kill(hang.name)
 
