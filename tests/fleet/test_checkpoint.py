@@ -201,7 +201,7 @@ def test_a_kill_while_writing_keeps_the_previous_checkpoint(
     store.write(tree, 1, wait=True)
     target = {
         "split": "flatten_state",
-        "save": "_digest",
+        "save": "file_sha256",
         "manifest": "_sync",
         "rename": "os.replace",
     }[stage]

@@ -110,9 +110,14 @@ class Checkpointer:
         with self.long_operation() if tree.get("frozen") else nullcontext():
             if _is_up_to_date(self._directory / _name(step), tree):
                 return
-            # A parameter seen for the first time may be a moving average, which the next step changes.
-            has_new = bool(set(tree.get("frozen", ())) - self._frozen_sums.keys())
-            self._start(self._hash_frozen(tree), step, is_periodic=not wait)
+            tree = self._hash_frozen(tree)
+            # New files are written from the live parameters, which the next step may change.
+            stored = {path.name for path in self._directory.glob(f"step-*/{PREFIX}*")}
+            has_new = any(
+                isinstance(value, FrozenTensor) and PREFIX + value.sha256 not in stored
+                for value in tree.get("model", {}).values()
+            )
+            self._start(tree, step, is_periodic=not wait)
             if wait or has_new:
                 self._join()
 

@@ -16,9 +16,6 @@ class RoundReplica(Replica):
 
     def snapshot(self, *, share_frozen: bool = False) -> dict[str, Tree]:
         """Copy the state, substituting the leader's weights and buffers if there is a leader."""
-        share_frozen &= all(
-            p.requires_grad for p in self.rounds.flat.parameters
-        )  # rounds move these
         with self.overlay.suspended():
             tree = super().snapshot(share_frozen=share_frozen)
         rounds, model = self.rounds, self.executor.model
