@@ -57,6 +57,8 @@ class SyncDriver:
         self.traffic = TrafficLog(nodes={}, is_listed=False)
         self.leader_snapshot: LeaderSnapshot | None = None
         """The latest leader's model. If None, snapshots hold this worker's."""
+        self.is_async_leader = False
+        """Whether this worker led its latest asynchronous round."""
         self._leader_exchange: FleetExchange | None = None
         self.server_variable: Callable[[FleetExchange], Tensor] | None = None
         """Broadcasts the center at a sync point, when the parameter server is asynchronous."""
@@ -302,6 +304,7 @@ class SyncDriver:
             carried = apply_policies(self.rule, outcome, self.auxiliary.read(), exchange)
         is_refused = any(event.kind == "refused" for event in outcome.events)
         self.leader_snapshot = None if is_refused else _downloaded_leader(self, exchange)
+        self.is_async_leader = exchange.row is None
         since = self._state.since
         outcome = replace(outcome, state=replace(outcome.state, since=since))
         self._apply_outcome(outcome, carried)

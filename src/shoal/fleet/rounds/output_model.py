@@ -87,6 +87,8 @@ class LocalModelSelector:
         rounds, leader = self._rounds, self._rounds.leader_snapshot
         if rounds.reduces:
             return self._own  # replicas are equal
+        if leader is None and self._tracks(which):
+            return self._own
         if which != "leader" or leader is None:
             self._warn_once(
                 f"Using this worker's own model, because it has no current copy of the {which} model. "
@@ -106,7 +108,8 @@ class LocalModelSelector:
         return model
 
     def _tracks(self, which: Which) -> bool:
-        return which == "leader" and self._rounds.leader_snapshot is not None
+        rounds = self._rounds
+        return which == "leader" and (rounds.leader_snapshot is not None or rounds.is_async_leader)
 
     def _warn_once(self, text: str) -> None:
         if text not in self._warned:
