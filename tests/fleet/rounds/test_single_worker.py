@@ -152,7 +152,9 @@ def test_output_statistics_are_recomputed_on_the_probe_set(tmp_path: Path) -> No
     hidden = first(data()[0]).detach()
     torch.testing.assert_close(saved["1.running_mean"], hidden.mean(0))
     torch.testing.assert_close(saved["1.running_var"], hidden.var(0))
-    assert not torch.allclose(norm.running_mean, hidden.mean(0))
+    torch.testing.assert_close(norm.running_mean, hidden.mean(0))
+    fleet.save(tmp_path / "own", which="own")
+    assert not torch.allclose(load_file(tmp_path / "own")["1.running_mean"], hidden.mean(0))
 
 
 @pytest.mark.parametrize(
