@@ -349,7 +349,6 @@ def _find_diverged(tree: Mapping[str, Any]) -> str | None:
     """Name the first entry that shows divergence. Masks and best-so-far values may be infinite."""
     exempt, buffers = set(tree.get("initially_nonfinite", ())), set(tree.get("buffers", ()))
     for name, value in tree.get("model", {}).items():
-        value = value.tensor if isinstance(value, FrozenTensor) else value
         allow_inf = name in buffers or name.endswith("_extra_state")
         if name not in exempt and not is_finite(value, allow_inf=allow_inf):
             return name

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Sequence
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path

@@ -115,11 +115,16 @@ def write_weights(
         OSError: The file cannot be written.
     """
     state = unwrap_compiled(model).state_dict()
-    tensors = {
-        name: value.detach().to("cpu", copy=True).contiguous()
-        for name, value in state.items()
-        if isinstance(value, torch.Tensor)
-    }
+    tensors: dict[str, Tensor] = {}
+    storages: set[int] = set()
+    for name, value in state.items():
+        if isinstance(value, Tensor):
+            tensor = value.detach().cpu().resolve_conj().contiguous()
+            # Copy only what shares memory, which safetensors rejects.
+            storage = tensor.untyped_storage()
+            is_shared = storage.data_ptr() in storages or storage.nbytes() != tensor.nbytes
+            tensors[name] = tensor.clone() if is_shared else tensor
+            storages.add(storage.data_ptr())
     if omitted := sorted(state.keys() - tensors.keys()):
         logger.warning(
             "%s omits %s, because safetensors stores only tensors. Load it with strict=False, or "
