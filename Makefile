@@ -8,6 +8,8 @@ PYTEST := $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
 REGULAR := not (nightly or gpu or install)
 SLOW := (slow or processes)
 export OMP_NUM_THREADS ?= 1
+# The tests start hundreds of processes, which would each compile shoal again.
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: install demo demo-leader study test test-slow test-all test-install test-gpu nightly bench docs lint clean
 

@@ -1,5 +1,6 @@
 """Settings shared by all tests and inherited by their subprocesses."""
 
+import gc
 import importlib.util
 import os
 from pathlib import Path
@@ -54,3 +55,10 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     is_elastic = ELASTIC_SUITES.intersection(item.nodeid.split("/"))
     if not HAS_TORCHFT and is_elastic and item.get_closest_marker("processes"):
         pytest.skip(NO_TORCHFT)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def freeze_heap():
+    """Keep imported libraries out of garbage collections and of each fleet's search for schedulers."""
+    gc.collect()
+    gc.freeze()
