@@ -28,7 +28,7 @@ def train_plain(loader, limit_steps=None):
         for part in (loader.sampler, loader.batch_sampler, loader.dataset):
             if hasattr(part, "set_epoch"):
                 part.set_epoch(epoch)
-        batches = islice(list(loader), limit_steps and 3 * limit_steps)
+        batches = islice(loader, limit_steps and 3 * limit_steps)
         while step := list(islice(batches, 3)):
             each = torch.cat([losses(model, batch) for batch in step])
             optimizer.zero_grad()

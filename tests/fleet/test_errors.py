@@ -6,7 +6,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -139,19 +139,6 @@ def test_batches(case: str) -> None:
     data, arguments, text = BATCHES[case]
     with fleet_of() as fleet, pytest.raises(shoal.UsageError, match=text):
         fleet.batches(classes() if data is None else data, **arguments)
-
-
-class Stream(torch.utils.data.IterableDataset[int]):
-    def __iter__(self) -> Iterator[int]:
-        return iter(range(3))
-
-
-def test_iterable_data_sets_are_refused_by_name() -> None:
-    with fleet_of() as fleet:
-        with pytest.raises(shoal.UsageError, match=r"IterableDataset .*map-style"):
-            fleet.batches(Stream(), local_batch=2)
-        with pytest.raises(shoal.UsageError, match=r"IterableDataset .*map-style"):
-            fleet.evaluate(Stream(), lambda m, b: {})
 
 
 def test_epochs() -> None:

@@ -135,6 +135,20 @@ def test_getitems_keeps_per_sample_randomness(draw):
     assert collect(Batched(draw), local_batch=4) == collect(Noisy(draw), local_batch=4)
 
 
+def test_fetching_ahead_does_not_change_the_draws_of_the_loop():
+    def draws(fetch):
+        with shoal.init(*build()) as fleet:
+            step = fleet.begin_step(
+                fleet.source(DataLoader(Noisy(random.random), 4), local_batch=8)
+            )
+            for _ in fetch(step.micro_batches):
+                yield torch.rand(()).item(), random.random()
+                step.skip()
+            step.commit()
+
+    assert list(draws(list)) == list(draws(iter))
+
+
 def test_a_sample_drawn_twice_is_augmented_differently():
     (batch,) = collect(DataLoader(Noisy(random.random), 4, sampler=[0] * 4))
     assert len(set(batch)) == 4

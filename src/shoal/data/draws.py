@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from multiprocessing.process import BaseProcess
 from types import TracebackType
-from typing import cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -63,6 +63,7 @@ class Draws:
         pin_memory: Return batches in page-locked memory.
         worker_init: DataLoader's ``worker_init_fn``.
         multiprocessing_context: ``"fork"``, ``"forkserver"`` or ``"spawn"``.
+        restores: Restore the global random generators after each fetch.
 
     Raises:
         TypeError: The dataset cannot be read by index.
@@ -89,6 +90,7 @@ class Draws:
         pin_memory: bool = False,
         worker_init: Callable[[int], None] | None = None,
         multiprocessing_context: str | None = None,
+        restores: bool = True,
     ) -> None:
         if num_workers < 0:
             raise UsageError(f"num_workers must be at least 0, got {num_workers}.")
@@ -102,7 +104,7 @@ class Draws:
         self._pins = _may_pin(pin_memory)
         self._prefetcher: _Prefetcher | None = None
         reading = {"n": self.n, "seed": seed}
-        self._reader = SpanReader(self._source, **reading, shuffled=shuffled, restores=True)
+        self._reader = SpanReader(self._source, **reading, shuffled=shuffled, restores=restores)
         self._readers = [self._reader]
         if num_workers and self._source.in_memory:
             warnings.warn(
@@ -268,7 +270,6 @@ class _Prefetcher:
             raise
 
     def _start(self) -> None:
-        on_main = threading.current_thread() is threading.main_thread()
         loader = DataLoader(
             cast("torch.utils.data.Dataset[tuple[Request, object]]", self._reader),
             batch_size=None,
@@ -277,23 +278,12 @@ class _Prefetcher:
             prefetch_factor=self._prefetch,
             collate_fn=_unchanged,
             pin_memory=self._pins,
-            multiprocessing_context=self._context,
             # Without a generator of its own it would draw from the training process's.
             generator=torch.Generator(),
-            worker_init_fn=LoaderProcessSetup(
-                parent=os.getpid(),
-                # The parent-death signal follows the forking thread, so only the main thread can use it.
-                dies_with_parent=self._context == "fork" and on_main,
-                inherits=self._context == "fork",
-                user=self._user_init,
-            ),
+            **loader_process_options(self._context, self._user_init),
         )
         before = set(multiprocessing.active_children())
-        with warnings.catch_warnings():
-            # Python 3.12+ warns about forking with threads. The loader needs none of them and exits
-            # without interpreter cleanup.
-            warnings.filterwarnings("ignore", ".*multi-threaded.*fork", DeprecationWarning)
-            self._answers = iter(loader)
+        self._answers = start_loader(loader)
         self._children = [p for p in multiprocessing.active_children() if p not in before]
 
     def close(self) -> None:
@@ -311,6 +301,31 @@ class _Prefetcher:
                 child.kill()
                 child.join()
         self._children = []
+
+
+def loader_process_options(
+    context: str | None, user_init: Callable[[int], None] | None
+) -> dict[str, Any]:
+    """Return the DataLoader arguments that tie its processes to this one."""
+    context = context or _default_context()
+    on_main = threading.current_thread() is threading.main_thread()
+    setup = LoaderProcessSetup(
+        parent=os.getpid(),
+        # The parent-death signal follows the forking thread, so only the main thread can use it.
+        dies_with_parent=context == "fork" and on_main,
+        inherits=context == "fork",
+        user=user_init,
+    )
+    return {"multiprocessing_context": context, "worker_init_fn": setup}
+
+
+def start_loader(loader: Iterable[Any]) -> Iterator[Any]:
+    """Start a DataLoader's processes and return its iterator."""
+    with warnings.catch_warnings():
+        # Python 3.12+ warns about forking with threads. The loader needs none of them and exits
+        # without interpreter cleanup.
+        warnings.filterwarnings("ignore", ".*multi-threaded.*fork", DeprecationWarning)
+        return iter(loader)
 
 
 def _default_context() -> str:

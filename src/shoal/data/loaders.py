@@ -1,5 +1,8 @@
 """Take a ``DataLoader`` apart, and run its sampler identically on every worker."""
 
+# The user's data sets, samplers and samples are untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownMemberType=false, reportUnknownArgumentType=false
+
 from __future__ import annotations
 
 import copy

@@ -12,7 +12,6 @@ import random
 import struct
 from contextvars import ContextVar, Token
 from types import TracebackType
-from typing import Any
 
 import numpy as np
 import torch
@@ -117,6 +116,16 @@ class SampleRandomness:
         np.random.seed(value >> 32)
         random.seed(value)
 
+    def was_used(self) -> bool:
+        """Return whether anything was drawn since :meth:`at`, and seed the generators again."""
+        # Comparing the next draws is several times faster than comparing the generators' states.
+        calls, draws = self._calls, list[object]()
+        for _ in range(2):
+            own = torch.rand((), dtype=torch.float64, device="cpu").item()
+            draws.append((own, np.random.random(), random.random()))
+            self.at(self._index)
+        return calls > 0 or draws[0] != draws[1]
+
     def generator(self) -> torch.Generator:
         """Return the current sample's next generator."""
         if self._index < 0:
@@ -131,19 +140,8 @@ class GlobalRandomState:
 
     def __init__(self) -> None:
         self._torch = torch.default_generator.get_state()
-        self._numpy: Any = np.random.get_state()
+        self._numpy = np.random.get_state()
         self._python = random.getstate()
-
-    def is_current(self) -> bool:
-        """Whether no generator has been used since."""
-        now: Any = np.random.get_state()
-        return (
-            random.getstate() == self._python
-            and now[2:] == self._numpy[2:]
-            and now[1].tobytes() == self._numpy[1].tobytes()
-            and torch.default_generator.get_state().numpy().tobytes()
-            == self._torch.numpy().tobytes()
-        )
 
     def restore(self) -> None:
         torch.default_generator.set_state(self._torch)

@@ -8,7 +8,6 @@ that draws no random numbers.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Protocol, TypeAlias, cast
 
 import numpy as np
@@ -19,7 +18,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, Tenso
 from torch.utils.data import default_collate as _collate  # pyright: ignore
 
 from shoal.data.order import Indices
-from shoal.data.randomness import GlobalRandomState, SampleRandomness
+from shoal.data.randomness import SampleRandomness
 from shoal.errors import UsageError
 
 Collate: TypeAlias = Callable[[list[object]], object]
@@ -101,17 +100,18 @@ class _Samples:
     ) -> object:
         indices = cast("list[int]", samples.tolist())
         keys = indices if offset is None else range(offset, offset + len(indices))
-        read = self._read_together(indices) if self._reads_batches else None
-        if read is not None and self._collate is _collate:
-            return self._collate(read)
         with SampleRandomness(seed, epoch, restores=restores) as randomness:
-            if read is None and not _has_getitem(self._dataset):
+            if self._reads_batches:
                 randomness.at(keys[-1])
-                return self._collate(cast("Any", self._dataset).__getitems__(indices))
-            if read is not None:
-                randomness.at(keys[-1])
-                return self._collate(read)
-            read = []
+                try:
+                    read = cast("Any", self._dataset).__getitems__(indices)
+                except Exception as error:
+                    error.add_note(f"raised by one of the samples {indices} in epoch {epoch}")
+                    raise
+                if _inherits(self._dataset, Dataset, "__getitem__") or not randomness.was_used():
+                    return self._collate(read)
+                self._reads_batches = False
+            read = list[object]()
             for index, key in zip(indices, keys, strict=True):
                 randomness.at(key)
                 try:
@@ -121,28 +121,16 @@ class _Samples:
                     raise
             return self._collate(read)
 
-    def _read_together(self, indices: list[int]) -> list[object] | None:
-        """Call ``__getitems__``, or return None if the samples need their own random states."""
-        before, read = GlobalRandomState(), None
-        # sample_generator() fails here. Other errors recur sample by sample, with the sample's index.
-        with suppress(Exception):
-            read = cast("Any", self._dataset).__getitems__(indices)
-        if read is not None and before.is_current():
-            return read
-        before.restore()
-        self._reads_batches = False
-        return None
+
+def _inherits(dataset: object, base: type, method: str) -> bool:
+    return getattr(type(dataset), method, None) is getattr(base, method)
 
 
 def _has_getitems(dataset: object) -> bool:
-    if isinstance(dataset, Subset) and type(dataset).__getitems__ is Subset.__getitems__:
-        return type(dataset).__getitem__ is Subset.__getitem__ and _has_getitems(dataset.dataset)
+    if _inherits(dataset, Subset, "__getitems__"):
+        inner = cast("Subset[object]", dataset).dataset
+        return _inherits(dataset, Subset, "__getitem__") and _has_getitems(inner)
     return callable(getattr(type(dataset), "__getitems__", None))
-
-
-def _has_getitem(dataset: Any) -> bool:
-    """Whether single samples can be read. A dataset may implement only ``__getitems__``."""
-    return not _has_getitems(dataset) or type(dataset).__getitem__ is not Dataset.__getitem__
 
 
 class _Columns:

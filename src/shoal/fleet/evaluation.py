@@ -18,11 +18,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.data.draws import Draws
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.consistency import gather_messages
 from shoal.fleet.metrics import MetricMerger, is_torchmetric
 from shoal.fleet.progress import GatherMessage, MessageKind
+from shoal.fleet.readers import EvaluationReader
 from shoal.fleet.rounds.output_model import Which
 from shoal.fleet.step.device import to_device
 from shoal.fleet.strategies.base import SyncStrategy
@@ -46,11 +46,8 @@ class Evaluator:
         collate: Callable[[list[Any]], Any] | None,
         which: Which | None,
     ) -> None:
-        self._strategy, self._session, self._chunk = strategy, strategy.session, local_batch
-        try:
-            self._draws = Draws(dataset, seed=0, shuffled=False, collate=collate)
-        except TypeError as error:
-            raise UsageError(str(error)) from error
+        self._strategy, self._session = strategy, strategy.session
+        self._data = EvaluationReader(dataset, local_batch=local_batch, collate=collate)
         self._model = strategy.model_for_eval(which)
         self._is_local = self._session.is_detached or strategy.evaluates_locally(which)
 
@@ -78,8 +75,8 @@ class Evaluator:
     def predict(self, predict_fn: BatchFunction | None) -> Any:
         def compute(start: int, stop: int) -> bytes:
             predicted = self._call(predict_fn or _forward, start, stop)
-            _concatenate([predicted], [stop - start])  # fail at the first malformed batch
-            return _to_bytes([predicted, stop - start])
+            _concatenate([predicted], [self._data.rows])  # fail at the first malformed batch
+            return _to_bytes([predicted, self._data.rows])
 
         with eval_mode(self._model):
             parts = self._run(compute)
@@ -95,14 +92,12 @@ class Evaluator:
         session = self._session
         session.report("evaluate")
         with session.executor.buffers.preserved():
-            result = function(
-                self._model, to_device(self._draws.fetch(start, stop), session.device)
-            )
+            result = function(self._model, to_device(self._data.fetch(start, stop), session.device))
         session.recorder.phase("user")
         return result
 
     def _run(self, compute: Callable[[int, int], bytes]) -> list[bytes] | None:
-        total, chunk = self._draws.n, self._chunk
+        total, chunk = self._data.n, self._data.chunk
         if self._is_local:
             return [compute(start, min(total, start + chunk)) for start in range(0, total, chunk)]
 

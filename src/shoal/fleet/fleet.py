@@ -20,7 +20,7 @@ from shoal.fleet.batch_policy import BatchPolicy
 from shoal.fleet.evaluation import Evaluator, gather_values, reduce_values
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.metrics import warn_about_local_metrics
-from shoal.fleet.readers import DatasetReader, EpochReader
+from shoal.fleet.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
 from shoal.fleet.replica import Stateful
 from shoal.fleet.rounds.output_model import Which, check_which
 from shoal.fleet.rounds.score import LossSum, ProbeScorer
@@ -296,13 +296,14 @@ class Fleet:
         shuffle: bool | None = None,
         drop_last: bool | None = None,
         limit_steps: int | None = None,
+        replayable: bool = True,
         **unknown: Any,
     ) -> BatchSource:
         """Describe the training data for :meth:`begin_step`. One source serves all epochs.
 
         Args:
-            dataset: tensors, a map-style data set, or a ``DataLoader``, which supplies its sampler and
-                the defaults of the other arguments. It must be the same on all workers.
+            dataset: tensors, a map-style data set, a stream, or a ``DataLoader``, which supplies its
+                sampler and the defaults of the other arguments. It must be the same on all workers.
             local_batch: samples per worker per step. If it exceeds a loader's ``batch_size``, that
                 becomes the micro-batch.
             micro_batch: samples per forward pass, at most ``local_batch`` (the default). A smaller value
@@ -313,16 +314,28 @@ class Fleet:
             drop_last: drop the incomplete batch at the end of an epoch. Under the proportional batch
                 policy, every worker must have a complete one, as in DDP.
             limit_steps: end each epoch after this many optimizer steps.
+            replayable: whether a stream yields the same samples on every worker and after a restart. Each
+                worker then reads all of it and trains its share. If False, each worker trains whatever its
+                own stream yields, an aborted step's samples are lost, and the loop needs a step limit.
         """
         reject_unknown("fleet.batches", unknown)
         settings = parse_loader(
-            dataset, collate=collate, num_workers=num_workers, shuffle=shuffle, drop_last=drop_last
+            dataset,
+            collate=collate,
+            num_workers=num_workers,
+            shuffle=shuffle,
+            drop_last=drop_last,
+            replayable=replayable,
         )
         reader = self._reader
         if reader is None or not reader.settings.matches(settings):
-            reader = DatasetReader(
-                settings, self._progress, pin_memory=self._session.device.type == "cuda"
-            )
+            if not settings.is_stream:
+                is_cuda = self._session.device.type == "cuda"
+                reader = DatasetReader(settings, self._progress, pin_memory=is_cuda)
+            elif replayable:
+                reader = StreamReader(settings, self._progress, busy=self.long_operation)
+            else:
+                reader = LiveStreamReader(settings, self._progress)
             if self._reader is not None:
                 reader.next_epoch = self._reader.next_epoch
                 self._reader.close()
@@ -380,7 +393,7 @@ class Fleet:
             metrics: a torchmetrics ``Metric``, a ``MetricCollection`` or a dict of metrics. ``metric_fn``
                 updates them; without it they get ``model(batch[0]), batch[1]``. They are reset first, and
                 afterwards hold the state of the whole data set.
-            local_batch: samples per forward pass.
+            local_batch: samples per forward pass. A ``DataLoader`` keeps its own batches.
             name: labels the scores in the run's events.
             which: the model to use where replicas differ: ``"leader"``, ``"mean"``, ``"near"`` (the mean
                 of the workers that score near the leader), ``"center"`` (the rule's own average, as in

@@ -1,20 +1,37 @@
-"""Read training data by epoch and offset, and check it against the run's state."""
+"""Read data sets, loaders and streams by offset, and check training data against the run's state."""
 
 from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Sized
+from collections import deque
+from collections.abc import Callable, Sized
+from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from typing import Any
 
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import default_collate
+
 from shoal.data.draws import Draws, Upcoming
-from shoal.data.loaders import LoaderSettings, SampledEpoch, run_sampler, unshard
+from shoal.data.loaders import (
+    LoaderSettings,
+    SampledEpoch,
+    is_permutation,
+    parse_loader,
+    run_sampler,
+    unshard,
+)
 from shoal.data.order import MAX_SAMPLES
+from shoal.data.randomness import SampleRandomness, sample_seed
 from shoal.data.reading import IndexRequest, Request
-from shoal.data.sources import source_of
+from shoal.data.sources import Collate, source_of
+from shoal.data.streams import Bookmark, StreamPass, StreamWindow, open_window
 from shoal.errors import UsageError
 from shoal.fleet.fingerprint import fingerprint_dataset, fingerprints_match
 from shoal.fleet.progress import TrainingProgress
+from shoal.transfer.serialization import copy_to_host
 
 _log = logging.getLogger(__name__)
 
@@ -50,7 +67,7 @@ class EpochReader(ABC):
 
     @abstractmethod
     def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
-        """Return the batch at these offsets."""
+        """Return the batch at these offsets. May reseed the global random generators."""
 
     def check_identity(self, *, resumed: bool) -> None:  # noqa: B027 - optional hook
         """Check that this is the data that the run was trained on."""
@@ -67,7 +84,12 @@ class DatasetReader(EpochReader):
     """Reads a map-style data set in its own order, shoal's or a sampler's."""
 
     def __init__(
-        self, settings: LoaderSettings, progress: TrainingProgress, *, pin_memory: bool
+        self,
+        settings: LoaderSettings,
+        progress: TrainingProgress,
+        *,
+        pin_memory: bool,
+        restores: bool = False,
     ) -> None:
         super().__init__(settings, progress)
         self._dataset, collate = settings.indexable(), settings.collate
@@ -84,6 +106,7 @@ class DatasetReader(EpochReader):
                 collate=collate,
                 prefetch=settings.prefetch_factor,
                 pin_memory=pin_memory,
+                restores=restores,
                 worker_init=settings.worker_init_fn,
                 multiprocessing_context=settings.multiprocessing_context,
             )
@@ -108,7 +131,10 @@ class DatasetReader(EpochReader):
         return min(stop, len(sampled.indices) if sampled else self.size)
 
     def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
-        self.draws.check_length()
+        try:
+            self.draws.check_length()
+        except UsageError as error:
+            raise UsageError(f"Stopped at step {self.progress.step}. {error}") from None
         sampled, first = self._enter_epoch(), self._epoch * self.size
 
         def request(start: int, stop: int) -> Request:
@@ -177,3 +203,166 @@ class DatasetReader(EpochReader):
 
     def close(self) -> None:
         self.draws.close()
+
+
+class StreamReader(EpochReader):
+    """Reads a stream that is the same on every worker. ``busy`` tells the watchdog about a replay."""
+
+    def __init__(
+        self,
+        settings: LoaderSettings,
+        progress: TrainingProgress,
+        *,
+        busy: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        super().__init__(settings, progress)
+        self._busy = busy
+        self._window: StreamWindow | None = None
+        self._saves_state = True
+
+    @property
+    def length(self) -> int | None:
+        try:
+            return len(self.settings.dataset)
+        except (TypeError, NotImplementedError):
+            return None
+
+    def available(self, stop: int) -> int:
+        try:
+            window = self._seek()
+            stop = window.extend(stop)
+        except BaseException:
+            self.close()  # a generator that has raised would look like the end of the epoch
+            raise
+        self.checksum = self.progress.lineage, window.checksum(stop)
+        return stop
+
+    def _seek(self) -> StreamWindow:
+        """Move to the run's bookmark, which jumps when this worker loads a state."""
+        progress, window = self.progress, self._window
+        bookmark: Bookmark = progress.data
+        if bookmark.get("epoch") != progress.epoch or "offset" not in bookmark:
+            bookmark = {"epoch": progress.epoch, "offset": 0, "checksum": 0, "saved": None}
+        if window and window.epoch == progress.epoch and window.reaches(bookmark):
+            return window
+        with self._busy():
+            self._repeat_last_epoch_end()
+            self.close()
+            self._window = open_window(self.settings, bookmark, seed=progress.seed)
+        self.next_epoch = progress.epoch + 1
+        return self._window
+
+    def _repeat_last_epoch_end(self) -> None:
+        """Leave a stateful stream as the last epoch left it, since the next pass may continue from there."""
+        settings, progress, last = self.settings, self.progress, self.progress.data
+        starts_afresh = settings.num_workers or hasattr(settings.dataset, "set_epoch")
+        if starts_afresh or not last.get("saved") or last["epoch"] != progress.epoch - 1:
+            return
+        if self.next_epoch < progress.epoch:
+            self.close()
+            # The script may pass another stream in each epoch.
+            with suppress(UsageError):
+                self._window = open_window(settings, last, seed=progress.seed)
+        if self._window is not None:
+            self._window.extend(last["read_to"])
+
+    def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+        assert self._window is not None, "planning the step has read its samples"
+        with SampleRandomness(
+            self.progress.seed, self.progress.epoch, restores=False
+        ) as randomness:
+            randomness.at(MAX_SAMPLES + start)
+            return (self.settings.collate or default_collate)(self._window.take(start, stop))
+
+    def release(self, offset: int) -> None:
+        bookmark = self._seek().advance(offset)
+        if self._saves_state and bookmark["saved"] is not self.progress.data.get("saved"):
+            try:
+                copy_to_host(bookmark["saved"], "stream")
+            except UsageError as error:
+                self._saves_state = False
+                _log.warning("%s Until then, a join or a resume replays the stream.", error)
+        self.progress.data = bookmark if self._saves_state else {**bookmark, "saved": None}
+
+    def close(self) -> None:
+        window, self._window = self._window, None
+        if window is not None:
+            window.close()
+
+
+class LiveStreamReader(EpochReader):
+    """Fills this worker's batches from its own stream, and restarts the stream when it ends."""
+
+    def __init__(self, settings: LoaderSettings, progress: TrainingProgress) -> None:
+        super().__init__(settings, progress)
+        self._pass: StreamPass | None = None
+        self._passes = 0
+        self._samples: deque[Any] = deque()
+
+    def available(self, stop: int) -> int:
+        return stop
+
+    def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+        seed, epoch = self.progress.seed, self.progress.epoch
+        with SampleRandomness(seed, epoch, restores=False) as randomness:
+            randomness.at(start)
+            while len(self._samples) < stop - start:
+                samples = self._pass and self._pass.read()
+                self._samples.extend(samples or self._restart(sample_seed(seed, epoch, start)))
+            batch = [self._samples.popleft() for _ in range(start, stop)]
+            return (self.settings.collate or default_collate)(batch)
+
+    def _restart(self, seed: int) -> list[Any]:
+        self.close()
+        self._pass = StreamPass(self.settings, seed=seed, epoch=self._passes)
+        self._passes += 1
+        if samples := self._pass.read():
+            return samples
+        raise UsageError(
+            f"The stream has no samples left at step {self.progress.step}. With replayable=False it must "
+            "last until the step limit. Lower the limit, or have the stream wait for more samples."
+        )
+
+    def close(self) -> None:
+        if self._pass is not None:
+            self._pass.close()
+
+
+class EvaluationReader:
+    """Reads evaluation data in this process. A stream is first loaded into memory.
+
+    Attributes:
+        n: the number of items, which are whole batches if the loader makes its own.
+        chunk: items per forward pass.
+        rows: samples in the batch that was fetched last.
+    """
+
+    def __init__(self, data: Any, *, local_batch: int, collate: Collate | None) -> None:
+        found = parse_loader(data, collate=collate)
+        settings = replace(found, num_workers=0, shuffle=False, generator=None)
+        if settings.is_stream:
+            with SampleRandomness(0, 0) as randomness:
+                randomness.at(0)
+                settings = replace(settings, dataset=list(settings.dataset), is_loader=True)
+        elif is_permutation(settings.sampler, settings.dataset):
+            settings = replace(settings, sampler=None)
+        self._reader = DatasetReader(settings, TrainingProgress(), pin_memory=False, restores=True)
+        self._boundaries = self._reader.boundaries
+        self.chunk = 1 if settings.is_prebatched else settings.batch_size or local_batch
+        self.n = len(self._boundaries) - 1 if self._boundaries else self._reader.length
+        self.rows = 0
+        if settings.drop_last:
+            self.n -= self.n % self.chunk
+        if not self.n:
+            raise UsageError("The DataLoader has no batches. Check its sampler and drop_last.")
+
+    def fetch(self, start: int, stop: int) -> Any:
+        if self._boundaries:
+            start, stop = self._boundaries[start], self._boundaries[stop]
+        batch, self.rows = self._reader.fetch(start, stop, list), stop - start
+        if self._reader.settings.is_prebatched and not self._boundaries:
+            tensors = (
+                leaf for leaf in tree_leaves(batch) if isinstance(leaf, Tensor) and leaf.dim()
+            )
+            self.rows = next(map(len, tensors), 1)
+        return batch

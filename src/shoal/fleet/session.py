@@ -264,6 +264,12 @@ class WorkerSession:
         self.source.bind(resumed=self.replica.is_resumed)
         sizes = {"local_batch": batching.local_batch, "micro_batch": batching.micro_batch}
         self.replica.check_batching({**sizes, "epochs": self.max_epochs})
+        has_limit = self.source.limit_steps or self.max_steps or self.max_samples
+        if not (has_limit or self.source.reader.settings.replayable):
+            raise UsageError(
+                "With replayable=False the workers' streams have no common end. Pass limit_steps=, or "
+                "use fleet.steps(stream, max_steps=...)."
+            )
         if batching.samples == MAX_SAMPLES and getattr(self.executor.rule, "warmup_epochs", 0):
             raise UsageError(
                 f"The {self.executor.rule.name} scaling rule counts its warm-up in epochs, whose length "
@@ -314,6 +320,8 @@ class WorkerSession:
 
     def report(self, phase: str, plan: StepPlan | None = None) -> None:
         """Send this worker's progress and phase to the launcher."""
+        if self.max_steps is not None and self.progress.step >= self.max_steps:
+            self._total_samples = self.progress.cursor
         self.recorder.update_status(
             self.progress, total_samples=self._total_samples, plan=plan, last=self.last_step
         )

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from shoal.data.randomness import sample_seed
+from shoal.data.randomness import GlobalRandomState, sample_seed
 from shoal.errors import UsageError
 from shoal.fleet.step.device import to_device
 from shoal.fleet.step.plan import StepPlan
@@ -72,6 +72,8 @@ class TrainingStep:
         assert session.source is not None
         while (index := self._fetched) < len(self) and self.state is StepState.ACCUMULATING:
             upcoming = partial(self._strategy.upcoming, plan, index)
+            # Reading reseeds the generators, which an earlier micro-batch may still be using.
+            in_use = GlobalRandomState() if index > self.backward_calls else None
             try:
                 batch = to_device(
                     session.source.fetch(*plan.micro_batches[index], upcoming), session.device
@@ -85,8 +87,10 @@ class TrainingStep:
                     error.args = (f"Cannot read the data at step {session.progress.step}. {error}",)
                 raise
             self._fetched += 1
-            if index == self.backward_calls:
+            if in_use is None:
                 self._seed(index)
+            else:
+                in_use.restore()
             yield batch
 
     def _seed(self, index: int) -> None:

@@ -116,6 +116,12 @@ class PeriodicLeaseClient:
         return max(1, len(_staying(self._sync_points.present)))
 
     @property
+    def leased_samples(self) -> int:
+        """The samples in all workers' current leases."""
+        pool = self._assigner.pool
+        return sum(map(span_length, pool.allocator.leases.values())) if pool else 0
+
+    @property
     def first_free_offset(self) -> int:
         """The offset in the epoch before which every sample is accounted for."""
         pool = self._assigner.pool
@@ -127,7 +133,7 @@ class PeriodicLeaseClient:
         pool = self._assigner.pool
         assert pool is not None
         pool.skip_rest()
-        self._progress.skipped = pool.skipped
+        self._progress.end_epoch()
         if is_primary:
             counts = {"used": pool.allocator.used, "discarded": pool.allocator.discarded}
             self._recorder.account(step=self._progress.step, **counts, lost=0, is_due=True)

@@ -32,7 +32,7 @@ class LocalProgress:
         self.since = 0
         self.nominal = 0
         self.token = ""
-        self._steps = 0
+        self._steps = self._leased = 0
 
     @property
     def step(self) -> int:
@@ -42,8 +42,7 @@ class LocalProgress:
     @property
     def cursor(self) -> int:
         """The estimated samples that the fleet has trained, capped at the end of the epoch."""
-        limit = self._progress.samples or 1
-        left = limit - self._progress.offset
+        left = self._leased or (self._progress.samples or 1) - self._progress.offset
         return self._progress.cursor + min(self.since, left)
 
     @property
@@ -68,8 +67,9 @@ class LocalProgress:
         self._progress.step += 1
         self._progress.row = extend_lineage(self._progress.row, self.token, self._progress.step)
 
-    def restart(self, token: str, nominal: int) -> None:
-        """Restart the estimate after a sync point."""
+    def restart(self, token: str, nominal: int, leased: int = 0) -> None:
+        """Restart the estimate after a sync point. ``leased`` caps it where an epoch may end early."""
+        self._leased = leased
         self.since, self.token, self.nominal, self._steps = 0, token, nominal, 0
 
     def correct(self, drawn: int) -> None:

@@ -134,10 +134,9 @@ class AllReduceStrategy(SyncStrategy):
         if step is None:
             return False
         session.record_step(step)
+        self.source.reader.release(self.progress.offset)
         if step.plan.ends_epoch or not self.progress.offset:
             session.end_epoch()
-        else:
-            self.source.reader.release(self.progress.offset)
         session.report("compute", step.plan)
         return True
 

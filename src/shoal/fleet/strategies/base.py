@@ -66,6 +66,8 @@ class SyncStrategy(ABC):
     @contextmanager
     def _reading(self) -> Iterator[None]:
         """Unblock the peers if the user's sampler or stream raises an error."""
+        if self.source.ends_early:  # lets the watchdog see a stream that hangs
+            self.session.recorder.phase("compute")
         try:
             yield
         except Exception as error:

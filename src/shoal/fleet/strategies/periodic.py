@@ -73,7 +73,8 @@ class PeriodicStrategy(LocalStepStrategy):
 
         with self._reading():
             local_batch = self._take_lease()
-        self.executor.clock.restart(membership.token, accounts.global_batch)
+        leased = accounts.leased_samples if self.source.ends_early else 0
+        self.executor.clock.restart(membership.token, accounts.global_batch, leased)
         self.executor.effective_batch = (
             accounts.global_batch if self.rounds.reduces else max(1, local_batch)
         )
@@ -91,10 +92,12 @@ class PeriodicStrategy(LocalStepStrategy):
         """End the epoch if its data is used up, lease the next steps and return the local batch."""
         source, progress, accounts = self.source, self.progress, self.accounts
         workers = accounts.staying_workers
+        if source.ends_early and self.session.lifecycle is Lifecycle.LEAVING:
+            return accounts.assign(source, steps=0)  # the data may be why this worker leaves
         if source.ends_early and progress.offset:
-            if source.steps_left and not source.is_exhausted(workers):
-                source.reader.release(accounts.first_free_offset)
-            else:
+            is_done = not source.steps_left or source.is_exhausted(workers)
+            source.reader.release(accounts.first_free_offset)
+            if is_done:
                 accounts.skip_rest(is_primary=self.is_writer)
         is_over = progress.epoch != self.sync_points.epoch
         if is_over:
