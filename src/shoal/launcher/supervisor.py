@@ -229,8 +229,13 @@ class Supervisor:
         if code == USER_ERROR and not self.registry.ever_committed:
             self._outputs.discard()
         else:
-            totals = [get_number(m.row, "total_samples", 0) for m in self.registry.members()]
-            self._outputs.finish(code, int(max(totals, default=0)) or None)
+            # The planned total can change, so take it from the worker that got furthest.
+            reports = [
+                (get_number(m.row, "samples", 0), total)
+                for m in self.registry.members()
+                if (total := get_number(m.row, "total_samples", 0))
+            ]
+            self._outputs.finish(code, int(max(reports)[1]) if reports else None)
             if self._on_finish is not None:
                 self._on_finish(self.config.run_dir)
         self._resources.release()
