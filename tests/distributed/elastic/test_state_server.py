@@ -104,6 +104,17 @@ def test_fetch_waits_until_the_state_is_ready(server: StateServer) -> None:
     publisher.join()
 
 
+def test_fetch_waits_for_checksums_after_the_source_has_moved_on(server: StateServer) -> None:
+    waiting, prepare = threading.Event(), server._prepare
+    server._prepare = lambda snapshot: (waiting.wait(30), prepare(snapshot))
+    server.publish("key", state())
+    server.set_status({"nonce": "n2"})
+    tree = fetch_state(
+        address(server), "key", TOKEN, 30.0, expected_nonce="n1", interrupt=waiting.set
+    )
+    assert same(tree, state())
+
+
 def test_status_reports_the_last_request(server: StateServer) -> None:
     assert fetch_status(address(server), TOKEN, 2.0) == {}
     server.set_status({"nonce": "n7"})

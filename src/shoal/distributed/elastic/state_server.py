@@ -149,6 +149,8 @@ class StateServer:
 
     def _get_state(self, request: HttpRequest) -> bytes:
         address = self.find(request.argument)
+        if address is None and self._key and self._key == request.argument:
+            raise HttpError(503, "The snapshot is being prepared.")
         if address is None:
             raise HttpError(404, "No such snapshot.")
         return address.encode()
@@ -214,7 +216,8 @@ def fetch_state(
         if status == 200:
             return state_from_tensors(fetch([text], key, token, idle_seconds=idle_seconds).tensors)
         where = fetch_status(address, token, idle_seconds) if status == 404 else None
-        if where is None or where.get("nonce") != expected_nonce:
+        # Under local steps, a peer can reach its next quorum while it still prepares the snapshot.
+        if status != 503 and (where is None or where.get("nonce") != expected_nonce):
             raise TransferError(f"Could not fetch the state from {address}: HTTP {status} {text}")
         interrupt()
 
