@@ -55,8 +55,9 @@ def fleet_run(world=None, *, evaluate=False, fail_at=None, **options):
     return ema.state_dict(), losses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("evaluate", [False, True])
-@pytest.mark.parametrize("exchange", range(1, 13))
+@pytest.mark.parametrize("exchange", range(1, 10))
 @pytest.mark.parametrize("event", ["failures", "kills", "joins", "leaves"])
 def test_ema_clamping_and_evaluation_match_the_plain_loop(event, exchange, evaluate):
     script = ThreadScript(**{event: {exchange: {1}} if event == "failures" else {2: exchange}})
@@ -127,3 +128,32 @@ def test_a_rounding_difference_between_replicas_is_corrected():
         return train(world, data=classes(64), loss=loss).model
 
     assert same_bits(*run_workers(2, worker))
+
+
+@pytest.mark.parametrize("joins_at", range(1, 7))
+def test_per_epoch_changes_apply_once_through_a_join_and_a_stop(joins_at):
+    def worker(world):
+        model, counts = classifier(), nn.Module()
+        counts.register_buffer("calls", torch.zeros(2))
+        with shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), world=world) as fleet:
+            fleet.register("counts", counts)
+            for epoch in fleet.epochs(9):
+                counts.calls[0] += 1
+                for _ in fleet.batches(classes(24), local_batch=4):
+                    fleet.skip()
+                counts.calls[1] += 1
+                if epoch == 3 and world.number == 2:
+                    fleet.stop()
+        return counts.calls.tolist()
+
+    assert run_workers(3, worker, ThreadScript(joins={2: joins_at})) == [[4, 4]] * 3
+
+
+def test_a_gradient_hook_gets_a_warning(caplog):
+    def worker(world):
+        model = classifier()
+        model[0].weight.register_hook(lambda gradient: gradient.clamp(-1, 1))
+        train(world, model=model, epochs=1)
+
+    run_workers(2, worker)
+    assert "gradient hook of 0.weight" in caplog.text

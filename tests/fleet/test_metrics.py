@@ -109,9 +109,26 @@ def test_all_reduce(op, value):
     assert on_workers(reduce) == [{"a": value, "b": [torch.tensor([value])]}] * 3
 
 
-def test_gather_between_steps_leaves_out_idle_workers():
+def test_gather_between_steps_leaves_out_idle_workers(caplog):
     def sizes(fleet):
         batches = fleet.batches(X[:17], local_batch=4)
         return [fleet.gather(len(batch)) for batch in batches if fleet.skip()]
 
     assert on_workers(sizes) == [[[4, 4, 4], [4, 1]]] * 2 + [[[4, 4, 4]]]
+    assert "Only 2 of 3 workers" in caplog.text
+
+
+def test_all_reduce_needs_stop_instead_of_break():
+    def count(fleet, stop):
+        for _ in fleet.batches(X, local_batch=4):
+            if fleet.skip() and stop:
+                fleet.stop()
+            break
+        return fleet.all_reduce(1)
+
+    def refused(fleet):
+        with pytest.raises(shoal.UsageError, match=r"fleet\.stop"):
+            count(fleet, False)
+
+    on_workers(refused)
+    assert on_workers(lambda fleet: count(fleet, True)) == [3, 3, 3]

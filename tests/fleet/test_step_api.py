@@ -121,3 +121,29 @@ def test_a_caught_data_error_does_not_skip_training(sync):
         for _ in fleet.epochs(3):
             with pytest.raises(OSError):
                 list(fleet.batches(list(torch.ones(8, 6)), local_batch=4, collate=collate))
+
+
+@pytest.mark.parametrize("joins_at", range(2, 9))
+def test_a_joiner_skips_the_loops_that_the_run_has_finished(joins_at):
+    def worker(world):
+        with start(world=world)[1] as fleet:
+            for max_steps in (3, 12):
+                for _ in fleet.steps(classes(), local_batch=2, max_steps=max_steps):
+                    fleet.skip()
+            return fleet.step_count, fleet.workers
+
+    assert run_workers(3, worker, ThreadScript(joins={2: joins_at})) == [(12, 3)] * 3
+
+
+def test_a_scheduler_counts_steps_under_max_steps():
+    def worker(world):
+        model = classifier()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=20)
+        with shoal.init(model, optimizer, scheduler=scheduler, world=world) as fleet:
+            for x, y in fleet.steps(classes(), local_batch=8, max_steps=20):
+                fleet.backward(F.cross_entropy(model(x), y))
+                fleet.step()
+        return scheduler.last_epoch
+
+    assert run_workers(2, worker, ThreadScript(joins={1: 3})) == [20, 20]

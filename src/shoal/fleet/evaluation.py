@@ -58,6 +58,7 @@ class Evaluator:
 
         def compute(start: int, stop: int) -> bytes:
             if merger is None:
+                assert metric_fn is not None
                 return _to_bytes([_check_sums(self._call(metric_fn, start, stop)), None])
             merger.reset()
             sums = self._call(metric_fn or merger.update, start, stop)
@@ -86,7 +87,17 @@ class Evaluator:
                 "it after an epoch, not before the first one."
             )
         chunks, sizes = zip(*map(_from_bytes, parts), strict=True)
-        return _concatenate(list(chunks), list(sizes))
+        result = _concatenate(list(chunks), list(sizes))
+        if (
+            isinstance(chunks[0], list)
+            and isinstance(result, tuple)
+            and set(sizes) == {len(result)}
+        ):
+            _log.warning(
+                "predict_fn's list was read as several outputs, but it could also be one item per "
+                "sample. Return a tuple for the first, or a stacked tensor for the second."
+            )
+        return result
 
     def _call(self, function: BatchFunction, start: int, stop: int) -> Any:
         session = self._session
@@ -119,15 +130,25 @@ def gather_values(strategy: SyncStrategy, value: Any) -> list[Any]:
             "fleet.gather() and fleet.all_reduce() cannot run inside an epoch under this sync rule, whose "
             "workers do not step together. Call them after the loop over fleet.batches()."
         )
-    parts = [payload]
-    if strategy.membership.workers > 1 and not (session.is_alone or session.is_detached):
+    parts, workers = [payload], strategy.membership.workers
+    if session.has_left and not session.is_alone:
+        raise UsageError(
+            "Cannot gather values: this worker left the run with `break`. Call fleet.stop() instead."
+        )
+    if not session.is_alone:
         message = GatherMessage(MessageKind.VALUE, payload=payload)
-        parts = run_rounds(strategy, "gather", lambda _: message)
-        if parts is None:
+        parts = (
+            not session.is_detached and run_rounds(strategy, "gather", lambda _: message)
+        ) or parts
+        if len(parts) < min(workers, strategy.membership.workers):
             _log.warning(
-                "The other workers are past this gather, so it has only this worker's value."
+                "Only %d of %d workers contributed to fleet.gather() or fleet.all_reduce() at step %d. A "
+                "worker without a batch skips the loop body, so reduce running totals after the loop.",
+                len(parts),
+                workers,
+                session.progress.step,
             )
-    return [_from_bytes(part) for part in parts or [payload]]
+    return [_from_bytes(part) for part in parts]
 
 
 def reduce_values(strategy: SyncStrategy, value: Any, op: str) -> Any:
@@ -267,7 +288,13 @@ def _has_rows(value: Any, rows: int) -> bool:
 
 
 def _to_bytes(value: Any) -> bytes:
-    return b"".join(encode(value).chunks())
+    try:
+        return b"".join(encode(value).chunks())
+    except UsageError as error:
+        raise UsageError(
+            "Workers can exchange only dense tensors, numbers, strings and None, nested in lists, tuples "
+            "and dicts. Convert other values first, for example with torch.as_tensor()."
+        ) from error
 
 
 def _from_bytes(data: bytes) -> Any:

@@ -175,10 +175,12 @@ class Fleet:
                     yield batch
                     if self._batch_index is not None:
                         self._batch_index = None
-                        missing = "backward" if step.backward_calls == index else "step"
+                        missing, advice = "backward", "fleet.skip()"
+                        if step.backward_calls > index:
+                            missing, advice = "step", "optimizer.zero_grad() and fleet.step()"
                         raise UsageError(
-                            f"fleet.{missing}() was not called for the last batch. Call it, or call "
-                            "fleet.skip() before `continue`."
+                            f"fleet.{missing}() was not called for the last batch. To skip a batch, call "
+                            f"{advice} before `continue`."
                         )
         except GeneratorExit:
             self._batch_index = None
@@ -237,7 +239,7 @@ class Fleet:
         """Replace ``optimizer.step()`` and ``zero_grad()``. Call it after every :meth:`backward`.
 
         Returns:
-            Whether the model was updated. False while gradients accumulate, and when another worker
+            Whether a step was committed. False while gradients accumulate, and when another worker
             failed, left or stopped in this step, whose samples are then drawn again.
 
         Raises:

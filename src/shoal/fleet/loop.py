@@ -41,22 +41,26 @@ class TrainingLoop:
         # Set by a `break`, until the script shows that no exception caused it.
         self._results_pending = False
         self._state_at_leave: dict[str, Any] | None = None
+        self._state_at_join: tuple[str, dict[str, Any]] | None = None
         self._has_warned = False
 
     def epochs(self, total: float) -> Generator[int]:
         """Yield the epochs below ``total`` that are not complete, then finish the run."""
-        session, progress = self.session, self.session.progress
+        session, progress, replica = self.session, self.session.progress, self.session.replica
         if session.lifecycle is Lifecycle.FINISHED:  # a second loop continues the run
             session.lifecycle, progress.stopped = Lifecycle.ACTIVE, StopPoint.NONE
-            session.replica.overlay.remove()
+            replica.overlay.remove()
         if not self._is_member(total):
             return
-        self.strategy.begin("open")
+        if not self._join_loop(total):
+            return
         session.pending_error = ""
         self._forget_epoch()
         epoch = progress.completed_epochs
         while self._is_member(total) and progress.completed_epochs < total and not progress.stopped:
             epoch = session.epochs.enter()
+            if session.last_step is None and (progress.offset or replica.expected_kind == "train"):
+                self._state_at_join = progress.lineage, replica.user_state()
             try:
                 yield epoch
             except GeneratorExit:
@@ -73,6 +77,19 @@ class TrainingLoop:
             self._warn_about_break()
         self._finish()
         session.epochs.end()
+
+    def _join_loop(self, total: float) -> bool:
+        """Join the fleet. Return False if the peers are already in a later loop of the script."""
+        session, progress = self.session, self.session.progress
+        limits = [session.max_epochs, session.max_steps, session.max_samples]
+        if not session.replica.expected_kind:
+            progress.limits = limits
+        self.strategy.begin("open")
+        is_done = session.wants_stop or progress.completed_epochs >= total
+        if is_done and progress.limits not in ([], limits):
+            return False
+        progress.limits = limits
+        return True
 
     def begin_step(self, source: BatchSource) -> TrainingStep | None:
         """End the last step and open the next one in which this worker has samples."""
@@ -108,6 +125,10 @@ class TrainingLoop:
         if not self._is_member(math.inf):
             self._warn_about_break()
             return False
+        held, self._state_at_join = self._state_at_join, None
+        if held is not None and held[0] == session.progress.lineage:
+            # The loaded state already included what the top of the epoch's body does.
+            session.replica.load_user_state(held[1])
         self.strategy.set_source(source)
         if not session.epochs.start_batches() or session.progress.stopped:
             # The epoch was trained before a resume. All workers know that without communicating.
@@ -140,6 +161,7 @@ class TrainingLoop:
         progress = self.session.progress
         self._rates.rewind(progress.completed_epochs)
         if (clock := self._rates.clock) is not None:
+            clock.counts_steps = self.session.max_steps is not None
             clock.seek(self.session.executor.progress.cursor, progress.epoch, global_batch)
 
     def _forget_epoch(self) -> None:

@@ -135,6 +135,7 @@ class TrainingProgress:
         sets_differ: whether the training set has changed between epochs.
         workers: members of the last collective.
         stopped: whether ``fleet.stop`` has taken effect. A resume clears it.
+        limits: the epochs, steps and samples of the script's current loop.
         catch_up_due: whether a catch-up precedes the next step (:mod:`shoal.fleet.consistency`).
     """
 
@@ -154,6 +155,7 @@ class TrainingProgress:
     workers: int = 0
     stopped: StopPoint = StopPoint.NONE
     catch_up_due: bool = False
+    limits: list[int | None] = field(default_factory=list)
 
     @property
     def epoch(self) -> int:
@@ -186,7 +188,7 @@ class TrainingProgress:
 
     def resume(self) -> None:
         """Clear what applied only to the workers that wrote the checkpoint."""
-        self.stopped, self.catch_up_due = StopPoint.NONE, False
+        self.stopped, self.catch_up_due, self.limits = StopPoint.NONE, False, []
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -206,6 +208,7 @@ class TrainingProgress:
             "sets_differ": self.sets_differ,
             "workers": self.workers,
             "stopped": int(self.stopped),
+            "limits": list(self.limits),
             "catch_up_due": self.catch_up_due,
         }
 
@@ -231,4 +234,5 @@ class TrainingProgress:
         self.sets_differ = bool(values.get("sets_differ", False))
         self.workers = int(values.get("workers", 0))
         self.stopped = StopPoint(values.get("stopped", 0))
+        self.limits = list(values.get("limits", ()))
         self.catch_up_due = bool(values.get("catch_up_due", False))

@@ -227,6 +227,15 @@ class Replica:
             name: obj for name, obj in self._registered.items() if not name.startswith("shoal.")
         }
 
+    def user_state(self) -> dict[str, Any]:
+        """Copy the state of the objects that the script has registered."""
+        return copy_to_host({name: obj.state_dict() for name, obj in self._user_objects().items()})
+
+    def load_user_state(self, state: Mapping[str, Any]) -> None:
+        for name, obj in self._user_objects().items():
+            if name in state:
+                obj.load_state_dict(state[name])
+
     @property
     def has_loop_state(self) -> bool:
         """Whether the user's loop is known to change anything in :meth:`loop_state`."""
@@ -265,8 +274,7 @@ class Replica:
         self._set_trainable(state["trainable"])
         for parameter, value in zip(self._model.parameters(), state["parameters"], strict=False):
             parameter.copy_(value)
-        for name, obj in self._user_objects().items():
-            obj.load_state_dict(state["extra"][name])
+        self.load_user_state(state["extra"])
         managed.rates.load_state_dict(state["rates"], state["base_lrs"])
 
     def begin_training(self) -> None:

@@ -512,8 +512,15 @@ class StepExecutor:
             self.buffers.end_rank(first=done == ends[0], last=done == ends[-1])
 
     def _check_for_new_parameters(self) -> None:
-        known = set(self.reducer.parameters)
+        known, warn = set(self.reducer.parameters), self._checked_epoch < 0 and self._has_peers
         for name, parameter in self.model.named_parameters():
+            if warn and parameter._backward_hooks:
+                warn = False
+                logger.warning(
+                    "The gradient hook of %s sees this worker's share of the global mean, which is "
+                    "smaller than under DDP. To clamp gradients, edit p.grad after fleet.backward().",
+                    name,
+                )
             if parameter.requires_grad and parameter not in known:
                 raise UsageError(
                     f"Parameter {name} was added or replaced after shoal.init, so its gradient "

@@ -46,7 +46,12 @@ class SchedulerClock:
     """Steps schedulers as often as a run at the reference batch would have.
 
     A ``reference_batch`` of 0 stands for the run's first global batch.
+
+    Attributes:
+        counts_steps: The run's length is given in steps, so every step counts once.
     """
+
+    counts_steps = False
 
     def __init__(self, schedulers: Sequence[Any], reference_batch: int) -> None:
         self._schedulers, self._batch = schedulers, reference_batch
@@ -58,15 +63,22 @@ class SchedulerClock:
         self._batch = self._batch or global_batch
         if not samples:  # the script may have loaded a scheduler state of its own
             self._positions = self._read_positions()
-        self.advance(samples)
+        if self.counts_steps:
+            self._counted_samples = samples
+        self._catch_up(samples)
         if self._batch and epoch != self._epoch and samples > self._counted_samples:
             self._step(samples - self._counted_samples)
         self._epoch = epoch
 
     def advance(self, samples: int, plan: StepPlan | None = None) -> None:
         """Catch up after a step. A plan at the reference batch counts once, whatever its actual size."""
-        if plan is not None and plan.global_batch == self._batch:
+        if self.counts_steps:
+            self._step(samples - self._counted_samples)
+        elif plan is not None and plan.global_batch == self._batch:
             self._step(plan.stop - plan.start)
+        self._catch_up(samples)
+
+    def _catch_up(self, samples: int) -> None:
         while 0 < self._batch <= samples - self._counted_samples:
             self._step(self._batch)
 

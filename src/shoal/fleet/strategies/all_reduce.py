@@ -30,7 +30,7 @@ class AllReduceStrategy(SyncStrategy):
         super().__init__(session)
         self._epoch = 0
         self._is_stale = False
-        self._checksums_differ = False
+        self._checksums_differ = self._asked_to_stop = False
         session.on_state_loaded.append(self._state_loaded)
 
     def _state_loaded(self) -> None:
@@ -40,7 +40,7 @@ class AllReduceStrategy(SyncStrategy):
     def begin(self, kind: str) -> Membership:
         session = self.session
         if session.in_step:
-            # A worker that missed this step follows the call from its catch-up.
+            # Workers outside the loop body wait in a catch-up, and join this collective from there.
             self.progress.catch_up_due = not session.is_alone
             return session.begin(kind)
         while True:
@@ -148,7 +148,7 @@ class AllReduceStrategy(SyncStrategy):
             self.progress.catch_up_due = self._checksums_differ = True
         if any(summed[:_CHECKSUM]):
             self.progress.stopped = max(p for i, p in enumerate(_STOP_POINTS) if summed[i])
-            # A commit makes a worker that saw this step fail lag, so it is healed and stops too.
+            # Count a commit. A worker that missed the signal is then behind, and healing stops it.
             self.progress.commit(token=membership.token)
 
     def run_idle_step(self) -> None:
@@ -177,6 +177,7 @@ class AllReduceStrategy(SyncStrategy):
             self.session.write_checkpoint(wait=False)
 
     def stop(self, point: StopPoint) -> None:
+        self._asked_to_stop = point is StopPoint.BETWEEN_EPOCHS
         while not self.progress.stopped:
             self.begin("train")
             if self.progress.stopped:
@@ -228,6 +229,11 @@ class AllReduceStrategy(SyncStrategy):
 
     def finalize(self) -> None:
         """Run one more collective, which heals a worker that alone saw the last step fail."""
+        session = self.session
+        if self.progress.stopped is StopPoint.BETWEEN_EPOCHS and not session.is_alone:
+            # Workers that did not ask for the stop ran one more epoch body. Undo what it changed.
+            self.progress.catch_up_due = session.replica.expected_kind != "end"
+            self._is_stale = not self._asked_to_stop
         while True:
             self.begin("end")
             is_past = (
