@@ -183,7 +183,7 @@ class TrainingLoop:
         """Carry out a leave that was postponed, and return whether this worker still trains."""
         session = self.session
         self.strategy.complete_leave()
-        if session.lifecycle is Lifecycle.LEAVE_PENDING and session.progress.epoch < total:
+        if session.lifecycle is Lifecycle.LEAVE_AT_NEXT_EPOCH and session.progress.epoch < total:
             self._leave()
         return not session.has_left
 
@@ -195,7 +195,7 @@ class TrainingLoop:
         """Keep the final state for :meth:`close`: the script may change the model before then."""
         session = self.session
         self._results_pending = True
-        if session.lifecycle is not Lifecycle.LEAVE_DEFERRED and self.strategy.is_writer:
+        if session.lifecycle is not Lifecycle.LEAVE_AT_NEXT_CALL and self.strategy.is_writer:
             self._state_at_leave = session.checkpoints and session.replica.snapshot()
         session.report("user")
 
@@ -234,7 +234,7 @@ class TrainingLoop:
                     strategy.stop(StopPoint.IN_EPOCH)
                 self._end_epoch()
             elif strategy.is_epoch_over:
-                session.lifecycle = Lifecycle.LEAVE_PENDING
+                session.lifecycle = Lifecycle.LEAVE_AT_NEXT_EPOCH
             else:
                 self._leave()
 
@@ -242,7 +242,7 @@ class TrainingLoop:
         """Handle a ``break`` or an exception that left the loop over the epochs."""
         session = self.session
         self.break_epoch()
-        is_training = session.lifecycle in (Lifecycle.ACTIVE, Lifecycle.LEAVE_PENDING)
+        is_training = session.lifecycle in (Lifecycle.ACTIVE, Lifecycle.LEAVE_AT_NEXT_EPOCH)
         if not is_training or session.in_collective:
             return
         with self._logging_errors():
@@ -305,7 +305,7 @@ class TrainingLoop:
                 self.break_epoch()
                 if session.epochs.current is not None and not self._results_pending:
                     self._break_epochs(session.max_epochs or math.inf)
-                elif session.lifecycle is Lifecycle.LEAVE_PENDING:
+                elif session.lifecycle is Lifecycle.LEAVE_AT_NEXT_EPOCH:
                     self._leave()
                 elif session.lifecycle is Lifecycle.ACTIVE and session.stop_requested:
                     self._stop_between_epochs(math.inf)

@@ -26,9 +26,9 @@ class Lifecycle(enum.Enum):
     """A worker's state. It goes from ``ACTIVE`` to either ``FINISHED`` or ``LEFT``."""
 
     ACTIVE = enum.auto()
-    LEAVE_PENDING = enum.auto()
+    LEAVE_AT_NEXT_EPOCH = enum.auto()
     """Broke out after an epoch's last step. Peers may evaluate next, so the leave waits."""
-    LEAVE_DEFERRED = enum.auto()
+    LEAVE_AT_NEXT_CALL = enum.auto()
     """Broke out in the middle of a local step. Leaves when the script next calls the fleet."""
     LEAVING = enum.auto()
     """Announcing its leave."""

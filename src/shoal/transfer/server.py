@@ -44,19 +44,7 @@ from shoal.control.http import (
 )
 from shoal.errors import UsageError
 from shoal.transfer.leftovers import sweep
-from shoal.transfer.serialization import (
-    BLOCK_BYTES,
-    SnapshotManifest,
-    TensorBytes,
-    TensorSpec,
-    build_manifest,
-    checked_key,
-    describe_tensors,
-)
-from shoal.transfer.shm import MIN_SHARED_BYTES, SharedFile, SharedTensorHandle, SharedTensorPool
-from shoal.transfer.snapshot_store import MissingSnapshot, Snapshot, SnapshotStore
-from shoal.transfer.sockets import SocketBytes, close_sockets, socket_bytes_or_zero
-from shoal.transfer.variable import (
+from shoal.transfer.parameter_server import (
     PATH,
     STATUS_CORRUPT,
     STATUS_MOVED,
@@ -69,6 +57,18 @@ from shoal.transfer.variable import (
     state_to_headers,
     to_wire,
 )
+from shoal.transfer.serialization import (
+    BLOCK_BYTES,
+    SnapshotManifest,
+    TensorBytes,
+    TensorSpec,
+    build_manifest,
+    checked_key,
+    describe_tensors,
+)
+from shoal.transfer.shm import MIN_SHARED_BYTES, SharedFile, SharedTensorHandle, SharedTensorPool
+from shoal.transfer.snapshot_store import MissingSnapshot, Snapshot, SnapshotStore
+from shoal.transfer.sockets import SocketBytes, close_sockets, socket_bytes_or_zero
 
 _log = logging.getLogger(__name__)
 _PROCESSING = b"HTTP/1.1 102 Processing\r\n\r\n"

@@ -102,7 +102,7 @@ def test_join_during_evaluation_is_deferred(
     members = enter(), enter()
     join_both(*members)
     entering = start_sync(enter())
-    while not members[0].is_meeting_wanted:
+    while not members[0].is_sync_point_requested:
         sleep(0.01)
     for _ in range(3):
         for there in [start_sync(one, shrink_only=True) for one in members]:

@@ -17,7 +17,7 @@ from shoal.fleet.step.device import to_device, warm_up
 from shoal.scaling import AdaScale
 from shoal.sync import Lookahead, PowerSGD
 from shoal.testing.threads import run_workers
-from shoal.transfer.variable import VariableState
+from shoal.transfer.parameter_server import VariableState
 from tests.fleet.small_fleet import Run, classes, classifier, same_bits, train
 from tests.pretended_gpu import CPU, GPU, pretended_gpu
 

@@ -153,13 +153,13 @@ class ElasticWorld:
         return Meeting(membership, notes, leaving)
 
     @property
-    def is_meeting_wanted(self) -> bool:
+    def is_sync_point_requested(self) -> bool:
         """Whether a join or this worker's leave is pending. Does not communicate."""
         rendezvous = self._rendezvous
         has_join_request = rendezvous.coordinator_reachable and rendezvous.has_join_request
         return has_join_request or self._wants_to_leave()
 
-    def call_meeting(self) -> None:
+    def request_sync_point(self) -> None:
         """Mark the next sync point as unscheduled, so that the peers are notified."""
         self._sync_requested = True
 

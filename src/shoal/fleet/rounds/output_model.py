@@ -244,10 +244,10 @@ class OutputModelCache:
         names, notes = sync_point.membership.names, [sync_point.notes[name] for name in known]
         if not any(read_int(note, "step") for note in notes):
             return
-        if not newcomers and all(note.get("stops") for note in notes):
+        if not newcomers and all(note.get("leaving") for note in notes):
             self.exchange_models(list_outputs(self._rounds.rule), exchange)
             return
-        is_wanted = bool(newcomers or sync_point.notes[names[0]].get("keeps"))
+        is_wanted = bool(newcomers or sync_point.notes[names[0]].get("checkpoint_due"))
         is_wanted = is_wanted or len(sync_point.leaving) == len(names)
         if self._rounds.default_output != "leader" or exchange.workers == 1 or not is_wanted:
             return

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from shoal.distributed.base import Meeting, MeetingWorld
 from shoal.sync.scoring import finite_rows
-from shoal.transfer.variable import VariableMoved, VariableState
+from shoal.transfer.parameter_server import VariableMoved, VariableState
 
 _FETCH, _PUSH = 0, 1
 

@@ -24,8 +24,8 @@ from shoal.fleet.rounds.transport import HttpTransport
 from shoal.sync.asynchronous import AsyncExchange
 from shoal.sync.base import Event
 from shoal.sync.traffic import TransferRecord
+from shoal.transfer.parameter_server import VariableClient, VariableMoved, VariableState
 from shoal.transfer.serialization import TransferError
-from shoal.transfer.variable import VariableClient, VariableMoved, VariableState
 
 
 class ServerLost(Exception):

@@ -18,8 +18,8 @@ from shoal.fleet.rounds.exchange import FleetExchange, worker_number
 from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.rounds.sync_point import read_int
 from shoal.sync.base import Event
+from shoal.transfer.parameter_server import VariableClient, VariableState
 from shoal.transfer.serialization import TransferError
-from shoal.transfer.variable import VariableClient, VariableState
 
 
 class ParameterServerFailover:

@@ -56,7 +56,7 @@ class RemoteLeaseClient:
     Attributes:
         accounted: The last known global count of used and discarded samples.
         unshared: Samples whose updates only this worker holds until the next sync point.
-        stay: The workers that continued after the last sync point.
+        members: The workers that continued after the last sync point.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class RemoteLeaseClient:
         self._period, self._again = period, lost == "again"
         self._timeout_seconds = timeout_seconds
         self.accounted = self.unshared = self._discarded = 0
-        self.stay: Sequence[str] = ()
+        self.members: Sequence[str] = ()
         self._drawn = 0
         self._last = (0, 0)
         self._lease_request: Future[Any] | None = None
@@ -130,7 +130,7 @@ class RemoteLeaseClient:
         """Commit the samples whose updates would survive this worker's failure, without blocking."""
         self._store.commit(count_durable(self._drawn))
         # A lone worker's estimate is exact, and a late reply would make its schedule depend on timing.
-        self._counts_request = self._store.counts() if len(self.stay) > 1 else None
+        self._counts_request = self._store.counts() if len(self.members) > 1 else None
 
     def commit(self) -> None:
         """Commit all drawn samples and wait for the acknowledgment."""
@@ -169,9 +169,13 @@ class RemoteLeaseClient:
                 is_due=True,
             )
 
-    def begin_period(self, stay: Sequence[str], *, token: str, global_batch: int) -> None:
+    def begin_period(self, members: Sequence[str], *, token: str, global_batch: int) -> None:
         """Adopt the membership and global batch of a completed sync point."""
-        self.stay, self._accounts.global_batch, self._counts_request = stay, global_batch, None
+        self.members, self._accounts.global_batch, self._counts_request = (
+            members,
+            global_batch,
+            None,
+        )
         self._executor.clock.restart(token, global_batch)
 
     def prefetch(self, batching: Batching) -> None:
@@ -214,7 +218,7 @@ class RemoteLeaseClient:
         # batch would move the weights as far as a full one.
         epoch, stop = self._last
         left = batching.samples - stop if epoch == self._progress.epoch else batching.samples
-        steps = left // (2 * max(1, len(self.stay)) * size)
+        steps = left // (2 * max(1, len(self.members)) * size)
         count = size * min(_LEASED_PERIODS * self._period, max(1, steps))
         self._lease_request = self._store.lease(
             self._progress.epoch, batching.samples, count, again=self._again
@@ -227,9 +231,11 @@ class RemoteLeaseClient:
             steps=1,
             global_batch=global_batch,
             micro_batch=batching.micro_batch,
-            workers=max(1, len(self.stay)),
+            workers=max(1, len(self.members)),
         )
-        return max(1, plan.sizes[self.stay.index(self._name)] if self._name in self.stay else 1)
+        return max(
+            1, plan.sizes[self.members.index(self._name)] if self._name in self.members else 1
+        )
 
 
 def wait_for_reply(asked: Future[T], timeout_seconds: float) -> T:

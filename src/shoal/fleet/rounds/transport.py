@@ -14,12 +14,12 @@ from shoal.distributed.base import Meeting, MeetingWorld
 from shoal.errors import ExchangeFailed
 from shoal.transfer.chain import map_from_publisher, relay, upstream
 from shoal.transfer.client import ConnectionStalled, FetchedSnapshot
+from shoal.transfer.parameter_server import VariableClient
 from shoal.transfer.serialization import TransferError
 from shoal.transfer.server import WeightServer
 from shoal.transfer.shm import MIN_SHARED_BYTES
 from shoal.transfer.snapshot_store import MissingSnapshot
 from shoal.transfer.sockets import SocketBytes
-from shoal.transfer.variable import VariableClient
 
 CHUNK_BYTES = 1 << 20
 

@@ -199,7 +199,7 @@ class RoundRunner:
     def check(self, *, step: int) -> None:
         """Raise DivergedError if no worker has had a finite loss since the last sync point."""
         notes, known = self._sync_points.present.notes, self._sync_points.known
-        if known and all(notes[name].get("ill") for name in known):
+        if known and all(notes[name].get("diverged") for name in known):
             raise DivergedError(
                 f"The loss is not finite at step {step} on all {len(known)} workers, in all steps "
                 "since the last sync point. The last good checkpoint is kept. Resume from it with a "

@@ -131,10 +131,10 @@ class AsyncStrategy(LocalStepStrategy):
 
     def _rendezvous(self, kind: str) -> Membership:
         if self._request or self.session.lifecycle is Lifecycle.LEAVING:
-            self._elastic.call_meeting()  # otherwise the peers come at the end of the epoch
+            self._elastic.request_sync_point()  # otherwise the peers come at the end of the epoch
         if kind != "deliver":
             with suppress(ServerLost):  # the sync point then moves the server
-                self._record(self._own.flush(self._leases.stay))
+                self._record(self._own.flush(self._leases.members))
             is_writer = self.session.membership is not None and self.is_writer
             self._leases.commit_and_refresh(self._own.count_durable, is_writer=is_writer)
         return super()._rendezvous(kind)
@@ -206,7 +206,7 @@ class AsyncStrategy(LocalStepStrategy):
             self._leases.commit_durable(self._own.count_durable)
         self._leases.prefetch(self.source.batching)
         # Checked after every step, so that the first worker to arrive waits one step at most.
-        if self._elastic.is_meeting_wanted:
+        if self._elastic.is_sync_point_requested:
             self._call_sync_point()
         elif lease.is_over:
             self._leases.take(self.source.batching)
@@ -215,14 +215,14 @@ class AsyncStrategy(LocalStepStrategy):
 
     def _call_sync_point(self) -> None:
         self._catch_up()
-        self._elastic.call_meeting()
+        self._elastic.request_sync_point()
         self._synchronize()
 
     def _run_round(self) -> None:
         if self.rounds.rule.center_at == "server":
             self.session.recorder.phase("exchange")  # waiting for the server is not a hang
         try:
-            self._record(self._own.run_round(self._leases.stay))
+            self._record(self._own.run_round(self._leases.members))
             self._failovers = 0
         except DivergedError:
             self._checkpoint_after_divergence()

@@ -126,7 +126,10 @@ class LocalStepStrategy(SyncStrategy):
     def _rendezvous(self, kind: str) -> Membership:
         # A leaving worker joins whichever kind of sync point comes next.
         is_leaving = self.session.lifecycle is Lifecycle.LEAVING
-        metadata = self._metadata() | {"kind": "open" if is_leaving else kind, "stops": is_leaving}
+        metadata = self._metadata() | {
+            "kind": "open" if is_leaving else kind,
+            "leaving": is_leaving,
+        }
         return self.sync_points.meet(metadata, shrink_only=kind == "deliver")
 
     def _metadata(self) -> dict[str, object]:
@@ -137,8 +140,8 @@ class LocalStepStrategy(SyncStrategy):
             **self._request,
             "lineage": self.progress.lineage,
             "step": self.progress.step,
-            "ill": self._runner.has_diverged,
-            "keeps": self.session.is_checkpoint_due,
+            "diverged": self._runner.has_diverged,
+            "checkpoint_due": self.session.is_checkpoint_due,
             "in_step": self.session.in_step,
             "stale": self._is_stale,
             **({"read": label, "crc": checksum} if checksum else {}),
@@ -174,7 +177,7 @@ class LocalStepStrategy(SyncStrategy):
         if done:
             step = self.progress.step
             self._commit_sync_point()
-            if any(self._gathered("evaluates")) or all(self._gathered("stops")):
+            if any(self._gathered("evaluates")) or all(self._gathered("leaving")):
                 self.outputs.advance(step)
         return done
 

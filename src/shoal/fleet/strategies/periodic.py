@@ -85,7 +85,7 @@ class PeriodicStrategy(LocalStepStrategy):
             log_degenerate(self.session.recorder, self.rounds, membership.workers, progress.step)
         self._reported_workers = membership.workers
         self._end_sync_point()
-        is_due = bool(sync_point.notes[membership.names[0]].get("keeps"))
+        is_due = bool(sync_point.notes[membership.names[0]].get("checkpoint_due"))
         self._checkpoint_due = is_due and self.is_writer
 
     def _take_lease(self) -> int:
@@ -140,7 +140,7 @@ class PeriodicStrategy(LocalStepStrategy):
     @property
     def _is_step_cancelled(self) -> bool:
         """Whether a worker with a lease came to stop or to leave instead of bringing gradients."""
-        return any(self._gathered("stop")) or any(self._gathered("stops"))
+        return any(self._gathered("stop")) or any(self._gathered("leaving"))
 
     def _reduce_gradients(self, loss: float, samples: float) -> bool:
         """Replace the gradients by the rule's reduction, or return False to abort the step."""
@@ -192,12 +192,12 @@ class PeriodicStrategy(LocalStepStrategy):
         # script calls the fleet again, so that a failing process exits at once.
         self.abort_step()
         self.session.recorder.phase("user")
-        self.session.lifecycle = Lifecycle.LEAVE_DEFERRED
+        self.session.lifecycle = Lifecycle.LEAVE_AT_NEXT_CALL
         threading.Thread(target=self._watch_peers, name="shoal-leave", daemon=True).start()
 
     def complete_leave(self) -> None:
         with self._leave_lock:
-            if self.session.lifecycle is not Lifecycle.LEAVE_DEFERRED:
+            if self.session.lifecycle is not Lifecycle.LEAVE_AT_NEXT_CALL:
                 return
             try:
                 self._leave_at_sync_point()
@@ -210,7 +210,7 @@ class PeriodicStrategy(LocalStepStrategy):
         waiting_since = None
         while True:
             with self._leave_lock:
-                if self.session.lifecycle is not Lifecycle.LEAVE_DEFERRED:
+                if self.session.lifecycle is not Lifecycle.LEAVE_AT_NEXT_CALL:
                     return
                 now = time.monotonic()
                 waiting_since = (waiting_since or now) if self.world.is_awaited() else None
@@ -226,6 +226,6 @@ class PeriodicStrategy(LocalStepStrategy):
 
     def close(self) -> None:
         with self._leave_lock:
-            if self.session.lifecycle is Lifecycle.LEAVE_DEFERRED:
+            if self.session.lifecycle is Lifecycle.LEAVE_AT_NEXT_CALL:
                 self.session.lifecycle = Lifecycle.LEFT
         super().close()

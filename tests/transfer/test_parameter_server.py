@@ -12,9 +12,9 @@ from torch import Tensor
 
 from shoal.transfer import server as weights_server
 from shoal.transfer.client import fetch
+from shoal.transfer.parameter_server import VariableClient, VariableState
 from shoal.transfer.serialization import TransferError
 from shoal.transfer.server import WeightServer
-from shoal.transfer.variable import VariableClient, VariableState
 from tests.transfer.faulty_server import Fault, FaultyServer
 
 TOKEN = "the run's secret"
