@@ -231,3 +231,8 @@ def test_mismatched_tensors_are_rejected() -> None:
         state_from_tensors({**parts, "/weights": torch.zeros(3, 2)})
     with pytest.raises(TransferError):
         state_from_tensors({**parts, "skeleton": parts["skeleton"][:-1]})
+
+
+def test_a_strided_single_element_round_trips():
+    data = b"".join(encode(torch.arange(7).view(1, 7)[:, 4]).chunks())
+    assert decode(BytesIO(data).readinto, len(data)).tolist() == [4]

@@ -437,7 +437,10 @@ def _dtype_name(dtype: torch.dtype) -> str:
 
 
 def _view(tensor: Tensor) -> memoryview:
-    return memoryview(tensor.detach().reshape(-1).view(torch.uint8).numpy())  # pyright: ignore
+    # A single element counts as contiguous with any stride, but a byte view needs stride 1.
+    flat = tensor.detach().reshape(-1)
+    flat = flat.as_strided((1,), (1,)) if len(flat) == 1 else flat
+    return memoryview(flat.view(torch.uint8).numpy())  # pyright: ignore
 
 
 def state_to_tensors(state: Tree) -> dict[str, Tensor]:

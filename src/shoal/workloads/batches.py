@@ -100,7 +100,8 @@ def hash_batch(batch: Any) -> str:
     digests: list[str] = []
 
     def add(tensor: Tensor) -> Tensor:
-        raw = tensor.detach().cpu().to_dense().contiguous().view(-1).view(torch.uint8).numpy()
+        flat = tensor.detach().cpu().to_dense().contiguous().view(-1)
+        raw = flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy()
         digests.append(
             f"{tensor.dtype} {tuple(tensor.shape)} {hashlib.sha256(raw.data).hexdigest()}"
         )
