@@ -53,6 +53,7 @@ bench: install
 	$(BIN)/python -m benchmarks elastic
 	$(BIN)/python -m benchmarks study
 	$(BIN)/python -m benchmarks sync
+	$(BIN)/python -m benchmarks recipes
 
 docs: install
 	$(BIN)/python docs/generate.py

@@ -1,4 +1,4 @@
-"""``python -m benchmarks data|elastic|order|ledger|study|sync [--rows step,kill,...] [--quick] [--json]``."""
+"""``python -m benchmarks SUITE [--rows step,kill,...] [--quick] [--json]``."""
 
 from __future__ import annotations
 
@@ -6,15 +6,24 @@ import argparse
 import json
 import sys
 
-from benchmarks import data, elastic, order, study, sync
+from benchmarks import data, elastic, order, recipes, study, sync
 from benchmarks.pairing import format_row
 from benchmarks.storage import suite as storage
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument("name", choices=("data", "elastic", "order", "ledger", "study", "sync"))
-    known = {"data": data, "elastic": elastic, "ledger": storage, "study": study, "sync": sync}
+    parser.add_argument(
+        "name", choices=("data", "elastic", "order", "ledger", "study", "sync", "recipes")
+    )
+    known = {
+        "data": data,
+        "elastic": elastic,
+        "ledger": storage,
+        "study": study,
+        "sync": sync,
+        "recipes": recipes,
+    }
     listed = "; ".join(f"{name}: {','.join(module.GROUPS)}" for name, module in known.items())
     parser.add_argument("--rows", help=f"groups of rows, separated by commas. {listed}")
     parser.add_argument("--quick", action="store_true", help="fewer repeats")

@@ -21,9 +21,19 @@ def _option(text: str, metavar: str | None = None, **more: Any) -> Any:
     return typer.Option(metavar=metavar, help=text, **more)
 
 
-TrainScript = Annotated[Path, typer.Argument(metavar="TRAIN.PY", help="The training script.")]
+TrainScript = Annotated[
+    Path,
+    typer.Argument(
+        metavar="TRAIN.PY", help="A training script, a RECIPE.toml or a name from `shoal recipes`."
+    ),
+]
 Arguments = Annotated[
-    list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")
+    list[str] | None,
+    typer.Argument(
+        metavar="[ARGS]...",
+        help="Arguments for the script. A recipe takes --data DIR, --smoke, --variant NAME "
+        "and --set KEY=VALUE.",
+    ),
 ]
 Workers = Annotated[
     str, _option("Start N workers, or start MAX and continue with at least MIN.", "N|MIN:MAX")
@@ -83,6 +93,8 @@ NoticeFile = Annotated[
         envvar="SHOAL_NOTICE_FILE",
     ),
 ]
+Data = Annotated[Path | None, _option("For a recipe: the data set's directory.", "DIR")]
+Smoke = Annotated[bool, typer.Option("--smoke", help="For a recipe: train only a few steps.")]
 Report = Annotated[bool, typer.Option("--report/--no-report", help="Write report.html at the end.")]
 AsJson = Annotated[
     bool, typer.Option("--json", help="Print the summary as JSON and send logs to stderr.")
@@ -115,14 +127,18 @@ def run(
     notice_file: NoticeFile = None,
     report: Report = True,
     as_json: AsJson = False,
+    data: Data = None,
+    smoke: Smoke = False,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
     Ctrl-C or SIGTERM stops the workers gracefully (exit code 75). A second Ctrl-C kills them (130).
     """
+    recipe_options = ([f"--data={data}"] if data else []) + (["--smoke"] if smoke else [])
     config = _build_config(
         workers,
         script,
+        recipe_options,
         train_script=train_script,
         arguments=tuple(arguments or ()),
         run_dir=run_dir,
@@ -152,11 +168,22 @@ def run(
     raise typer.Exit(_join(config, join, token_file, as_json))
 
 
-def _build_config(workers: str, script: Path | None, **fields: Any) -> LaunchConfig:
+def _build_config(
+    workers: str, script: Path | None, recipe_options: list[str], **fields: Any
+) -> LaunchConfig:
     from shoal.control import event_script as scripts
     from shoal.launcher import rundir
     from shoal.launcher.config import LaunchConfig, parse_workers
+    from shoal.recipes.config import WORKER_SCRIPT, is_recipe, parse_command
 
+    if is_recipe(fields["train_script"]):
+        fields["arguments"] += tuple(recipe_options)
+        parse_command(str(fields["train_script"]), fields["arguments"])
+        fields["runner"] = WORKER_SCRIPT
+    elif recipe_options:
+        raise UsageError(
+            "--data and --smoke are for recipes. Put a script's options after its name."
+        )
     start, minimum, maximum = parse_workers(workers)
     fields["events"] = scripts.load(script) if script is not None else ()
     if fields["run_dir"] is None:

@@ -91,9 +91,17 @@ class LaunchConfig:
     checkpoint_seconds: float = 60.0
     notice_file: Path | None = None
     python: str = sys.executable
+    # A script that workers run instead, with ``train_script`` (a recipe) as its first argument.
+    runner: Path | None = None
+
+    @property
+    def command(self) -> list[str]:
+        """The script that a worker runs, and its arguments."""
+        runner = [str(self.runner)] if self.runner else []
+        return [*runner, str(self.train_script), *self.arguments]
 
     def __post_init__(self) -> None:
-        if not os.path.isfile(self.train_script):
+        if self.runner is None and not os.path.isfile(self.train_script):
             raise UsageError(
                 f"{self.train_script}: no such file. Pass the path of the training script."
             )

@@ -96,7 +96,7 @@ class RunOutputs:
     def write_run_config(self, row: dict[str, object]) -> None:
         config = self._config
         described = {key: value for key, value in row.items() if key not in ("kind", "time")}
-        command = [config.python, str(config.train_script), *config.arguments]
+        command = [config.python, *config.command]
         document = {**described, "command": command, "workers": config.workers_text}
         if config.groups is not None:
             document["groups"] = config.groups

@@ -32,7 +32,7 @@ class LocalWorkerGroup:
         config, local_rank = self._config, lowest_free(self._local_ranks.values())
         process = self._process_manager.start(
             "worker_main.py",
-            [str(config.train_script), *config.arguments],
+            config.command,
             worker_environment(config, name, local_rank, self._control, self._token, group),
             log_file(config.run_dir, name),
         )

@@ -1,0 +1,379 @@
+"""Read the papers' data sets in their published layouts.
+
+Each reader returns the number of classes or tokens and the splits. File lists and annotations are
+checked at once, and an image or mask when it is read.
+"""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import io
+import logging
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, redirect_stdout
+from functools import partial
+from itertools import accumulate
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from shoal.errors import UsageError
+from shoal.recipes.libraries import require
+
+_log = logging.getLogger(__name__)
+
+Splits: TypeAlias = tuple[int, dict[str, Any]]
+IGNORED = -1
+"""The target of unlabeled pixels and of padding."""
+COCO_CLASSES = 91
+ADE20K_CLASSES = 150
+_IMAGENET_STATISTICS = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
+_CIFAR_STATISTICS = (0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010)
+
+
+class LazyDataset:
+    """A data set whose sample ``i`` is ``read(*arguments, i, records[i])``."""
+
+    def __init__(self, records: Any, read: Callable[..., Any], *arguments: Any) -> None:
+        self._records, self._read = records, partial(read, *arguments)
+
+    def __len__(self) -> int:
+        return len(self._records)
+
+    def __getitem__(self, index: int) -> Any:
+        return self._read(index, self._records[int(index)])
+
+
+@contextmanager
+def _reading(location: object) -> Iterator[None]:
+    try:
+        yield
+    except UsageError:
+        raise
+    except Exception as error:  # Each library has its own errors for damaged files.
+        cause = error.__cause__ or error
+        reason = " ".join(f"{type(cause).__name__}: {cause}".split())
+        raise UsageError(f"Cannot read {location} ({reason}). Repair or replace it.") from error
+
+
+def _find(root: Path, *patterns: str) -> list[Path]:
+    for pattern in patterns:
+        if found := sorted(root.glob(pattern)):
+            return found
+    raise UsageError(f"Found no {root / patterns[0]}. Check the data directory.")
+
+
+def _check_file(path: Path, index: int) -> Path:
+    if not path.is_file():
+        raise UsageError(f"{path} (sample {index}) is missing. Restore it.")
+    return path
+
+
+def _check_labels(labels: Any, classes: int, location: object, item: str = "sample") -> None:
+    values = np.asarray(labels).ravel()
+    for index in np.flatnonzero((values < 0) | (values >= classes))[:1]:
+        raise UsageError(
+            f"{location}: {item} {index} has label {values[index]}. Expected 0 to {classes - 1}."
+        )
+
+
+def _check_holdout(holdout: int, samples: int) -> int:
+    if not 0 <= holdout < samples:
+        raise UsageError(
+            f"workload_parameters.holdout must be from 0 to {samples - 1}, got {holdout}."
+        )
+    return samples - holdout
+
+
+def _name_splits(train: Any, held: Any, test: Any, holdout: int) -> dict[str, Any]:
+    return {"train": train, "val": held, "test": test} if holdout else {"train": train, "val": test}
+
+
+def _open_image(path: Path | str, index: int, mode: str | None = "RGB") -> Any:
+    with _reading(f"{path} (sample {index})"), require("PIL.Image").open(path) as image:
+        return image.convert(mode) if mode else image.copy()
+
+
+def _compose(*steps: Any, statistics: Any = _IMAGENET_STATISTICS) -> Any:
+    v2 = require("torchvision.transforms.v2")
+    normalize = [v2.Normalize(*statistics)] if statistics else []
+    to_float = v2.ToDtype(torch.float32, scale=True)
+    return v2.Compose([*steps, v2.ToImage(), to_float, *normalize, v2.ToPureTensor()])
+
+
+def read_mnist(root: Path, holdout: int = 5000) -> Splits:
+    """Read MNIST or Fashion-MNIST into tensors. torchvision cannot read them compressed."""
+
+    def read(name: str) -> tuple[Path, Tensor]:
+        path = _find(root, name, f"{name}.gz", f"raw/{name}")[0]
+        with _reading(path):
+            raw = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
+            shape = np.frombuffer(raw, ">u4", raw[3], offset=4)
+            return path, torch.tensor(
+                np.frombuffer(raw, "u1", offset=4 + shape.nbytes).reshape(shape)
+            )
+
+    def read_split(name: str) -> tuple[Tensor, Tensor]:
+        (_, images), (path, labels) = (
+            read(f"{name}-images-idx3-ubyte"),
+            read(f"{name}-labels-idx1-ubyte"),
+        )
+        _check_labels(labels.numpy(), 10, path)
+        if len(images) != len(labels):
+            raise UsageError(
+                f"{path} has {len(labels)} labels for {len(images)} images. Replace it."
+            )
+        return images[:, None] / 255, labels.long()
+
+    x, y = read_split("train")
+    n = _check_holdout(holdout, len(x))
+    return 10, _name_splits((x[:n], y[:n]), (x[n:], y[n:]), read_split("t10k"), holdout)
+
+
+def read_cifar10(
+    root: Path, holdout: int = 0, image_size: int = 32, padding: int = 4, verify: bool = True
+) -> Splits:
+    """Read CIFAR-10's Python version. Its files are pickles, so ``verify`` checks their MD5 first."""
+    vision, v2 = require("torchvision.datasets"), require("torchvision.transforms.v2")
+    base = vision.CIFAR10
+    root = root.parent if root.name == base.base_folder else root
+
+    def read(name: str, md5: str) -> list[Any]:
+        path = _find(root, f"{base.base_folder}/{name}")[0]
+        if verify and not vision.utils.check_md5(path, md5):
+            raise UsageError(f"{path} is damaged: its MD5 is not {md5}. Download it again.")
+        # Read one file at a time, so that an error can name it.
+        files = {"train_list": [[name, None]], "test_list": [], "_load_meta": lambda _: None}
+        with _reading(path):
+            part: Any = type("CIFAR10File", (base,), files)(root)
+            _check_labels(part.targets, 10, path)
+            return list(zip(part.data, part.targets, strict=True))
+
+    train, test = (
+        [r for file in files for r in read(*file)] for files in (base.train_list, base.test_list)
+    )
+    compose = partial(_compose, v2.ToImage(), statistics=_CIFAR_STATISTICS)
+    augment = compose(v2.RandomCrop(image_size, padding), v2.RandomHorizontalFlip())
+    n = _check_holdout(holdout, len(train))
+    center = compose(v2.CenterCrop(image_size))
+    held, tested = (LazyDataset(part, _read_labeled, center) for part in (train[n:], test))
+    return 10, _name_splits(LazyDataset(train[:n], _read_labeled, augment), held, tested, holdout)
+
+
+def _read_labeled(transform: Any, index: int, record: Any) -> tuple[Tensor, Any]:
+    image, label = record
+    return transform(image if isinstance(image, np.ndarray) else _open_image(image, index)), label
+
+
+def _imagenet_transform(split: str, size: int) -> Any:
+    v2 = require("torchvision.transforms.v2")
+    if split == "train":
+        return _compose(v2.RandomResizedCrop(size), v2.RandomHorizontalFlip())
+    return _compose(v2.Resize(size * 8 // 7), v2.CenterCrop(size))
+
+
+def read_imagenet(root: Path, image_size: int = 224, classes: int = 1000) -> Splits:
+    """Read ``train`` and ``val`` directories that have one subdirectory per class."""
+    splits, names = {}, []
+    for split in ("train", "val"):
+        with _reading(path := _find(root, split)[0]):
+            folder = require("torchvision.datasets").ImageFolder(path)
+        names = names or folder.classes
+        if odd := sorted(set(names) ^ set(folder.classes)):
+            raise UsageError(f"{root}: the class {odd[0]} must be in both train and val.")
+        if len(names) > classes:
+            raise UsageError(
+                f"{path} has more than {classes} classes. Set workload_parameters.classes={len(names)}."
+            )
+        splits[split] = LazyDataset(
+            folder.samples, _read_labeled, _imagenet_transform(split, image_size)
+        )
+    return classes, splits
+
+
+def read_open_images(root: Path, image_size: int = 224) -> Splits:
+    """Read Open Images v4. A target is 1 for each label that a person has confirmed."""
+    path = _find(root, "class-descriptions.csv")[0]
+    with _reading(path), path.open(encoding="utf-8-sig", newline="") as file:
+        classes = {row[0]: index for index, row in enumerate(filter(None, csv.reader(file)))}
+    splits = {}
+    for split, name in (("train", "train"), ("val", "validation")):
+        path = _find(root, f"{name}-annotations-human-imagelabels.csv")[0]
+        labels: dict[str, list[int]] = {}
+        with _reading(path), path.open(encoding="utf-8-sig", newline="") as file:
+            for row in (reader := csv.DictReader(file)):
+                if row["LabelName"] not in classes:
+                    raise UsageError(
+                        f"{path}: line {reader.line_num} has the label {row['LabelName']!r}, which is not "
+                        "in class-descriptions.csv."
+                    )
+                confirmed = [classes[row["LabelName"]]] if float(row["Confidence"]) == 1 else []
+                labels.setdefault(row["ImageID"], []).extend(confirmed)
+        records = [
+            (str(_check_file(root / name / f"{key}.jpg", i)), labels[key])
+            for i, key in enumerate(labels)
+        ]
+        splits[split] = LazyDataset(
+            records, _read_multilabel, _imagenet_transform(split, image_size), len(classes)
+        )
+    return len(classes), splits
+
+
+def _read_multilabel(
+    transform: Any, classes: int, index: int, record: Any
+) -> tuple[Tensor, Tensor]:
+    image, labels = _read_labeled(transform, index, record)
+    target = torch.zeros(classes)
+    target[labels] = 1
+    return image, target
+
+
+def read_coco(root: Path) -> Splits:
+    """Read COCO 2017. Training leaves out crowds and images without a box."""
+    v2 = require("torchvision.transforms.v2")
+    augment = [
+        v2.RandomPhotometricDistort(),
+        v2.RandomZoomOut(fill=(123, 117, 104)),
+        v2.RandomIoUCrop(),
+    ]
+    augment += [v2.RandomHorizontalFlip(), v2.SanitizeBoundingBoxes()]
+    splits = {}
+    for split, steps in (("train", augment), ("val", [])):
+        path = _find(root, f"annotations/instances_{split}2017.json")[0]
+        records = []
+        with _reading(path), redirect_stdout(io.StringIO()):
+            coco = require("pycocotools.coco").COCO(path)
+            for key, image in sorted(coco.imgs.items()):
+                rows = [
+                    [*box["bbox"], box["category_id"], box.get("iscrowd", 0), box.get("area", 0)]
+                    for box in coco.imgToAnns[key]
+                    if _check_box(box, path) and (split == "val" or not box.get("iscrowd"))
+                ]
+                if rows or split == "val":
+                    file = _check_file(root / f"{split}2017" / image["file_name"], len(records))
+                    records.append((file, torch.tensor(rows, dtype=torch.float32).view(-1, 7)))
+        if not any(len(rows) for _, rows in records):
+            raise UsageError(f"{path} has no boxes with a positive size. Check the annotations.")
+        splits[split] = LazyDataset(records, _read_boxes, _compose(*steps, statistics=None), split)
+    return COCO_CLASSES, splits
+
+
+def _check_box(annotation: dict[str, Any], path: Path) -> bool:
+    box, label = annotation["bbox"], annotation["category_id"]
+    location = f"{path}: annotation {annotation['id']}"
+    if label not in range(1, COCO_CLASSES):
+        raise UsageError(f"{location} has label {label!r}. Expected 1 to {COCO_CLASSES - 1}.")
+    if len(box) != 4 or not all(map(math.isfinite, box)) or min(box[2:]) < 0:
+        raise UsageError(f"{location} has the box {box}. Expected [x, y, width, height].")
+    if not min(box[2:]):  # The published annotations contain a few.
+        _log.warning("%s has the empty box %s and is skipped.", location, box)
+    return min(box[2:]) > 0
+
+
+def _read_boxes(transform: Any, split: str, index: int, record: Any) -> Any:
+    image, rows = _open_image(record[0], index), record[1]
+    corners = torch.cat([rows[:, :2], rows[:, :2] + rows[:, 2:4]], 1)
+    boxes = require("torchvision.tv_tensors").BoundingBoxes(
+        corners, format="XYXY", canvas_size=image.size[::-1]
+    )
+    scoring = {"iscrowd": rows[:, 5].long(), "area": rows[:, 6]} if split == "val" else {}
+    return transform(image, {"boxes": boxes, "labels": rows[:, 4].long(), **scoring})
+
+
+def read_ade20k(root: Path, image_size: int = 480) -> Splits:
+    """Read the scene parsing benchmark, ADEChallengeData2016. Validation uses a center crop."""
+    v2, size = require("torchvision.transforms.v2"), image_size
+    augment = [
+        v2.RandomResize(size // 2, 2 * size),
+        v2.RandomCrop(size, pad_if_needed=True),
+        v2.RandomHorizontalFlip(),
+    ]
+    center = [v2.Resize(size), v2.CenterCrop(size)]
+    splits = {}
+    for split, name, steps in (("train", "training", augment), ("val", "validation", center)):
+        records = [
+            (image, _check_file(root / "annotations" / name / f"{image.stem}.png", index))
+            for index, image in enumerate(_find(root, f"images/{name}/*.jpg"))
+        ]
+        splits[split] = LazyDataset(records, _read_mask, _compose(*steps))
+    return ADE20K_CLASSES, splits
+
+
+def _read_mask(transform: Any, index: int, record: Any) -> tuple[Tensor, Tensor]:
+    image, mask = _open_image(record[0], index), np.array(_open_image(record[1], index, None))
+    location = f"{record[1]} (sample {index})"
+    if mask.shape != image.size[::-1]:
+        raise UsageError(
+            f"{location} has shape {mask.shape}. Expected its image's, {image.size[::-1]}."
+        )
+    _check_labels(mask, ADE20K_CLASSES + 1, location, "pixel")
+    image, target = transform(image, require("torchvision.tv_tensors").Mask(mask))
+    return image, target.long() - 1  # Unlabeled pixels and padding are 0, which becomes IGNORED.
+
+
+def _read_text(
+    patterns: tuple[str, str],
+    root: Path,
+    sequence_length: int = 64,
+    tokenizer: str | None = None,
+    cache_dir: str | None = None,
+) -> Splits:
+    """Read one sample per line. Tokens are UTF-8 bytes, unless ``tokenizer`` names a tokenizer.json."""
+    library = require("datasets")
+    with _reading(tokenizer):
+        encoder = require("tokenizers").Tokenizer.from_file(tokenizer) if tokenizer else None
+    boundary = encoder.get_vocab_size() if encoder else 256
+    splits = {}
+    for split, pattern in zip(("train", "val"), patterns, strict=True):
+        parts = []
+        for path in _find(root, pattern):
+            load = library.Dataset.from_json if ".json" in path.name else library.Dataset.from_text
+            with _reading(path):
+                part = (
+                    load(str(path), cache_dir=cache_dir).select_columns("text")
+                    if path.stat().st_size
+                    else []
+                )
+                totals = accumulate(len(_encode(encoder, row["text"] or "")) for row in part)
+                if not any(total >= sequence_length for total in totals):
+                    raise UsageError(
+                        f"{path} is shorter than one sequence of {sequence_length} tokens. Add text, or "
+                        "lower workload_parameters.sequence_length."
+                    )
+            parts.append(part)
+        rows = library.concatenate_datasets(parts)
+        splits[split] = LazyDataset(rows, _read_tokens, encoder, boundary, sequence_length, split)
+    return boundary + 1, splits
+
+
+def _encode(encoder: Any, text: str) -> list[int]:
+    return encoder.encode(text, add_special_tokens=False).ids if encoder else list(text.encode())
+
+
+def _read_tokens(encoder: Any, boundary: int, length: int, split: str, _: int, row: Any) -> Tensor:
+    """Return at most ``length + 1`` tokens: a random window in training, and otherwise the first."""
+    ids = [boundary, *_encode(encoder, row["text"] or ""), boundary]
+    start = int(torch.randint(max(1, len(ids) - length), ())) if split == "train" else 0
+    return torch.tensor(ids[start : start + length + 1])
+
+
+_LM1B_FILES = (
+    "training-monolingual.tokenized.shuffled/news.en-*",
+    "heldout-monolingual.tokenized.shuffled/news.en.heldout-*",
+)
+READERS: dict[str, Callable[..., Splits]] = {
+    "mnist": read_mnist,
+    "fashion_mnist": read_mnist,
+    "cifar10": read_cifar10,
+    "imagenet": read_imagenet,
+    "open_images": read_open_images,
+    "coco": read_coco,
+    "ade20k": read_ade20k,
+    "lm1b": partial(_read_text, _LM1B_FILES),
+    "common_crawl": partial(_read_text, ("c4-train.*.json*", "c4-validation.*.json*")),
+}

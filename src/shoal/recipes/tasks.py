@@ -1,0 +1,208 @@
+"""Combine a model and a data set with their task's loss and metrics.
+
+Studies minimize their metrics, so a score such as mAP is reported as ``map_error``, 1 - mAP.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import Subset
+
+from shoal._support.config import ConfigTable, suggest
+from shoal.errors import UsageError
+from shoal.recipes.data import IGNORED, READERS
+from shoal.recipes.libraries import require
+from shoal.recipes.models import MODELS
+from shoal.workloads.metrics import SetMetric, WeightedMean
+from shoal.workloads.study_ghost_norm import ghost_batch_norm
+from shoal.workloads.study_workload import Workload, classification_error, cross_entropy
+
+
+def build_workload(
+    *,
+    model: str,
+    dataset: str,
+    data: str,
+    train_samples: int | None = None,
+    val_samples: int | None = None,
+    ghost_batch: int | None = None,
+    micro_batch: int | None = None,
+    **options: Any,
+) -> Workload:
+    """Build a workload from a key of ``MODELS``, a key of ``READERS`` and a data directory.
+
+    Args:
+        train_samples: Keep a fixed random subset of this size. Likewise ``val_samples``.
+        ghost_batch: Replace BatchNorm with ghost BatchNorm.
+        options: Arguments of the model, the reader or the loss.
+    """
+    for kind, name, known in (("model", model, MODELS), ("dataset", dataset, READERS)):
+        if name not in known:
+            raise UsageError(f"Unknown {kind} {name!r}. {suggest(name, known)}")
+    loss, describe_task = _TASKS.get(dataset, (cross_entropy, _classification))
+    loss = inception_loss if model == "inception3" and loss is cross_entropy else loss
+    table = ConfigTable(options, "workload_parameters")
+    accepted = [_list_option_types(f) for f in (MODELS[model], READERS[dataset], loss)]
+    table.check_keys(name for types in accepted for name in types)
+    for_model, for_reader, for_loss = (table.pick(**types) for types in accepted)
+    classes, splits = READERS[dataset](Path(data).expanduser(), **for_reader)
+    for split, count in (("train", train_samples), ("val", val_samples)):
+        if count is not None:
+            splits[split] = _subsample(splits[split], count, split)
+    factory = partial(MODELS[model], classes, **for_model)
+    if ghost_batch:
+        signature = inspect.signature(factory)
+        factory = partial(_build_with_ghost_norm, factory, ghost_batch)
+        vars(factory)["__signature__"] = signature  # The model's options stay tunable.
+    return Workload(
+        name=f"{model}_{dataset}",
+        model=factory,
+        loss=partial(loss, **for_loss) if for_loss else loss,
+        micro_batch=micro_batch,
+        **splits,
+        **describe_task(classes),
+    )
+
+
+def _list_option_types(function: Callable[..., Any]) -> dict[str, type]:
+    in_toml: dict[type, type] = {tuple: list, type(None): str}
+    options = [
+        p for p in inspect.signature(function).parameters.values() if p.default is not p.empty
+    ]
+    return {p.name: in_toml.get(type(p.default), type(p.default)) for p in options}
+
+
+def _build_with_ghost_norm(
+    factory: Callable[..., nn.Module], size: int, **options: Any
+) -> nn.Module:
+    return ghost_batch_norm(factory(**options), ghost_batch=size)
+
+
+def _subsample(data: Any, count: int, split: str) -> Any:
+    total = len(data[0] if isinstance(data, tuple) else data)
+    if not 1 <= count <= total:
+        raise UsageError(f"{split}_samples must be from 1 to {total}, got {count}.")
+    rows = torch.randperm(total, generator=torch.Generator().manual_seed(0))[:count]
+    return tuple(c[rows] for c in data) if isinstance(data, tuple) else Subset(data, rows.tolist())
+
+
+def _complement(score: Tensor) -> Tensor:
+    return 1 - score
+
+
+def inception_loss(
+    output: Any, target: Tensor, label_smoothing: float = 0.0, aux_weight: float = 0.4
+) -> Tensor:
+    """Return the per-sample cross entropy, plus that of the auxiliary head in training."""
+    if isinstance(output, Tensor):
+        return cross_entropy(output, target, label_smoothing)
+    main, auxiliary = (cross_entropy(logits, target, label_smoothing) for logits in output)
+    return main + aux_weight * auxiliary
+
+
+def _top5_error(output: Tensor, target: Tensor) -> Tensor:
+    return (output.topk(min(5, output.shape[1])).indices != target[:, None]).all(1).to(output.dtype)
+
+
+def _classification(classes: int) -> dict[str, Any]:
+    metrics = {"classification_error": classification_error, "cross_entropy_error": cross_entropy}
+    return {"metrics": metrics | {"top5_error": _top5_error}}
+
+
+def _multilabel_loss(output: Tensor, target: Tensor) -> Tensor:
+    return nn.functional.binary_cross_entropy_with_logits(output, target, reduction="none").sum(1)
+
+
+def _multilabel(classes: int) -> dict[str, Any]:
+    # Pooled over all labels and binned, so that the state does not grow with the data.
+    precision = require("torchmetrics.classification").BinaryAveragePrecision(thresholds=200)
+    error = SetMetric(
+        precision, lambda output, target: (output.sigmoid(), target.long()), _complement
+    )
+    return {"metrics": {"average_precision_error": error}}
+
+
+def _detection_loss(output: dict[str, Tensor], target: Any) -> Tensor:
+    return torch.stack(list(output.values())).sum()
+
+
+def _collate_lists(samples: list[Any]) -> tuple[list[Any], ...]:
+    return tuple(map(list, zip(*samples, strict=True)))
+
+
+def _detection(classes: int) -> dict[str, Any]:
+    precision = require("torchmetrics.detection").MeanAveragePrecision()
+    precision.warn_on_many_detections = False
+    return {
+        "collate": _collate_lists,
+        "forward": lambda model, batch: (model(*batch), batch[1]),
+        "loss_weight": len,
+        "metrics": {"map_error": SetMetric(precision, value=lambda result: 1 - result["map"])},
+    }
+
+
+def _count_labeled(target: Tensor) -> Tensor:
+    return (target != IGNORED).sum()
+
+
+def _labeled_cross_entropy(logits: Tensor, target: Tensor, smoothing: float = 0.0) -> Tensor:
+    total = nn.functional.cross_entropy(
+        logits, target, ignore_index=IGNORED, reduction="sum", label_smoothing=smoothing
+    )
+    return total / _count_labeled(target).clamp(min=1)
+
+
+def _segmentation_loss(
+    output: dict[str, Tensor], target: Tensor, aux_weight: float = 0.5
+) -> Tensor:
+    main, auxiliary = (_labeled_cross_entropy(output[head], target) for head in ("out", "aux"))
+    return main + aux_weight * auxiliary
+
+
+def _segmentation(classes: int) -> dict[str, Any]:
+    library = require("torchmetrics.classification")
+    scores = {
+        "pixel_error": library.MulticlassAccuracy(classes, average="micro", ignore_index=IGNORED),
+        "miou_error": library.MulticlassJaccardIndex(classes, ignore_index=IGNORED),
+    }
+    metrics = {
+        name: SetMetric(
+            score, lambda output, target: (output["out"].argmax(1), target), _complement
+        )
+        for name, score in scores.items()
+    }
+    return {"loss_weight": _count_labeled, "metrics": metrics}
+
+
+def _token_loss(output: Tensor, target: Tensor, label_smoothing: float = 0.0) -> Tensor:
+    return _labeled_cross_entropy(output.flatten(0, 1), target.flatten(), label_smoothing)
+
+
+def _collate_tokens(samples: list[Tensor]) -> tuple[Tensor, Tensor]:
+    ids = pad_sequence(samples, batch_first=True, padding_value=IGNORED)
+    return ids[:, :-1].clamp(min=0), ids[:, 1:]
+
+
+def _language_modeling(tokens: int) -> dict[str, Any]:
+    metrics = {
+        "cross_entropy_error": WeightedMean(_token_loss, _count_labeled),
+        "perplexity": SetMetric(require("torchmetrics.text").Perplexity(ignore_index=IGNORED)),
+    }
+    return {"collate": _collate_tokens, "loss_weight": _count_labeled, "metrics": metrics}
+
+
+_TASKS: dict[str, tuple[Callable[..., Tensor], Callable[[int], dict[str, Any]]]] = {
+    "open_images": (_multilabel_loss, _multilabel),
+    "coco": (_detection_loss, _detection),
+    "ade20k": (_segmentation_loss, _segmentation),
+    "lm1b": (_token_loss, _language_modeling),
+    "common_crawl": (_token_loss, _language_modeling),
+}

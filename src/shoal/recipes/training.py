@@ -1,0 +1,213 @@
+"""Train and evaluate a workload on a fleet, with a recipe's settings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.data import Subset, TensorDataset
+
+from shoal._support.config import suggest
+from shoal.errors import UsageError
+from shoal.fleet.fleet import Fleet
+from shoal.fleet.init import init
+from shoal.recipes.config import Recipe
+from shoal.recipes.smoke_data import write_smoke_data
+from shoal.scaling import registry as scaling_rules
+from shoal.scaling import schedules
+from shoal.sync import registry as sync_rules
+from shoal.trials.torch_optimizers import TORCH_OPTIMIZERS
+from shoal.workloads.load import load_workload
+from shoal.workloads.metrics import MetricAccumulator, SetMetric, WeightedMean
+from shoal.workloads.study_workload import Workload
+from shoal.workloads.user_errors import wrap_user_errors
+
+SMOKE_STEPS = 3
+SMOKE_EVALUATION_SAMPLES = 4
+
+
+@contextmanager
+def open_workload(recipe: Recipe) -> Iterator[Workload]:
+    """Build a recipe's workload. Generated smoke data lasts until the block ends."""
+    parameters = dict(recipe.settings.get("workload_parameters", {}))
+    with TemporaryDirectory(prefix="shoal-smoke-") if recipe.needs_data else nullcontext() as root:
+        if root is not None:
+            parameters |= write_smoke_data(parameters.get("dataset", ""), Path(root))
+            print("Training on generated data, so the scores mean nothing.", flush=True)
+        yield load_workload(recipe.settings["workload"], parameters, base=recipe.base)
+
+
+def create_optimizer(model: nn.Module, /, name: str, **options: Any) -> torch.optim.Optimizer:
+    """Create a ``torch.optim`` optimizer. As in studies, "heavy_ball" and "nesterov" are forms of SGD."""
+    kinds: dict[str, Callable[..., torch.optim.Optimizer]] = {
+        **TORCH_OPTIMIZERS,
+        "heavy_ball": partial(torch.optim.SGD, momentum=0.9),
+        "nesterov": partial(torch.optim.SGD, momentum=0.9, nesterov=True),
+    }
+    options.pop("clip", None)  # The training loop applies it.
+    if name not in kinds:
+        raise UsageError(f"Unknown optimizer {name!r}. {suggest(name, kinds)}")
+    with wrap_user_errors(f"The optimizer {name!r}"):
+        return kinds[name](model.parameters(), **options)
+
+
+def _create_schedule(epoch_samples: int, /, name: str, **options: Any) -> schedules.Schedule:
+    with wrap_user_errors(f"The schedule {name!r}"):
+        for key in [key for key in options if key.endswith("_epochs")]:
+            samples = torch.tensor(options.pop(key), dtype=torch.float64) * epoch_samples
+            options[key.removesuffix("epochs") + "samples"] = samples.round().long().tolist()
+        return schedules.by_name(name, **options)
+
+
+def create_fleet(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) -> Fleet:
+    """Call :func:`shoal.init` with the recipe's settings and ``options``."""
+    settings = recipe.settings
+    keys = ("batch_policy", "batch_norm", "precision", "trigger", "seed")
+    given = {key: settings[key] for key in keys if key in settings}
+    if "scaling" in settings:
+        given["scaling"] = scaling_rules.by_name(**settings["scaling"])
+    if "rule" in settings:
+        given["sync"] = sync_rules.by_name(**settings["rule"])
+    if "schedule" in settings:
+        schedule = _create_schedule(workload.samples("train"), **settings["schedule"])
+        # A smoke run would end inside the warm-up.
+        given["schedule"] = None if recipe.is_smoke else schedule
+    return init(model, create_optimizer(model, **settings["optimizer"]), **given | options)
+
+
+def train(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) -> dict[str, float]:
+    """Train ``model`` as one worker and return its last validation scores.
+
+    Args:
+        options: Further arguments for :func:`shoal.init`.
+    """
+    settings = recipe.settings
+    data, collate = _select_data(workload, "train")
+    local_batch = settings["local_batch"]
+    micro_batch = settings.get("micro_batch", workload.micro_batch)
+    loading = {key: settings[key] for key in ("num_workers", "drop_last") if key in settings} | {
+        "collate": collate,
+        "local_batch": local_batch,
+        "micro_batch": micro_batch and min(micro_batch, local_batch),
+    }
+
+    def report(split: str) -> dict[str, float]:
+        scores = evaluate(
+            fleet,
+            workload,
+            split,
+            limit=SMOKE_EVALUATION_SAMPLES if recipe.is_smoke else None,
+            device=next(model.parameters()).device,
+            local_batch=micro_batch or local_batch,
+            which=settings.get("evaluate_model"),
+        )
+        if fleet.is_primary:
+            values = ", ".join(f"{split}/{name} {value:.4g}" for name, value in scores.items())
+            print(f"step {fleet.step_count}: {values}", flush=True)
+        return scores
+
+    with create_fleet(recipe, workload, model.train(), **options) as fleet:
+        run = partial(train_batches, fleet, workload, model, settings["optimizer"].get("clip"))
+        scores = None
+        if steps := SMOKE_STEPS if recipe.is_smoke else settings.get("max_steps"):
+            run(fleet.steps(data, max_steps=steps, **loading))
+        else:
+            for _ in fleet.epochs(settings["epochs"]):
+                run(fleet.batches(data, **loading))
+                scores = report("val")
+        scores = scores or report("val")
+        if workload.test is not None:
+            report("test")
+        return scores
+
+
+def train_batches(
+    fleet: Fleet, workload: Workload, model: nn.Module, clip: float | None, batches: Iterable[Any]
+) -> None:
+    """Run the training loop over a fleet's micro-batches."""
+    for batch in batches:
+        loss, weight = workload.batch_loss(model, batch)
+        fleet.backward(loss, weight=weight if workload.loss_weight else None)
+        if clip is not None:
+            fleet.clip_grad_norm_(clip)
+        fleet.step()
+
+
+def _select_data(workload: Workload, split: str, *, by_sample: bool = False) -> tuple[Any, Any]:
+    """Return a split and its collate function. Tensors are faster to index a batch at a time."""
+    data = workload.dataset(split)
+    if not isinstance(data, tuple):
+        return data, workload.collate_fn
+    if workload.collate or by_sample:
+        return TensorDataset(*data), workload.collate or torch.utils.data.default_collate
+    return data, None
+
+
+def evaluate(
+    fleet: Fleet,
+    workload: Workload,
+    split: str,
+    *,
+    device: torch.device,
+    limit: int | None = None,
+    **options: Any,
+) -> dict[str, float]:
+    """Compute the workload's metrics with all workers, on at most ``limit`` samples."""
+    data, collate = _select_data(workload, split, by_sample=True)
+    if limit is not None:
+        data = Subset(data, workload.spread_rows(split, limit).tolist())
+    whole = {name: m for name, m in workload.metrics.items() if isinstance(m, SetMetric)}
+    merged = {n: _clone(m).to(device) for n, m in whole.items() if hasattr(m.metric, "add_state")}
+    gathered = {name: metric for name, metric in whole.items() if name not in merged}
+
+    def prepare(name: str, *pair: Any) -> tuple[Any, ...]:
+        function = whole[name].prepare
+        return function(*pair) if function else pair
+
+    def update(model: nn.Module, batch: Any) -> dict[str, Any]:
+        output, target = workload.predict(model, batch)
+        sums = {}
+        for name, metric in workload.metrics.items():
+            if name in merged:
+                merged[name].update(*prepare(name, output, target))
+            elif isinstance(metric, WeightedMean):
+                weight = float(metric.weight(target))
+                sums[name] = (weight and float(metric.function(output, target)) * weight, weight)
+            elif name not in gathered:
+                values = metric(output, target)
+                sums[name] = (values.double().sum(), len(values))
+        return sums
+
+    def collect(model: nn.Module, sized: Any) -> list[Any]:
+        # Fleet.predict expects a row per sample, so the first row carries the whole batch.
+        pair = workload.predict(model, sized[0])
+        return [{name: prepare(name, *pair) for name in gathered}] + [None] * (sized[1] - 1)
+
+    scores = fleet.evaluate(
+        data, update, metrics=merged or None, collate=collate, name=split, **options
+    )
+    if gathered:
+        rows = fleet.predict(data, collect, collate=lambda s: (collate(s), len(s)), **options)
+        for name, metric in gathered.items():
+            accumulator = MetricAccumulator(
+                {name: SetMetric(metric.metric, lambda a, _: a, metric.value)}
+            )
+            for row in filter(None, rows):
+                accumulator.update(row[name], None)
+            scores |= accumulator.compute()
+    return scores
+
+
+def _clone(metric: SetMetric) -> Any:
+    """Copy a torchmetrics object, so that it computes the value that the run should record."""
+    clone, value = metric.metric.clone(), metric.value
+    if value is not None:
+        compute = clone.compute
+        clone.compute = lambda: value(compute())
+    return clone
