@@ -16,11 +16,11 @@ from shoal.data.allocator import Span
 from shoal.data.draws import Upcoming
 from shoal.data.loaders import LoaderSettings, unshard
 from shoal.data.order import MAX_SAMPLES
+from shoal.data.segment import GroupSegment
 from shoal.distributed.base import Membership
 from shoal.errors import UsageError
 from shoal.fleet.arguments import check_batch_sizes, check_count
 from shoal.fleet.batch_policy import BatchPolicy, Proportional
-from shoal.fleet.groups.segment import GroupSegment
 from shoal.fleet.readers import DatasetReader, EpochReader
 from shoal.fleet.step.plan import Batching, StepPlan
 

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 import shoal
+from shoal.data.segment import GroupSegment
 from shoal.distributed.base import Meeting, Membership
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
@@ -24,7 +25,6 @@ from shoal.fleet.groups.representative import (
     InterGroupTraffic,
     serialize_result,
 )
-from shoal.fleet.groups.segment import GroupSegment
 from shoal.fleet.rounds.flat import (
     AuxiliaryStateView,
     FlatWeights,

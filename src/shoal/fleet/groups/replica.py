@@ -6,8 +6,8 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from shoal.data.segment import GroupSegment
 from shoal.distributed.base import Tree
-from shoal.fleet.groups.segment import GroupSegment
 from shoal.fleet.replica import Replica
 
 GROUP_STATE = "shoal.groups"

@@ -15,6 +15,7 @@ from typing import Any, cast
 import torch
 from torch import nn
 
+from shoal.data.segment import GroupSegment
 from shoal.distributed.base import MeetingWorld, Membership
 from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
 from shoal.fleet.groups.broadcast import OperationStatus, deserialize_result, poll_operation
@@ -22,7 +23,6 @@ from shoal.fleet.groups.driver import GroupSyncDriver
 from shoal.fleet.groups.link import GroupLink
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.groups.representative import GroupProgress, GroupRepresentative, InterGroupOp
-from shoal.fleet.groups.segment import GroupSegment
 from shoal.fleet.progress import StopPoint
 from shoal.fleet.rounds.events import log_degenerate, log_pull, log_totals
 from shoal.fleet.rounds.output_model import (
