@@ -61,13 +61,12 @@ def test_smoke_run(command):
     recipe = smoke_recipe(command)
     with open_workload(recipe) as workload:
         model = workload.build(0)
-        before = next(model.parameters()).detach().clone()
+        weight = next(p for p in model.parameters() if p.dim() > 1)
+        before = weight.detach().clone()
         scores = train(recipe, workload, model, device="cpu")
     assert scores.keys() == workload.metrics.keys()
     assert all(map(math.isfinite, scores.values()))
-    # SSD's first parameter is a scale of 20, where such small updates round to nothing.
-    if not command.startswith("ssd"):
-        assert not torch.equal(before, next(model.parameters()))
+    assert not torch.equal(before, weight)
 
 
 @pytest.mark.nightly

@@ -5,7 +5,21 @@ conftest.py puts this directory on PYTHONPATH, so subprocesses inherit the fix. 
 by processes that import torchvision.
 """
 
+import importlib
 import sys
+
+
+def nms(boxes, scores, iou_threshold):
+    import numpy as np
+    from torchvision.ops import box_iou
+
+    order = scores.argsort(descending=True, stable=True)
+    overlaps = (box_iou(boxes[order], boxes[order]) > iou_threshold).triu(1).numpy()
+    suppressed = np.zeros(len(order), dtype=bool)
+    for index, row in enumerate(overlaps):
+        if not suppressed[index]:
+            suppressed |= row
+    return order[~suppressed]
 
 
 class TorchvisionSchemaHook:
@@ -14,10 +28,13 @@ class TorchvisionSchemaHook:
             return
         import torch
 
+        if not hasattr(torch.ops.torchvision, "nms"):
+            importlib.import_module("torchvision.extension")._assert_has_ops = lambda: None
         for operator in ("nms", "qnms"):
             if not hasattr(torch.ops.torchvision, operator):
                 schema = "(Tensor dets, Tensor scores, float iou_threshold) -> Tensor"
                 torch.library.define(f"torchvision::{operator}", schema)
+                torch.library.impl(f"torchvision::{operator}", "cpu", nms)
 
 
 sys.meta_path.insert(0, TorchvisionSchemaHook())
