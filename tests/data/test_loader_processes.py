@@ -123,7 +123,7 @@ def test_every_sample_once_and_augmented_alike_under_random_scripts() -> None:
         for epoch in range(2):
             indices = [index for index, _ in used[epoch * n : (epoch + 1) * n]]
             assert indices == Order(n=n, seed=1, epoch=epoch).take(0, n).tolist()
-    started = [{p.pid for p in draws._background._children} for draws in background]
+    started = [{p.pid for p in draws._prefetcher._children} for draws in background]
     assert all(len(pids) == 2 for pids in started)
     for draws in background:
         draws.close()

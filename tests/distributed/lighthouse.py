@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 
 from shoal.testing import processes
-from shoal.testing.processes import Child, Herd
+from shoal.testing.processes import Child, Herd, reserve_port
 
 
 def serve(port: int, join_timeout_ms: int) -> None:
@@ -27,8 +26,7 @@ class Lighthouse:
     """Starts, kills and restarts a lighthouse on one port."""
 
     def __init__(self, herd: Herd, join_timeout_ms: int = 3000):
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
+        self.port = reserve_port()
         self.address = f"http://127.0.0.1:{self.port}"
         self._herd = herd
         self._join_timeout_ms = join_timeout_ms

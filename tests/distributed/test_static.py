@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import sys
 from pathlib import Path
 
@@ -12,7 +11,7 @@ import torch
 
 from shoal.distributed.static import StaticWorld
 from shoal.errors import ShoalError, UsageError
-from shoal.testing.processes import Child, ChildFailed, Herd
+from shoal.testing.processes import Child, ChildFailed, Herd, reserve_port
 from shoal.transfer.serialization import state_hash
 from tests.distributed.toy import Toy, Trainer, rows
 
@@ -60,8 +59,7 @@ def train(
 
 
 def start(tmp_path: Path, herd: Herd, options: list[dict]) -> list[Child]:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
     return [
         herd.start(train, tmp_path, rank, len(options), port, name=f"w{rank}", **option)
         for rank, option in enumerate(options)
@@ -129,8 +127,7 @@ def loop(seed: int) -> dict[str, object]:
 
 def test_init_under_torchrun_needs_no_torchft(tmp_path: Path) -> None:
     """Two processes match one process that starts from rank 0's weights."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
     with Herd(tmp_path) as herd:
         children = [herd.start(train_by_init, rank, port, name=f"w{rank}") for rank in range(2)]
         results = [child.result(60) for child in children]

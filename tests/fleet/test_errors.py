@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 import sys
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from torch import Tensor, nn
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
+from shoal.testing.processes import reserve_port
 from shoal.testing.threads import Mismatch, run_workers
 from tests.fleet.small_fleet import classes, classifier, same_bits, train
 
@@ -491,8 +491,7 @@ def test_one_line_and_the_exit_status(
     tmp_path: Path, bad: str, code: int, text: str, by_torchrun: bool
 ) -> None:
     script = SCRIPT.format(run=str(tmp_path / "run"), bad=bad)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
     told = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
     done = subprocess.run(
         [sys.executable, "-c", script],

@@ -13,7 +13,6 @@ with equal step counts and the same finite model.
 from __future__ import annotations
 
 import os
-import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -28,7 +27,7 @@ from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.sync.base import SyncRule
 from shoal.testing.links import Board, BoardLink
-from shoal.testing.processes import Herd
+from shoal.testing.processes import Herd, reserve_port
 from shoal.testing.sync_processes import coordinate
 
 WORKERS, LEAVER, JOINER = 3, 1, 2
@@ -150,7 +149,7 @@ def check_in_fleets(
     files = [directory / f"fleets{slot}.pt" for slot in range(WORKERS)]
     with Herd(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"}) as herd:
         # Separate lighthouses keep consecutive fleets from mixing.
-        ports = [_free_port() for _ in rules]
+        ports = [reserve_port() for _ in rules]
         addresses = herd.start(coordinate, ports, name="coordinator").message(60)
         assert isinstance(addresses, list)
         for number, address in enumerate(addresses):
@@ -189,8 +188,3 @@ def _check(label: str, found: Sequence[Mapping[str, Any]]) -> None:
         raise AssertionError(f"{label}: the output model is not finite")
     if not torch.equal(first["weights"], last["weights"]):
         raise AssertionError(f"{label}: the remaining workers have different output models")
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return free.getsockname()[1]

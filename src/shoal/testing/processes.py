@@ -18,6 +18,7 @@ also die with the test process.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import multiprocessing
@@ -25,6 +26,7 @@ import multiprocessing.forkserver
 import os
 import pickle
 import signal
+import socket
 import sys
 import traceback
 from collections import deque
@@ -319,3 +321,18 @@ class Herd:
         trace: TracebackType | None,
     ) -> None:
         self.close()
+
+
+def reserve_port() -> int:
+    """Return a loopback port for a server that starts later and sets ``SO_REUSEADDR``.
+
+    On Linux the port stays bound, without listening, so that the kernel gives it to no other socket.
+    """
+    reserved = socket.socket()
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind(("127.0.0.1", 0))
+    port = reserved.getsockname()[1]
+    atexit.register(reserved.close)
+    if sys.platform != "linux":
+        reserved.close()
+    return port

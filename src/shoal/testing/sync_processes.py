@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import io
 import logging
-import socket
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -34,7 +33,7 @@ from shoal.sync.stacked import Stacked
 from shoal.sync.traffic import TrafficLog
 from shoal.testing import processes
 from shoal.testing.links import Board, BoardLink
-from shoal.testing.processes import Child, ChildFailed, Herd
+from shoal.testing.processes import Child, ChildFailed, Herd, reserve_port
 from shoal.testing.sync_jobs import Job, Trains
 from shoal.testing.sync_task import LAYOUT, Place, Task, run
 
@@ -237,8 +236,7 @@ def launch(
     body: Callable[..., None], jobs: Sequence[Job], directory: Path, workers: int
 ) -> list[dict[str, Any]]:
     """Run ``body``, a function like :func:`work`, on a fleet and return the results by rank."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
     board = directory / "board"
     files = [directory / f"w{slot}.pt" for slot in range(workers)]
     with Herd(directory, {"OMP_NUM_THREADS": "1"}) as herd:

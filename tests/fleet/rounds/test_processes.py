@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -17,7 +16,7 @@ from shoal.simulation.leases import ShardedSampler
 from shoal.sync import EASGD, Downpour, Independent, Leader, LocalSGD, PowerSGD
 from shoal.testing import sync_processes
 from shoal.testing.links import Board
-from shoal.testing.processes import Child, Herd
+from shoal.testing.processes import Child, Herd, reserve_port
 from tests.fleet.rounds import rounds_fleet
 from tests.fleet.rounds.rounds_fleet import Job, data, make
 
@@ -36,7 +35,7 @@ class Launch:
     def __init__(self, directory: Path, jobs: Sequence[Job]) -> None:
         self.directory, self.jobs = directory, jobs
         self.herd = Herd(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"})
-        ports = [_free_port() for _ in jobs]
+        ports = [reserve_port() for _ in jobs]
         join_timeouts = [job.join_seconds for job in jobs]
         coordinator = self.herd.start(
             sync_processes.coordinate, ports, join_timeouts, name="coordinator"
@@ -97,11 +96,6 @@ class Launch:
         if isinstance(said, tuple) and said[0] == "step":
             self.told[slot].append(said[2])
         return said if isinstance(said, tuple) and said[0] == "done" else None
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return free.getsockname()[1]
 
 
 def counted(results: Sequence[dict[str, Any]]) -> Counter[int]:
