@@ -46,4 +46,7 @@ def test_language_models_see_only_earlier_tokens(name, training):
 
 def test_a_suppressed_box_suppresses_no_other():
     boxes = torch.tensor([[x, 0.0, x + 10, 10] for x in (0, 3, 6)])
-    assert require("torchvision.ops").nms(boxes, torch.tensor([0.1, 0.2, 0.3]), 0.5).tolist() == [2, 0]
+    assert require("torchvision.ops").nms(boxes, torch.tensor([0.1, 0.2, 0.3]), 0.5).tolist() == [
+        2,
+        0,
+    ]

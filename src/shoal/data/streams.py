@@ -26,6 +26,7 @@ import torch
 from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, IterableDataset
 
+from shoal._support.tensors import byte_view
 from shoal.data.draws import loader_process_options, start_loader
 from shoal.data.loaders import LoaderSettings
 from shoal.data.randomness import GlobalRandomState, SampleRandomness, sample_seed
@@ -237,8 +238,8 @@ def open_window(settings: LoaderSettings, bookmark: Bookmark, *, seed: int) -> S
 def _checksum(value: Any, crc: int) -> int:
     """Extend a CRC by a sample's numbers and text. Objects of other types add nothing."""
     if isinstance(value, torch.Tensor):
-        flat = value.detach().to_dense().cpu().resolve_conj().contiguous().view(-1)
-        return zlib.crc32(flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy().data, crc)
+        flat = value.detach().to_dense().cpu()
+        return zlib.crc32(byte_view(flat).numpy().data, crc)
     if isinstance(value, int | float):
         value = repr(value)
     if isinstance(value, str):

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal._support.tensors import byte_view
 from shoal.distributed.base import Membership, World
 from shoal.errors import UsageError
 from shoal.fleet.gather import all_gather_bytes
@@ -125,7 +126,7 @@ def _checksums(model: nn.Module) -> list[int]:
     for parameter in model.parameters():
         flat = parameter.detach().reshape(-1) if parameter.requires_grad else parameter.new_empty(0)
         bits = torch.int32 if flat.element_size() % 4 == 0 else torch.uint8
-        sums.append(flat.view(bits).sum(dtype=torch.int32))
+        sums.append(byte_view(flat).view(bits).sum(dtype=torch.int32))
     return torch.stack(sums).tolist()
 
 

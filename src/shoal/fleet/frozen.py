@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal._support.tensors import byte_view
 from shoal.transfer.serialization import allocate_tensors, copy_to_host
 
 MIN_BYTES = 2**16
@@ -84,4 +85,4 @@ def file_sha256(path: Path) -> str:
 
 
 def _as_bytes(tensor: Tensor) -> memoryview:
-    return tensor.cpu().resolve_conj().contiguous().view(-1).view(torch.uint8).numpy().data
+    return byte_view(tensor.cpu()).numpy().data

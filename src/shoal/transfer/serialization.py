@@ -37,6 +37,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from shoal._support.tensors import byte_view
 from shoal.errors import ShoalError, UsageError
 
 Tree = (
@@ -437,10 +438,7 @@ def _dtype_name(dtype: torch.dtype) -> str:
 
 
 def _view(tensor: Tensor) -> memoryview:
-    # A single element counts as contiguous with any stride, but a byte view needs stride 1.
-    flat = tensor.detach().reshape(-1)
-    flat = flat.as_strided((1,), (1,)) if len(flat) == 1 else flat
-    return memoryview(flat.view(torch.uint8).numpy())  # pyright: ignore
+    return memoryview(byte_view(tensor).numpy())  # pyright: ignore
 
 
 def state_to_tensors(state: Tree) -> dict[str, Tensor]:

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset, default_collate
 
+from shoal._support.tensors import byte_view
 from shoal.data.randomness import SampleRandomness
 from shoal.workloads.user_errors import wrap_user_errors
 
@@ -100,8 +101,8 @@ def hash_batch(batch: Any) -> str:
     digests: list[str] = []
 
     def add(tensor: Tensor) -> Tensor:
-        flat = tensor.detach().cpu().to_dense().contiguous().view(-1)
-        raw = flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy()
+        flat = tensor.detach().cpu().to_dense()
+        raw = byte_view(flat).numpy()
         digests.append(
             f"{tensor.dtype} {tuple(tensor.shape)} {hashlib.sha256(raw.data).hexdigest()}"
         )

@@ -32,6 +32,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from shoal._support.tensors import byte_view
 from shoal.workloads.metrics import SetMetric, WeightedMean, is_torchmetric
 
 _DOCSTRINGS = {
@@ -144,7 +145,7 @@ class _CodeWalker:
             if isinstance(value, int | float | str | None):
                 yield f"{name} = {value!r}"
             elif isinstance(value, Tensor):
-                raw = value.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data
+                raw = byte_view(value.cpu()).numpy().data
                 digest = hashlib.sha256(raw).hexdigest()
                 yield f"{name} = {value.dtype} {tuple(value.shape)} {digest}"
             elif _identity(value) in self._seen:

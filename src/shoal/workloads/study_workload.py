@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import default_collate
 
+from shoal._support.tensors import byte_view
 from shoal.data.randomness import SampleRandomness
 from shoal.errors import UsageError
 from shoal.trials.space import cast_like
@@ -389,7 +390,7 @@ class Workload:
                 for tensor in self.split(name):
                     digest.update(f"{name}\0{tensor.dtype}\0{tuple(tensor.shape)}\0".encode())
                     flat = tensor.detach().cpu().contiguous().view(-1)
-                    digest.update(flat.view(torch.uint8).numpy().data)
+                    digest.update(byte_view(flat).numpy().data)
         return (LAZY_PREFIX if self.is_lazy else "") + digest.hexdigest()
 
     def _describe_samples(self, split: str) -> str:

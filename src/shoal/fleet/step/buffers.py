@@ -27,6 +27,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
+from shoal._support.tensors import byte_view
 from shoal.fleet.step.overrides import MethodOverrides
 from shoal.fleet.step.reducer import AllReduceCall
 
@@ -290,7 +291,7 @@ class ModelBuffers:
 
 def as_bytes(buffer: Tensor) -> Tensor:
     """Return a buffer's elements as a vector of bytes, without a copy where possible."""
-    return buffer.detach().contiguous().view(-1).view(torch.uint8)
+    return byte_view(buffer)
 
 
 def put_bytes(buffer: Tensor, value: Tensor) -> None:
