@@ -19,7 +19,7 @@ API = {
     "Scaling rules": ["shoal.scaling"],
     "Schedules": ["shoal.schedules"],
     "Sync rules": ["shoal.sync"],
-    "Studies": ["shoal.study"],
+    "Studies": ["shoal.study", "shoal.recipes"],
     "Data": ["shoal.data"],
     "Reports": ["shoal.report"],
 }
