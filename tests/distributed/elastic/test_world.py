@@ -251,14 +251,10 @@ def test_all_leave_together(fleet: Fleet) -> None:
     fleet.finish(*workers)
 
 
-def test_kill_in_the_same_step_as_a_leave(fleet: Fleet) -> None:
-    """The local shrink meets a dead member; a quorum takes over."""
+def test_kill_after_a_leave(fleet: Fleet) -> None:
     fleet.shut()
-    workers = [
-        fleet.start(until=400, die_at=("started", 60)) if slot == 1 else fleet.start(until=400)
-        for slot in range(4)
-    ]
-    fleet.board.ask_to_leave(3)
+    events = [{}, {"die_at": ("started", 60)}, {}, {"leave_at": 0}]
+    workers = [fleet.start(until=400, **event) for event in events]
     fleet.open()
     # The leave is in the first exchange. Failures later in a step are tested above.
     results = fleet.results(workers[0], workers[2])
