@@ -248,7 +248,7 @@ def mlp_task() -> tuple[nn.Module, torch.optim.Optimizer, tuple[torch.Tensor, to
     y = (x @ torch.randn(12, 4, generator=generator)).argmax(1)
     torch.manual_seed(5)
     model = nn.Sequential(
-        nn.Linear(12, 24), nn.BatchNorm1d(24), nn.ReLU(), nn.Dropout(0.1), nn.Linear(24, 4)
+        nn.Linear(12, 24), nn.BatchNorm1d(24), nn.Tanh(), nn.Dropout(0.1), nn.Linear(24, 4)
     )
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9, weight_decay=1e-3)
     return model, optimizer, (x, y)

@@ -52,7 +52,7 @@ def test_three_real_processes_equal_three_virtual_workers(tmp_path: Path) -> Non
     assert virtual["members"] == real["members"]
     a, b = torch.tensor(real["after_20_steps"]), torch.tensor(virtual["after_20_steps"])
     assert (a - b).norm() <= 1e-5 * b.norm()
-    # Some hundred steps with ReLU and dropout later rounding has grown, but not into another run.
+    # The model is smooth: with ReLU, a rounding difference can switch a unit on or off.
     for name, value in virtual["state"].items():
         expected, found = torch.tensor(value), torch.tensor(real["state"][name])
         torch.testing.assert_close(
