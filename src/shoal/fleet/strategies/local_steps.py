@@ -204,12 +204,15 @@ class LocalStepStrategy(SyncStrategy):
         if not any(self._gathered("has_loop_state")):
             return
         stale = {name for name in self.sync_points.known if sync_point.notes[name].get("stale")}
+        behind: set[str] = set()
         if self._trigger_name == "fixed":  # a worker that came early skips to its peers' step
             steps = {n: read_int(sync_point.notes[n], "step") for n in self.sync_points.known}
-            stale |= {name for name, step in steps.items() if step < max(steps.values())}
+            behind = {name for name, step in steps.items() if step < max(steps.values())}
         if any(self._gathered("in_step")):
-            stale |= newcomers  # their state was taken before the rest of the loop body ran
+            behind |= newcomers  # their state was taken before the rest of the loop body ran
         staying = set(membership.names) - sync_point.leaving
+        # If every worker has missed something, those with the most steps are the best source.
+        stale = stale | behind if staying - stale - behind else behind
         self._catch_up_due = bool(staying & stale and staying - stale)
         self._is_stale = self._catch_up_due and membership.names[membership.ranks[0]] in stale
 
