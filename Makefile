@@ -49,11 +49,12 @@ nightly: install
 	$(PYTEST) -m nightly --timeout 3600
 
 bench: install
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[bench]'
+	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[bench,lightning,transformers]'
 	$(BIN)/python -m benchmarks elastic
 	$(BIN)/python -m benchmarks study
 	$(BIN)/python -m benchmarks sync
 	$(BIN)/python -m benchmarks recipes
+	$(BIN)/python -m benchmarks adapters
 
 docs: install
 	$(BIN)/python docs/generate.py

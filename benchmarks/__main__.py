@@ -6,7 +6,7 @@ import argparse
 import json
 import sys
 
-from benchmarks import data, elastic, order, recipes, study, sync
+from benchmarks import adapters, data, elastic, order, recipes, study, sync
 from benchmarks.pairing import format_row
 from benchmarks.storage import suite as storage
 
@@ -14,9 +14,11 @@ from benchmarks.storage import suite as storage
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument(
-        "name", choices=("data", "elastic", "order", "ledger", "study", "sync", "recipes")
+        "name",
+        choices=("adapters", "data", "elastic", "order", "ledger", "study", "sync", "recipes"),
     )
     known = {
+        "adapters": adapters,
         "data": data,
         "elastic": elastic,
         "ledger": storage,

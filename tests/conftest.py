@@ -33,7 +33,16 @@ processes.context()
 
 HAS_TORCHFT = importlib.util.find_spec("torchft") is not None
 NO_TORCHFT = "torchft has no wheel for this Python version or platform"
-ELASTIC_SUITES = {"cli", "elastic", "examples", "fleet", "install", "launcher", "release"}
+ELASTIC_SUITES = {
+    "cli",
+    "elastic",
+    "examples",
+    "fleet",
+    "install",
+    "integrations",
+    "launcher",
+    "release",
+}
 
 
 @pytest.fixture(autouse=True)

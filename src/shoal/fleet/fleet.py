@@ -118,7 +118,7 @@ class Fleet:
 
     # Training
 
-    def epochs(self, total: int) -> Iterator[int]:
+    def epochs(self, total: int | None, *, max_steps: int | None = None) -> Iterator[int]:
         """Yield the remaining epoch numbers. A joining or resumed worker starts at the run's epoch.
 
         An epoch is complete when its loop body ends. A run that was interrupted before that, during an
@@ -128,11 +128,14 @@ class Fleet:
 
         Args:
             total: epochs of the whole run, at least 1. Also the default length of the schedule.
+                None sets no limit.
+            max_steps: also end the run after this many optimizer steps, as :meth:`steps` does.
         """
-        if total < 1:
+        if total is not None and total < 1:
             raise UsageError(f"fleet.epochs() needs at least 1 epoch, got {total}.")
-        self._session.set_limits(epochs=total)
-        return self._loop.epochs(total)
+        steps = None if max_steps is None else check_count("max_steps", max_steps)
+        self._session.set_limits(epochs=total, steps=steps)
+        return self._loop.epochs(total or math.inf)
 
     def batches(
         self,

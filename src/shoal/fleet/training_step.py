@@ -57,6 +57,12 @@ class TrainingStep:
         return len(self._plan.micro_batches)
 
     @property
+    def loss(self) -> float:
+        """The mean loss over the workers that share the step, right after its commit. Otherwise NaN."""
+        last = self._session.last_step
+        return last.loss if last is not None and last.plan is self._plan else math.nan
+
+    @property
     def sync_gradients(self) -> bool:
         """Whether the last micro-batch has been fetched and all others have had their backward pass."""
         return self._fetched == len(self) and self.backward_calls >= len(self) - 1

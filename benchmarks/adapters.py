@@ -1,0 +1,148 @@
+"""Time a step through each adapter against the framework's own DDP, on two workers.
+
+Both jobs stay alive and take turns: a worker waits on a socket before each block of steps.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import torch
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, StackDataset
+
+from benchmarks.launch import environment, shoal_run, stop_process
+from benchmarks.models import LAYERS, LOCAL_BATCH, data, mlp
+from benchmarks.pairing import paired
+
+GROUPS = ("lightning", "transformers")
+SIZE, WORKERS, BLOCK_STEPS, WARMUP_PAIRS = "351k", 2, 20, 2
+
+
+def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
+    return [compare(framework, pairs=3 if quick else 30) for framework in groups]
+
+
+def compare(framework: str, pairs: int) -> dict[str, object]:
+    seconds: dict[str, list[float]] = {"shoal": [], "ddp": []}
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        jobs, links = [], {}
+        for side in seconds:
+            path = Path(directory, side)
+            server = stack.enter_context(socket.create_server(str(path), family=socket.AF_UNIX))
+            server.settimeout(120)
+            jobs.append(start_job(framework, path, (pairs + WARMUP_PAIRS) * BLOCK_STEPS + 1))
+            stack.callback(stop_process, jobs[-1])
+            links[side] = [stack.enter_context(server.accept()[0]) for _ in range(WORKERS)]
+        for pair in range(pairs + WARMUP_PAIRS):
+            for side in sorted(seconds, reverse=bool(pair % 2)):
+                for link in links[side]:
+                    link.sendall(b".")
+                seconds[side].append(
+                    max(struct.unpack("d", link.recv(8))[0] for link in links[side])
+                )
+        for link in links["shoal"] + links["ddp"]:
+            link.close()
+        for job in jobs:
+            job.wait(60)
+    ours, theirs = (values[WARMUP_PAIRS:] for values in seconds.values())
+    return paired(
+        f"{framework}_{SIZE}", "s per step", ours, theirs, peer=f"{framework} DDP"
+    ).as_dict()
+
+
+def start_job(framework: str, path: Path, steps: int) -> subprocess.Popen[bytes]:
+    script = [__file__, framework, str(path), str(steps)]
+    if path.name == "shoal":
+        options = ["--no-report", "--hang-seconds", "300"]
+        return shoal_run(*options, *script, directory=path.with_name("run"), workers=WORKERS)
+    command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={WORKERS}"]
+    command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
+    variables = environment({"GLOO_SOCKET_IFNAME": "lo"})
+    return subprocess.Popen([*command, *script], env=variables, stdout=subprocess.DEVNULL)
+
+
+class TimedModel(torch.nn.Module):
+    """Reports the time of each block of steps, and waits for its next turn."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+        self.net, self.path, self.steps = mlp(LAYERS[SIZE]), path, 0
+        self.link = socket.socket(socket.AF_UNIX)
+
+    def forward(self, x, labels):
+        if self.steps % BLOCK_STEPS == 0:
+            if self.steps:
+                self.link.sendall(
+                    struct.pack("d", (time.perf_counter() - self.start) / BLOCK_STEPS)
+                )
+            else:
+                self.link.connect(str(self.path))
+            self.link.recv(1)
+            self.start = time.perf_counter()
+        self.steps += 1
+        return {"loss": cross_entropy(self.net(x), labels)}
+
+
+def train_lightning(model, optimizer, dataset, path: Path) -> None:
+    import lightning
+
+    from shoal.integrations.lightning import ShoalStrategy
+
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            return self.model(**batch)
+
+        def configure_optimizers(self):
+            return optimizer
+
+    module = Module()
+    module.model = model
+    lightning.Trainer(
+        strategy=ShoalStrategy() if path.name == "shoal" else "ddp",
+        accelerator="cpu",
+        devices=WORKERS,
+        max_epochs=1,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+    ).fit(module, DataLoader(dataset, LOCAL_BATCH, shuffle=True))
+
+
+def train_transformers(model, optimizer, dataset, path: Path) -> None:
+    from transformers import Trainer, TrainingArguments
+
+    from shoal.integrations.transformers import ShoalTrainer
+
+    arguments = TrainingArguments(
+        str(path.with_name("output")),
+        per_device_train_batch_size=LOCAL_BATCH,
+        num_train_epochs=1,
+        use_cpu=True,
+        ddp_find_unused_parameters=False,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+    )
+    trainer = ShoalTrainer if path.name == "shoal" else Trainer
+    trainer(model, arguments, train_dataset=dataset, optimizers=(optimizer, None)).train()
+
+
+def run_worker(framework: str, path: Path, steps: int) -> None:
+    x, labels = data(LAYERS[SIZE][0], steps * WORKERS * LOCAL_BATCH)
+    model = TimedModel(path)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    train = train_lightning if framework == "lightning" else train_transformers
+    train(model, optimizer, StackDataset(x=x, labels=labels), path)
+
+
+if __name__ == "__main__":
+    run_worker(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))

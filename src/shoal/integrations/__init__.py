@@ -1,0 +1,1 @@
+"""Adapters for frameworks that own the training loop. Each needs the extra of its name."""
