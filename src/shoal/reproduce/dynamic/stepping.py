@@ -127,7 +127,7 @@ class NoiseMeasuringStepper:
         each, noise = self._measure(inputs, labels)
         sizes = torch.tensor([[-rate.lr(base_lr)] for rate in rates])
         for update in self._updates:
-            update.apply_numbers((sizes, *self._numbers), len(rates))
+            update.apply_coefficients((sizes, *self._numbers), len(rates))
         for scheduler, rate, seen in zip(self._schedulers, rates, noise, strict=True):
             scheduler.commit(rate, batch, noise=seen)
         return each
