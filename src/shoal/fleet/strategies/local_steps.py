@@ -130,6 +130,8 @@ class LocalStepStrategy(SyncStrategy):
             "kind": "open" if is_leaving else kind,
             "leaving": is_leaving,
         }
+        # Every member receives every request, so flags are sent only when set.
+        metadata = {key: value for key, value in metadata.items() if value is not False}
         return self.sync_points.meet(metadata, shrink_only=kind == "deliver")
 
     def _metadata(self) -> dict[str, object]:
