@@ -207,3 +207,18 @@ def test_example_survives_losing_its_primary(tmp_path, monkeypatch):
         *example, monkeypatch=monkeypatch, ShoalStrategy=lambda **_: "auto", DataLoader=loader
     )
     assert_close(read("shoal"), read("plain"))
+
+
+def test_all_gather_in_training_is_refused_and_the_advice_works():
+    def worker(world):
+        sizes = []
+
+        def gather(trainer, module):
+            with pytest.raises(shoal.UsageError, match=r"fleet\.gather"):
+                module.all_gather(torch.ones(1))
+            sizes.append(len(trainer.strategy.fleet.gather(torch.ones(1))))
+
+        fit(ShoalStrategy(world=world), extra=[callbacks.LambdaCallback(on_train_epoch_end=gather)])
+        return sizes
+
+    assert survivors(2, worker, ThreadScript()) == [[2, 2, 2]] * 2

@@ -81,6 +81,16 @@ class ShoalStrategy(SingleDeviceStrategy):
     def is_global_zero(self) -> bool:
         return self.global_rank == 0
 
+    def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
+        # Outside training every worker has the whole data set, so the local tensor is complete.
+        module = self.lightning_module
+        if module is not None and module.trainer.training and self.fleet and self.fleet.workers > 1:
+            raise UsageError(
+                "ShoalStrategy does not support all_gather() during training, because workers can have "
+                "different numbers of batches. Use trainer.strategy.fleet.gather() in on_train_epoch_end."
+            )
+        return tensor
+
     def _set_rank(self, rank: int) -> None:
         self.global_rank = vars(rank_zero_only)["rank"] = rank
 
