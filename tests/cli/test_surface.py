@@ -24,7 +24,7 @@ simulate: RECIPE --out --json
 study compare: STUDY... --out --goal --study --trials --train-samples --json
 study curve: STUDY --goal --study --trials --split-by --train-samples --out --noise-scale --json
 study export: STUDY DIR --csv --json
-study import: ARCHIVE DIR --processes --json
+study import: ARCHIVE DIR --processes --json --column --run-pattern
 study plan: STUDY --processes --full --json
 study recenter: STUDY --out --widen --name --json
 study run: STUDY --out --processes --device --full --confirm --open --json

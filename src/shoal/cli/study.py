@@ -271,24 +271,31 @@ def import_(
     archive: Annotated[
         Path,
         typer.Argument(
-            metavar="ARCHIVE", help="An unpacked archive, or a directory with evaluations.csv."
+            metavar="ARCHIVE",
+            help="A CSV file, a directory of logs or CSV files, or an unpacked archive.",
         ),
     ],
     out: Annotated[Path, typer.Argument(metavar="DIR", help="Output directory for the tables.")],
     processes: Annotated[int, typer.Option("--processes", help="Number of reader processes.")] = 2,
     as_json: JsonOption = False,
+    columns: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--column", metavar="NAME=THEIRS", help="Read the column THEIRS as NAME. Repeatable."
+        ),
+    ] = None,
+    run_pattern: Annotated[
+        str | None,
+        typer.Option(metavar="REGEX", help="Read columns from run names with named groups."),
+    ] = None,
 ) -> None:
-    """Import an archive or CSV files as Parquet tables. Broken archive files are listed and
-    skipped.
-    """
+    """Import a table of steps, sweep logs or an archive, and list what was skipped or renamed."""
     with one_line("import"):
-        from shoal.storage.archive import import_archive
-        from shoal.storage.plain_csv import import_csv
+        from shoal.storage.user_results import import_results
 
-        if (archive / "evaluations.csv").is_file():
-            report = import_csv(archive, out)
-        else:
-            report = import_archive(archive, out, processes=processes)
+        report = import_results(
+            archive, out, columns=columns or (), run_pattern=run_pattern, processes=processes
+        )
         problems = [{"path": p.path, "reason": p.reason} for p in report.problems]
         if as_json:
             counts = {

@@ -49,8 +49,8 @@ def plot_steps(study: StudyAnalysis) -> list[PageFigure]:
                 name=f"steps-{curve}",
                 title=f"Steps to the goal: {curve}",
                 caption=(
-                    f"S is the fewest steps in which a feasible trial beats {goal.goal.metric} = "
-                    f"{goal.goal.value:g}. Small markers are single searches. Large markers show "
+                    f"S is the fewest steps in which a feasible trial reaches the goal, "
+                    f"{goal.goal.describe()}. Small markers are single searches. Large markers show "
                     "their geometric mean (the median if any is censored) with a 95 % interval, "
                     "or the range if there is no interval. Hollow markers are lower bounds. A "
                     "plus shows S_conf, the best setting rerun with new seeds. The dashed line "

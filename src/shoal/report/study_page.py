@@ -122,7 +122,7 @@ def _pick_headline_curve(goal: GoalAnalysis) -> str:
 
 def _explain_headline(goal: GoalAnalysis) -> str:
     """Explain the goal and the terms in the headline."""
-    words = f"The goal is {goal.goal.metric} below {goal.goal.value:g}."
+    words = f"The goal is {goal.goal.describe()}."
     if all(found.worth_to is None for found in goal.regimes.values()):
         return words
     return (

@@ -192,6 +192,8 @@ def plot_outcomes(study: StudyAnalysis) -> list[PageFigure]:
     found: list[PageFigure] = []
     for curve in goal.curves:
         searches = goal.of(curve)
+        if not all(s.has_learning_rates for s in searches):
+            continue
         points = [p for s in searches for p in scatter(s)]
         found.append(_scatter_figure(curve, points, "", "by the end of each search"))
         if study.settings.grid is not None and not study.settings.budget.full:

@@ -1,20 +1,24 @@
 """Read CSV files as spreadsheets save them.
 
-Accepts UTF-8 and UTF-16 with a byte order mark, several separators, and empty rows.
+Accepts UTF-8 and UTF-16 with a byte order mark, several separators, title rows and empty rows.
 """
 
 from __future__ import annotations
 
 import csv
 import os
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 
 from shoal.errors import UsageError
 
 _BYTE_ORDER_MARKS = {b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16", b"\xef\xbb\xbf": "utf-8-sig"}
 _SEPARATORS = ",;\t|"
+_MAX_TITLE_LINES = 20
+_METRIC = re.compile(r"(train|val|test|eval)(?:ing|id|idation)?[/_.-](.+)")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,6 +29,32 @@ class CsvFormat:
     separator: str
     columns: Sequence[str]
     is_plain: bool
+    title_lines: int = 0
+
+
+def fold_name(name: str) -> str:
+    """Normalize a column name's case and spaces."""
+    return "_".join(name.lower().split())
+
+
+def name_metrics(names: Sequence[str]) -> dict[str, str]:
+    """Map ``split/name`` to the one of ``names`` that spells it. An exact spelling wins."""
+    found = {name: name for name in names if name.split("/")[0] in ("train", "val", "test")}
+    for name in [name for name in names if name not in found]:
+        if match := _METRIC.fullmatch(re.sub(r"^(.+)/(\w+)$", _put_split_first, fold_name(name))):
+            metric = f"{match[1].replace('eval', 'val')}/{match[2]}"
+            if metric not in map(str.lower, found):
+                found[metric] = name
+    return found
+
+
+def _put_split_first(match: re.Match[str]) -> str:
+    return f"{match[2]}/{match[1]}" if match[2] in ("train", "val", "test") else match[0]
+
+
+def is_total_row(cells: Sequence[str]) -> bool:
+    """Return whether a row is labeled as a spreadsheet's total."""
+    return any(re.fullmatch(r"(?i)(grand |sub)?totals?:?", cell) for cell in cells)
 
 
 def detect_format(path: Path, needed: Sequence[str], known: Sequence[str] = ()) -> CsvFormat:
@@ -40,15 +70,15 @@ def detect_format(path: Path, needed: Sequence[str], known: Sequence[str] = ()) 
     encoding = next(
         (name for mark, name in _BYTE_ORDER_MARKS.items() if start.startswith(mark)), "utf-8"
     )
-    header = next(_lines(path, encoding), "")
-    names = {name.lower() for name in (*needed, *known)}
+    names = {fold_name(name) for name in (*needed, *known)}
     best: list[str] = []
-    separator = ","
-    for candidate in _SEPARATORS:
-        cells = [cell.strip() for cell in next(csv.reader([header], delimiter=candidate), [])]
-        cells = [cell.lower() if cell.lower() in names else cell for cell in cells]
-        if len(names.intersection(cells)) > len(names.intersection(best)) or not best:
-            best, separator = cells, candidate
+    header, separator, title_lines = "", ",", 0
+    for number, line in enumerate(islice(_lines(path, encoding), _MAX_TITLE_LINES)):
+        for candidate in _SEPARATORS:
+            cells = [cell.strip() for cell in next(csv.reader([line], delimiter=candidate), [])]
+            cells = [fold_name(cell) if fold_name(cell) in names else cell for cell in cells]
+            if len(names.intersection(cells)) > len(names.intersection(best)) or not best:
+                best, header, separator, title_lines = cells, line, candidate, number
     for name in needed:
         if name not in best:
             raise UsageError(
@@ -56,7 +86,13 @@ def detect_format(path: Path, needed: Sequence[str], known: Sequence[str] = ()) 
                 f"{', '.join(best) or 'nothing'}. Add that column."
             )
     is_plain = encoding != "utf-16" and separator == "," and header.strip("\r\n") == ",".join(best)
-    return CsvFormat(encoding=encoding, separator=separator, columns=best, is_plain=is_plain)
+    return CsvFormat(
+        encoding=encoding,
+        separator=separator,
+        columns=best,
+        is_plain=is_plain and not title_lines,
+        title_lines=title_lines,
+    )
 
 
 def read_rows(path: Path, form: CsvFormat) -> Iterator[tuple[int, list[str]]]:
@@ -65,18 +101,20 @@ def read_rows(path: Path, form: CsvFormat) -> Iterator[tuple[int, list[str]]]:
     Raises:
         UsageError: A line cannot be decoded or has too many cells.
     """
-    reader = csv.reader(_lines(path, form.encoding), delimiter=form.separator)
+    reader = csv.reader(
+        islice(_lines(path, form.encoding), form.title_lines, None), delimiter=form.separator
+    )
     next(reader, None)
     for row in reader:
+        number = reader.line_num + form.title_lines
         cells = [cell.strip() for cell in row]
         if not any(cells):
             continue
         if any(cells[len(form.columns) :]):
             raise UsageError(
-                f"{path}, line {reader.line_num}: found {len(cells)} cells for "
-                f"{len(form.columns)} columns."
+                f"{path}, line {number}: found {len(cells)} cells for {len(form.columns)} columns."
             )
-        yield reader.line_num, cells[: len(form.columns)]
+        yield number, cells[: len(form.columns)]
 
 
 def write_plain(path: Path, form: CsvFormat, target: Path) -> bool:

@@ -28,7 +28,13 @@ from shoal.errors import UsageError
 from shoal.storage import archive_views
 from shoal.storage.archive import ImportReport, finish_import, stage_tables
 from shoal.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, ImportProblem
-from shoal.storage.csv_rows import detect_format, ends_with_newline, read_rows, write_plain
+from shoal.storage.csv_rows import (
+    detect_format,
+    ends_with_newline,
+    name_metrics,
+    read_rows,
+    write_plain,
+)
 from shoal.storage.statements import sql_identifier, sql_string
 from shoal.storage.store import connect, fetch_count, with_rows, write_rows
 
@@ -95,13 +101,21 @@ def export_csv(study: str | os.PathLike[str], directory: str | os.PathLike[str])
     with_rows(Path(study), write)
 
 
-def import_csv(directory: str | os.PathLike[str], out: str | os.PathLike[str]) -> ImportReport:
+def import_csv(
+    directory: str | os.PathLike[str],
+    out: str | os.PathLike[str],
+    *,
+    known_problems: Sequence[ImportProblem] = (),
+) -> ImportReport:
     """Import CSV files into ``out/tables``, in the same format as ``import_archive``.
+
+    ``directory`` may also be the file of evaluations. ``known_problems`` are added to the report.
 
     Raises:
         UsageError: A file is missing or invalid, or ``out/tables`` exists.
     """
-    directory = Path(directory)
+    path = Path(directory) if Path(directory).is_file() else Path(directory, "evaluations.csv")
+    directory = path.parent
     trials = _by_key(directory / "trials.csv", with_trial=True)
     searches = _by_key(directory / "searches.csv", with_trial=False)
     with (
@@ -109,11 +123,12 @@ def import_csv(directory: str | os.PathLike[str], out: str | os.PathLike[str]) -
         tempfile.TemporaryDirectory() as temporary,
         connect(Path(temporary)) as connection,
     ):
-        metrics, problems = _load(connection, directory / "evaluations.csv", Path(temporary))
+        metrics, problems = _load(connection, path, Path(temporary))
         measured = connection.execute(
             "SELECT study, curve, global_batch, repeat, trial, max(step), "
             "list(step ORDER BY step) FILTER (diverged) FROM grid GROUP BY ALL"
         ).fetchall()
+        problems += _report_unused(directory / "trials.csv", trials)
         problems += _unmatched(directory, set(trials), {tuple(row[:5]) for row in measured})
         for *key, trial, last, diverged_at in measured:
             row = trials.setdefault((*key, trial), {})
@@ -129,10 +144,18 @@ def import_csv(directory: str | os.PathLike[str], out: str | os.PathLike[str]) -
             trials=len(trials),
             evaluations=fetch_count(connection, "SELECT count(*) FROM grid"),
             values=values,
-            problems=problems,
+            problems=[*known_problems, *problems],
         )
         finish_import(tables, report)
     return report
+
+
+def _report_unused(path: Path, trials: Mapping[tuple, Mapping[str, str]]) -> list[ImportProblem]:
+    used = {*_KEYS, *_OPTIONAL_COLUMNS, "trial", "attempt", "engine", "seed", "address"}
+    names = {name for row in trials.values() for name in row if row[name]} - used
+    unused = ", ".join(sorted(name for name in names if not name.startswith(("p_", "u_"))))
+    reason = f"left out the columns {unused}; name a parameter's column p_NAME"
+    return [ImportProblem(str(path), reason)] if unused else []
 
 
 def _unmatched(directory: Path, listed: set[tuple], measured: set[tuple]) -> list[ImportProblem]:
@@ -160,23 +183,35 @@ def _load(
     if not path.is_file():
         raise UsageError(f"Cannot read measurements from {path}: no such file.")
     try:
-        warning = _load_cells(connection, path, scratch)
+        notes = _load_cells(connection, path, scratch)
         names = [str(row[0]) for row in connection.execute("DESCRIBE given").fetchall()]
         keys = _key_columns(names)
+        notes += _check_keys(connection, path, names)
+        used = {*_KEYS, "trial", "step", "diverged", "kind"}
         if {"metric", "value"} <= set(names):
-            metrics = _pivot_metrics(connection, names, keys)
+            metrics = _pivot_metrics(connection, names, keys, notes)
+            used |= {"metric", "value"}
         else:
-            metrics = sorted(
-                name for name in names if name.split("/")[0] in ("train", "val", "test")
-            )
+            spelled = {
+                name: theirs
+                for name, theirs in name_metrics(names).items()
+                if name == theirs or _is_numeric(connection, theirs)
+            }
+            notes += [f"read {theirs} as {n}" for n, theirs in spelled.items() if n != theirs]
+            metrics = sorted(spelled)
+            used |= set(spelled.values())
             columns = [
-                f"CAST({sql_identifier(name)} AS DOUBLE) AS {sql_identifier(name)}, NULL::VARCHAR AS "
+                f"CAST({sql_identifier(spelled[name])} AS DOUBLE) AS {sql_identifier(name)}, NULL::VARCHAR AS "
                 f"{sql_identifier(name + archive_views.KIND)}"
                 for name in metrics
             ]
             connection.execute(
                 f"CREATE TABLE grid AS SELECT {', '.join([*keys, *columns])} FROM given"
             )
+            if repeated := _count_repeats(connection, keys):
+                notes.append(f"{repeated} rows repeat a trial's step; kept all of them")
+        if left_out := [name for name in names if name not in used]:
+            notes.append(f"left out the columns {', '.join(left_out)}")
         if not metrics:
             raise UsageError(
                 f"{path}: no metric found. Add columns named split/name, or the columns metric "
@@ -189,11 +224,44 @@ def _load(
     )
     if bad:
         raise UsageError(f"{path}: found {bad} rows without a trial or a step >= 0.")
-    return metrics, [ImportProblem(str(path), warning)] if warning else []
+    return metrics, [ImportProblem(str(path), note) for note in notes if note]
 
 
-def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path) -> str:
-    """Load the cells as strings into the table ``given``. Return a truncation warning, if any."""
+def _is_numeric(connection: duckdb.DuckDBPyConnection, name: str) -> bool:
+    cell = sql_identifier(name)
+    return not fetch_count(
+        connection, f"SELECT count({cell}) - count(TRY_CAST({cell} AS DOUBLE)) FROM given"
+    )
+
+
+def _count_repeats(connection: duckdb.DuckDBPyConnection, keys: Sequence[str]) -> int:
+    distinct = f"SELECT DISTINCT * EXCLUDE (diverged) FROM (SELECT {', '.join(keys)} FROM given)"
+    return fetch_count(
+        connection, f"SELECT (SELECT count(*) FROM given) - count(*) FROM ({distinct})"
+    )
+
+
+def _check_keys(
+    connection: duckdb.DuckDBPyConnection, path: Path, names: Sequence[str]
+) -> list[str]:
+    """Drop a spreadsheet's total, refuse missing batch sizes and report rounded keys."""
+    notes: list[str] = []
+    is_total = f"regexp_full_match(trim({sql_identifier(names[0])}), '(?i)(grand )?totals?:?')"
+    # Several such rows are a curve of that name.
+    if fetch_count(connection, f"SELECT count(*) FROM given WHERE {is_total}") == 1:
+        connection.execute(f"DELETE FROM given WHERE {is_total}")
+        notes.append("skipped the summary row")
+    count = "SELECT count(*) FROM given WHERE"
+    if bad := fetch_count(connection, f"{count} coalesce(TRY_CAST(global_batch AS BIGINT), 0) < 1"):
+        raise UsageError(f"{path}: found {bad} rows without a global_batch >= 1.")
+    for name in ("global_batch", "trial", "step"):
+        if rounded := fetch_count(connection, f"{count} TRY_CAST({name} AS DOUBLE) % 1 <> 0"):
+            notes.append(f"rounded {name} to a whole number in {rounded} rows")
+    return notes
+
+
+def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path) -> list[str]:
+    """Load the cells as strings into the table ``given``. Return warnings, which may be empty."""
     import duckdb
 
     def load(file: Path) -> None:
@@ -203,6 +271,8 @@ def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path
         connection.execute(f"CREATE TABLE given AS SELECT * FROM {source}")
         # Spreadsheets save an empty row as a line of separators.
         columns = connection.execute("DESCRIBE given").fetchall()
+        if "global_batch" not in [name for name, *_ in columns]:  # DuckDB skipped the header.
+            raise UsageError(f"{path}: the rows and the header differ in their number of cells.")
         is_empty = " AND ".join(f"{sql_identifier(name)} IS NULL" for name, *_ in columns)
         connection.execute(f"DELETE FROM given WHERE {is_empty}")
 
@@ -214,11 +284,14 @@ def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path
         # Try DuckDB first. The slower fallback accepts more and reports line numbers.
         with contextlib.suppress(duckdb.InvalidInputException):
             load(path)
-            return warning
+            return [warning]
     if not write_plain(path, form, scratch / "plain.csv"):
         warning = "the last line is cut off; line skipped"
     load(scratch / "plain.csv")
-    return warning
+    return [
+        warning,
+        f"skipped {form.title_lines} lines above the header" if form.title_lines else "",
+    ]
 
 
 def _key_columns(names: Sequence[str]) -> list[str]:
@@ -235,16 +308,25 @@ def _key_columns(names: Sequence[str]) -> list[str]:
 
 
 def _pivot_metrics(
-    connection: duckdb.DuckDBPyConnection, names: Sequence[str], keys: Sequence[str]
+    connection: duckdb.DuckDBPyConnection,
+    names: Sequence[str],
+    keys: Sequence[str],
+    notes: list[str],
 ) -> list[str]:
     found = connection.execute(
         "SELECT DISTINCT metric FROM given WHERE metric IS NOT NULL ORDER BY metric"
     ).fetchall()
-    metrics = [name for (name,) in found]
+    renamed = {theirs: name for name, theirs in name_metrics([n for (n,) in found]).items()}
+    spelled = {renamed.get(name, str(name)): name for (name,) in found}
+    metrics = sorted(spelled)
+    notes += [f"read {theirs} as {name}" for name, theirs in spelled.items() if name != theirs]
+    notes += [f"no goal can use {n}, which names no split" for (n,) in found if n not in renamed]
+    if repeated := _count_repeats(connection, [*keys, "metric"]):
+        notes.append(f"{repeated} rows repeat a metric at a trial's step; kept one value of each")
     kind = "nullif(kind, '=')" if "kind" in names else "NULL::VARCHAR"
     columns = ["bool_or(diverged) AS diverged"]
     for name in metrics:
-        where = f"FILTER (metric = {sql_string(name)})"
+        where = f"FILTER (metric = {sql_string(spelled[name])})"
         columns.append(f"any_value(value) {where} AS {sql_identifier(name)}")
         columns.append(f"any_value(kind) {where} AS {sql_identifier(name + archive_views.KIND)}")
     by = ", ".join((*_KEYS, "trial", "step"))

@@ -20,7 +20,7 @@ from shoal.study.directory import StudyDirectory
 from shoal.study.execution.extension import FinishedSearches
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
-from shoal.trials.records import Goal, SearchKey
+from shoal.trials.records import TABLE_GOAL, Goal, SearchKey
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,7 +43,7 @@ class StudySummary:
         """Format the findings, the warnings and the report's path as lines of text."""
         messages: list[str] = []
         for goal in self.analysis.goals:
-            head = f"{goal.goal.metric} below {goal.goal.value:g}"
+            head = goal.goal.describe()
             for curve, (lead, uncertainty) in goal.findings.items():
                 messages += [f"{curve}, {head}: {lead}", f"  {uncertainty}"]
         if self.done < self.searches:
@@ -177,6 +177,17 @@ def summarize_archive(
         for summary in analysis.main.summaries
         if summary.is_short
     ]
+    unused = sum(
+        not trial.is_feasible and trial.has_crossed
+        for summary in analysis.main.summaries
+        for trial in summary.trials
+        if not summary.is_short and (summary.steps is None or (trial.crossing or 0) < summary.steps)
+    )
+    if unused and trials is None and analysis.main.goal != TABLE_GOAL:
+        short.append(
+            f"{unused} faster trials are not counted: each search uses its first "
+            f"{analysis.settings.budget.feasible} complete trials. Change that with --trials."
+        )
     return StudySummary(
         directory=directory,
         analysis=analysis,
@@ -202,7 +213,7 @@ def parse_goal(text: str) -> Goal:
         metric, found, value = text.partition(sign)
         if found:
             try:
-                return Goal(metric=metric, value=float(value), larger_is_better=sign == ">")
+                return Goal(metric=metric.strip(), value=float(value), larger_is_better=sign == ">")
             except ValueError as error:
                 if isinstance(error, UsageError):
                     raise

@@ -87,6 +87,16 @@ class Goal:
             return self.value > other.value
         return self.value < other.value
 
+    def describe(self) -> str:
+        """Describe the goal in words."""
+        if self == TABLE_GOAL:
+            return "as given in the table"
+        return f"{self.metric} {'above' if self.larger_is_better else 'below'} {self.value:g}"
+
+
+TABLE_GOAL = Goal(metric="val/steps_to_goal", value=1.0)
+"""Stands for the unstated goal of an imported table of steps."""
+
 
 @dataclass(frozen=True, kw_only=True, order=True)
 class SearchKey:

@@ -103,9 +103,11 @@ def _row(
         steps_confirmed_by_two=result.confirmed,
         steps_confirmed=confirmation.steps if confirmation is not None and mine else None,
         winner=result.winner,
-        lr=learning_rate(parameters) if parameters else None,
+        lr=learning_rate(parameters) if parameters and summary.has_learning_rates else None,
         momentum=momentum_of(parameters) if parameters else None,
-        effective_lr=effective_lr(parameters) if parameters else None,
+        effective_lr=effective_lr(parameters)
+        if parameters and summary.has_learning_rates
+        else None,
         parameters=parameters,
         test_metric=test.value if test is not None else None,
         feasible=result.feasible,

@@ -33,7 +33,7 @@ from scipy.special import log_ndtr
 from shoal.errors import UsageError
 from shoal.study.analysis.intervals import ConfidenceInterval, pooled_spread
 from shoal.study.analysis.search_summary import SearchSummary
-from shoal.trials.records import SearchKey
+from shoal.trials.records import TABLE_GOAL, SearchKey
 
 Floats = NDArray[np.float64]
 HALF_LOG_TAU = 0.5 * math.log(2 * math.pi)
@@ -338,7 +338,9 @@ def fit_points(
         elif row.key in edge_limited:
             left_out[str(row.key)] = edge_limited[row.key]
         elif row.steps is not None and row.steps > 0:
-            points.append((row.key, FitPoint(row.key.global_batch, row.previous, row.steps)))
+            # A narrow interval has the likelihood of an exact value, up to a constant.
+            previous = row.steps * (1 - 1e-5) if row.goal == TABLE_GOAL else row.previous
+            points.append((row.key, FitPoint(row.key.global_batch, previous, row.steps)))
         elif row.is_censored:
             above = float(row.censored_at)
             points.append((row.key, FitPoint(row.key.global_batch, above, math.inf)))

@@ -36,7 +36,7 @@ from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary,
 from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.analysis.validation_noise import CurveNoise, ValidationNoise, validation_noise
 from shoal.study.spec import StudySpec
-from shoal.trials.records import CONFIRM, Goal, SearchKey
+from shoal.trials.records import CONFIRM, TABLE_GOAL, Goal, SearchKey
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -179,7 +179,9 @@ def analyse(
         still_falls=tuple(_find_still_falling(sensitivity, first)),
         best_errors=tuple(_best_errors(tables, settings, first)),
         audits=tuple(_audits(tables, settings, first)),
-        scatter=tuple(p for s in first.summaries for p in budgets_.scatter(s)),
+        scatter=tuple(
+            p for s in first.summaries if s.has_learning_rates for p in budgets_.scatter(s)
+        ),
         validation=tuple(noises),
         curve_noise=tuple(curve_noise),
     )
@@ -197,6 +199,8 @@ def _analyse_goal(
     voided = find_void_searches(summaries, parameters)
     reasons = limited | dict.fromkeys(voided, "void: the decay's length is at its lower edge")
     sound = [s for s in summaries if s.key not in set(voided)]
+    untuned = {s.key.curve for s in sound if not s.has_learning_rates}
+    tuned = [s for s in sound if s.key.curve not in untuned]
     found = summarize_confirmations(confirmations, goal, sound)
     cells = repeated_steps(summaries, void=voided)
     curves = sorted({s.key.curve for s in summaries})
@@ -225,9 +229,9 @@ def _analyse_goal(
         findings={
             curve: describe_regimes(borders[curve], fits[curve], of[curve]) for curve in curves
         },
-        optima=tuple(find_optima(sound)),
-        exponents=fit_exponents(sound),
-        rising=_find_rising(sound, fits),
+        optima=tuple(find_optima(tuned)),
+        exponents=fit_exponents(tuned),
+        rising=_find_rising(tuned, fits),
         expected=tuple(expected_best(sound)),
         confirmed=tuple(found),
         comparisons=_comparisons(summaries, fits, curves, voided),
@@ -288,7 +292,7 @@ def _audits(
 def _best_errors(
     tables: StudyTables, settings: AnalysisSettings, analysis: GoalAnalysis
 ) -> list[BestError]:
-    if settings.grid is not None and not settings.budget.full:
+    if analysis.goal == TABLE_GOAL or (settings.grid is not None and not settings.budget.full):
         return []
     metric = analysis.goal.metric
     usual: dict[Unit, list[int]] = budgets_.choose_budgets(analysis.summaries)

@@ -133,6 +133,12 @@ class SearchSummary:
             return None
         return next(t for t in self.trials if t.trial.id == self.result.winner)
 
+    @property
+    def has_learning_rates(self) -> bool:
+        """Whether every trial has a learning rate. Imported trials may not."""
+        settings = (trial.trial.parameters for trial in self.trials)
+        return all("lr" in given or "learning_rate" in given for given in settings)
+
     def best(self, count: int) -> list[TrialSummary]:
         """Return up to ``count`` feasible trials by crossing, then id; empty if S is unknown."""
         if self.steps is None:
@@ -242,7 +248,9 @@ def _summarise_imported(data: SearchData, goal: Goal, settings: AnalysisSettings
         crossing = curve.crossing(goal)
         if trial.id in chosen and crossing is not None:
             best = min(best, (crossing, trial.id))
-            steps = [e.step for e in curve.evaluations if e.step < crossing]
+            steps = [
+                e.step for e in curve.evaluations if e.step < crossing and goal.metric in e.metrics
+            ]
             before[trial.id] = steps[-1] if steps else None
         rows.append(
             TrialSummary(
@@ -253,7 +261,11 @@ def _summarise_imported(data: SearchData, goal: Goal, settings: AnalysisSettings
                 is_feasible=trial.id in chosen,
             )
         )
-    ends = [max(c.step, 0) for t, c in zip(data.trials, data.curves, strict=True) if t.id in chosen]
+    ends = [
+        max((e.step for e in c.evaluations if goal.metric in e.metrics), default=0)
+        for t, c in zip(data.trials, data.curves, strict=True)
+        if t.id in chosen
+    ]
     end = min(ends, default=0)
     short = len(chosen) < feasible
     result = _imported_result(goal, best, before, end=end, chosen=chosen, short=short)

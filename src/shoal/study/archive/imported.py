@@ -40,7 +40,7 @@ from shoal.study.analysis.tables import (
     fill_nulls,
     with_non_finite,
 )
-from shoal.trials.records import CONFIRM, Budget, Goal, Outcome, SearchKey, Trial
+from shoal.trials.records import CONFIRM, TABLE_GOAL, Budget, Goal, Outcome, SearchKey, Trial
 from shoal.trials.space import SCALES
 
 if TYPE_CHECKING:
@@ -283,10 +283,19 @@ def analyse_archive(
     Raises:
         UsageError: The study or ``split_by`` is unknown, or no search has enough complete trials.
     """
+    metrics = list_metrics(Path(directory) / "tables")
+    if metrics == [TABLE_GOAL.metric]:
+        if set(goals) - {TABLE_GOAL}:
+            raise UsageError("A table of steps already has its goal. Omit --goal.")
+        goals, trials = [TABLE_GOAL], 1
+    known = f"The metrics are {', '.join(metrics)}."
     if not goals:
         raise UsageError(
-            "An archive does not define goals. Pass one, such as --goal 'val/loss<0.1'."
+            f"An archive does not define goals. Pass one, such as --goal 'val/loss<0.1'. {known}"
         )
+    for goal in goals:
+        if metrics and goal.metric not in metrics:
+            raise UsageError(f"Unknown metric {goal.metric!r}. {known}")
     tables = read_archive(directory, study, goal=goals[0])
     parameters = _parameters(tables)
     name = str(tables.spec.get("name", ""))
