@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import typer
 
-VERBS = ("run", "resize", "recipes", "study", "simulate", "reproduce", "report", "doctor")
+VERBS = ("run", "resize", "recipes", "study", "advise", "simulate", "reproduce", "report", "doctor")
 
 
 def application() -> typer.Typer:

@@ -65,6 +65,7 @@ def write_study_report(
     out_dir: str | os.PathLike[str],
     *,
     noise_scales: Mapping[str, NoiseScale] | None = None,
+    first_figures: Sequence[PageFigure] = (),
 ) -> Path:
     """Write ``report.html`` and ``figures/``, and return the path of the page.
 
@@ -93,7 +94,7 @@ def write_study_report(
             if curve != first
         ],
         notes=list_warnings(study),
-        figures=build_study_figures(study),
+        figures=[*first_figures, *build_study_figures(study)],
         tables=[
             tabulate_steps(goal),
             tabulate_fits(goal),

@@ -1,0 +1,1 @@
+"""Turn a study into a worker count, optimizer settings and a predicted time to the goal."""

@@ -1,0 +1,183 @@
+"""Choose a worker count from predicted steps and step times."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from shoal.advise.step_time import StepTime
+from shoal.advise.steps import StepsPredictor
+from shoal.errors import UsageError
+
+SECONDS_PER_UNIT = {"d": 86400, "h": 3600, "m": 60, "s": 1}
+_MAX_EXTRAPOLATION = 4
+
+
+class Forecast(NamedTuple):
+    """A predicted value and its 95 % interval."""
+
+    value: float
+    low: float
+    high: float
+
+    def scale(self, factor: float) -> Forecast:
+        return Forecast(*(factor * value for value in self))
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkerOption:
+    """The predictions for one worker count. ``cost`` needs a price."""
+
+    workers: int
+    global_batch: int
+    settings: dict[str, float]
+    steps: Forecast
+    seconds: Forecast
+    worker_hours: Forecast
+    cost: Forecast | None
+    is_extrapolated: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Advice:
+    """The advised number of ``workers`` and its alternatives."""
+
+    headline: str
+    curve: str
+    local_batch: int
+    workers: int
+    fastest_workers: int
+    options: list[WorkerOption]
+    notes: list[str]
+
+    @property
+    def chosen(self) -> WorkerOption:
+        return next(option for option in self.options if option.workers == self.workers)
+
+
+def advise_workers(
+    predictor: StepsPredictor,
+    step_time: StepTime,
+    local_batch: int,
+    *,
+    deadline_seconds: float | None = None,
+    budget: float | None = None,
+    price: float | None = None,
+) -> Advice:
+    """Choose the cheapest count within the deadline, or else the fastest within the budget.
+
+    Without either, minimize time times worker-hours, which is at B_crit if communication is free.
+    ``budget`` is in worker-hours, or in money given a ``price`` per worker-hour.
+    """
+    largest = min(_MAX_EXTRAPOLATION * predictor.largest, predictor.train_samples or math.inf)
+    if (most := int(largest // local_batch)) < 1:
+        raise UsageError(
+            f"The study covers a --local-batch of at most {largest}, got {local_batch}."
+        )
+    seconds = {
+        w: predictor.predict_steps(w * local_batch) * step_time.seconds(w)
+        for w in range(1, most + 1)
+    }
+    fastest = min(seconds, key=seconds.__getitem__)
+    workers = _choose(seconds, deadline_seconds, budget, price or 1.0)
+
+    def predict(count: int) -> WorkerOption:
+        batch = count * local_batch
+        margin = predictor.predict_margin(batch)
+        unit = Forecast(1, 1 / margin, margin)
+        hours = unit.scale(seconds[count] * count / 3600)
+        return WorkerOption(
+            workers=count,
+            global_batch=batch,
+            settings=predictor.predict_settings(batch),
+            steps=unit.scale(predictor.predict_steps(batch)),
+            seconds=unit.scale(seconds[count]),
+            worker_hours=hours,
+            cost=hours.scale(price) if price else None,
+            is_extrapolated=not predictor.smallest <= batch <= predictor.largest,
+        )
+
+    notes = list(predictor.notes)
+    shown = sorted({workers, fastest, *(2**i for i in range(min(most, 2 * fastest).bit_length()))})
+    for count in shown:
+        if step_time.communication_seconds(count) > step_time.compute_seconds:
+            notes.append(
+                f"Communication dominates the step at {count} workers. Try a larger --local-batch, "
+                "or the sync rule DiLoCo, for which these steps do not hold."
+            )
+            break
+    if deadline_seconds and predict(workers).seconds.high > deadline_seconds:
+        notes.append("The interval of the time extends past the deadline.")
+    speedup = seconds[1] / seconds[workers]
+    gain = (
+        f"{workers} workers reach the goal {speedup:.1f}x sooner for {workers / speedup:.1f}x the "
+        "worker-hours"
+        if workers > 1
+        else f"1 worker reaches the goal in {format_duration(seconds[1])}"
+    )
+    limit = "gain nothing" if fastest < most else "are beyond this study"
+    return Advice(
+        headline=f"{gain}; more than {fastest} {limit}.",
+        curve=predictor.curve,
+        local_batch=local_batch,
+        workers=workers,
+        fastest_workers=fastest,
+        options=[predict(count) for count in shown],
+        notes=notes,
+    )
+
+
+def _choose(
+    seconds: dict[int, float], deadline: float | None, budget: float | None, price: float
+) -> int:
+    cost = {w: w * time / 3600 * price for w, time in seconds.items()}
+    affordable = [w for w in seconds if budget is None or cost[w] <= budget]
+    if not affordable:
+        least = _round_up(min(cost.values()))
+        raise UsageError(f"The budget is too small. The nearest possible is --budget {least:g}.")
+    fastest = min(affordable, key=seconds.__getitem__)
+    if deadline is None:
+        return fastest if budget else min(seconds, key=lambda w: seconds[w] * cost[w])
+    if seconds[fastest] > deadline:
+        raise UsageError(
+            f"No worker count meets the deadline{' within the budget' if budget else ''}. The "
+            f"nearest possible is --deadline {format_duration(seconds[fastest])} (workers: {fastest})."
+        )
+    return min((w for w in affordable if seconds[w] <= deadline), key=cost.__getitem__)
+
+
+def _round_up(value: float) -> float:
+    unit = 10 ** (math.floor(math.log10(value)) - 2)
+    return math.ceil(value / unit) * unit
+
+
+def format_duration(seconds: float) -> str:
+    """Format a time as ``--deadline`` takes it, rounded up to three digits."""
+    unit = next((unit for unit, size in SECONDS_PER_UNIT.items() if seconds >= 2 * size), "s")
+    return f"{_round_up(seconds / SECONDS_PER_UNIT[unit]):g}{unit}"
+
+
+def format_options(advice: Advice) -> list[str]:
+    """Format the options as a table with its legend."""
+    rows: list[dict[str, str]] = []
+    for option in advice.options:
+        row = {
+            "workers": f"{'> ' if option is advice.chosen else ''}{option.workers}",
+            "global batch": f"{'*' if option.is_extrapolated else ''}{option.global_batch}",
+            **{
+                n: f"{option.settings[n]:.3g}"
+                for n in ("lr", "momentum", "beta1")
+                if n in option.settings
+            },
+            "steps": "{:,.0f} ({:,.0f} to {:,.0f})".format(*option.steps),
+            "time": "{} ({} to {})".format(*map(format_duration, option.seconds)),
+            "worker-hours": "{:g} ({:g} to {:g})".format(*map(_round_up, option.worker_hours)),
+        }
+        if option.cost:
+            row["cost"] = "{:,.2f} ({:,.2f} to {:,.2f})".format(*option.cost)
+        rows.append(row)
+    rows.insert(0, {name: name for row in rows for name in row})
+    widths = {name: max(len(row.get(name, "")) for row in rows) for name in rows[0]}
+    lines = ["  ".join(row.get(n, "").rjust(width) for n, width in widths.items()) for row in rows]
+    return [*lines, "> advised, * extrapolated. The 95% intervals cover the fit of the steps only."]

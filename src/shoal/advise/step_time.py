@@ -1,0 +1,79 @@
+"""The time of one all-reduce training step against the number of workers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from shoal.errors import UsageError
+from shoal.simulation.network import LinkClass, NetworkTopology
+
+LINKS = {
+    "local": NetworkTopology().intra,
+    "1gbe": NetworkTopology().inter,
+    "10gbe": LinkClass(latency_seconds=5e-5, bytes_per_second=1.17e9),
+    "100gbe": LinkClass(latency_seconds=1e-5, bytes_per_second=11.7e9),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepTime:
+    """t(w) = compute_seconds + (w - 1) (worker_seconds + 2 transfer_seconds / w).
+
+    This is a ring all-reduce that does not overlap with the backward pass. ``transfer_seconds`` is
+    the time to send all gradients once.
+    """
+
+    compute_seconds: float
+    worker_seconds: float = 0.0
+    transfer_seconds: float = 0.0
+
+    def communication_seconds(self, workers: int) -> float:
+        return (workers - 1) * (self.worker_seconds + 2 * self.transfer_seconds / workers)
+
+    def seconds(self, workers: int) -> float:
+        return self.compute_seconds + self.communication_seconds(workers)
+
+    def with_link(self, name: str, gradient_bytes: float) -> StepTime:
+        """Take the communication cost from a key of ``LINKS``."""
+        if (link := LINKS.get(name.lower())) is None:
+            raise UsageError(f"Unknown link {name!r}. Expected one of: {', '.join(LINKS)}.")
+        return replace(
+            self,
+            worker_seconds=2 * link.latency_seconds,
+            transfer_seconds=gradient_bytes / link.bytes_per_second,
+        )
+
+    def calibrate(self, measured: dict[int, float]) -> StepTime:
+        """Fit a line to step times by worker count. One count keeps the communication cost."""
+        if len(measured) == 1:
+            ((workers, seconds),) = measured.items()
+            fitted = replace(self, compute_seconds=seconds - self.communication_seconds(workers))
+        else:
+            added, times = np.array(list(measured)) - 1, np.array(list(measured.values()))
+            slope = max(float(np.polyfit(added, times, 1)[0]), 0.0)
+            fitted = StepTime(
+                compute_seconds=float(np.mean(times - slope * added)), worker_seconds=slope
+            )
+        if fitted.compute_seconds <= 0:
+            raise UsageError(
+                "Communication would take longer than the run's whole step. Use a run on one "
+                "worker, or --step-seconds."
+            )
+        return fitted
+
+
+def summarize_steps(
+    seconds: np.ndarray, workers: np.ndarray, global_batch: np.ndarray
+) -> tuple[int, dict[int, float]]:
+    """Return a run's usual local batch and its median step time by worker count."""
+    times, counts, local = np.diff(seconds), workers[1:], (global_batch / workers)[1:].round()
+    steady = (np.diff(workers) == 0) & (times > 0) & (local >= 1)
+    if not steady.any():
+        raise UsageError("The run has too few steps to time. Use --step-seconds instead of --run.")
+    usual = int(np.bincount(local[steady].astype(int)).argmax())
+    steady &= local == usual
+    return usual, {
+        int(w): float(np.median(times[steady & (counts == w)])) for w in set(counts[steady])
+    }

@@ -1,0 +1,219 @@
+"""``shoal advise``: recommend a worker count and settings from a study."""
+
+from __future__ import annotations
+
+import json
+import math
+import shlex
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from shoal.errors import UsageError
+
+if TYPE_CHECKING:
+    from shoal.advise.advice import Advice
+    from shoal.advise.step_time import StepTime
+    from shoal.advise.steps import StepsPredictor
+    from shoal.study.spec import StudySpec
+
+
+def _check_positive(value: Any) -> Any:
+    if isinstance(value, int | float) and not 0 < value < math.inf:
+        raise typer.BadParameter(f"expected a positive number, got {value}.")
+    return value
+
+
+def _option(name: str, metavar: str, text: str) -> Any:
+    return typer.Option(name, metavar=metavar, help=text, callback=_check_positive)
+
+
+def advise(
+    study: Annotated[
+        Path, typer.Argument(metavar="STUDY", help="The directory of a study or an import.")
+    ],
+    deadline: Annotated[
+        str | None, _option("--deadline", "TIME", "Time allowed, such as 90s, 30m, 2h or 1d.")
+    ] = None,
+    budget: Annotated[
+        float | None, _option("--budget", "AMOUNT", "Worker-hours allowed, or money with --price.")
+    ] = None,
+    price: Annotated[
+        float | None, _option("--price", "AMOUNT", "Price of one worker-hour.")
+    ] = None,
+    local_batch: Annotated[
+        int | None, _option("--local-batch", "N", "Samples per worker per step.")
+    ] = None,
+    step_seconds: Annotated[
+        float | None,
+        _option("--step-seconds", "SECONDS", "One worker's step time at --local-batch."),
+    ] = None,
+    run: Annotated[
+        Path | None, _option("--run", "RUN", "Take step times from an earlier run.")
+    ] = None,
+    link: Annotated[
+        str | None, _option("--link", "NAME", "local, 1gbe, 10gbe (the default) or 100gbe.")
+    ] = None,
+    parameters: Annotated[
+        float | None, _option("--parameters", "N", "Number of trainable float32 parameters.")
+    ] = None,
+    recipe: Annotated[
+        str | None, _option("--recipe", "FILE", "Check that this recipe has the study's workload.")
+    ] = None,
+    curve: Annotated[
+        str | None, _option("--curve", "NAME", "Defaults to the curve with the fewest steps.")
+    ] = None,
+    goal: Annotated[
+        str | None, _option("--goal", "METRIC<VALUE", "Defaults to the study's first goal.")
+    ] = None,
+    name: Annotated[
+        str | None, _option("--study", "NAME", "The study to use in an archive.")
+    ] = None,
+    trials: Annotated[
+        int | None, _option("--trials", "N", "Trials per search to use from an archive.")
+    ] = None,
+    report: Annotated[
+        bool, typer.Option("--report", help="Rewrite the study's page with the advice.")
+    ] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
+) -> None:
+    """Recommend a worker count and learning rate, and predict the time and cost to the goal."""
+    from shoal.advise.advice import advise_workers, format_options
+    from shoal.advise.recipe import check_recipe
+    from shoal.advise.steps import select_curve
+    from shoal.study.spec_file import open_study
+    from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
+    from shoal.workloads.load import REGISTRY
+
+    deadline_seconds = None if deadline is None else _parse_duration(deadline)
+    goals = [parse_goal(goal)] if goal else []
+    if is_archive(study):
+        if recipe:
+            raise UsageError("Imported results do not record their workload. Omit --recipe.")
+        spec, summary = None, summarize_archive(study, goals=goals, study=name, trials=trials)
+    else:
+        directory, spec = open_study(study)
+        if name or trials:
+            raise UsageError("--study and --trials are for imported results. Omit them.")
+        if recipe:
+            recipe_batch = check_recipe(spec, recipe)
+            local_batch = local_batch or recipe_batch
+        summary = summarize_study(directory, goals=goals)
+        if ":" not in str(spec.workload) and spec.workload not in REGISTRY:
+            spec = None  # A Workload object is stored only by name.
+    predictor = select_curve(summary.analysis, curve)
+    local_batch, step_time, notes = _time_step(
+        spec, predictor, local_batch, step_seconds, run, link, parameters
+    )
+    if summary.done < summary.searches:
+        notes.append(f"Only {summary.done} of {summary.searches} searches are finished.")
+    advice = advise_workers(
+        predictor,
+        step_time,
+        local_batch,
+        deadline_seconds=deadline_seconds,
+        budget=budget,
+        price=price,
+    )
+    command = _prepare_command(study, spec, advice, notes)
+    scope = f"Curve: {advice.curve}. Goal: {summary.analysis.main.goal.describe()}."
+    advice = replace(advice, notes=[scope, *summary.warnings, *advice.notes, *notes])
+    if report:
+        from shoal.report.advice import plot_advice
+        from shoal.report.study_page import write_study_report
+
+        page = write_study_report(summary.analysis, study, first_figures=[plot_advice(advice)])
+        advice.notes.append(f"Report: {page}")
+    if as_json:
+        typer.echo(
+            json.dumps({**asdict(advice), "step_time": asdict(step_time), "command": command})
+        )
+    else:
+        typer.echo(
+            "\n".join(
+                [advice.headline, "", *format_options(advice), "", *advice.notes, "", command]
+            )
+        )
+
+
+def _parse_duration(text: str) -> float:
+    from shoal.advise.advice import SECONDS_PER_UNIT
+
+    try:
+        seconds = float(text[:-1]) * SECONDS_PER_UNIT[text[-1]]
+    except (ValueError, KeyError):
+        seconds = math.nan
+    if not 0 < seconds < math.inf:
+        raise UsageError(f"--deadline expects a time such as 90s, 30m, 2h or 1d, got {text!r}.")
+    return seconds
+
+
+def _time_step(
+    spec: StudySpec | None,
+    predictor: StepsPredictor,
+    local_batch: int | None,
+    seconds: float | None,
+    run: Path | None,
+    link: str | None,
+    parameters: float | None,
+) -> tuple[int, StepTime, list[str]]:
+    """Return the local batch, the step time and the assumptions behind it."""
+    from shoal.advise.step_time import StepTime, summarize_steps
+    from shoal.report.run import find_run, load_run
+    from shoal.study.planning.probe import step_seconds
+
+    if run is not None:
+        steps = load_run(find_run(run)).steps
+        usual, measured = summarize_steps(steps.seconds, steps.workers, steps.global_batch)
+        if seconds or local_batch not in (None, usual) or (link and len(measured) > 1):
+            raise UsageError(
+                f"{run} sets the step time, at local batch {usual}. Omit --run, or --step-seconds, "
+                "--local-batch and --link."
+            )
+        local_batch, source = usual, f"from {run}"
+    elif seconds and local_batch:
+        measured, source = {1: seconds}, "as given"
+    elif spec is not None and not seconds:
+        local_batch = local_batch or min(max(32, predictor.smallest), predictor.largest)
+        measured = {1: step_seconds(spec, predictor.curve, local_batch, seconds=0.2)}
+        source = "measured on one CPU thread without coordination (--run is more accurate)"
+    else:
+        raise UsageError("To set the step time, pass --step-seconds with --local-batch, or --run.")
+    size = 4 * (parameters or 0)
+    if spec is not None and not size:
+        size = sum(p.nbytes for p in spec.resolved.build(0).parameters() if p.requires_grad)
+    link = link or "10gbe"
+    step_time = StepTime(compute_seconds=0).with_link(link, size).calibrate(measured)
+    if len(measured) > 1:
+        network = f"is extrapolated from {min(measured)} to {max(measured)} workers"
+    elif size:
+        network = f"assumes {size / 1e6:.3g} MB of gradients over --link {link}"
+    else:
+        network = f"counts only the latency of --link {link}. Pass --parameters to add the transfer"
+    notes = [
+        f"A step of {local_batch} samples takes one worker {step_time.compute_seconds:.3g} s, {source}.",
+        f"Communication {network}.",
+    ]
+    return local_batch, step_time, notes
+
+
+def _prepare_command(study: Path, spec: StudySpec | None, advice: Advice, notes: list[str]) -> str:
+    """Write the recipe if there is one, and return the command that trains."""
+    from shoal.advise.recipe import format_recipe
+
+    if spec is not None and (text := format_recipe(spec, advice)):
+        target = study / "advice.toml"
+        target.write_text(text, encoding="utf-8")
+    else:
+        target = Path("train.py")
+        values = "".join(f", {name}={value:.4g}" for name, value in advice.chosen.settings.items())
+        notes.append(
+            f"In your train.py, set local_batch={advice.local_batch}{values} and no scaling rule."
+        )
+    return shlex.join(["shoal", "run", "--workers", str(advice.workers), str(target)])
+
+
+def register(app: typer.Typer) -> None:
+    app.command("advise")(advise)

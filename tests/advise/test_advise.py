@@ -1,0 +1,183 @@
+"""Advice from imported tables and from a small real study."""
+
+import json
+import math
+import re
+import shlex
+from dataclasses import replace
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from shoal.advise.advice import advise_workers
+from shoal.advise.recipe import format_recipe
+from shoal.advise.step_time import StepTime, summarize_steps
+from shoal.advise.steps import StepsPredictor, find_obstacle, select_curve
+from shoal.cli import main
+from shoal.recipes.config import parse_command
+from shoal.recipes.training import open_workload, train
+from shoal.storage.user_results import import_results
+from shoal.study import CurveSpec, load_spec, run_study
+from shoal.study.analysis.boundaries import RangeLocation
+from shoal.study.summary import summarize_archive
+
+BATCHES = (16, 64, 256, 1024, 4096)
+TABLE = "global_batch,steps,lr\n" + "".join(f"{b},{100 + 102400 // b},{b / 1e4}\n" for b in BATCHES)
+TIMING = ("--local-batch", "16", "--step-seconds", "1")
+WORKLOAD = """
+import torch
+from shoal.study import Workload
+
+def make(bias=False):
+    x = torch.randn(512, 16, generator=torch.Generator().manual_seed(0))
+    data = (x, x.sum(1))
+    return Workload(name="line", model=lambda: torch.nn.Linear(16, 1, bias=bias),
+                    loss=lambda output, y: (output[:, 0] - y) ** 2, train=data, val=data)
+"""
+STUDY = """
+name = "line"
+workload = "line.py:make"
+global_batches = [1, 8, 64]
+repeats = 1
+goals = [{ metric = "val/loss", value = 0.01 }]
+budget = { trials = 8, max_steps = 400, kappa = 1.0 }
+curves.sgd.space.lr = { scale = "log", min = 0.005, max = 2.0 }
+"""
+
+
+def import_table(directory, text):
+    (directory / "table.csv").write_text(text)
+    import_results(directory / "table.csv", directory)
+    return directory
+
+
+@pytest.fixture(scope="module")
+def table(tmp_path_factory):
+    return import_table(tmp_path_factory.mktemp("table"), TABLE)
+
+
+@pytest.fixture(scope="module")
+def analysis(table):
+    return summarize_archive(table, goals=()).analysis
+
+
+@pytest.fixture
+def advise(capsys):
+    def run(*arguments, code=0):
+        result = main(["advise", "--json", *map(str, arguments)])
+        out, error = capsys.readouterr()
+        assert result == code and bool(out) == (code == 0), error
+        return error if code else json.loads(out)
+
+    return run
+
+
+@pytest.mark.parametrize(("local", "c"), [(16, 1e-3), (32, 5e-3), (4, 2e-4)])
+def test_fastest_worker_count_has_the_closed_form(analysis, local, c):
+    a, g = 0.02, 1e-3
+    time = StepTime(compute_seconds=a + g * local + c, worker_seconds=c)
+    advice = advise_workers(select_curve(analysis), time, local)
+    assert advice.fastest_workers == round(math.sqrt(1024 * (a + g * local) / (c * local)))
+    assert "DiLoCo" in advice.notes[-1]
+
+
+def test_free_communication_advises_the_critical_batch(analysis):
+    advice = advise_workers(select_curve(analysis), StepTime(compute_seconds=9), 16, price=2)
+    assert advice.chosen.global_batch == 1024
+    assert advice.chosen.cost.value == pytest.approx(200 * 9 * 64 / 3600 * 2, rel=1e-3)
+    assert advice.options[1].settings == {"lr": pytest.approx(32e-4)}
+    assert [o.global_batch for o in advice.options if o.is_extrapolated] == [8192, 16384]
+
+
+def test_confirmed_steps_replace_the_search_minimum(analysis):
+    confirmed = [SimpleNamespace(curve="imported", global_batch=1024, steps=300)]
+    study = replace(analysis, goals=(replace(analysis.main, confirmed=confirmed),))
+    assert StepsPredictor(study, "imported").predict_steps(256) == pytest.approx(750, rel=1e-3)
+
+
+def test_step_time_from_a_run_ignores_resizes_and_pauses():
+    workers = np.array([1.0] * 5 + [3.0] * 3)
+    local, measured = summarize_steps(np.cumsum([9, 1, 1, 7, 1, 9, 2, 2]), workers, 8 * workers)
+    assert local == 8
+    assert StepTime(compute_seconds=0).calibrate(measured).seconds(5) == pytest.approx(3)
+
+
+def test_deadline_takes_the_cheapest_and_budget_the_fastest(table, advise):
+    assert advise(table, *TIMING, "--deadline", "16m")["workers"] == 8
+    assert advise(table, *TIMING, "--budget", "4.02", "--price", "2")["workers"] == 8
+
+
+@pytest.mark.parametrize("limit", [("--deadline", "1s"), ("--budget", "0.1")])
+def test_impossible_limit_names_one_that_works(table, advise, limit):
+    error = advise(table, *TIMING, *limit, code=2)
+    assert advise(table, *TIMING, *re.search(r"(--\w+) ([\d.]*\w+)", error).groups())["workers"]
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "message"),
+    [
+        ("global_batch,steps\n8,100\n", (), "Add smaller and larger"),
+        ("global_batch,steps\n8,410\n16,210\n32,110\n", (), "Add larger"),
+        (TABLE + "16,9000,0.0001\n", (), "Run a larger"),
+        ("global_batch,step,val/loss\n8,10,2\n", ("--goal", "val/loss<1"), "easier goal"),
+    ],
+)
+def test_inconclusive_study_says_what_to_run(tmp_path, advise, text, options, message):
+    assert message in advise(import_table(tmp_path, text), *TIMING, *options, code=3)
+
+
+def test_optimum_at_a_boundary_asks_to_recenter(analysis):
+    edges = {("imported", 16): [SimpleNamespace(place=RangeLocation.BOUNDARY)]}
+    study = replace(analysis, goals=(replace(analysis.main, edges=edges),))
+    assert "shoal study recenter" in find_obstacle(study, "imported")
+
+
+@pytest.mark.slow
+def test_table_and_page_without_learning_rates(tmp_path, capsys):
+    import_table(tmp_path, TABLE.replace("lr", "note"))
+    assert main(["advise", str(tmp_path), *TIMING, "--report"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[0] in (tmp_path / "report.html").read_text()
+    assert lines[-1] == f"shoal run --workers {lines[0].split()[0]} train.py"
+
+
+@pytest.fixture
+def spec(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "line.py").write_text(WORKLOAD)
+    (tmp_path / "study.toml").write_text(STUDY)
+    return load_spec("study.toml")
+
+
+def train_recipe(path, **options):
+    recipe = parse_command(str(path))
+    with open_workload(recipe) as workload:
+        return train(recipe, workload, workload.build(0), **options)["loss"]
+
+
+@pytest.mark.slow
+def test_measure_advise_train(spec, tmp_path, advise):
+    run_study(spec, tmp_path / "study", processes=1, confirm_seeds=3)
+    advice = advise("study", "--local-batch", 8, "--deadline", "1d")
+    path = tmp_path / shlex.split(advice["command"])[-1]
+    assert train_recipe(path, run_dir="run") < 0.01
+    assert advise("study", "--run", "run", "--recipe", path)["local_batch"] == 8
+    path.write_text(path.read_text().replace("{}", "{bias = true}"))
+    assert re.search("bias=False.*bias=True", advise("study", "--recipe", path, code=2))
+
+
+def test_recipe_translates_betas_and_schedules(spec, analysis, tmp_path):
+    fixed = {"beta1": 0.5, "warmup_steps": 2, "decay_steps": 200, "clip": 5.0}
+    curve = CurveSpec(
+        optimizer="adamw", space=spec.curves["sgd"].space, schedule="cosine", fixed=fixed
+    )
+    advice = advise_workers(select_curve(analysis), StepTime(compute_seconds=1), 512)
+    advice.chosen.settings.update(fixed)
+    (tmp_path / "r.toml").write_text(
+        format_recipe(replace(spec, curves={"imported": curve}), advice)
+    )
+    settings = parse_command("r.toml").settings
+    assert settings["optimizer"]["betas"] == [0.5, 0.999]
+    assert settings["schedule"]["total_samples"] == 202 * 1024
+    assert train_recipe("r.toml") < 0.01
