@@ -57,12 +57,11 @@ def import_results(
         source /= "evaluations.csv"
     notes: list[str] = []
     if source.is_file() and not source.match(_EVENTS):
-        has_trials = source.with_name("trials.csv").exists()
-        if source.name == "evaluations.csv" and not (mapping or run_pattern):
+        header = detect_format(source, (), ("metric", "value")).columns
+        is_ours = source.name == "evaluations.csv" or {"metric", "value"} <= set(header)
+        if is_ours and not (mapping or run_pattern):
             return import_csv(source, out)
-        if {"metric", "value"} <= set(detect_format(source, (), ("metric", "value")).columns):
-            return import_csv(source, out)
-        if has_trials:
+        if source.with_name("trials.csv").exists():
             notes.append("ignored trials.csv, which goes with an unmapped evaluations.csv")
         rows = list(_read_csv(source, mapping, notes))
     elif not any(source.rglob("measurements.csv")) and (runs := _find_runs(source)):
@@ -77,6 +76,8 @@ def import_results(
         _apply_pattern(rows, run_pattern, mapping)
     rows, is_table = _rename_columns(rows, mapping, notes)
     trials, evaluations = (_convert_table if is_table else _convert_logs)(rows, notes)
+    if any(trial.get("p_lr") == 0 for trial in trials):
+        raise UsageError(f"{source} has a trial with lr 0. Correct or remove it.")
     with tempfile.TemporaryDirectory() as scratch:
         for name, records in (("trials", trials), ("evaluations", evaluations)):
             with Path(scratch, f"{name}.csv").open("w", encoding="utf-8", newline="") as file:

@@ -204,6 +204,8 @@ def test_a_search_without_enough_complete_trials_is_short_and_blocks_nothing(tmp
     assert [r.global_batch for r in found.rows if r.reach == "short"] == [64]
     assert concluded.warnings == (
         "sgd-b64-r0: short: 0 complete trials of the 9 required. The search is excluded.",
+        "3 faster trials are not counted: each search uses its first 9 complete trials. "
+        "Change that with --trials.",
     )
     # A higher trial count is allowed if some searches have enough.
     more = analyse_archive(out, goals=[CNN], trials=12, resamples=0)
