@@ -65,6 +65,7 @@ def analysis(table):
 @pytest.fixture
 def advise(capsys):
     def run(*arguments, code=0):
+        capsys.readouterr()
         result = main(["advise", "--json", *map(str, arguments)])
         out, error = capsys.readouterr()
         assert result == code and bool(out) == (code == 0), error

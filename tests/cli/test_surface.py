@@ -10,7 +10,10 @@ import pytest
 from shoal.cli import application, main
 
 SURFACE = """
+advise: STUDY --deadline --budget --price --local-batch --step-seconds --run --link --parameters
+  --recipe --curve --goal --study --trials --report --json
 doctor: [RUN] --json
+recipes: [NAME] --variant --json
 report: RUN --json
 reproduce batch-size: --quick --long --out --json --strict --long-searches
 reproduce dynamic: --quick --long --out --json --strict --seed-base --long-cells --processes
@@ -19,7 +22,7 @@ resize: RUN N --json
 run: TRAIN.PY [ARGS]... --workers --groups --group-by --rebalance --run-dir --resume
   --script --checkpoint-every --join --token-file --bind --advertise --port --coordinator-port --max-restarts
   --hang-seconds --gather-seconds --drain-seconds --patience --join-timeout --notice-file
-  --report/--no-report --json
+  --report/--no-report --json --data --smoke
 simulate: RECIPE --out --json
 study compare: STUDY... --out --goal --study --trials --train-samples --json
 study curve: STUDY --goal --study --trials --split-by --train-samples --out --noise-scale --json

@@ -11,7 +11,9 @@ from shoal.errors import UsageError
 
 
 def recipes(
-    name: Annotated[str | None, typer.Argument(help="A built-in recipe or a RECIPE.toml.")] = None,
+    name: Annotated[
+        str | None, typer.Argument(metavar="[NAME]", help="A built-in recipe or a RECIPE.toml.")
+    ] = None,
     variant: Annotated[list[str] | None, typer.Option(help="Apply this variant.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
