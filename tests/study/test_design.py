@@ -187,8 +187,8 @@ def test_trials_are_the_same_in_another_process_and_version() -> None:
     here = {"unit": trial.unit, "seed": trial.seed, "address": trial.address}
     code = (
         "import json, sys; sys.path.insert(0, sys.argv[1])\n"
-        "from test_design import KEY, _spec, draws\n"
-        "t = draws(_spec(), KEY, 3, 4)[0]\n"
+        "from test_design import KEY, _spec, draw_trials\n"
+        "t = draw_trials(_spec(), KEY, 3, 4)[0]\n"
         "print(json.dumps({'unit': t.unit, 'seed': t.seed, 'address': t.address}))"
     )
     there = subprocess.run(
