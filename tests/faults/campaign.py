@@ -219,6 +219,10 @@ class FaultScript:
         assert summary["exit_code"] == 0
         assert summary["samples_used"] + discarded == summary["samples_expected"]
         may_miss, may_repeat = self.documented_limits()
+        if not summary.get("samples_approximate"):
+            may_miss = may_repeat = 0
+        if cluster.mode.startswith("leader"):  # the leader never receives its followers' updates
+            may_miss = cluster.samples
         assert repeated <= may_repeat
         assert missed <= discarded + may_miss
 
@@ -230,17 +234,9 @@ class FaultScript:
         lost += len(MACHINES) * len(cluster.events("resume"))
         if MODES[cluster.mode].get("trigger") == "background":
             may_repeat = 2 * period_samples * lost
-        elif cluster.mode not in ("all-reduce", "powersgd"):
-            joins = {row["step"] for row in cluster.events("join")}
-            lost_at_joins = sum(row["step"] in joins for row in cluster.events("kill"))
-            may_repeat = 2 * period_samples * lost_at_joins
-        if cluster.mode in ("local-sgd", "diloco-total-count"):
-            may_miss = period_samples * lost
         if cluster.mode == "groups":
             may_miss = sum(row["untrained_samples"] for row in cluster.events("group_entered"))
             may_miss += 2 * period_samples * len(cluster.events("group_replaced"))
-        if cluster.mode.startswith("leader"):  # the leader never receives its followers' updates
-            may_miss = cluster.samples
         return may_miss, may_repeat
 
 

@@ -121,6 +121,8 @@ def test_headline_reports_repeated_and_missed_samples(make_run) -> None:
     path = made.directory / "summary.json"
     path.write_text(json.dumps(made.summary | {"samples_repeated": 12, "samples_missed": 3}))
     assert "12 samples repeated and 3 missed" in summarize_run(load_run(made.directory))
+    path.write_text(json.dumps(made.summary | {"samples_approximate": True}))
+    assert "exactly once" not in summarize_run(load_run(made.directory))
 
 
 @pytest.mark.slow

@@ -100,8 +100,12 @@ class ReplicatedLeases:
             missed: Samples counted as used that those weights were not trained on.
         """
         self.commit(drawn or {}, lost="again")
-        self.allocator.used -= missed
-        self.allocator.discarded += missed
+        self.discard_used(missed)
+
+    def discard_used(self, samples: int) -> None:
+        """Recount used samples as discarded, because their updates have been lost."""
+        self.allocator.used -= samples
+        self.allocator.discarded += samples
 
     def state_dict(self) -> dict[str, Any]:
         """Encode as JSON values. The free positions are ``returned`` and everything from ``mark`` on."""

@@ -58,6 +58,7 @@ def build_summary(
         "samples_missed": missed,
         **({"samples_discarded": account["discarded"]} if account else {}),
         **({"samples_unverified": unlogged_samples} if unlogged_samples and not account else {}),
+        **({"samples_approximate": True} if _has_approximate_counts(events) else {}),
         "loss": last.get("loss"),
         "restarts_of_survivors": sum(event.get("survivor") is True for event in events),
         "respawns": sum(event.get("kind") == "respawn" for event in events),
@@ -72,6 +73,18 @@ def build_summary(
         "resumable": exit_code == RESUMABLE,
         "exit_code": exit_code,
     }
+
+
+def _has_approximate_counts(events: Sequence[Row]) -> bool:
+    """Background rounds and groups count samples separately from the weights, so a failure skews them."""
+    is_independent = any(
+        event.get("own") or event.get("trigger") == "background" or "group" in event
+        for event in events
+    )
+    return is_independent and any(
+        event.get("kind") in ("kill", "resume", "group_replaced") or event.get("untrained_samples")
+        for event in events
+    )
 
 
 def _summarize_groups(

@@ -127,6 +127,8 @@ def _describe_sample_use(run: RunData) -> str:
         return ""
     repeated, missed = run.counts["repeated"], run.counts["missed"]
     if not repeated and not missed:
+        if run.summary.get("samples_approximate"):
+            return "sample counts are approximate after a failure or resume"
         epochs = len(set(run.steps.epoch[np.isfinite(run.steps.epoch)]))
         return "every sample used exactly once" + (" per epoch" if epochs > 1 else "")
     return f"{format_count(repeated)} samples repeated and {format_count(missed)} missed"

@@ -235,3 +235,38 @@ def test_samples_that_a_checkpoints_weights_have_not_seen_are_not_counted_as_use
     assert resumed.pool is not None
     assert (resumed.pool.allocator.used, resumed.pool.allocator.discarded) == (2, 6)
     assert clip_spans(resumed.pool.allocator.free, (0, 20)) == [(8, 20)]
+
+
+def sync_point(**notes):
+    return Meeting(Membership(names=tuple(notes), ranks=(0,), token="t"), notes)
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize(("awaits_round", "discarded"), [(True, 3), (False, 0)])
+def test_updates_lost_before_their_round_count_as_discarded(awaits_round, discarded, is_resumed):
+    assigner = LeaseAssigner("again")
+    assigner.pool = ReplicatedLeases(samples=7)
+    assigner.pool.assign(["w0", "w1"], [4, 3], period="a")
+    common = {"period": "a", "since": 1}
+    epoch_end = sync_point(w0=common | {"drawn": 4}, w1=common | {"drawn": 3})
+    assigner.commit(epoch_end, ["w0", "w1"], together=False, awaits_round=awaits_round)
+    assigner.pool.assign(["w0", "w1"], [4, 3], period="b")
+    without_w1 = sync_point(w0={"period": "b", "drawn": 4})
+    if is_resumed:
+        state = assigner.state_dict(SnapshotCoverage(drawn={"w0": 4}))
+        assigner = LeaseAssigner("again")
+        assigner.load_state_dict(json.loads(json.dumps(state)))
+        without_w1 = sync_point(w2={"period": ""})
+    assigner.commit(without_w1, list(without_w1.notes), together=False)
+    allocator = assigner.pool.allocator
+    assert (allocator.used, allocator.discarded) == (11 - discarded, discarded)
+    assert assigner.pool.count_free() == 3
+
+
+def test_samples_that_a_joiner_copied_from_a_lost_worker_are_not_leased_again():
+    assigner = LeaseAssigner("again")
+    assigner.pool = ReplicatedLeases(samples=8)
+    assigner.pool.assign(["w0", "w1"], [4, 4], period="a")
+    retry = sync_point(w1={"period": "a", "drawn": 4}, w2={"period": "", "merged": {"w0": 3}})
+    assigner.commit(retry, ["w1", "w2"], together=False)
+    assert clip_spans(assigner.pool.allocator.free, (0, 8)) == [(3, 4)]

@@ -581,3 +581,14 @@ def test_a_worker_that_dies_in_an_average(tmp_path: Path) -> None:
     assert torch.isfinite(torch.cat(ends)).all()
     for result in results:
         assert result["used"] + result["discarded"] == job.samples * job.epochs
+
+
+@pytest.mark.parametrize(("period", "discarded"), [(7, 4), (8, 0)])
+def test_a_lost_workers_steps_between_a_round_and_the_epoch_end(tmp_path, period, discarded):
+    """An epoch has 8 steps, and w1 is killed in the next one before any round."""
+    job = Job(name="kill", sync=LocalSGD(sync_every=period), is_told=True, holds={1: (9, 60.0)})
+    with Launch(tmp_path, [job]) as launch:
+        launch.until(1, 9)
+        launch.kill(1, "kill")
+        results = [launch.result(slot, "kill") for slot in (0, 2)]
+    assert {(r["used"], r["discarded"]) for r in results} == {(192 - discarded, discarded)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, islice
-from typing import Any
+from typing import Any, cast
 
 from shoal.data.allocator import LostPolicy, Span, span_length
 from shoal.data.leases import ReplicatedLeases
@@ -42,6 +42,7 @@ class PeriodicLeaseClient:
         self._assigner = LeaseAssigner(lost, has_shards=rounds.shards == "fixed")
         self.lease: WorkerLease | None = None
         self.global_batch = 1
+        self._latest_round: Meeting | None = None
 
     @property
     def shard_count(self) -> int:
@@ -62,7 +63,15 @@ class PeriodicLeaseClient:
             return self._assigner.leader_coverage()
         if self.lease is None or membership is None:
             return self._assigner.seen
-        return SnapshotCoverage(drawn={membership.names[membership.ranks[0]]: self.lease.drawn})
+        own = {membership.names[membership.ranks[0]]: self.lease.drawn}
+        return SnapshotCoverage(drawn={**self._assigner.seen.drawn, **own})
+
+    def record_round(self) -> None:
+        """Record that the weights now contain the peers' updates, even if the sync point fails later."""
+        self._latest_round = present = self._sync_points.present
+        drawn = self._assigner.count_drawn(present, self._sync_points.known)
+        if drawn:
+            self._assigner.seen = SnapshotCoverage(drawn=drawn)
 
     def record_leader(self, *, committed: bool) -> None:
         """Record which samples the leader snapshot from this sync point was trained on."""
@@ -80,7 +89,11 @@ class PeriodicLeaseClient:
     def metadata(self) -> dict[str, object]:
         """Return this worker's lease metadata for a sync point."""
         pool, lease = self._assigner.pool, self.lease
+        merged = {name: count for name, count in self._assigner.seen.drawn.items() if count}
+        # With a parameter server, a joiner may replace the weights that it copied.
+        has_merged = merged and self._rounds.rule.center_at != "server"
         return {
+            **({"merged": merged} if has_merged else {}),
             "period": pool.period if pool is not None and lease is not None else "",
             "drawn": lease.drawn if lease is not None else 0,
         }
@@ -98,7 +111,9 @@ class PeriodicLeaseClient:
         if pool is None:
             return
         present, known = self._sync_points.present, self._sync_points.known
-        lost = self._assigner.commit(present, known, together=together)
+        averages = self._rounds.rule.period is not None and self._rounds.default_output == "mean"
+        awaits_round = averages and not together and self._latest_round is not present
+        lost = self._assigner.commit(present, known, together=together, awaits_round=awaits_round)
         if lost is not None and is_primary:
             self._recorder.account(
                 step=self._progress.step,
@@ -195,7 +210,11 @@ class SnapshotCoverage:
 
 
 class LeaseAssigner:
-    """Ends and assigns leases deterministically from a sync point's metadata."""
+    """Ends and assigns leases deterministically from a sync point's metadata.
+
+    Attributes:
+        seen: What this worker's weights contain, apart from the steps of its current lease.
+    """
 
     def __init__(self, lost: LostPolicy, *, has_shards: bool = False) -> None:
         self._lost: LostPolicy = lost
@@ -203,6 +222,8 @@ class LeaseAssigner:
         self.parts = ShardAssignment() if has_shards else None
         self.seen = SnapshotCoverage(drawn={})
         self._leader_progress: tuple[str, int, Mapping[str, int]] = ("", 0, {})
+        # Used samples whose updates have not been in a round yet, by worker.
+        self._unshared: dict[str, int] = {}
 
     @property
     def shard_count(self) -> int:
@@ -228,7 +249,8 @@ class LeaseAssigner:
         """Return the state to store with weights that were trained on ``seen``."""
         pool = None if self.pool is None else self.pool.state_dict()
         parts = None if self.parts is None else self.parts.state_dict()
-        return {"pool": pool, "parts": parts, "drawn": dict(seen.drawn), "missed": seen.missed}
+        state = {"pool": pool, "parts": parts, "drawn": dict(seen.drawn), "missed": seen.missed}
+        return state | ({"unshared": dict(self._unshared)} if self._unshared else {})
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Load a state, raising UsageError if its ``shards`` setting differs."""
@@ -244,9 +266,23 @@ class LeaseAssigner:
             self.parts = ShardAssignment.from_state(parts)
         drawn = {str(name): int(count) for name, count in values["drawn"].items()}
         self.seen = SnapshotCoverage(drawn=drawn, missed=int(values.get("missed", 0)))
+        self._unshared = dict(values.get("unshared", {}))
 
-    def commit(self, sync_point: Meeting, known: Sequence[str], *, together: bool) -> int | None:
-        """End the current leases. ``known`` lists the workers that arrived with their own state.
+    def commit(
+        self,
+        sync_point: Meeting,
+        known: Sequence[str],
+        *,
+        together: bool,
+        awaits_round: bool = False,
+    ) -> int | None:
+        """End the current leases.
+
+        Args:
+            known: The workers that arrived with their own state.
+            together: Whether a step inside the sync point consumed the leases.
+            awaits_round: Whether the updates reach the peers only in a later round. If their worker is
+                gone by then, the samples are discarded, since their epoch may be over.
 
         Returns:
             The number of samples discarded, or None if there are none and no leaseholder is present.
@@ -254,34 +290,45 @@ class LeaseAssigner:
         pool = self.pool
         assert pool is not None
         discarded_before = pool.allocator.discarded
-        is_known = self._end_leases(pool, sync_point, known, together=together)
+        drawn = self.count_drawn(sync_point, known, together=together)
+        if drawn:
+            pool.commit(drawn, lost=self._lost)
+        else:  # no leaseholder is present, so the state comes from a checkpoint
+            pool.resume(self.seen.drawn, self.seen.missed)
+        surviving = drawn or self.seen.drawn
+        pool.discard_used(sum(n for name, n in self._unshared.items() if name not in surviving))
+        self._unshared = {
+            name: self._unshared.get(name, 0) + count
+            for name, count in drawn.items()
+            if awaits_round and sync_point.notes.get(name, {}).get("since")
+        }
+        membership = sync_point.membership
+        self.seen = SnapshotCoverage(drawn={membership.names[membership.ranks[0]]: 0})
         stay = _staying(sync_point)
         if self.parts is not None and stay:
             self.parts.assign(stay)
             self.parts.discard_abandoned(pool)
         lost = pool.allocator.discarded - discarded_before
-        return lost if is_known or lost else None
+        return lost if drawn or lost else None
 
-    def _end_leases(
-        self, pool: ReplicatedLeases, sync_point: Meeting, known: Sequence[str], *, together: bool
-    ) -> bool:
-        """End the leases and return whether any leaseholder is present."""
-        here = [name for name in known if sync_point.notes[name]["period"] == pool.period]
-        if not here:
-            # No leaseholder is present, so the state comes from a checkpoint.
-            pool.resume(self.seen.drawn, self.seen.missed)
-            self.seen = SnapshotCoverage(drawn={})
-            return False
-        leases = pool.allocator.leases
-        drawn = {
-            n: span_length(leases.get(n, ()))
-            if together
-            else read_int(sync_point.notes[n], "drawn")
-            for n in here
-        }
-        pool.commit(drawn, lost=self._lost)
-        self.seen = SnapshotCoverage(drawn={})
-        return True
+    def count_drawn(
+        self, sync_point: Meeting, known: Sequence[str], *, together: bool = False
+    ) -> dict[str, int]:
+        """Count the samples of each lease whose updates a present worker has.
+
+        That includes a failed worker's, if a joiner copied its weights or a round merged them in an
+        earlier attempt at this sync point. The result is empty if no leaseholder is present.
+        """
+        pool, notes = self.pool, sync_point.notes
+        if pool is None or not (here := [n for n in known if notes[n]["period"] == pool.period]):
+            return {}
+        if together:
+            leases = pool.allocator.leases
+            return {name: span_length(leases.get(name, ())) for name in here}
+        drawn: dict[str, int] = {}
+        for name in known:
+            drawn |= cast("dict[str, int]", notes[name].get("merged", {}))
+        return drawn | {name: read_int(notes[name], "drawn") for name in here}
 
     def assign(
         self,

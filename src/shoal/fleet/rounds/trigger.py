@@ -206,13 +206,16 @@ class RoundRunner:
                 "longer warmup, or a smaller lr and keep_lr=False."
             )
 
-    def run(self, exchange: FleetExchange, *, step: int) -> None:
-        """Check for divergence, then run the round if it is due. ExchangeFailed leaves all state unchanged."""
+    def run(self, exchange: FleetExchange, *, step: int) -> bool:
+        """Check for divergence, run the round if it is due, and return whether it ran.
+
+        ExchangeFailed leaves all state unchanged.
+        """
         self.check(step=step)
         notes, known = self._sync_points.present.notes, self._sync_points.known
         since = [read_int(notes[name], "since") for name in known]
         if not self._trigger.is_due(self._rounds, since, self.workers):
-            return
+            return False
         before = dict(self._rounds.traffic.payload_bytes)
         events = self._rounds.round(exchange)
         self.workers = exchange.workers
@@ -228,3 +231,4 @@ class RoundRunner:
             },
             is_primary=membership.ranks[0] == 0,
         )
+        return True

@@ -56,7 +56,8 @@ class PeriodicStrategy(LocalStepStrategy):
     def _exchange(self, exchange: FleetExchange) -> bool:
         if any(self._gathered("reduces")):
             return self._is_step_cancelled
-        self._runner.run(exchange, step=self.progress.step)
+        if self._runner.run(exchange, step=self.progress.step):
+            self.accounts.record_round()
         self._exchange_outputs(exchange)
         return True
 
