@@ -13,6 +13,7 @@ from torch import nn
 
 import shoal
 from shoal import sync
+from shoal.control.supervisor_client import HttpSupervisorClient
 
 SAMPLES, LOCAL_BATCH, PERIOD = 200, 4, 4
 MODES = {
@@ -52,6 +53,9 @@ class CountingOptimizer(torch.optim.SGD):
 
 
 def main(directory, mode, epochs):
+    if (directory / "ignore-remote-leaves").exists() and os.environ["SHOAL_WORKER"][0] == "x":
+        HttpSupervisorClient.is_stopping = False
+        HttpSupervisorClient.leave_requested = lambda self: False
     model = Counter(epochs * SAMPLES)
     fleet = shoal.init(model, CountingOptimizer(model.parameters(), lr=1.0), **MODES[mode])
     with (directory / "steps").open("a", buffering=1) as log:

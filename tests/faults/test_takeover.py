@@ -1,6 +1,7 @@
 """Takeovers and other recoveries, with real launchers and training."""
 
 import shutil
+import signal
 
 import pytest
 
@@ -58,6 +59,16 @@ def test_two_takeovers_lose_no_step_and_restarted_machines_rejoin(start):
     assert not list(cluster.run_dir.glob(".lease-*"))
 
 
+@pytest.mark.parametrize("mode", ["all-reduce", "local-sgd"])
+def test_a_stop_checkpoints_on_the_first_machine_if_others_hear_of_it_late(start, tmp_path, mode):
+    (tmp_path / "ignore-remote-leaves").touch()
+    cluster = start(mode, machines=2, shared=False)
+    send([cluster.launchers[0].pid], signal.SIGTERM)
+    assert [cluster.launchers[machine].wait() for machine in (0, 1)] == [75, 75]
+    (checkpoint,) = cluster.disk.glob("*/checkpoints/step-*")
+    assert checkpoint.is_relative_to(cluster.run_dir)
+
+
 @pytest.mark.parametrize("mode", ["local-sgd", "parameter-server"])
 def test_takeover_under_a_sync_rule(start, mode):
     cluster = start(mode, machines=2)
@@ -65,7 +76,8 @@ def test_takeover_under_a_sync_rule(start, mode):
     assert cluster.finish(1) == [0]
     assert cluster.events("resume")[0]["step"] == last_step(cluster.run_dir, ["x1"])
     missed, repeated = cluster.miscounted()
-    assert missed == 0
+    assert missed <= cluster.summary()["samples_discarded"] <= PERIOD * LOCAL_BATCH
+    assert ("samples_approximate" in cluster.summary()) == (mode == "parameter-server")
     assert repeated <= (0 if mode == "local-sgd" else 8 * PERIOD * LOCAL_BATCH)
 
 

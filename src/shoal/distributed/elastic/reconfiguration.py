@@ -164,6 +164,11 @@ class ReconfigurationProtocol:
         if leaving:
             slots[_LEAVE + rank] = self._leave_flag(step_seconds) * (-1 if is_drained else 1)
 
+    @staticmethod
+    def write_stop(slots: Tensor) -> None:
+        """Make all members leave after this exchange."""
+        slots[_LEAVE:] = 2 * _LEAVES_NOW  # a member's own flag can be negative
+
     def _leave_flag(self, step_seconds: float) -> float:
         """Give advance notice only if steps are short enough for the reconnection time to matter."""
         now, background = monotonic(), self._background

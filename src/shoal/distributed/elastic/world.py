@@ -134,7 +134,8 @@ class ElasticWorld:
 
     def meet(self, note: Note, *, shrink_only: bool = False) -> Meeting:
         """Begin a sync point, which always takes a quorum. Raises as :meth:`start_step` does."""
-        message = json.dumps({"note": dict(note), "leaving": self._wants_to_leave()})
+        leaving = "all" if self._is_run_stopping else self._wants_to_leave()
+        message = json.dumps({"note": dict(note), "leaving": leaving})
         self._guard.evaluates = False
         was_open = self._open
         membership = self._begin(shrink_only, message)
@@ -150,8 +151,12 @@ class ElasticWorld:
             metadata = self._metadata[name]["note"]
             assert isinstance(metadata, dict)
             notes[name] = metadata
-        leaving = frozenset(name for name in membership.names if self._metadata[name]["leaving"])
-        return Meeting(membership, notes, leaving)
+        return Meeting(membership, notes, self._find_leavers())
+
+    def _find_leavers(self) -> frozenset[str]:
+        flags = {name: self._metadata[name]["leaving"] for name in self._membership.names}
+        is_stop = "all" in flags.values()
+        return frozenset(name for name, flag in flags.items() if flag or is_stop)
 
     @property
     def is_sync_point_requested(self) -> bool:
@@ -165,9 +170,7 @@ class ElasticWorld:
         self._sync_requested = True
 
     def adjourn(self) -> None:
-        leaving = frozenset(
-            name for name in self._membership.names if self._metadata[name]["leaving"]
-        )
+        leaving = self._find_leavers()
         self.settle(torch.tensor(self._protocol.leave_flags(self._membership, leaving)))
 
     def is_awaited(self) -> bool:
@@ -269,9 +272,11 @@ class ElasticWorld:
             leaving=self._wants_to_leave(),
             # A worker that requested its own leave runs no further step.
             step_seconds=0.0 if self._leave else self._timeout.step_seconds,
-            # After a ``break`` or a stop, the others follow soon and must not wait for replacements.
-            is_drained=not (self._leave or getattr(self._link, "is_stopping", False)),
+            # After a ``break``, the others follow soon and must not wait for replacements.
+            is_drained=not self._leave,
         )
+        if self._is_run_stopping:
+            self._protocol.write_stop(slots)
 
     def settle(self, flags: Tensor | None) -> None:
         self._open = False
@@ -284,7 +289,7 @@ class ElasticWorld:
             self._needs_quorum = True
             self._timeout.interrupted()
             return
-        assert self._failure is None, "an exchange that failed is settled with None"
+        assert self._failure is None, "Call settle(None) after a failed exchange."
         self._timeout.committed()
         self._protocol.settle(flags.tolist(), self._membership)
 
@@ -329,6 +334,11 @@ class ElasticWorld:
         membership = self._rendezvous.membership
         assert membership is not None, "there is no membership before the first start_step"
         return membership
+
+    @property
+    def _is_run_stopping(self) -> bool:
+        """The first worker to learn of a stop tells the rest, so that rank 0 writes the checkpoint."""
+        return getattr(self._link, "is_stopping", False)
 
     def _wants_to_leave(self) -> bool:
         return self._leave or self._link.leave_requested()
