@@ -205,3 +205,8 @@ def test_unreadable_request_is_skipped() -> None:
     peers = peers_of(SimpleNamespace(participants=participants))  # type: ignore[arg-type]
     assert list(peers) == ["w2", "w10"]
     assert peers["w10"] == good
+
+
+def test_joining_machines_do_not_outvote_the_first_at_startup() -> None:
+    others = [request(name, torchft="0.1.9") for name in ("x1", "x2")]
+    assert admitted_by_all(request("w0"), *others, request("x3")) == ["w0", "x3"]

@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from shoal.launcher.registry import WorkerRegistry
 from shoal.launcher.rundir import find_control
 from tests.launcher.supervised import WORKER, until
 
@@ -124,3 +125,14 @@ def test_finish_dismisses_local_and_remote_workers(run, tmp_path):
     summary = json.loads((one.run_dir / "summary.json").read_text())
     assert (summary["exit_code"], summary["restarts_of_survivors"]) == (0, 0)
     assert one.err == ""
+
+
+@pytest.mark.parametrize("local_leaves", [False, True])
+def test_remote_workers_wait_for_the_machine_with_the_checkpoints(local_leaves):
+    registry = WorkerRegistry(start=1, gather_seconds=0.0)
+    local, (remote,) = registry.add(), registry.admit(1, "far")
+    assert not registry.wait_ready(remote.name, 0)
+    assert (
+        registry.request_leave(local.name) if local_leaves else registry.wait_ready(local.name, 0)
+    )
+    assert registry.wait_ready(remote.name, 0)

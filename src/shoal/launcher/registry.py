@@ -650,8 +650,11 @@ class WorkerRegistry:
         if is_start and 0 in self.sizes():
             return False
         active = [m for m in self._members.values() if m.active and (m.group or 0) == group]
-        waiting = sum(m.at_barrier for m in active)
-        return self._barriers[group].try_open(waiting, self._target_size(group), self._clock())
+        waiting, wanted = [m for m in active if m.at_barrier], self._target_size(group)
+        expects_local = wanted > sum(m.host != "" for m in active)
+        if expects_local and all(m.host for m in waiting):
+            waiting = []  # other machines may lack the checkpoints, and would start from step 0
+        return self._barriers[group].try_open(len(waiting), wanted, self._clock())
 
 
 def _have_trained(members: Iterable[WorkerRecord]) -> bool:

@@ -141,8 +141,13 @@ def rejection_reason(name: str, peers: Mapping[str, QuorumRequest], min_workers:
 
 
 def _reference_worker(peers: Mapping[str, QuorumRequest]) -> QuorumRequest | None:
-    """Return the lowest rank with the most common versions, preferring existing members."""
-    voters = [peer for peer in peers.values() if peer.last] or list(peers.values())
+    """Return the lowest rank with the most common versions, among existing members.
+
+    At the start, only the workers of the first machine count. They share the lowest name prefix.
+    """
+    prefix = min((rank_order(name)[0] for name in peers), default="")
+    first_machine = [peer for name, peer in peers.items() if rank_order(name)[0] == prefix]
+    voters = [peer for peer in peers.values() if peer.last] or first_machine
     frequency = Counter(_format_versions(peer.versions) for peer in voters)
     return min(
         voters,
