@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -59,6 +61,28 @@ def test_a_survivor_checkpoints_if_the_first_writer_stalls(tmp_path, monkeypatch
     assert second.newest_step() == 7
 
 
+def test_a_survivor_waits_for_a_slow_writer_that_makes_progress(tmp_path, monkeypatch) -> None:
+    first, second = (Checkpointer(tmp_path, every_seconds=60) for _ in range(2))
+    now, save = [0.0], module._save
+
+    def slow_save(state, part, on_progress):
+        def sleep(_seconds):
+            now[0] += 10
+            if now[0] > 100:
+                raise StopIteration
+            on_progress()
+
+        with monkeypatch.context() as patch, pytest.raises(StopIteration):
+            patch.setattr(module, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: now[0]))
+            patch.setattr(os, "utime", lambda path, utime=os.utime: utime(path, (now[0], now[0])))
+            second.write_once(tree, 7)
+        save(state, part, on_progress)
+
+    monkeypatch.setattr(module, "_save", slow_save)
+    first.write_once(tree, 7)
+    assert first.newest_step() == 7
+
+
 def test_round_trip(tmp_path: Path) -> None:
     """Tensors of every kind, integer keys, names that would collide, values that JSON lacks."""
     store = Checkpointer(tmp_path / "c", every_seconds=60)
@@ -80,9 +104,10 @@ def test_writing_does_not_block_training(tmp_path: Path, monkeypatch: pytest.Mon
 
     monkeypatch.setattr(module, "_save", slow)
     store = Checkpointer(tmp_path, every_seconds=1e-9)
-    assert store.maybe_write(tree, 1)
+    assert store.is_due
+    store.write(tree, 1, wait=False)
     assert store.newest_step() == -1
-    assert not store.maybe_write(tree, 2)
+    assert not store.is_due
     go.set()
     store.close()
     assert store.newest_step() == 1
@@ -96,7 +121,8 @@ def test_checkpoint_interval(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     store.on_event = events.append
     for step in range(1, 40):
         now[0] += 1
-        if store.maybe_write(tree, step):
+        if store.is_due:
+            store.write(tree, step, wait=False)
             written.append(step)
             store.close()
     assert written == [10, 20, 30] and [event["step"] for event in events] == written

@@ -4,7 +4,8 @@
 ``model.0.weight``), ``state.json`` (everything else, and where the tensors belong) and
 ``manifest.json`` (the sizes and SHA-256 sums of the other files). A checkpoint is written under a
 temporary name, synced and renamed. One that is damaged later is skipped in favor of the previous
-one. Checkpoints do not depend on the number of workers, and only the primary writes them.
+one. Checkpoints do not depend on the number of workers, and the primary writes them. If the run
+cannot continue, any survivor may: it claims the step by creating a directory.
 
 Format 2 keeps large frozen parameters outside DCP's files (:mod:`shoal.fleet.frozen`). A checkpoint
 without them has format 1.
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import pickle
 import shutil
@@ -69,6 +71,7 @@ class Checkpointer:
         self._thread: threading.Thread | None = None
         self._throttle = CpuThrottle()
         self._writer_id = os.urandom(6).hex()  # Process ids repeat across machines.
+        self._claim: Path | None = None
         self._damaged: set[Path] = set()
         self._events: deque[dict[str, Any]] = deque()
         self.on_event: Callable[[dict[str, Any]], None] = lambda event: None
@@ -101,13 +104,6 @@ class Checkpointer:
         self._report()
         is_writing = self._thread is not None and self._thread.is_alive()
         return not is_writing and time.monotonic() - self._last_write >= self._interval_seconds
-
-    def maybe_write(self, snapshot: Callable[[], Mapping[str, Any]], step: int) -> bool:
-        """Start a write if one is due, and return whether it was."""
-        if not self.is_due:
-            return False
-        self.write(snapshot, step, wait=False)
-        return True
 
     def write(self, snapshot: Callable[[], Mapping[str, Any]], step: int, *, wait: bool) -> None:
         """Take a snapshot now and write it in a thread. With ``wait``, block until that ends."""
@@ -143,19 +139,25 @@ class Checkpointer:
             try:
                 claim.mkdir(parents=True)
             except FileExistsError:
-                deadline = time.monotonic() + _CLAIM_SECONDS
-                while os.path.isdir(claim) and time.monotonic() < deadline:
-                    time.sleep(0.1)
+                _await_claim(claim)
                 if self.newest_step() >= step:
                     return
                 continue
             except OSError:
                 pass  # the write reports a full or read-only disk
+            self._claim = claim
             try:
                 return self.write(snapshot, step, wait=True)
             finally:
+                self._claim = None
                 with suppress(OSError):
                     claim.rmdir()
+
+    def _on_progress(self) -> None:
+        if (claim := self._claim) is not None:
+            with suppress(OSError):
+                os.utime(claim)
+        self._throttle.pause()
 
     def _hash_frozen(self, tree: Mapping[str, Any]) -> Mapping[str, Any]:
         """Mark frozen parameters for separate storage, but copy those that have changed."""
@@ -228,7 +230,7 @@ class Checkpointer:
             part = self._part(step)
             shutil.rmtree(part, ignore_errors=True)
             part.mkdir(parents=True)
-            _save(tree, part, self._throttle.pause)
+            _save(tree, part, self._on_progress)
             if _is_up_to_date(final, tree):
                 shutil.rmtree(part)
                 return
@@ -255,6 +257,17 @@ class Checkpointer:
                 step,
                 error,
             )
+
+
+def _await_claim(claim: Path) -> None:
+    """Wait until another writer removes its claim or stops touching it."""
+    seen, deadline = None, math.inf
+    with suppress(OSError):
+        while time.monotonic() < deadline:
+            time.sleep(0.1)
+            os.listdir(claim)  # makes NFS revalidate the time
+            if (touched := claim.stat().st_mtime_ns) != seen:
+                seen, deadline = touched, time.monotonic() + _CLAIM_SECONDS
 
 
 def _name(step: int) -> str:
