@@ -158,6 +158,13 @@ def test_on_one_host_a_state_comes_through_shared_memory(server: StateServer) ->
     assert server._weights is not None and server._weights.served().payload_bytes == 0
 
 
+def test_a_large_state_is_not_copied_to_shared_memory(server: StateServer) -> None:
+    large = {"weights": torch.ones(17 << 20)}
+    server.publish("key", large, shared=True)
+    assert same(fetch(server, "key"), large)
+    assert server._weights.served().payload_bytes > 0
+
+
 @pytest.mark.parametrize("cut", [0, 1, 20, 200])
 def test_a_source_that_dies_in_the_transfer_is_an_error_not_a_hang(
     server: StateServer, cut: int

@@ -42,6 +42,8 @@ from shoal.transfer.snapshot_store import Snapshot
 _FIND_SECONDS = 1.0
 _REACH_SECONDS = 1.0
 _PAUSE_SECONDS = 0.001
+# Shared memory holds a second copy of the state.
+_MAX_SHARED_BYTES = 64 << 20
 
 
 class StateServer:
@@ -72,10 +74,10 @@ class StateServer:
         self._server.start()
 
     def publish(self, key: str, tree: Tree, *, shared: bool = False) -> None:
-        """Serve ``tree``, which must stay unchanged. ``shared`` also offers it in shared memory."""
-        snapshot = self._empty_weight_server().publish(
-            key, state_to_tensors(tree), keep=1, shared=shared
-        )
+        """Serve ``tree``, which must stay unchanged. ``shared`` also offers a small one in shared memory."""
+        tensors = state_to_tensors(tree)
+        shared &= sum(tensor.nbytes for tensor in tensors.values()) <= _MAX_SHARED_BYTES
+        snapshot = self._empty_weight_server().publish(key, tensors, keep=1, shared=shared)
         with self._changed:
             self._key = key
         # Checksumming a large state can take longer than a reader's idle timeout.
