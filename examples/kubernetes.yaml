@@ -51,8 +51,11 @@ spec:
               elif [ -s "$RUN_DIR/events.jsonl" ]; then
                 role=--resume
               fi
-              exec shoal run $role --bind "$POD_IP" --port 7000 --run-dir "$RUN_DIR" \
-                --gather-seconds 600 --workers 4 train.py
+              # A launcher that leaves a continuing run exits with 0, but an evicted pod must be replaced.
+              trap 'kill $!; wait $!; exit 75' TERM
+              shoal run $role --bind "$POD_IP" --port 7000 --run-dir "$RUN_DIR" \
+                --gather-seconds 600 --workers 4 train.py &
+              wait $!
           env:
             - name: RUN_DIR
               value: /runs/train-1

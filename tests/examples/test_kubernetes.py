@@ -43,3 +43,16 @@ def test_first_pod_starts_or_resumes_and_the_others_join(tmp_path, index, has_ru
     assert options["join"] == (first if index else None)
     assert options["resume"] == (has_run and index == 0)
     assert options["drain_seconds"] < pod["terminationGracePeriodSeconds"]
+
+
+@pytest.mark.parametrize(
+    ("program", "code"),
+    [("exit 2", 2), ("trap 'exit 0' TERM; kill $PPID; while :; do sleep 0.01; done", 75)],
+    ids=["refused", "evicted"],
+)
+def test_pod_exit_code(tmp_path, program, code):
+    (tmp_path / "shoal").write_text(f"#!/bin/sh\n{program}\n")
+    (tmp_path / "shoal").chmod(0o755)
+    command = JOB["spec"]["template"]["spec"]["containers"][0]["command"]
+    environment = {"PATH": f"{tmp_path}:/usr/bin:/bin", "JOB_COMPLETION_INDEX": "1"}
+    assert subprocess.run(command, env=environment).returncode == code
