@@ -52,7 +52,8 @@ def test_existing_run_requires_resume(tmp_path):
 def test_joining_rejects_unrelated_checkpoints(tmp_path):
     check_joined(tmp_path / "none")
     assert not is_shared(tmp_path, "one")
-    (tmp_path / "control.json").write_text('{"host": "h", "port": 5, "token": "t", "lease": "one"}')
+    assert not is_shared(tmp_path / "none", "one")
+    (tmp_path / "one").mkdir()
     assert is_shared(tmp_path, "one")
     assert not is_shared(tmp_path, "another")
     (tmp_path / "checkpoints" / "step-000000000001").mkdir(parents=True)

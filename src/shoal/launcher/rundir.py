@@ -156,7 +156,10 @@ def is_shared(run_dir: Path, lease: object) -> bool:
 
     The token would not do: with ``SHOAL_TOKEN``, a crashed launch's directory has the same one.
     """
-    return lease is not None and read_control(run_dir).get("lease") == lease
+    try:
+        return lease in os.listdir(run_dir)  # control.json is private, and NFS caches its absence
+    except OSError:
+        return False
 
 
 def read_control(run_dir: Path) -> dict[str, object]:
