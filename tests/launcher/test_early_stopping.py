@@ -148,3 +148,25 @@ def test_break_completes_the_run_and_resume_continues_it(run, tmp_path, sync, op
     assert resumed.events("resume")[0]["step"] > 0
     after = json.loads((resumed.run_dir / "summary.json").read_text())
     assert after["samples_used"] > before["samples_used"]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("failure", "remote_code"), [("1 / 0", 1), ("os.kill(os.getpid(), 9)", 0)])
+def test_remote_failure_after_training_fails_the_run(run, tmp_path, failure, remote_code):
+    script = f"{WORKER}\ntrain()\n" + (
+        "if link.name == 'x1':\n"
+        "    while not (here / 'fail').exists(): time.sleep(0.01)\n"
+        f"    {failure}\n"
+    )
+    first = run(script)
+    first.until_at_work("w0")
+    address, token = find_control(str(first.run_dir))
+    remote = run(
+        script, "--join", address, run_dir=tmp_path / "remote", environment={"SHOAL_TOKEN": token}
+    )
+    first.until_at_work("x1")
+    first.finish()
+    first.until_events("finish", 2)
+    (tmp_path / "fail").touch()
+    assert (first.wait(), remote.wait()) == (1, remote_code)
+    assert "x1" in first.err and "--resume" in first.err

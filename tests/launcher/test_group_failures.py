@@ -6,6 +6,7 @@ from shoal.launcher.config import LaunchConfig
 from shoal.launcher.exit_handler import ExitHandler, RunShutdown
 from shoal.launcher.registry import WorkerRegistry
 from shoal.launcher.restart_policy import RESUMABLE, USER_ERROR
+from shoal.launcher.worker_group import LocalWorkerGroup
 from shoal.launcher.worker_main import DIVERGED
 
 WORDS = "loss = not finite at step 20"
@@ -44,7 +45,8 @@ class Scene:
         for host in hosts:
             self.train(self.registry.add(host).name)
         self.out, self.end = FakeOutputs(directory), RunShutdown()
-        self.exits = ExitHandler(settings, self.registry, self.out, self.end)
+        workers = LocalWorkerGroup(settings, None, "", "")
+        self.exits = ExitHandler(settings, self.registry, self.out, self.end, workers)
 
     def train(self, name, commits=20):
         self.registry.record_progress(name, {"commits": commits}, 0.0)

@@ -195,3 +195,12 @@ def test_a_stop_that_killed_a_worker_warns_about_the_checkpoint():
         shutdown.final_exit_code([member(code=-9), member(code=75, exited_at=float("inf"))]) == 75
     )
     assert "final checkpoint may be missing" in shutdown.message
+
+
+@pytest.mark.parametrize(("others_train", "expected"), [(True, (True, None)), (False, (False, 75))])
+def test_worker_that_is_cut_off_from_other_nodes_is_replaced(others_train, expected):
+    trained = member(row={"commits": 5})
+    decision = classify_exit(
+        trained, 75, stopping=False, others_train=others_train, spans_nodes=True
+    )
+    assert (decision.replace, decision.stop_code) == expected

@@ -363,7 +363,8 @@ class NodeAgent:
             self._is_lost = self.observer.is_supervisor_lost or is_cut_off
         if self._is_lost:
             self._print(f"Lost the supervisor at {self._address}. The workers checkpoint and exit.")
-            self._kill_at = self._kill_at or time.monotonic() + self._config.drain_seconds
+            seconds = max(self._config.drain_seconds, self._settings["drain_seconds"])
+            self._kill_at = self._kill_at or time.monotonic() + seconds
             for process in self._processes.values():
                 process.send(SUPERVISOR_LOST_SIGNAL)
 
@@ -416,15 +417,17 @@ class NodeAgent:
             self._message, self._restarts_left = last_line(log), 0
         elif self._restarts_left > 0:
             self._restarts_left -= 1
-            self._rejoin()
+            if not self._rejoin() and code == FAILURE:
+                self._code, self._message = FAILURE, last_traceback(log)
         else:
             self._code, self._message = FAILURE, last_traceback(log)
 
-    def _rejoin(self) -> None:
+    def _rejoin(self) -> bool:
         try:
             joined, _ = self._register(1)
         except UsageError as error:
             self._print(f"The worker is not replaced: {error}")
-            return
+            return False
         for name, group in joined:
             self._start(name, group)
+        return True

@@ -23,10 +23,15 @@ from shoal.launcher.restart_policy import (
     SurvivorFailureTracker,
     classify_exit,
 )
+from shoal.launcher.worker_group import WorkerGroup
 from shoal.launcher.worker_main import DIVERGED
 
 # How long the remaining workers get to exit after the run has failed.
 FAILURE_DRAIN_SECONDS = 10.0
+_MISSING_RESULTS = (
+    "The last checkpoint, the final model or the script's own output may be missing. Use --resume "
+    "to write them."
+)
 
 
 class RunShutdown:
@@ -100,7 +105,9 @@ class ExitHandler:
         registry: WorkerRegistry,
         outputs: RunOutputs,
         shutdown: RunShutdown,
+        workers: WorkerGroup,
     ) -> None:
+        self._workers = workers
         self._config, self._registry = config, registry
         self._outputs, self._shutdown = outputs, shutdown
         self._survivors = SurvivorFailureTracker()
@@ -147,13 +154,15 @@ class ExitHandler:
     def on_local_exit(self, member: WorkerRecord, code: int, now: float) -> None:
         registry, log = self._registry, self._outputs.log_path(member.name)
         stopping = registry.stopping
-        others_train = any(m.commits > 0 and m.killed is None for m in registry.alive())
+        training = [m.name for m in registry.alive() if m.commits > 0 and m.killed is None]
+        others_train = bool(training)
         decision = classify_exit(
             member,
             code,
             stopping=stopping,
             others_train=others_train,
             group_trains=registry.another_group_trains(member),
+            spans_nodes=self._workers.spans_nodes,
         )
         ends_with_error = decision.stop_code is not None or decision.reason == "user-error"
         # A failed run prints one final message, not one per worker.
@@ -173,6 +182,9 @@ class ExitHandler:
         elif decision.replace and not stopping:
             is_repeated = self._is_repeated_error(member, error)
             self._replace(member, decision, now, is_hopeless=is_repeated and not others_train)
+        elif decision.reason == "user-error" and self._workers.exclude_node(member.name, training):
+            text = f"The node of {member.name} is no longer used: {last_line(log)}"
+            self._outputs.record("note", text=text)
         elif decision.reason == "user-error":
             registry.grow(-1)
             self._outputs.record("note", text=f"{member.name} is not replaced: {last_line(log)}")
@@ -182,10 +194,13 @@ class ExitHandler:
         self._outputs.record("note", text=text)
         self._replace(member, ExitDecision(reason="unstarted", replace=True), now, text)
 
-    def on_remote_exit(self, member: WorkerRecord, *, alone: bool) -> None:
+    def on_remote_exit(
+        self, member: WorkerRecord, *, alone: bool, reason: str = "elsewhere"
+    ) -> None:
         """Handle a remote worker's exit. ``alone`` means that there are no local workers."""
         if member.code != DIVERGED:
-            self.record_exit(member, "elsewhere")
+            self.record_exit(member, reason)
+            self._check_remote_results(member)
             return
         self.record_exit(member, "diverged")
         if self._registry.another_group_trains(member):
@@ -196,6 +211,19 @@ class ExitHandler:
                 f"{member.name} on {member.host} hit a non-finite loss. See its log on that "
                 "machine.",
             )
+
+    def _check_remote_results(self, member: WorkerRecord) -> None:
+        """Fail a finished run if a remote script raised or the writer of the results was lost."""
+        code = member.code or SUCCESS
+        if not self._registry.finished or code in (SUCCESS, RESUMABLE):
+            return
+        has_raised = code > 0 and member.commits > 0
+        if (has_raised or member.name in self._writers) and self._shutdown.exit_code is None:
+            message = (
+                f"{member.name} on {member.host} exited with code {code} after training finished. See "
+                f"its log on that machine. {_MISSING_RESULTS}"
+            )
+            self._shutdown.fail(FAILURE, message, already_stopping=False)
 
     def on_last_exit(self) -> None:
         """Fail an unfinished run whose last worker ended on another machine."""
@@ -252,9 +280,8 @@ class ExitHandler:
         elif member.name in self._writers or not self._succeeded:
             how = "hung" if decision.reason == "hang" else "was killed"
             message = (
-                f"{member.name} {how} after training finished but before its script did. The last "
-                "checkpoint, the final model or the script's own output may be missing. Use "
-                "--resume to write them."
+                f"{member.name} {how} after training finished but before its script did. "
+                f"{_MISSING_RESULTS}"
             )
         else:
             return

@@ -134,6 +134,7 @@ def classify_exit(
     stopping: bool,
     others_train: bool,
     group_trains: bool = False,
+    spans_nodes: bool = False,
 ) -> ExitDecision:
     """Decide what a worker's exit means for the run.
 
@@ -144,6 +145,7 @@ def classify_exit(
             cannot stop the run with a usage error or a timeout.
         group_trains: Whether another group is training. If so, a diverged group restarts from that
             group's weights.
+        spans_nodes: Whether the workers are on several nodes, so that one can be cut off alone.
     """
     if member.killed == "hang":
         return ExitDecision(reason="hang", replace=not stopping)
@@ -165,8 +167,9 @@ def classify_exit(
     if member.leave_requested_at is not None and code in (RESUMABLE, -signal.SIGTERM):
         return ExitDecision(reason="left")
     if code == RESUMABLE:
+        replace = newcomer or (spans_nodes and others_train)
         return ExitDecision(
-            reason="resumable", replace=newcomer, stop_code=None if newcomer else RESUMABLE
+            reason="resumable", replace=replace, stop_code=None if replace else RESUMABLE
         )
     if code < 0 and -code not in _CRASH_SIGNALS:
         return ExitDecision(reason="killed", replace=member.leave_requested_at is None)

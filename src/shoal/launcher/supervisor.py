@@ -193,7 +193,9 @@ class Supervisor:
             )
         self._local_slots = config.start
         self._shutdown = RunShutdown()
-        self._exits = ExitHandler(config, self.registry, self._outputs, self._shutdown)
+        self._exits = ExitHandler(
+            config, self.registry, self._outputs, self._shutdown, self._workers
+        )
         self._watchdog = HangWatchdog(config.hang_seconds, GRACE_FACTOR * config.hang_seconds)
         self._player = EventScriptPlayer(
             config.events,
@@ -267,7 +269,7 @@ class Supervisor:
         now = time.monotonic()
         self._handle_signals()
         self._handle_events()
-        self.registry.local_capacity = self._workers.reserve(self.registry.target_local)
+        self._reserve_workers()
         self._reap(now)
         self._log_emptied_groups()
         self._restart_coordinators()
@@ -368,13 +370,18 @@ class Supervisor:
             last = max(rows, key=lambda row: get_number(row, "samples", 0))
             self._outputs.record("finish", step=last.get("step"), samples=last.get("samples"))
 
+    def _reserve_workers(self) -> None:
+        self.registry.local_capacity = self._workers.reserve(self.registry.target_local)
+
     def _reap(self, now: float) -> None:
         for name, code in self._workers.reap():
             self._handle_events()  # log its last events before its exit
             member = self.registry.record_exit(name, code)
             assert member is not None
             self._exits.on_local_exit(member, code, now)
+            self._reserve_workers()  # its node may have been excluded
         for member in self.registry.pop_remote_exits():
+            self._handle_events()
             self._exits.on_remote_exit(member, alone=not self._workers.processes)
         for member in self.registry.alive():
             silent = now - (member.reported_at or member.started_at)
@@ -387,7 +394,7 @@ class Supervisor:
             if member.host and silent > limit:
                 self.registry.record_exit(member.name, -signal.SIGKILL)
                 self.registry.pop_remote_exits()
-                self._exits.record_exit(member, "lost")
+                self._exits.on_remote_exit(member, alone=False, reason="lost")
         if not self.registry.stopping and not self.registry.finished:
             self._log_fleet_loss()
 

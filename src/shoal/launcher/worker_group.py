@@ -33,6 +33,8 @@ class WorkerProcess(Protocol):
 class WorkerGroup(Protocol):
     """The workers that a supervisor starts itself. See :class:`LocalWorkerGroup`."""
 
+    spans_nodes: bool
+
     @property
     def processes(self) -> Mapping[str, WorkerProcess]: ...
     def __contains__(self, name: str) -> bool: ...
@@ -41,6 +43,7 @@ class WorkerGroup(Protocol):
     def reap(self) -> Iterator[tuple[str, int]]: ...
     def terminate(self, name: str) -> None: ...
     def kill(self, name: str) -> bool: ...
+    def exclude_node(self, name: str, training: Iterable[str]) -> bool: ...
 
 
 class LocalWorkerGroup:
@@ -48,6 +51,8 @@ class LocalWorkerGroup:
 
     The workers end themselves once ``lease`` is revoked.
     """
+
+    spans_nodes = False
 
     def __init__(
         self,
@@ -102,6 +107,10 @@ class LocalWorkerGroup:
         if name in self.processes:
             self.processes[name].kill()
             return True
+        return False
+
+    def exclude_node(self, name: str, training: Iterable[str]) -> bool:
+        """Return False, because a refused worker cannot be placed on another node."""
         return False
 
 

@@ -1,11 +1,13 @@
 """``--ray`` on real clusters of several nodes, all on this machine."""
 
+import ctypes
 import json
 import os
 import signal
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -16,6 +18,7 @@ from tests.launcher.test_multi_host import EPOCHS, SAMPLES, TRAIN
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 SECONDS = 150
+CLONE_NEWNS = 0x20000
 
 STUDY = """
 name = "line"
@@ -88,14 +91,14 @@ class Site:
 
     def add_unshared_node(self):
         """Add a node that has another file system at ``shared``."""
-        start = f"start --block --address={self.cluster.address} --num-cpus=1 --num-gpus=0"
-        script = 'mount -t tmpfs tmpfs "$0" && exec "$@" --object-store-memory=100000000'
-        command = [sys.executable, "-m", "ray.scripts.scripts", *start.split()]
-        before = len(self.cluster.global_state.node_table())
-        subprocess.Popen(["unshare", "--mount", "sh", "-c", script, self.shared, *command])
-        supervised.until(
-            lambda: len(self.cluster.global_state.node_table()) > before, "a new node", SECONDS
-        )
+
+        def add():
+            assert ctypes.CDLL(None).unshare(CLONE_NEWNS) == 0  # for this thread and its children
+            subprocess.run(["mount", "-t", "tmpfs", "tmpfs", self.shared], check=True)
+            self.cluster.add_node()
+
+        self._node_thread = ThreadPoolExecutor(1)  # a node ends with the thread that started it
+        self._node_thread.submit(add).result()
 
     def events(self, kind):
         path = self.out / "events.jsonl"
@@ -175,7 +178,7 @@ def test_unusable_nodes_are_refused(tmp_path, capfd):
         assert os.listdir(site.shared) == ["stdout"]
 
     with Site(tmp_path) as site:
-        site.write_script(supervised.TRAIN)
+        site.write_script("import os\nif 'BROKEN' in os.environ: os._exit(2)\n" + supervised.TRAIN)
         site.write_study()
         site.cluster.add_node()
         check_refused(site.run("--ray-resource=GPU=1", "train.py"), "No Ray node has CPU=1 GPU=1")
@@ -187,9 +190,12 @@ def test_unusable_nodes_are_refused(tmp_path, capfd):
         site.until_count("through", 1)
         site.add_unshared_node()
         site.until(lambda: "does not share" in str(site.events("note")))
+        broken = site.cluster.add_node(env_vars={"BROKEN": "1"})
+        site.until(lambda: "no longer used" in str(site.events("note")))
         site.cluster.add_node(wait=False)
         site.until_count("through", 2)
-        assert not site.events("worker_exited")
+        assert [row["worker"] for row in site.events("worker_exited")] == ["w1"]
+        site.cluster.remove_node(broken)
         run.terminate()
         assert run.wait(SECONDS) == 75
         site.out.rename(tmp_path / "stopped")
@@ -241,7 +247,7 @@ def test_recipe_and_failing_script(tmp_path, capfd):
             'workload = "line.py:workload"\nlocal_batch = 4\nepochs = 2\n'
             'optimizer = { name = "sgd", lr = 0.1 }\n'
         )
-        assert site.run("--workers=2:16", "recipe.toml").wait(SECONDS) == 0
+        assert site.run("--ray=auto", "--workers=2:16", "recipe.toml").wait(SECONDS) == 0
         assert site.events("finish")[0]["samples"] == 128
         site.out = site.shared / "failed"
         site.write_script("raise KeyError('typo')")

@@ -45,6 +45,8 @@ class RayProcess:
 
 
 class _State(enum.Enum):
+    """Surplus actors are released in this order."""
+
     PENDING = enum.auto()
     CHECKING = enum.auto()
     IDLE = enum.auto()
@@ -141,6 +143,13 @@ class ActorPool:
         slot.state, slot.process = _State.RUNNING, RayProcess(slot.actor)
         return slot.process
 
+    def exclude(self, node_id: str) -> None:
+        """Start no more processes on a node."""
+        self._refused_nodes.add(node_id)
+        for slot in list(self._slots):
+            if slot.state in (_State.CHECKING, _State.IDLE) and slot.node.id == node_id:
+                self._release(slot)
+
     def close(self) -> None:
         """Kill the actors and their processes."""
         for slot in list(self._slots):
@@ -205,7 +214,10 @@ class ActorPool:
             if slot.state is _State.RUNNING:
                 slot.process.code = reply
             slot.remove_marker()
+            # This call only detects the loss of an idle actor.
             slot.state, slot.call = _State.IDLE, slot.actor.find_missing.remote([])
+            if slot.node.id in self._refused_nodes:
+                self._release(slot)
 
     def _check_node(self, slot: _Slot) -> None:
         if conflict := version_conflict(versions(), slot.node.versions):

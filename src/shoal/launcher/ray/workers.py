@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import signal
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -65,6 +65,8 @@ def run_on_ray(
 class RayWorkerGroup:
     """A ``WorkerGroup`` with one actor per worker."""
 
+    spans_nodes = True
+
     def __init__(
         self,
         config: LaunchConfig,
@@ -77,6 +79,7 @@ class RayWorkerGroup:
         self._run, self._outputs = run, outputs
         self._capacity: int | None = None
         self.processes: dict[str, RayProcess] = {}
+        self._nodes: dict[str, str] = {}
 
     def __contains__(self, name: str) -> bool:
         return name in self.processes
@@ -102,6 +105,7 @@ class RayWorkerGroup:
         }
         log = rundir.log_file(config.run_dir, name)
         self.processes[name] = self._pool.start("worker_main.py", command, environment, log)
+        self._nodes[name] = node.id
         self._outputs.record("worker_placed", worker=name, host=node.address, node=node.id)
 
     def reap(self) -> Iterator[tuple[str, int]]:
@@ -118,6 +122,13 @@ class RayWorkerGroup:
         if name in self.processes:
             self.processes[name].kill()
         return name in self.processes
+
+    def exclude_node(self, name: str, training: Iterable[str]) -> bool:
+        """Stop using the node of a refused worker, unless one of the ``training`` workers is on it."""
+        if self._nodes[name] in map(self._nodes.get, training):
+            return False
+        self._pool.exclude(self._nodes[name])
+        return True
 
     def _note(self, text: str) -> None:
         self._outputs.record("note", text=text)
