@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from shoal.fleet.init import init
     from shoal.scaling import schedules
 
-_HOMES = {
+_LAZY_IMPORTS = {
     "Capped": "shoal.fleet.batch_policy",
     "Constant": "shoal.fleet.batch_policy",
     "DivergedError": "shoal.errors",
@@ -69,8 +69,8 @@ __all__ = [
 def __getattr__(name: str) -> object:
     if name in _MODULES:
         value: object = import_module(_MODULES[name])
-    elif name in _HOMES:
-        value = getattr(import_module(_HOMES[name]), name)
+    elif name in _LAZY_IMPORTS:
+        value = getattr(import_module(_LAZY_IMPORTS[name]), name)
     else:
         raise AttributeError(f"module 'shoal' has no attribute {name!r}")
     globals()[name] = value

@@ -13,7 +13,7 @@ import pytest
 from shoal.advise.advice import advise_workers
 from shoal.advise.recipe import format_recipe
 from shoal.advise.step_time import StepTime, summarize_steps
-from shoal.advise.steps import StepsPredictor, find_obstacle, select_curve
+from shoal.advise.steps import StepsPredictor, explain_unusable_curve, select_curve
 from shoal.cli import main
 from shoal.recipes.config import parse_command
 from shoal.recipes.training import open_workload, train
@@ -137,7 +137,7 @@ def test_inconclusive_study_says_what_to_run(tmp_path, advise, text, options, me
 def test_optimum_at_a_boundary_asks_to_recenter(analysis):
     edges = {("imported", 16): [SimpleNamespace(place=RangeLocation.BOUNDARY)]}
     study = replace(analysis, goals=(replace(analysis.main, edges=edges),))
-    assert "shoal study recenter" in find_obstacle(study, "imported")
+    assert "shoal study recenter" in explain_unusable_curve(study, "imported")
 
 
 @pytest.mark.slow

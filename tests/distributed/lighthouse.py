@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from shoal.testing import processes
-from shoal.testing.processes import Child, Herd, reserve_port
+from shoal.testing.processes import Child, WorkerProcesses, reserve_port
 
 
 def serve(port: int, join_timeout_ms: int) -> None:
@@ -25,7 +25,7 @@ def serve(port: int, join_timeout_ms: int) -> None:
 class Lighthouse:
     """Starts, kills and restarts a lighthouse on one port."""
 
-    def __init__(self, herd: Herd, join_timeout_ms: int = 3000):
+    def __init__(self, herd: WorkerProcesses, join_timeout_ms: int = 3000):
         self.port = reserve_port()
         self.address = f"http://127.0.0.1:{self.port}"
         self._herd = herd

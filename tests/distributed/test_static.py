@@ -14,7 +14,7 @@ import shoal
 from shoal.distributed.static import StaticWorld
 from shoal.errors import ShoalError, UsageError
 from shoal.fleet.init import _device
-from shoal.testing.processes import Child, ChildFailed, Herd, reserve_port
+from shoal.testing.processes import Child, ChildFailed, WorkerProcesses, reserve_port
 from shoal.transfer.serialization import state_hash
 from tests.distributed.toy import Toy, Trainer, rows
 
@@ -61,7 +61,7 @@ def train(
         world.close()
 
 
-def start(tmp_path: Path, herd: Herd, options: list[dict]) -> list[Child]:
+def start(tmp_path: Path, herd: WorkerProcesses, options: list[dict]) -> list[Child]:
     port = reserve_port()
     return [
         herd.start(train, tmp_path, rank, len(options), port, name=f"w{rank}", **option)
@@ -70,7 +70,7 @@ def start(tmp_path: Path, herd: Herd, options: list[dict]) -> list[Child]:
 
 
 def test_all_take_the_state_of_the_newest_checkpoint(tmp_path: Path) -> None:
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         # The state spans several broadcast chunks, and the last is partial.
         options = [{"offer": offer, "ballast": 9_000_001} for offer in (-1, 5, 5)]
         results = [child.result(60) for child in start(tmp_path, herd, options)]
@@ -82,7 +82,7 @@ def test_all_take_the_state_of_the_newest_checkpoint(tmp_path: Path) -> None:
 
 
 def test_one_leave_stops_all_workers_at_the_same_step(tmp_path: Path) -> None:
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         options = [{}, {"leave_at": 7}]
         results = [child.result(60) for child in start(tmp_path, herd, options)]
     assert [r["commits"] for r in results] == [8, 8]
@@ -90,7 +90,7 @@ def test_one_leave_stops_all_workers_at_the_same_step(tmp_path: Path) -> None:
 
 
 def test_a_lost_worker_ends_the_run_with_advice(tmp_path: Path) -> None:
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         children = start(tmp_path, herd, [{}, {"die_at": 7}])
         with pytest.raises(ChildFailed, match=r"worker was lost.*--resume"):
             children[0].result(60)
@@ -131,7 +131,7 @@ def loop(seed: int) -> dict[str, object]:
 def test_init_under_torchrun_needs_no_torchft(tmp_path: Path) -> None:
     """Two processes match one process that starts from rank 0's weights."""
     port = reserve_port()
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         children = [herd.start(train_by_init, rank, port, name=f"w{rank}") for rank in range(2)]
         results = [child.result(60) for child in children]
     alone = loop(seed=0)
@@ -142,7 +142,7 @@ def test_init_under_torchrun_needs_no_torchft(tmp_path: Path) -> None:
 
 
 def test_single_rank(tmp_path: Path) -> None:
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         (result,) = [child.result(60) for child in start(tmp_path, herd, [{}])]
     assert result["bootstraps"] == 1 and result["commits"] == 20
 
@@ -189,7 +189,7 @@ def train_until_sigterm(directory: Path, rank: int, port: int, resume: bool) -> 
 
 
 def test_sigterm_stops_all_ranks_with_a_checkpoint(tmp_path: Path) -> None:
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
 
         def launch(resume: bool) -> list[Child]:
             port = reserve_port()

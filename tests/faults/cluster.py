@@ -15,7 +15,7 @@ from shoal._support.journal import read
 from shoal.launcher.rundir import read_control
 from shoal.launcher.supervisor import Supervisor
 from shoal.testing import forked
-from shoal.testing.processes import Herd, reserve_port
+from shoal.testing.processes import WorkerProcesses, reserve_port
 from tests.faults import counting_worker
 from tests.launcher.supervised import until
 
@@ -52,7 +52,7 @@ class Cluster:
         self.first = 0
         self._port, self._options = str(7000 if hosts else reserve_port()), options
         self._script = [counting_worker.__file__, str(directory), mode, str(epochs)]
-        self.herd = Herd(directory, {"SHOAL_TOKEN": TOKEN, "OMP_NUM_THREADS": "1"})
+        self.herd = WorkerProcesses(directory, {"SHOAL_TOKEN": TOKEN, "OMP_NUM_THREADS": "1"})
         (directory / "steps").touch()
 
     def start(self, machine, *options):

@@ -236,11 +236,6 @@ def _fail_once(world: ElasticWorld, fleet: shoal.Fleet, step: int) -> None:
     fleet._session.executor.reducer._all_reduce = all_reduce
 
 
-def board_path(directory: Path) -> str:
-    """Where the board of a test lies."""
-    return str(directory / "board")
-
-
 def mlp_task() -> tuple[nn.Module, torch.optim.Optimizer, tuple[torch.Tensor, torch.Tensor]]:
     """A small classifier with BatchNorm and dropout, heavy ball, and data for it."""
     generator = torch.Generator().manual_seed(3)

@@ -17,7 +17,7 @@ from shoal._support.journal import read
 from shoal.distributed.single import SingleWorld
 from shoal.fleet.batch_policy import batch_policy
 from shoal.testing.links import Board
-from shoal.testing.processes import Child, ChildFailed, Herd
+from shoal.testing.processes import Child, ChildFailed, WorkerProcesses
 from tests.distributed.lighthouse import Lighthouse
 from tests.fleet import exact_fleet, real_fleet
 
@@ -30,7 +30,7 @@ class Run:
     """A lighthouse, a board, and workers that are started, killed and asked to leave."""
 
     def __init__(self, directory: Path, **settings: Any) -> None:
-        self.herd = Herd(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"})
+        self.herd = WorkerProcesses(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"})
         self.lighthouse = Lighthouse(self.herd)
         self.board = Board.create(
             directory / "board", workers=SLOTS, coordinator=self.lighthouse.address, ready=False
@@ -319,7 +319,7 @@ def test_the_learning_rate_is_a_function_of_state(start_run: Any) -> None:
 def test_exact_sums_give_the_same_bits_for_any_number_of_processes(tmp_path: Path) -> None:
     """1, 2, 3 and 4 processes, and a fleet with two joins and a leave: equal weights, bit for bit."""
     board, boards = str(tmp_path / "board"), {}
-    with Herd(tmp_path, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"}) as herd:
+    with WorkerProcesses(tmp_path, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"}) as herd:
         lighthouse = Lighthouse(herd)
         # Start with the largest fleet, so that consecutive fleets do not mix.
         for name in ("4", "3", "2", "1", ""):

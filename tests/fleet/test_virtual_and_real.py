@@ -11,7 +11,7 @@ import torch
 
 from shoal import VirtualEvent, VirtualWorld
 from shoal.testing.links import Board
-from shoal.testing.processes import Herd
+from shoal.testing.processes import WorkerProcesses
 from tests.distributed.lighthouse import Lighthouse
 from tests.fleet import real_fleet
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 
 def test_three_real_processes_equal_three_virtual_workers(tmp_path: Path) -> None:
-    with Herd(tmp_path, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"}) as herd:
+    with WorkerProcesses(tmp_path, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"}) as herd:
         lighthouse = Lighthouse(herd)
         path = str(tmp_path / "board")
         board = Board.create(path, workers=4, coordinator=lighthouse.address, ready=False)

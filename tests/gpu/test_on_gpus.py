@@ -31,7 +31,7 @@ from shoal.engines.verification import (
 from shoal.study.execution.device import exact_arithmetic
 from shoal.sync import EASGD, SGP, Leader, PowerSGD, SyncRule
 from shoal.testing.fleets import check_in_fleets, train_in_turn
-from shoal.testing.processes import Herd, reserve_port
+from shoal.testing.processes import WorkerProcesses, reserve_port
 from tests.engines.test_engines import curve, image_net, mlp, workload
 from tests.fleet.small_fleet import classes, classifier, train
 
@@ -205,7 +205,7 @@ def train_fixed(rank: int, port: int) -> list[float]:
 @needs_two
 def test_torchrun_replicas_are_equal(tmp_path: Path) -> None:
     port = reserve_port()
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         children = [herd.start(train_fixed, rank, port, name=f"w{rank}") for rank in range(2)]
         first, second = (child.result(300) for child in children)
     assert first == second

@@ -30,7 +30,7 @@ class FakeOutputs:
         self.rows.append((kind, fields.get("worker", fields.get("text"))))
 
 
-class Scene:
+class GroupScenario:
     """Four trained workers and their exit handler."""
 
     def __init__(self, directory, groups=2, hosts=("", "", "", ""), **more):
@@ -57,7 +57,7 @@ class Scene:
 
 
 def test_group_that_diverged_is_replaced_while_another_one_trains(tmp_path):
-    scene = Scene(tmp_path)
+    scene = GroupScenario(tmp_path)
     scene.diverge("w1", "w3")
     assert scene.end.exit_code is None
     assert not scene.registry.stopping
@@ -66,20 +66,20 @@ def test_group_that_diverged_is_replaced_while_another_one_trains(tmp_path):
 
 
 def test_divergence_of_the_last_group_fails_the_run(tmp_path):
-    scene = Scene(tmp_path)
+    scene = GroupScenario(tmp_path)
     scene.diverge("w1", "w0", "w3")
     assert scene.end.exit_code is None
     scene.diverge("w2")
     assert (scene.end.exit_code, scene.end.message) == (1, WORDS)
     assert scene.out.left_out == ["w2"], "the others' last words are not repeated at the end"
-    alone = Scene(tmp_path, groups=None)
+    alone = GroupScenario(tmp_path, groups=None)
     alone.diverge("w1")
     assert (alone.end.exit_code, alone.end.message) == (1, WORDS)
 
 
 def test_failed_run_prints_one_error(tmp_path):
     """A joiner that is asked to leave reports it only in its own log."""
-    scene = Scene(tmp_path, groups=None)
+    scene = GroupScenario(tmp_path, groups=None)
     for name, code in (("w1", USER_ERROR), ("w2", USER_ERROR), ("w0", RESUMABLE)):
         scene.exits.on_local_exit(scene.registry.record_exit(name, code), code, 0.0)
     assert (scene.end.exit_code, scene.end.message) == (2, WORDS)
@@ -87,14 +87,14 @@ def test_failed_run_prints_one_error(tmp_path):
 
 
 def test_group_divergence_counts_as_one_failure(tmp_path):
-    scene = Scene(tmp_path, max_restarts=1)
+    scene = GroupScenario(tmp_path, max_restarts=1)
     scene.diverge("w1", "w3")
     assert [kind for kind, _ in scene.out.rows] == ["worker_exited", "respawn"] * 2
 
 
 def test_repeated_divergence_exhausts_restarts(tmp_path):
     """Progress of other groups does not excuse it, because it may be a script bug."""
-    scene = Scene(tmp_path, minimum=2, max_restarts=2)
+    scene = GroupScenario(tmp_path, minimum=2, max_restarts=2)
     scene.diverge("w1", "w3")
     for commits in (30, 40):
         scene.train("w0", commits)
@@ -106,14 +106,14 @@ def test_repeated_divergence_exhausts_restarts(tmp_path):
         "note",
         "w5 is not replaced: too many failures (--max-restarts).",
     )
-    few = Scene(tmp_path, minimum=4, max_restarts=0)
+    few = GroupScenario(tmp_path, minimum=4, max_restarts=0)
     few.diverge("w1")
     assert (few.end.exit_code, few.end.message) == (1, WORDS)
 
 
 @pytest.mark.parametrize(("groups", "code"), [(2, None), (None, 1)])
 def test_remote_divergence(tmp_path, groups, code):
-    scene = Scene(tmp_path, groups=groups, hosts=("far",) * 4)
+    scene = GroupScenario(tmp_path, groups=groups, hosts=("far",) * 4)
     member = scene.registry.record_exit("x1", DIVERGED)
     assert scene.registry.another_group_trains(member) is (groups is not None)
     scene.exits.on_remote_exit(member, alone=True)
@@ -123,7 +123,7 @@ def test_remote_divergence(tmp_path, groups, code):
 @pytest.mark.parametrize("how", ["killed", "hung"])
 def test_killed_final_writer_fails_the_run(tmp_path, how):
     """The primary writes the final outputs last and may run out of memory doing so."""
-    scene = Scene(tmp_path, groups=None)
+    scene = GroupScenario(tmp_path, groups=None)
     scene.exits.on_finish("w0")
     scene.registry.finished = True
     for name, code in (("w1", 0), ("w2", -9), ("w3", 0)):

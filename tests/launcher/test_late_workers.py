@@ -62,7 +62,7 @@ def test_shrinking_dismisses_starting_workers(run, tmp_path):
     assert one.err == ""
 
 
-def test_dismissed_worker_exits_0(run, tmp_path):
+def test_unneeded_worker_exits_0(run, tmp_path):
     waits = WORKER + (
         "from shoal.errors import ResumableStop\n"
         "if link.name != 'w0':\n"

@@ -10,7 +10,7 @@ from shoal.control.failover import LEASE_VARIABLE, LOCK_FILE, is_revoked
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.weights import write_weights
 from shoal.launcher.lease import FileHeartbeat, LeaseLost, LeaseObserver, RunLease
-from shoal.testing.processes import Herd
+from shoal.testing.processes import WorkerProcesses
 
 SECONDS = 10_000.0  # long enough that only the tests renew
 
@@ -69,7 +69,7 @@ def write_model(directory):
 @pytest.mark.processes
 @pytest.mark.parametrize("write", [write_checkpoint, write_model])
 def test_worker_publishes_nothing_after_a_takeover(tmp_path, lease, write):
-    with Herd(tmp_path, {LEASE_VARIABLE: str(lease.path)}) as herd:
+    with WorkerProcesses(tmp_path, {LEASE_VARIABLE: str(lease.path)}) as herd:
         assert herd.start(write, tmp_path / "before").wait() == 0
         RunLease(tmp_path, SECONDS, lease.path).abandon()
         assert herd.start(write, tmp_path / "after").wait() == -signal.SIGKILL

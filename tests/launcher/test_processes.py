@@ -283,13 +283,13 @@ def test_below_the_minimum_and_out_of_restarts_the_run_stops_resumable(run):
 
 
 def test_rejected_or_timed_out_joiner_does_not_stop_the_run(run):
-    newcomers = WORKER + (
+    joiners = WORKER + (
         "from shoal.errors import ResumableStop, UsageError\n"
         "if link.name == 'w1':\n    raise UsageError('another model')\n"
         "if link.name == 'w2':\n    raise ResumableStop('it was not admitted')\n"
         "train()\n"
     )
-    one = run(newcomers, "--workers", "1")
+    one = run(joiners, "--workers", "1")
     one.until_at_work("w0")
     one.control("resize", workers=2)
     (note,) = one.until_events("note", 1)

@@ -202,7 +202,7 @@ def test_only_the_hung_worker_is_killed(run, tmp_path):
     }
 
 
-def test_dismissed_worker_never_joins(run):
+def test_unneeded_worker_never_joins(run):
     more = (
         "def between(epoch):\n"
         "    while epoch == 1 and not (here / 'on').exists():\n"

@@ -121,7 +121,7 @@ def test_classify_exit(fields, code, stopping, reason, replace, stop_code):
         (-1, DIVERGED, False, 1),
     ],
 )
-def test_newcomer_does_not_end_a_healthy_run(commits, code, replace, stop_code):
+def test_joiner_does_not_end_a_healthy_run(commits, code, replace, stop_code):
     ending = classify_exit(
         member(row={"commits": commits}), code, stopping=False, others_train=True
     )

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.testing.processes import Herd
+from shoal.testing.processes import WorkerProcesses
 
 
 class ParityChecker(contextlib.ExitStack):
@@ -24,7 +24,7 @@ class ParityChecker(contextlib.ExitStack):
 
         directory = self.make_directory()
         self.threads = self.enter_context(ThreadPoolExecutor(WORKERS))
-        herd = self.enter_context(Herd(directory, {"GLOO_SOCKET_IFNAME": "lo"}))
+        herd = self.enter_context(WorkerProcesses(directory, {"GLOO_SOCKET_IFNAME": "lo"}))
         self.workers = [herd.start(serve, rank, directory / "store") for rank in range(WORKERS)]
         self.callback(self.workers.clear)
         command = [sys.executable, "-m", "tests.parity.reload"]

@@ -57,3 +57,11 @@ def test_command_line_options_and_defaults():
     assert not released.keys() - current.keys()
     defaults = {name: default for name, default in released.items() if default is not None}
     assert {name: current[name] for name in defaults} == defaults
+
+
+def test_names_for_custom_worlds():
+    from shoal.world.contract import Meeting, MeetingWorld, Membership
+
+    assert {"meet", "adjourn", "settle"} <= set(dir(MeetingWorld))
+    membership = Membership(names=("w0",), ranks=(0,), token="t")
+    assert Meeting(membership=membership, notes={"w0": {}}).leaving == frozenset()

@@ -10,8 +10,8 @@ from shoal.simulation.faults import WorkerFault
 from shoal.simulation.simulate import run_cluster, simulate
 from shoal.sync import Leader, LocalSGD
 from shoal.workloads.study_workload import Workload, cross_entropy
-from tests.simulation.helpers import run as _run
-from tests.simulation.helpers import setup, tiny
+from tests.simulation.tiny_simulation import run as _run
+from tests.simulation.tiny_simulation import setup, tiny
 
 STATISTICS = 4 * (6 + 6) + 8
 """Bytes of a mean, a variance and a count."""

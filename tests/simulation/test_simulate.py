@@ -26,7 +26,7 @@ from shoal.sync import (
     LocalSGD,
     PowerSGD,
 )
-from tests.simulation.helpers import BYTES, kinds, plain_without_engine, run, setup
+from tests.simulation.tiny_simulation import BYTES, kinds, plain_without_engine, run, setup
 
 SGD = OptimizerConfig(kind="sgd", lr=0.02)
 

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from shoal.sync import Leader, SyncRule
 from shoal.testing.sync import check_rule
 from tests.launcher.supervised import Run
-from tests.simulation import helpers
+from tests.simulation import tiny_simulation
 from tests.sync import user_rule
 
 # w1 has the lower loss and moves up. w0 moves down, so that their mean differs from both.
@@ -58,7 +58,7 @@ def test_user_rule_conforms():
 @pytest.mark.parametrize("trigger", ["fixed", "total-count", "background"])
 def test_user_rule_simulates_like_the_equivalent_leader(trigger):
     def leaders(rule):
-        events = helpers.run(rule, trigger=trigger, samples=400).events
+        events = tiny_simulation.run(rule, trigger=trigger, samples=400).events
         return [event["leader"] for event in events if event["kind"] == "round"]
 
     expected = leaders(Leader(sync_every=4, pull=1.0, window=1))

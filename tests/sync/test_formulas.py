@@ -24,7 +24,7 @@ from shoal.sync import (
     Stacked,
 )
 from shoal.sync.base import Signals
-from shoal.sync.states import reseat
+from shoal.sync.states import remap_rows
 from shoal.testing.sync_task import integer_trace
 from tests.sync import reference_rules as naive
 
@@ -117,7 +117,7 @@ def test_last_downpour_worker_keeps_the_pushes_of_departed_workers() -> None:
     assert outcome.x.tolist() == [[1.0], [11.0]]
     alone = Stacked(1)
     alone.adopt(both)
-    state = reseat(outcome.state, [0])
+    state = remap_rows(outcome.state, [0])
     outcome = rule.after_step(state, outcome.x[:1] + 100.0, alone, Signals())
     assert outcome.x.tolist() == alone.server.tolist() == [[111.0]]
     for _ in range(20):

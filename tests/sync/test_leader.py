@@ -14,7 +14,7 @@ from shoal.sync.asynchronous import AsyncExchange
 from shoal.sync.base import Outcome
 from shoal.sync.leader import LeaderState
 from shoal.sync.pulling import scalings_of
-from shoal.sync.states import reseat
+from shoal.sync.states import remap_rows
 
 
 def once(rule: Leader, x: Tensor, losses: list[float], exchange: Stacked) -> Outcome[LeaderState]:
@@ -304,12 +304,12 @@ def test_bf16_on_the_wire_halves_the_bytes_and_leaves_the_leader_exact() -> None
     assert exchange.traffic.sent_bytes["broadcast"] == 2
 
 
-def test_a_newcomer_takes_its_donors_place_without_its_losses() -> None:
+def test_joiner_copies_source_state_without_losses() -> None:
     rule, exchange, x = Leader(sync_every=4, global_sync_every=4), Stacked(2), torch.zeros(2, 1)
     state = rule.init(x, exchange)
     for _ in range(3):
         state = rule.observe(state, Signals(losses=torch.tensor([0.1, 0.2])))
-    grown = reseat(state, [0, 1, 0], joined=[2])
+    grown = remap_rows(state, [0, 1, 0], joined=[2])
     assert grown.filled.tolist() == [3, 3, 0]
     assert (grown.steps, grown.since) == (3, 3)
     x = torch.tensor([[1.0], [2.0], [3.0]])

@@ -4,7 +4,7 @@ import pytest
 
 from shoal._support.journal import read
 from shoal.testing import forked
-from shoal.testing.processes import Herd
+from shoal.testing.processes import WorkerProcesses
 
 pytestmark = pytest.mark.processes
 
@@ -27,7 +27,7 @@ def test_forked_workers_are_supervised_and_replaced(tmp_path):
     script, run_dir = tmp_path / "train.py", tmp_path / "run"
     script.write_text(SCRIPT)
     options = ["--workers=2", f"--run-dir={run_dir}", "--no-report"]
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         launcher = herd.start(forked.main, ["run", *options, str(script)])
         assert launcher.wait(120) == 0, launcher.log
     rows = read(run_dir / "events.jsonl")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from shoal.testing import processes
-from shoal.testing.processes import ChildFailed, Herd
+from shoal.testing.processes import ChildFailed, WorkerProcesses
 
 pytestmark = pytest.mark.processes
 
@@ -43,7 +43,7 @@ def environment(name: str) -> str | None:
 
 
 def test_result_log_and_status(tmp_path: Path) -> None:
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         child = herd.start(doubled, 21, name="d")
         assert child.result(30) == 42
         assert child.wait(10) == 0
@@ -51,7 +51,7 @@ def test_result_log_and_status(tmp_path: Path) -> None:
 
 
 def test_an_exception_carries_its_text_and_the_log(tmp_path: Path) -> None:
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         child = herd.start(refuses)
         with pytest.raises(ChildFailed, match="no thanks"):
             child.result(30)
@@ -60,7 +60,7 @@ def test_an_exception_carries_its_text_and_the_log(tmp_path: Path) -> None:
 
 
 def test_messages_go_both_ways(tmp_path: Path) -> None:
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         child = herd.start(echoes)
         child.send({"a": 1})
         child.send([2])
@@ -71,7 +71,7 @@ def test_messages_go_both_ways(tmp_path: Path) -> None:
 
 
 def test_kill_is_seen_and_is_final(tmp_path: Path) -> None:
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         child = herd.start(sleeps)
         assert child.message(30) == child.pid
         child.kill()
@@ -81,7 +81,7 @@ def test_kill_is_seen_and_is_final(tmp_path: Path) -> None:
 
 
 def test_a_silent_child_is_a_failure(tmp_path: Path) -> None:
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         child = herd.start(sleeps)
         child.message(30)
         with pytest.raises(ChildFailed, match="timed out"):
@@ -90,7 +90,7 @@ def test_a_silent_child_is_a_failure(tmp_path: Path) -> None:
 
 
 def test_exit_status_and_environment(tmp_path: Path) -> None:
-    with Herd(tmp_path, {"SHOAL_TEST_WORD": "fish"}) as herd:
+    with WorkerProcesses(tmp_path, {"SHOAL_TEST_WORD": "fish"}) as herd:
         assert herd.start(environment, "SHOAL_TEST_WORD").result(30) == "fish"
         assert herd.start(exits).wait(30) == 75
         with pytest.raises(ValueError, match="taken"):
@@ -102,7 +102,7 @@ def imported() -> list[str]:
 
 
 def test_a_child_has_everything_imported_that_training_needs(tmp_path: Path) -> None:
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         assert herd.start(imported).result(30) == []
 
 
@@ -112,7 +112,7 @@ from shoal.testing import processes
 
 processes.PRELOAD = processes._OPTIONAL_PRELOAD = ()
 if __name__ == "__main__":
-    herd = processes.Herd(sys.argv[1])
+    herd = processes.WorkerProcesses(sys.argv[1])
     children = [herd.start(time.sleep, 300, name=name) for name in ("works", "stopped")]
     while not all(child.log_path.exists() for child in children):
         time.sleep(0.01)  # a process stopped before its first line cannot release anything

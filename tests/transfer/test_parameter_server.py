@@ -12,7 +12,7 @@ from torch import Tensor
 
 from shoal.transfer import server as weights_server
 from shoal.transfer.client import fetch
-from shoal.transfer.parameter_server import VariableClient, VariableState
+from shoal.transfer.parameter_server import ParameterServerConnection, ParameterServerState
 from shoal.transfer.serialization import TransferError
 from shoal.transfer.server import WeightServer
 from tests.transfer.faulty_server import Fault, FaultyServer
@@ -25,21 +25,21 @@ class Kept:
     """A minimal served variable."""
 
     def __init__(self) -> None:
-        self.held = VariableState(value=torch.zeros(1, 4), version=0)
+        self.held = ParameterServerState(value=torch.zeros(1, 4), version=0)
 
-    def view(self) -> VariableState:
+    def view(self) -> ParameterServerState:
         return self.held
 
     def record_pull(self, version: int) -> None:
         pass
 
     def add(self, sender: str, number: int, change: Tensor) -> int:
-        self.held = VariableState(
+        self.held = ParameterServerState(
             value=self.held.value + change, version=1, counted={sender: number}
         )
         return 1
 
-    def accept_handover(self, view: VariableState, met: int) -> None:
+    def accept_handover(self, view: ParameterServerState, met: int) -> None:
         self.held = view
 
 
@@ -61,8 +61,8 @@ def server() -> Iterator[WeightServer]:
     server.close()
 
 
-def connect(server: WeightServer | FaultyServer) -> VariableClient:
-    return VariableClient(server.address, TOKEN, wire="fp32", idle_seconds=IDLE_SECONDS)
+def connect(server: WeightServer | FaultyServer) -> ParameterServerConnection:
+    return ParameterServerConnection(server.address, TOKEN, wire="fp32", idle_seconds=IDLE_SECONDS)
 
 
 @pytest.mark.slow
@@ -87,7 +87,7 @@ def test_slow_snapshot_checksum_does_not_time_out(
 
 
 def test_a_variable_is_handed_over_whole(server: WeightServer) -> None:
-    given = VariableState(value=torch.rand(1, 4), version=3, counted={"b": 2})
+    given = ParameterServerState(value=torch.rand(1, 4), version=3, counted={"b": 2})
     with connect(server) as client:
         client.hand_over(given, met=1)
         view = client.fetch(torch.empty(1, 4))

@@ -24,7 +24,7 @@ class InconclusiveStudyError(ShoalError):
     exit_code = 3
 
 
-def find_obstacle(study: StudyAnalysis, curve: str) -> str:
+def explain_unusable_curve(study: StudyAnalysis, curve: str) -> str:
     """Explain why a curve supports no advice, or return an empty string."""
     goal = study.main
     winners = goal.winners_of(curve)
@@ -159,7 +159,9 @@ def select_curve(study: StudyAnalysis, curve: str | None = None) -> StepsPredict
     names = study.main.curves
     if curve is not None and curve not in names:
         raise UsageError(f"Unknown curve {curve!r}. The curves are {', '.join(names)}.")
-    obstacles = {name: find_obstacle(study, name) for name in ([curve] if curve else names)}
+    obstacles = {
+        name: explain_unusable_curve(study, name) for name in ([curve] if curve else names)
+    }
     reasons = [f"No advice for {name}: {text}" for name, text in obstacles.items() if text]
     usable = [StepsPredictor(study, name) for name, text in obstacles.items() if not text]
     if not usable:

@@ -15,7 +15,17 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import typer
 
-VERBS = ("run", "resize", "recipes", "study", "advise", "simulate", "reproduce", "report", "doctor")
+SUBCOMMANDS = (
+    "run",
+    "resize",
+    "recipes",
+    "study",
+    "advise",
+    "simulate",
+    "reproduce",
+    "report",
+    "doctor",
+)
 
 
 def application() -> typer.Typer:
@@ -42,7 +52,7 @@ def application() -> typer.Typer:
     ) -> None:
         """Elastic data-parallel training for PyTorch."""
 
-    for name in VERBS:
+    for name in SUBCOMMANDS:
         importlib.import_module(f"shoal.cli.{name}").register(app)
     return app
 
@@ -107,4 +117,4 @@ def _flush() -> None:
 
 
 def _subcommand(argv: list[str]) -> str:
-    return f"{argv[0]} " if argv and argv[0] in VERBS else ""
+    return f"{argv[0]} " if argv and argv[0] in SUBCOMMANDS else ""

@@ -106,13 +106,15 @@ def find_fashion_mnist(folder: str | os.PathLike[str] | None = None) -> dict[str
                 "its fashion-mnist subfolder."
             )
         return files
-    told = os.environ.get("SHOAL_DATA")
-    files = _complete(Path(told), f"SHOAL_DATA = {told}") if told else None
+    override = os.environ.get("SHOAL_DATA")
+    files = (
+        _complete(Path(override), f"SHOAL_DATA = {override}") if override else None
+    )
     for place in (DEBIAN_FOLDER, cache_folder()):
         files = files or _complete(place, str(place))
     if files is None:
         raise DataMissing(
-            f"Fashion-MNIST is not in {f'SHOAL_DATA = {told}, ' if told else ''}{DEBIAN_FOLDER} or "
+            f"Fashion-MNIST is not in {f'SHOAL_DATA = {override}, ' if override else ''}{DEBIAN_FOLDER} or "
             f"{cache_folder()}"
         )
     return files
@@ -167,7 +169,7 @@ def fetch_fashion_mnist(
     reasons: list[str] = []
     for name, way in ways:
         try:
-            with _scratch_beside(folder) as scratch:
+            with _sibling_temp_dir(folder) as scratch:
                 unpacked = way(scratch)
                 for file, path in find_fashion_mnist(unpacked).items():
                     _array(path, file)
@@ -231,7 +233,7 @@ def _from_mirror(scratch: Path, mirror: str, limit_seconds: float) -> Path:
 
 
 @contextmanager
-def _scratch_beside(folder: Path) -> Generator[Path, None, None]:
+def _sibling_temp_dir(folder: Path) -> Generator[Path, None, None]:
     """A temporary folder on the same file system, so that moving files out of it is atomic."""
     folder.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".fetch-", dir=folder.parent) as name:

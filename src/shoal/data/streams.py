@@ -35,7 +35,7 @@ from shoal.errors import UsageError
 _log = logging.getLogger(__name__)
 
 STATE_EVERY_SAMPLES = 256
-Bookmark = dict[str, Any]
+StreamPosition = dict[str, Any]
 
 
 class StreamPass:
@@ -108,7 +108,12 @@ class StreamWindow:
     """The samples of one epoch of a stream, from offset ``start`` to ``stop``."""
 
     def __init__(
-        self, settings: LoaderSettings, *, seed: int, epoch: int, saved: Bookmark | None = None
+        self,
+        settings: LoaderSettings,
+        *,
+        seed: int,
+        epoch: int,
+        saved: StreamPosition | None = None,
     ) -> None:
         self.epoch = epoch
         self.start: int = saved["offset"] if saved else 0
@@ -172,7 +177,7 @@ class StreamWindow:
         """Return the CRC of the epoch's samples before ``offset``."""
         return self._checksums[offset - self.start]
 
-    def advance(self, offset: int) -> Bookmark:
+    def advance(self, offset: int) -> StreamPosition:
         """Drop the samples before ``offset``, or all if there are fewer, and return a bookmark there."""
         while (count := self.extend(min(offset, self.stop + 1024)) - self.start) > 0:
             del self._samples[:count], self._checksums[:count]
@@ -189,7 +194,7 @@ class StreamWindow:
             "read_to": self.stop + self._has_ended,
         }
 
-    def reaches(self, bookmark: Bookmark) -> bool:
+    def reaches(self, bookmark: StreamPosition) -> bool:
         """Advance to the bookmark, and return whether the samples on the way were the same."""
         own = self.advance(bookmark["offset"])
         return all(own[key] == bookmark[key] for key in ("offset", "checksum"))
@@ -198,7 +203,7 @@ class StreamWindow:
         self._pass.close()
 
 
-def open_window(settings: LoaderSettings, bookmark: Bookmark, *, seed: int) -> StreamWindow:
+def open_window(settings: LoaderSettings, bookmark: StreamPosition, *, seed: int) -> StreamWindow:
     """Open a stream at a bookmark, or raise UsageError if it now has other samples before that."""
     stream, epoch = settings.dataset, bookmark["epoch"]
     initial = None

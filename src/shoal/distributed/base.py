@@ -99,11 +99,11 @@ class Work(Protocol):
 
 
 # JSON metadata that a worker shares at a sync point.
-Note = Mapping[str, object]
+SyncMetadata = Mapping[str, object]
 
 
 @dataclass(frozen=True)
-class Meeting:
+class SyncPoint:
     """The result of a sync point.
 
     Attributes:
@@ -113,7 +113,7 @@ class Meeting:
     """
 
     membership: Membership
-    notes: Mapping[str, Note]
+    notes: Mapping[str, SyncMetadata]
     leaving: frozenset[str] = frozenset()
 
 
@@ -183,7 +183,7 @@ class World(Protocol):
         ...
 
 
-class MeetingWorld(World, Protocol):
+class SyncPointWorld(World, Protocol):
     """A world whose workers train independently between sync points.
 
     A sync point is an exchange that starts with an all-gather of metadata::
@@ -193,7 +193,7 @@ class MeetingWorld(World, Protocol):
         world.adjourn()              # or world.settle(None) after a failure
     """
 
-    def meet(self, note: Note, *, shrink_only: bool = False) -> Meeting:
+    def meet(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
         """Begin a sync point: like :meth:`World.start_step`, but also all-gather ``note``."""
         ...
 

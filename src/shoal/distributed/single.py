@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
-from shoal.distributed.base import Change, Meeting, Membership, Note, StateHolder
+from shoal.distributed.base import Change, Membership, StateHolder, SyncMetadata, SyncPoint
 from shoal.errors import ShoalError
 
 
@@ -21,7 +21,7 @@ DONE = CompletedWork()
 
 
 class SingleWorld:
-    """The ``MeetingWorld`` that :func:`shoal.init` uses without a launcher."""
+    """The ``SyncPointWorld`` that :func:`shoal.init` uses without a launcher."""
 
     def __init__(self, name: str = "alone", *, started: bool = False) -> None:
         self._membership = Membership(names=(name,), ranks=(0,), token=name)
@@ -61,10 +61,10 @@ class SingleWorld:
     def settle(self, flags: Tensor | None) -> None:
         self._left = self._leaving
 
-    def meet(self, note: Note, *, shrink_only: bool = False) -> Meeting:
+    def meet(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
         membership = self.start_step(shrink_only=shrink_only)
         leaving = frozenset(membership.names if self._leaving else ())
-        return Meeting(membership, {membership.names[0]: note}, leaving)
+        return SyncPoint(membership, {membership.names[0]: note}, leaving)
 
     def adjourn(self) -> None:
         self.settle(None)

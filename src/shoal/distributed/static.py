@@ -21,11 +21,11 @@ from torch import Tensor
 
 from shoal.distributed.base import (
     Change,
-    Meeting,
     Membership,
-    Note,
     Position,
     StateHolder,
+    SyncMetadata,
+    SyncPoint,
     Work,
     receive_on_host,
     send_from_host,
@@ -39,7 +39,7 @@ _VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 
 class StaticWorld:
-    """A ``MeetingWorld`` of all ranks of a process group.
+    """A ``SyncPointWorld`` of all ranks of a process group.
 
     If one worker leaves, all stop. A lost worker raises ``ShoalError`` on the others.
 
@@ -129,7 +129,7 @@ class StaticWorld:
         group = self._group if tensor.device.type == self._device.type else self._host
         return _start_work(lambda: dist.all_reduce(tensor, group=group, async_op=True))
 
-    def meet(self, note: Note, *, shrink_only: bool = False) -> Meeting:
+    def meet(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
         membership = self.start_step(shrink_only=shrink_only)
         message = json.dumps({"note": dict(note), "leaving": self._leave}).encode()
         try:
@@ -139,7 +139,7 @@ class StaticWorld:
         self._stop_flag = float(any(one["leaving"] for one in gathered))
         notes = {name: one["note"] for name, one in zip(membership.names, gathered, strict=True)}
         leaving = frozenset(membership.names if self._stop_flag else ())
-        return Meeting(membership, notes, leaving)
+        return SyncPoint(membership, notes, leaving)
 
     def adjourn(self) -> None:
         self.settle(torch.tensor([self._stop_flag]))

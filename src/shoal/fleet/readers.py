@@ -27,7 +27,7 @@ from shoal.data.order import MAX_SAMPLES
 from shoal.data.randomness import SampleRandomness, sample_seed
 from shoal.data.reading import IndexRequest, Request
 from shoal.data.sources import Collate, source_of
-from shoal.data.streams import Bookmark, StreamPass, StreamWindow, open_window
+from shoal.data.streams import StreamPass, StreamPosition, StreamWindow, open_window
 from shoal.errors import UsageError
 from shoal.fleet.fingerprint import fingerprint_dataset, fingerprints_match
 from shoal.fleet.progress import TrainingProgress
@@ -240,7 +240,7 @@ class StreamReader(EpochReader):
     def _seek(self) -> StreamWindow:
         """Move to the run's bookmark, which jumps when this worker loads a state."""
         progress, window = self.progress, self._window
-        bookmark: Bookmark = progress.data
+        bookmark: StreamPosition = progress.data
         if bookmark.get("epoch") != progress.epoch or "offset" not in bookmark:
             bookmark = {"epoch": progress.epoch, "offset": 0, "checksum": 0, "saved": None}
         if window and window.epoch == progress.epoch and window.reaches(bookmark):
@@ -255,8 +255,8 @@ class StreamReader(EpochReader):
     def _repeat_last_epoch_end(self) -> None:
         """Leave a stateful stream as the last epoch left it, since the next pass may continue from there."""
         settings, progress, last = self.settings, self.progress, self.progress.data
-        starts_afresh = settings.num_workers or hasattr(settings.dataset, "set_epoch")
-        if starts_afresh or not last.get("saved") or last["epoch"] != progress.epoch - 1:
+        restarts_each_epoch = settings.num_workers or hasattr(settings.dataset, "set_epoch")
+        if restarts_each_epoch or not last.get("saved") or last["epoch"] != progress.epoch - 1:
             return
         if self.next_epoch < progress.epoch:
             self.close()

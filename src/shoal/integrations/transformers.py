@@ -175,7 +175,7 @@ class ShoalTrainer(Trainer):
                 if run.position.steps:
                     with fleet.long_operation():
                         self._call_event("on_epoch_end")
-                    self._obey_control()
+                    self._apply_trainer_control()
         self._follow_fleet()
 
     def _run_step(self, step: TrainingStep) -> None:
@@ -216,7 +216,7 @@ class ShoalTrainer(Trainer):
         self._call_event("on_step_end")
         if state.global_step >= state.max_steps and not args.num_train_epochs % 1:
             self.control.should_training_stop = False  # The fleet knows the end exactly.
-        self._obey_control()
+        self._apply_trainer_control()
 
     def _update_max_steps(self) -> None:
         """Predict the step count of a run whose length is in epochs, for the current workers."""
@@ -253,7 +253,7 @@ class ShoalTrainer(Trainer):
     def _call_event(self, event: str) -> None:
         self.control = getattr(self.callback_handler, event)(self.args, self.state, self.control)
 
-    def _obey_control(self) -> None:
+    def _apply_trainer_control(self) -> None:
         """Log, evaluate, save and stop, as the callbacks have asked."""
         run, control, (norm, lr) = self._run, self.control, self._last_update
         if control.should_log or control.should_evaluate or control.should_save:

@@ -181,7 +181,7 @@ class ExitHandler:
             self._fail_after_finish(member, decision)
         elif decision.replace and not stopping:
             is_repeated = self._is_repeated_error(member, error)
-            self._replace(member, decision, now, is_hopeless=is_repeated and not others_train)
+            self._replace(member, decision, now, is_unrecoverable=is_repeated and not others_train)
         elif decision.reason == "user-error" and self._workers.exclude_node(member.name, training):
             text = f"The node of {member.name} is no longer used: {last_line(log)}"
             self._outputs.record("note", text=text)
@@ -319,10 +319,10 @@ class ExitHandler:
         now: float,
         why: str = "",
         *,
-        is_hopeless: bool = False,
+        is_unrecoverable: bool = False,
     ) -> None:
         registry, config = self._registry, self._config
-        give_up = is_hopeless or self._policy.is_script_broken(
+        give_up = is_unrecoverable or self._policy.is_script_broken(
             by_exception=decision.is_crash, ever_committed=registry.ever_committed
         )
         self._max_commits = max([self._max_commits, *(m.commits for m in registry.members())])

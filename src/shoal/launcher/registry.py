@@ -352,17 +352,17 @@ class WorkerRegistry:
                 self._notify()
             end = self._clock() + seconds
             group = 0 if member is None else member.group or 0
-            while not (self._is_open(group) or self.stopping or self._is_dismissed(member)):
+            while not (self._is_open(group) or self.stopping or self._is_unneeded(member)):
                 left = end - self._clock()
                 if left <= 0:
                     break
                 self._changed.wait(min(0.5, left))
-            return self._is_open(group) and not self._is_dismissed(member)
+            return self._is_open(group) and not self._is_unneeded(member)
 
-    def is_dismissed(self, name: str) -> bool:
+    def is_unneeded(self, name: str) -> bool:
         """Return whether a worker became unnecessary before it trained."""
         with self._changed:
-            return self._is_dismissed(self._members.get(name))
+            return self._is_unneeded(self._members.get(name))
 
     def record_join_requests(self, name: str, join_requests: int) -> None:
         """Record a worker's cumulative number of join requests."""
@@ -556,7 +556,7 @@ class WorkerRegistry:
                 "trained": self.finished or any(self._is_trained(m) for m in others),
                 "leave": member is None or member.leave_requested_at is not None,
                 "stopping": self.stopping,
-                "turned_back": self._is_dismissed(member),
+                "turned_back": self._is_unneeded(member),
                 "mark_step": self._report_triggers[0],
                 "mark_samples": self._report_triggers[1],
                 "coordinator": lighthouse or self.coordinator,
@@ -640,7 +640,7 @@ class WorkerRegistry:
             not member.host or member.closed or silent < REMOTE_SILENCE_SECONDS * self.timeout_scale
         )
 
-    def _is_dismissed(self, member: WorkerRecord | None) -> bool:
+    def _is_unneeded(self, member: WorkerRecord | None) -> bool:
         if member is None or member.leave_requested_at is None or self.stopping:
             return False
         return member.commits <= 0

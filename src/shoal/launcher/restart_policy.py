@@ -155,19 +155,19 @@ def classify_exit(
         return ExitDecision(reason="diverged", replace=not stopping)
     if code == DIVERGED:
         return ExitDecision(reason="diverged", stop_code=FAILURE)
-    newcomer = others_train and member.commits <= 0
+    is_joiner = others_train and member.commits <= 0
     if stopping and code != USER_ERROR:
         return ExitDecision(
             reason="stopped" if code in (SUCCESS, RESUMABLE, -signal.SIGTERM) else "crash"
         )
     if code == USER_ERROR:
-        return ExitDecision(reason="user-error", stop_code=None if newcomer else USER_ERROR)
+        return ExitDecision(reason="user-error", stop_code=None if is_joiner else USER_ERROR)
     if code == SUCCESS:
         return ExitDecision(reason="finished" if member.leave_requested_at is None else "left")
     if member.leave_requested_at is not None and code in (RESUMABLE, -signal.SIGTERM):
         return ExitDecision(reason="left")
     if code == RESUMABLE:
-        replace = newcomer or (spans_nodes and others_train)
+        replace = is_joiner or (spans_nodes and others_train)
         return ExitDecision(
             reason="resumable", replace=replace, stop_code=None if replace else RESUMABLE
         )

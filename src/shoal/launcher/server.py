@@ -42,7 +42,7 @@ class CoordinationHandlers:
             "rows": lambda _body: {"rows": self._store.rows()},
             "lease": self._lease,
             "drew": self._drew,
-            "settle": self._settle,
+            "settle": self._commit_samples,
             "account": lambda _body: self._account(),
             "mark": lambda _body: self._mark(),
             "restore": self._restore,
@@ -86,7 +86,7 @@ class CoordinationHandlers:
             leases.record_drawn(name, drawn)
         return {}
 
-    def _settle(self, body: ConfigTable) -> Reply:
+    def _commit_samples(self, body: ConfigTable) -> Reply:
         name, drawn = self._live_worker(body), body.require("drawn", int)
         with self._store.leases_of(name) as leases:
             leases.commit(name, drawn)
@@ -162,7 +162,7 @@ class ControlHandlers:
     def _ready(self, body: ConfigTable) -> Reply:
         name = _short_string(body, "name")
         is_open = self._registry.wait_ready(name, WATCH_SECONDS)
-        stopping = self._registry.stopping or self._registry.is_dismissed(name)
+        stopping = self._registry.stopping or self._registry.is_unneeded(name)
         return {"open": is_open, "stopping": stopping}
 
     def _announce(self, body: ConfigTable) -> Reply:

@@ -50,7 +50,7 @@ def expected_exit_code(error: BaseException) -> int | None:
     return None
 
 
-def was_dismissed() -> bool:
+def was_unneeded() -> bool:
     """Ask the supervisor whether this worker became unnecessary before it trained."""
     try:
         from shoal.control.client import ControlClient
@@ -132,7 +132,7 @@ def main(script: str, arguments: list[str]) -> int:
             trace = strip_launcher_frames(error.__traceback__)
             traceback.print_exception(type(error), error, trace)
             return 1
-        if status == RESUMABLE and was_dismissed():
+        if status == RESUMABLE and was_unneeded():
             print(
                 "shoal: This worker is no longer needed and exits without training.",
                 file=sys.stderr,

@@ -25,7 +25,7 @@ from shoal.simulation.triggers import forecast_rule
 from shoal.sync.asynchronous import AsyncExchange, check_supports_async, sync_with_server
 from shoal.sync.base import Outcome, Signals, SyncRule
 from shoal.sync.policies import apply_policies, merge_momentum
-from shoal.sync.states import reseat
+from shoal.sync.states import remap_rows
 from shoal.sync.traffic import SCORE_BYTES, TransferRecord
 
 
@@ -61,7 +61,7 @@ class AsyncScheduler(ABC):
         whole = self.rule.init(cluster.x, self.exchange, cluster.stack.shapes)
         self._renew_exchange(count=False)
         self.states: dict[int, Any] = {
-            member.number: reseat(whole, [row]) for row, member in enumerate(cluster.members)
+            member.number: remap_rows(whole, [row]) for row, member in enumerate(cluster.members)
         }
         self.signals: dict[int, Signals] = {}
         self.scheduled: dict[int, ScheduledSteps] = {}
@@ -217,7 +217,7 @@ class AsyncScheduler(ABC):
             cluster.record.formula_bytes += timing.formula_bytes
             member.record.exchanging += timing.exchanging[member.number]
             member.ready = timing.ends[member.number]
-            self.states[member.number] = reseat(self.states[donor.number], [0], joined=[0])
+            self.states[member.number] = remap_rows(self.states[donor.number], [0], joined=[0])
             self.published[member.number] = cluster.x[index].clone()
             if donor.number in self.signals:
                 self.signals[member.number] = self.signals[donor.number]

@@ -27,7 +27,7 @@ from shoal.simulation.triggers import (
 from shoal.sync.base import Outcome, ScoreName, Signals
 from shoal.sync.policies import AuxiliaryState, apply_policies
 from shoal.sync.stacked import Stacked
-from shoal.sync.states import reseat
+from shoal.sync.states import remap_rows
 from shoal.sync.traffic import TransferRecord
 
 
@@ -158,7 +158,7 @@ class SynchronousScheduler:
             self._rest()
         elif resting:
             x = cluster.x[resting]
-            outcome = rule.rest(reseat(self.state, resting), x, self._exchange_of(resting))
+            outcome = rule.rest(remap_rows(self.state, resting), x, self._exchange_of(resting))
             cluster.x[resting] = outcome.x
 
     def _reduce(self, work: Sequence[WorkerSteps]) -> None:
@@ -324,7 +324,7 @@ class SynchronousScheduler:
         rows = cluster.add(event, donor, cluster.now)
         size = cluster.stack.snapshot_bytes
         indices = [*range(old), *([donor] * len(rows))]
-        self.state = reseat(self.state, indices, joined=rows)
+        self.state = remap_rows(self.state, indices, joined=rows)
         self._slow = {name: value[indices] for name, value in self._slow.items()}
         self._renew_exchange()
         for row in rows:
@@ -341,7 +341,7 @@ class SynchronousScheduler:
         stay = self.cluster.remove(rows, how)
         if stay:
             self._slow = {name: value[stay] for name, value in self._slow.items()}
-            self.state = reseat(self.state, stay)
+            self.state = remap_rows(self.state, stay)
             if self._last is not None:
                 self._last = self._last[stay]
             if self._counts is not None:

@@ -78,8 +78,8 @@ class ArchiveColumns:
 
     @property
     def nbytes(self) -> int:
-        fetch_arrays = [self.step, self.first, self.trial, *self.metrics.values()]
-        return sum(array.nbytes for array in [*fetch_arrays, *self.parameters.values()])
+        arrays = [self.step, self.first, self.trial, *self.metrics.values()]
+        return sum(array.nbytes for array in [*arrays, *self.parameters.values()])
 
     def taken(
         self, search: int, first_n_complete: int | None, where: Mapping[str, float]

@@ -108,19 +108,19 @@ class StudyDirectory:
 
     def engine_of(self, curve: str, global_batch: int, place: str = "") -> dict[str, object] | None:
         """Return the recorded engine choice, if any. ``place`` selects a kind of machine."""
-        return _read(self._engine_note(curve, global_batch, place))
+        return _read(self._engine_choice_path(curve, global_batch, place))
 
     def write_engine(
         self, curve: str, global_batch: int, content: Mapping[str, object], place: str = ""
     ) -> dict[str, object]:
         """Record an engine choice unless one exists, and return the recorded choice."""
         self.engines.mkdir(parents=True, exist_ok=True)
-        _create_exclusive(self._engine_note(curve, global_batch, place), content)
+        _create_exclusive(self._engine_choice_path(curve, global_batch, place), content)
         noted = self.engine_of(curve, global_batch, place)
         assert noted is not None
         return noted
 
-    def _engine_note(self, curve: str, global_batch: int, place: str) -> Path:
+    def _engine_choice_path(self, curve: str, global_batch: int, place: str) -> Path:
         return self.engines / f"{curve}-b{global_batch}{place and '.'}{place}.json"
 
 

@@ -18,7 +18,7 @@ from shoal.sync.registry import RULES, ShippedRule, by_name
 from shoal.sync.sgp import SGP
 from shoal.sync.slowmo import SlowMo
 from shoal.sync.stacked import Stacked
-from shoal.sync.states import reseat
+from shoal.sync.states import remap_rows, reseat
 
 __all__ = [
     "BMUF",
@@ -47,5 +47,6 @@ __all__ = [
     "SyncRule",
     "by_name",
     "pull_scalings",
+    "remap_rows",
     "reseat",
 ]

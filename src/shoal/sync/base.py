@@ -328,7 +328,7 @@ class SyncRule(ABC, Generic[StateT]):
         """Adjust the weights and state of joining workers.
 
         ``rows`` lists the local rows that joined. They already hold their donors' weights, and their
-        state has been through :func:`~shoal.sync.states.reseat`.
+        state has been through :func:`~shoal.sync.states.remap_rows`.
         """
         return x, state
 

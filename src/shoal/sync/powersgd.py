@@ -12,7 +12,7 @@ from torch import Size, Tensor
 from shoal.errors import UsageError
 from shoal.scaling.checks import flag, number_in, whole_number
 from shoal.sync.base import Exchange, Signals, SyncRule
-from shoal.sync.states import BESIDE_WEIGHTS, PER_ROW_FROM_ZERO, Counters
+from shoal.sync.states import ON_WEIGHTS_DEVICE, PER_ROW_FROM_ZERO, Counters
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -26,7 +26,7 @@ class PowerSGDState(Counters):
     """
 
     layout: Tensor
-    factors: Tensor = field(metadata=BESIDE_WEIGHTS)
+    factors: Tensor = field(metadata=ON_WEIGHTS_DEVICE)
     errors: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
 
 

@@ -10,7 +10,7 @@ from torch import Size, Tensor
 
 from shoal.scaling.checks import whole_number
 from shoal.sync.base import Exchange, Outcome, Signals, SyncRule
-from shoal.sync.states import BESIDE_WEIGHTS, PER_ROW, PER_ROW_FROM_ZERO, Counters
+from shoal.sync.states import ON_WEIGHTS_DEVICE, PER_ROW, PER_ROW_FROM_ZERO, Counters
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -18,7 +18,7 @@ class SGPState(Counters):
     """Push-sum state: the ``[rows, 1]`` weight w minus 1, and the weights after the last round."""
 
     rounds: int = 0
-    surplus: Tensor = field(metadata=PER_ROW_FROM_ZERO | BESIDE_WEIGHTS)
+    surplus: Tensor = field(metadata=PER_ROW_FROM_ZERO | ON_WEIGHTS_DEVICE)
     mixed: Tensor = field(metadata=PER_ROW)
 
 

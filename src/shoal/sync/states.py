@@ -43,11 +43,13 @@ PER_ROW = {"rows": "copy"}
 PER_ROW_FROM_ZERO = {"rows": "zero"}
 """Field metadata: one entry per local row. A joiner starts from zero."""
 
-BESIDE_WEIGHTS = {"lies": "beside weights"}
+ON_WEIGHTS_DEVICE = {"lies": "beside weights"}
 """Field metadata: keep this tensor on the weights' device although its size differs."""
 
 
-def reseat(state: DataclassT, rows: Sequence[int], *, joined: Collection[int] = ()) -> DataclassT:
+def remap_rows(
+    state: DataclassT, rows: Sequence[int], *, joined: Collection[int] = ()
+) -> DataclassT:
     """Rearrange the per-row fields of a state after a membership change.
 
     New row i takes old row ``rows[i]``, which is the donor for the new rows listed in ``joined``. Shared
@@ -56,7 +58,7 @@ def reseat(state: DataclassT, rows: Sequence[int], *, joined: Collection[int] = 
     Example:
         >>> from shoal.sync.lookahead import LookaheadState
         >>> state = LookaheadState(slow=torch.tensor([[1.0], [2.0]]))
-        >>> reseat(state, [1, 1, 0], joined=[1]).slow.tolist()
+        >>> remap_rows(state, [1, 1, 0], joined=[1]).slow.tolist()
         [[2.0], [2.0], [1.0]]
     """
     changes: dict[str, Tensor] = {}
@@ -114,3 +116,7 @@ def from_values(
             if name in expected
         }
     )
+
+
+# Released names.
+reseat, BESIDE_WEIGHTS = remap_rows, ON_WEIGHTS_DEVICE

@@ -27,7 +27,7 @@ from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.sync.base import SyncRule
 from shoal.testing.links import Board, BoardLink
-from shoal.testing.processes import Herd, reserve_port
+from shoal.testing.processes import WorkerProcesses, reserve_port
 from shoal.testing.sync_processes import coordinate
 
 WORKERS, LEAVER, JOINER = 3, 1, 2
@@ -147,7 +147,7 @@ def check_in_fleets(
         ChildFailed: A process failed.
     """
     files = [directory / f"fleets{slot}.pt" for slot in range(WORKERS)]
-    with Herd(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"}) as herd:
+    with WorkerProcesses(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"}) as herd:
         # Separate lighthouses keep consecutive fleets from mixing.
         ports = [reserve_port() for _ in rules]
         addresses = herd.start(coordinate, ports, name="coordinator").message(60)

@@ -7,7 +7,7 @@ fork::
         processes.tell({"pid": os.getpid()})
         return steps * 2
 
-    with processes.Herd(tmp_path) as herd:
+    with processes.WorkerProcesses(tmp_path) as herd:
         child = herd.start(worker, 3, name="w0")
         child.message(timeout=10)  # {"pid": ...}
         child.result(timeout=10)   # 6
@@ -84,13 +84,13 @@ def _wait_for_server() -> None:
 
 def tell(message: object) -> None:
     """Send a picklable message from a child to :meth:`Child.message`."""
-    assert _pipe is not None, "tell() works only in a process started by a Herd"
+    assert _pipe is not None, "tell() works only in a process started by WorkerProcesses"
     _pipe.send(("message", message))
 
 
 def hear(timeout: float | None = None) -> object:
     """Receive a message from :meth:`Child.send`, or raise TimeoutError after ``timeout`` seconds."""
-    assert _pipe is not None, "hear() works only in a process started by a Herd"
+    assert _pipe is not None, "hear() works only in a process started by WorkerProcesses"
     if not _pipe.poll(timeout):
         raise TimeoutError(f"No message from the test within {timeout} s.")
     return _pipe.recv()
@@ -152,7 +152,7 @@ def _exit_code(code: object) -> int:
 
 
 class Child:
-    """One process started by a :class:`Herd`."""
+    """One process started by :class:`WorkerProcesses`."""
 
     def __init__(self, name: str, process: ForkServerProcess, pipe: Connection, log: Path):
         self.name = name
@@ -270,7 +270,7 @@ class Child:
         return f"\n--- end of {self.log_path.name}:\n" + "\n".join(self.log.splitlines()[-lines:])
 
 
-class Herd:
+class WorkerProcesses:
     """Starts child processes and kills them on exit.
 
     Args:
@@ -317,7 +317,7 @@ class Herd:
         for child in self.children:
             child.kill()
 
-    def __enter__(self) -> Herd:
+    def __enter__(self) -> WorkerProcesses:
         return self
 
     def __exit__(
@@ -342,3 +342,6 @@ def reserve_port() -> int:
     if sys.platform != "linux":
         reserved.close()
     return port
+
+
+Herd = WorkerProcesses  # the released name

@@ -24,7 +24,7 @@ from torch import Tensor
 from shoal.errors import UsageError
 from shoal.sync.base import Exchange, SyncRule
 from shoal.sync.stacked import Stacked
-from shoal.sync.states import reseat
+from shoal.sync.states import remap_rows
 from shoal.testing.lockstep import in_lockstep
 from shoal.testing.sync_formulas import FORMULAS
 from shoal.testing.sync_task import (
@@ -282,7 +282,7 @@ def check_joins(rule: SyncRule[StateT], workers: int) -> None:
         before = place.x.shape[0]
         joined = tuple(range(before, now))
         rows = [rank if rank < before else 0 for rank in range(now)]
-        state = reseat(place.state, rows, joined=joined)
+        state = remap_rows(place.state, rows, joined=joined)
         _require(
             (state.steps, state.since) == (place.state.steps, place.state.since),
             rule,

@@ -33,7 +33,7 @@ from shoal.sync.stacked import Stacked
 from shoal.sync.traffic import TrafficLog
 from shoal.testing import processes
 from shoal.testing.links import Board, BoardLink
-from shoal.testing.processes import Child, ChildFailed, Herd, reserve_port
+from shoal.testing.processes import Child, ChildFailed, WorkerProcesses, reserve_port
 from shoal.testing.sync_jobs import Job, Trains
 from shoal.testing.sync_task import LAYOUT, Place, Task, run
 
@@ -137,7 +137,7 @@ class _RoundWorker:
             sync_point,
             transport=self._transport,
             server_state=self._server_state,
-            newcomers=frozenset(),
+            joiners=frozenset(),
             wire="full",
             traffic=self._traffic,
             key=str(self._holder.meetings),
@@ -239,7 +239,7 @@ def launch(
     port = reserve_port()
     board = directory / "board"
     files = [directory / f"w{slot}.pt" for slot in range(workers)]
-    with Herd(directory, {"OMP_NUM_THREADS": "1"}) as herd:
+    with WorkerProcesses(directory, {"OMP_NUM_THREADS": "1"}) as herd:
         addresses = herd.start(coordinate, [port], name="coordinator").message(60)
         assert isinstance(addresses, list)
         Board.create(board, workers=workers, coordinator=str(addresses[0]))

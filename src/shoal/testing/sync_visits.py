@@ -29,7 +29,7 @@ from shoal.fleet.step.buffers import RunningStatistics
 from shoal.sync.asynchronous import AsyncExchange, sync_with_server
 from shoal.sync.base import SyncRule
 from shoal.sync.stacked import Stacked
-from shoal.sync.states import reseat
+from shoal.sync.states import remap_rows
 from shoal.testing.links import BoardLink
 from shoal.testing.sync_jobs import Job
 from shoal.testing.sync_processes import SUM_TOLERANCE, Holder, launch
@@ -81,7 +81,7 @@ class _ParameterServerWorker:
             rounds, self._transport, _EmptyStore(), name, self._world.secret, idle_seconds=10.0
         )
         exchange = self._begin_sync(rounds, client)
-        rounds.admit(exchange, exchange.newcomers, is_new=True)
+        rounds.admit(exchange, exchange.joiners, is_new=True)
         client.meet(exchange)
         first = rounds.server_state.value
         self._end_sync(exchange)
@@ -107,8 +107,8 @@ class _ParameterServerWorker:
     def _begin_sync(self, rounds: SyncDriver, client: ParameterServerClient) -> FleetExchange:
         sync_point = self._world.meet({**rounds.metadata(), **client.metadata()})
         is_first = rounds.server_state.value is None
-        newcomers = frozenset(sync_point.membership.names if is_first else ())
-        return rounds.exchange(sync_point, newcomers, str(self._holder.meetings))
+        joiners = frozenset(sync_point.membership.names if is_first else ())
+        return rounds.exchange(sync_point, joiners, str(self._holder.meetings))
 
     def _end_sync(self, exchange: FleetExchange) -> None:
         exchange.needs_confirmation = True
@@ -195,7 +195,7 @@ def _check(job: Job, parts: Sequence[Mapping[str, Any]]) -> None:
 
     def live(rank: int) -> None:
         try:
-            own = reseat(state, [rank])
+            own = remap_rows(state, [rank])
             _replay_worker(job, task, own, x[rank : rank + 1], rank, past, parts)
         except Exception as error:
             failures.append(error)

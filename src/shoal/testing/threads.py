@@ -160,7 +160,7 @@ class ThreadWorld:
 
     def all_reduce(self, tensor: Tensor) -> _Sum:
         """Sum over the members, in rank order."""
-        assert self._open, "a reduction comes between start_step and settle"
+        assert self._open, "Call start_step() before all_reduce()."
         script, exchange = self._meeting.script, self._meeting.exchange
         if script.kills.get(self.number, exchange + 1) <= exchange:
             raise Over("killed")
@@ -185,7 +185,7 @@ class ThreadWorld:
             slots[self._membership.ranks[0]] = 1.0
 
     def settle(self, flags: Tensor | None) -> None:
-        assert self._open and self._membership is not None, "settle() ends what start_step() began"
+        assert self._open and self._membership is not None, "Call start_step() before settle()."
         self._open = False
         if flags is None:
             return

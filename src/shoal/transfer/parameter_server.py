@@ -41,7 +41,7 @@ _PAUSE_SECONDS = 0.02
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class VariableState:
+class ParameterServerState:
     """A read-only version of the variable.
 
     Attributes:
@@ -54,14 +54,14 @@ class VariableState:
     counted: Mapping[str, int] = field(default_factory=dict[str, int])
 
 
-class VariableMoved(Exception):
+class PrimaryChanged(Exception):
     """Another worker is now the primary."""
 
 
-class ServedVariable(Protocol):
+class ParameterServerBackend(Protocol):
     """The variable behind the routes. Its methods are called from server threads."""
 
-    def view(self) -> VariableState | None:
+    def view(self) -> ParameterServerState | None:
         """Return the current state, or None if there is none."""
         ...
 
@@ -70,14 +70,14 @@ class ServedVariable(Protocol):
         ...
 
     def add(self, sender: str, number: int, change: Tensor, /) -> int:
-        """Apply an update at most once and return the update count, or raise ``VariableMoved``."""
+        """Apply an update at most once and return the update count, or raise ``PrimaryChanged``."""
         ...
 
-    def accept_handover(self, view: VariableState, met: int) -> None:
+    def accept_handover(self, view: ParameterServerState, met: int) -> None:
         """Take over from a leaving primary that has seen ``met`` sync points.
 
         Raises:
-            VariableMoved: A later sync point has already chosen another primary.
+            PrimaryChanged: A later sync point has already chosen another primary.
         """
         ...
 
@@ -99,18 +99,18 @@ def checksum(flat: TensorBytes) -> str:
     return str(flat.checksum(0, flat.length_bytes))
 
 
-def state_to_headers(view: VariableState) -> dict[str, str]:
+def state_to_headers(view: ParameterServerState) -> dict[str, str]:
     counted = json.dumps(dict(view.counted), separators=(",", ":"))
     return {"Shoal-Visits": str(view.version), "Shoal-Counted": counted}
 
 
-def state_from_headers(value: Tensor, headers: Mapping[str, str]) -> VariableState:
+def state_from_headers(value: Tensor, headers: Mapping[str, str]) -> ParameterServerState:
     """Invert :func:`state_to_headers`, given lowercase header names."""
     version, counted = int(headers["shoal-visits"]), json.loads(headers["shoal-counted"])
-    return VariableState(value=value, version=version, counted=counted)
+    return ParameterServerState(value=value, version=version, counted=counted)
 
 
-class VariableClient:
+class ParameterServerConnection:
     """A reconnecting client of a served variable. Failed requests raise ``TransferError``.
 
     Attributes:
@@ -125,10 +125,10 @@ class VariableClient:
         self.pushed_bytes = self.fetched_bytes = 0
         self.socket = SocketBytes()
 
-    def fetch(self, like: Tensor) -> VariableState:
+    def fetch(self, like: Tensor) -> ParameterServerState:
         """Pull the variable, with the shape, dtype and device of ``like``."""
 
-        def receive(connection: StreamingConnection) -> VariableState:
+        def receive(connection: StreamingConnection) -> ParameterServerState:
             head = connection.get(PATH, {"Shoal-Wire": self._wire})
             self._require(connection, head)
             received = allocate_wire_buffer(like, self._wire)
@@ -154,8 +154,8 @@ class VariableClient:
         named = {"Shoal-Visitor": sender, "Shoal-Number": str(number)}
         return self._send("POST", named, change)
 
-    def hand_over(self, view: VariableState, met: int) -> None:
-        """Make the server the new primary. See :meth:`ServedVariable.accept_handover`."""
+    def hand_over(self, view: ParameterServerState, met: int) -> None:
+        """Make the server the new primary. See :meth:`ParameterServerBackend.accept_handover`."""
         self._send("PUT", {**state_to_headers(view), "Shoal-Met": str(met)}, view.value)
 
     def _send(self, method: str, named: Mapping[str, str], value: Tensor) -> int:
@@ -176,7 +176,7 @@ class VariableClient:
             self.socket += connection.counted()
             connection.close()
 
-    def __enter__(self) -> VariableClient:
+    def __enter__(self) -> ParameterServerConnection:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -48,9 +48,9 @@ from shoal.transfer.parameter_server import (
     PATH,
     STATUS_CORRUPT,
     STATUS_MOVED,
-    ServedVariable,
-    VariableMoved,
-    VariableState,
+    ParameterServerBackend,
+    ParameterServerState,
+    PrimaryChanged,
     allocate_wire_buffer,
     checksum,
     state_from_headers,
@@ -120,7 +120,7 @@ class WeightServer:
         self.shared_pool: SharedTensorPool | None = SharedTensorPool(token)
         self.idle_seconds = idle_seconds
         self.snapshots = SnapshotStore()
-        self.variable: ServedVariable | None = None
+        self.variable: ParameterServerBackend | None = None
         self._lock = threading.Condition()
         self._sending = self._payload = self._requests = 0
         routes: dict[str, Route] = {
@@ -273,7 +273,7 @@ class WeightServer:
                 self._send(request, snapshot.flat.pieces(start, end))
                 start = end
 
-    def _require_variable(self) -> tuple[ServedVariable, VariableState]:
+    def _require_variable(self) -> tuple[ParameterServerBackend, ParameterServerState]:
         variable = self.variable
         if variable is None or (state := variable.view()) is None:
             raise HttpError(STATUS_MOVED, "This worker serves no variable.")
@@ -311,7 +311,7 @@ class WeightServer:
                 state = state_from_headers(value, headers)
                 variable.accept_handover(state, int(headers["shoal-met"]))
                 return {"visits": state.version}
-            except VariableMoved:
+            except PrimaryChanged:
                 raise HttpError(STATUS_MOVED, "The variable has moved to another worker.") from None
 
     @contextlib.contextmanager

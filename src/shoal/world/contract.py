@@ -2,16 +2,18 @@
 
 from shoal.distributed.base import (
     Change,
-    Meeting,
-    MeetingWorld,
     Membership,
-    Note,
     Position,
     StateHolder,
+    SyncMetadata,
+    SyncPoint,
+    SyncPointWorld,
     Tree,
     Work,
     World,
 )
+
+Meeting, MeetingWorld, Note = SyncPoint, SyncPointWorld, SyncMetadata
 
 __all__ = [
     "Change",

@@ -193,7 +193,7 @@ def test_two_background_failures_cause_a_blocking_quorum(trio: Trio) -> None:
     trio.exchange()
     trio.begin()
     assert trio.still == [True] * 3
-    assert [fake.stays for fake in trio.fakes] == [2, 2, 2], "newcomers are told to ask again"
+    assert [fake.stays for fake in trio.fakes] == [2, 2, 2], "joiners are told to ask again"
 
 
 def test_joiner_death_before_admission_fails_no_step(trio: Trio) -> None:

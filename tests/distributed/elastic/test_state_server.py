@@ -18,7 +18,7 @@ from shoal.control.http import (
 from shoal.distributed.base import Tree
 from shoal.distributed.elastic.state_server import (
     StateServer,
-    await_settled,
+    await_exchanges,
     fetch_state,
     fetch_status,
 )
@@ -209,7 +209,7 @@ def test_connections_are_limited(server: StateServer) -> None:
 
 def test_waits_for_a_peer_to_finish_its_exchange(server: StateServer) -> None:
     def done(membership: str, count: int, seconds: float = 5.0) -> bool:
-        return await_settled(address(server), membership, count, TOKEN, seconds)
+        return await_exchanges(address(server), membership, count, TOKEN, seconds)
 
     server._timeout_seconds = 60.0
     server.enter("t1")

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from shoal.testing.links import Board
-from shoal.testing.processes import Child, ChildFailed, Herd
+from shoal.testing.processes import Child, ChildFailed, WorkerProcesses
 from tests.distributed.lighthouse import Lighthouse
 from tests.distributed.toy import FAST, rows, train
 
@@ -26,7 +26,7 @@ SLOTS = 40
 class Fleet:
     """A lighthouse and worker processes that the test controls."""
 
-    def __init__(self, directory: Path, herd: Herd):
+    def __init__(self, directory: Path, herd: WorkerProcesses):
         self.directory = directory
         self.herd = herd
         self.lighthouse = Lighthouse(herd)
@@ -126,7 +126,7 @@ class Fleet:
 
 @pytest.fixture
 def fleet(tmp_path: Path) -> Iterator[Fleet]:
-    with Herd(tmp_path) as herd:
+    with WorkerProcesses(tmp_path) as herd:
         yield Fleet(tmp_path, herd)
 
 

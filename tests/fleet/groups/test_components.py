@@ -13,7 +13,7 @@ from torch import nn
 
 import shoal
 from shoal.data.segment import GroupSegment
-from shoal.distributed.base import Meeting, Membership
+from shoal.distributed.base import Membership, SyncPoint
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
 from shoal.fleet.groups.broadcast import deserialize_result, poll_operation
@@ -83,12 +83,12 @@ def plan(*notes: dict[str, Any]) -> InterGroupPlan:
         }
         for name, note in zip(names, notes, strict=True)
     }
-    return InterGroupPlan(Meeting(Membership(names, (0,), "t"), full))
+    return InterGroupPlan(SyncPoint(Membership(names, (0,), "t"), full))
 
 
 def test_plan_follows_from_the_metadata() -> None:
     both = plan({"group": 0}, {"group": 12, "operation": "end"})
-    assert both.has_round and not both.is_last and not both.newcomers
+    assert both.has_round and not both.is_last and not both.joiners
     assert both.groups == [0, 12] and both.cursors == {0: 10, 12: 10}
     last = plan({"group": 0, "operation": "end"}, {"group": 1, "operation": "end"})
     assert last.is_last and not last.has_round
@@ -97,7 +97,7 @@ def test_plan_follows_from_the_metadata() -> None:
         {"group": 1, "operation": "entry", "starting": True, "at": [-1, ""]},
     )
     assert not welcome.is_last and not welcome.has_round and not welcome.waits_for_more
-    assert [group_number(name) for name in welcome.newcomers] == [1]
+    assert [group_number(name) for name in welcome.joiners] == [1]
 
 
 def test_start_waits_for_all_groups_until_a_timeout() -> None:
@@ -114,7 +114,7 @@ def test_group_that_missed_a_shared_state_round_is_healed() -> None:
     found = plan(
         {"group": 0, "at": [4, "a"]}, {"group": 1, "at": [3, "b"]}, {"group": 2, "at": [4, "a"]}
     )
-    assert [group_number(name) for name in found.newcomers] == [1]
+    assert [group_number(name) for name in found.joiners] == [1]
     assert (found.held, found.history) == (4, "a")
 
 

@@ -13,7 +13,7 @@ import torch
 import shoal
 from shoal.testing import sync_processes
 from shoal.testing.links import Board
-from shoal.testing.processes import Child, ChildFailed, Herd
+from shoal.testing.processes import Child, ChildFailed, WorkerProcesses
 from tests.fleet.groups import group_fleet
 from tests.launcher.supervised import until
 
@@ -26,7 +26,7 @@ class Groups:
     """A lighthouse for the fleet and one for each group, and workers that are started and killed."""
 
     def __init__(self, directory: Path, groups: int) -> None:
-        self.herd = Herd(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"})
+        self.herd = WorkerProcesses(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"})
         coordinators = self.herd.start(
             sync_processes.coordinate, [0] * (groups + 1), name="coordinators"
         )
@@ -83,17 +83,17 @@ class Groups:
         self.gone.add(which)
 
     def until(self, which: tuple[int, int], step: int) -> None:
-        self._hear(which, lambda message: message[0] == "step" and message[1] >= step)
+        self._receive_message(which, lambda message: message[0] == "step" and message[1] >= step)
 
     def until_join_request(self, which: tuple[int, int]) -> None:
         """Wait until the group requests an inter-group sync."""
-        self._hear(which, lambda message: message == "join request")
+        self._receive_message(which, lambda message: message == "join request")
 
     def begun_at(self, which: tuple[int, int]) -> int:
         """The step at which a worker entered its first epoch."""
-        return self._hear(which, lambda message: message[0] == "epoch")[2]
+        return self._receive_message(which, lambda message: message[0] == "epoch")[2]
 
-    def _hear(self, which: tuple[int, int], is_it: Callable[[Any], bool]) -> Any:
+    def _receive_message(self, which: tuple[int, int], is_it: Callable[[Any], bool]) -> Any:
         while True:
             message = self.workers[which].message(60)
             if is_it(message):

@@ -98,7 +98,7 @@ class Mistake(Exception):
     """An error raised by the user's loop."""
 
 
-class MeetLink(BoardLink):
+class StartBarrierLink(BoardLink):
     """Waits at the start barrier for all initial workers, with heartbeats running."""
 
     def __init__(self, board: str, *, slot: int, first: Sequence[int]) -> None:
@@ -158,7 +158,9 @@ def take_part(board: str, slot: int, job: Job, workers: int) -> dict[str, Any]:
     late = slot in job.enters
     if late:
         _await(Path(f"{board}.enter{slot}"))
-    link = MeetLink(board, slot=slot, first=[n for n in range(workers) if n not in job.enters])
+    link = StartBarrierLink(
+        board, slot=slot, first=[n for n in range(workers) if n not in job.enters]
+    )
     needed = 1 if job.is_changing or job.is_told else workers
     timing = ElasticTimeouts(patience_seconds=job.patience_seconds, transfer_idle_seconds=4.0)
     world = ElasticWorld(link, timing=timing, min_workers=needed)

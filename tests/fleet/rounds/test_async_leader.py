@@ -15,7 +15,7 @@ import torch
 from shoal.control.coordination_client import PostedRow
 from shoal.data.allocator import span_length
 from shoal.data.leases import LeaseTable
-from shoal.distributed.base import Meeting, Membership
+from shoal.distributed.base import Membership, SyncPoint
 from shoal.distributed.single import SingleWorld
 from shoal.errors import DivergedError, ResumableStop
 from shoal.fleet.batch_policy import batch_policy
@@ -72,7 +72,7 @@ class Worker:
             transport=ChainTransport(world),
             wire="full",
         )
-        sync_point = Meeting(
+        sync_point = SyncPoint(
             Membership(names=(name,), ranks=(0,), token="t"), {name: {}}, frozenset()
         )
         exchange = self.rounds.exchange(sync_point, frozenset(), "key")
@@ -158,7 +158,7 @@ def test_score_traffic_equals_one_all_gather_per_period(fleet: Any) -> None:
     assert [b - a for a, b in zip(before, after, strict=True)] == [2 * SCORE_BYTES] * 3
 
 
-def test_newcomers_and_checkpoints_get_the_leaders_model(fleet: Any) -> None:
+def test_joiners_and_checkpoints_get_the_leaders_model(fleet: Any) -> None:
     first, second = fleet(2)
     first.turn(1.0, loss=0.5)
     second.turn(3.0, loss=0.9)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 import shoal
-from shoal.distributed.base import Meeting, Membership, Note
+from shoal.distributed.base import Membership, SyncMetadata, SyncPoint
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
 from shoal.fleet.describe import learning_rate
@@ -59,14 +59,14 @@ def test_a_leaders_weights_enter_each_host_once() -> None:
     """All workers use the same order, and bytes are counted by link class."""
     hosts = {"w0": "a", "w1": "a", "x0": "b", "x1": "c", "x2": "b"}
     names = tuple(hosts)
-    notes: dict[str, Note] = {
+    notes: dict[str, SyncMetadata] = {
         n: {"weights": f"{host}:{7 + i}"} for i, (n, host) in enumerate(hosts.items())
     }
     lines: list[list[int]] = []
 
     class Told(ChainTransport):
         def broadcast(
-            self, row: Tensor, line: Sequence[int], sync_point: Meeting, key: str
+            self, row: Tensor, line: Sequence[int], sync_point: SyncPoint, key: str
         ) -> Tensor:
             lines.append(list(line))
             return row
@@ -75,10 +75,10 @@ def test_a_leaders_weights_enter_each_host_once() -> None:
         world, traffic = SingleWorld(), TrafficLog(nodes={})
         exchange = FleetExchange(
             world,
-            Meeting(Membership(names=names, ranks=(rank,), token="t"), notes),
+            SyncPoint(Membership(names=names, ranks=(rank,), token="t"), notes),
             transport=Told(world),
             server_state=ParameterServer(),
-            newcomers=frozenset(),
+            joiners=frozenset(),
             wire="full",
             traffic=traffic,
             key="k",
@@ -136,7 +136,9 @@ def test_workers_share_one_target_after_a_sync_without_a_round() -> None:
         counter = FakeStepCounter()
         trigger, rounds = TotalCountTrigger(counter), FakeRounds(Leader())
         rounds.since = notes[name]["since"]
-        sync_point = Meeting(Membership(names=names, ranks=(rank,), token="t"), notes, frozenset())
+        sync_point = SyncPoint(
+            Membership(names=names, ranks=(rank,), token="t"), notes, frozenset()
+        )
         assert not trigger.is_due(rounds, [12, 100, 3], before=3)
         trigger.begin(rounds, "key", sync_point)
         targets.add(counter.target)

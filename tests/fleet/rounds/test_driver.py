@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.distributed.base import Meeting
+from shoal.distributed.base import SyncPoint
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.output_model import Which, build_output_model
 from shoal.fleet.rounds.transport import LeaderLost
@@ -98,7 +98,7 @@ def test_worker_that_alone_lost_the_leader_skips_the_round() -> None:
         worker.rounds.observe(lr=0.1, loss=float(worker.rank), samples=1)
     unlucky, awaited = fleet.workers[-1], list[int]()
 
-    def broadcast(row: torch.Tensor, line: Sequence[int], sync_point: Meeting, key: str) -> Any:
+    def broadcast(row: torch.Tensor, line: Sequence[int], sync_point: SyncPoint, key: str) -> Any:
         awaited.append(line[0])
         raise LeaderLost(line[0], "it was killed")
 

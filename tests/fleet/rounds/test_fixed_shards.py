@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from shoal.data.allocator import LostPolicy, take_first
 from shoal.data.leases import ReplicatedLeases
 from shoal.data.shards import ShardedOrder
-from shoal.distributed.base import Meeting, Membership
+from shoal.distributed.base import Membership, SyncPoint
 from shoal.errors import UsageError
 from shoal.fleet.batch_policy import batch_policy
 from shoal.fleet.rounds.leases import LeaseAssigner
@@ -53,7 +53,7 @@ class Fleet:
             name: {"period": pool.period if name in drawn else "-", "drawn": drawn.get(name, 0)}
             for name in names
         }
-        sync_point = Meeting(Membership(names=tuple(names), ranks=(0,), token="t"), notes)
+        sync_point = SyncPoint(Membership(names=tuple(names), ranks=(0,), token="t"), notes)
         known = [name for name in names if name in drawn]
         self.assigner.commit(sync_point, known, together=False)
         self.sync_count += 1

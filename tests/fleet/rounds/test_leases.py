@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from shoal.data.allocator import LostPolicy, Span, clip_spans, drop_first, merge_spans
 from shoal.data.leases import ReplicatedLeases
 from shoal.data.shares import shares
-from shoal.distributed.base import Meeting, Membership
+from shoal.distributed.base import Membership, SyncPoint
 from shoal.fleet.rounds.leases import LeaseAssigner, SnapshotCoverage, WorkerLease, plan_leases
 
 
@@ -231,14 +231,14 @@ def test_samples_that_a_checkpoints_weights_have_not_seen_are_not_counted_as_use
     resumed = LeaseAssigner("again")
     resumed.load_state_dict(assigner.state_dict(assigner.leader_coverage()))
     alone = Membership(names=("w7",), ranks=(0,), token="t")
-    assert resumed.commit(Meeting(alone, {"w7": {"period": ""}}), ["w7"], together=False) == 6
+    assert resumed.commit(SyncPoint(alone, {"w7": {"period": ""}}), ["w7"], together=False) == 6
     assert resumed.pool is not None
     assert (resumed.pool.allocator.used, resumed.pool.allocator.discarded) == (2, 6)
     assert clip_spans(resumed.pool.allocator.free, (0, 20)) == [(8, 20)]
 
 
 def sync_point(**notes):
-    return Meeting(Membership(names=tuple(notes), ranks=(0,), token="t"), notes)
+    return SyncPoint(Membership(names=tuple(notes), ranks=(0,), token="t"), notes)
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])

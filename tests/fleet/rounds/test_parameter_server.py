@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from shoal.control.coordination_client import PostedRow
-from shoal.distributed.base import Meeting, Membership
+from shoal.distributed.base import Membership, SyncPoint
 from shoal.distributed.single import SingleWorld
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.driver import SyncDriver
@@ -65,7 +65,7 @@ class Worker:
         self.client = ParameterServerClient(
             self.rounds, self.transport, self.status_store, name, TOKEN, idle_seconds=2.0
         )
-        sync_point = Meeting(
+        sync_point = SyncPoint(
             Membership(names=(name,), ranks=(0,), token="t"), {name: {}}, frozenset()
         )
         self.rounds.admit(
@@ -111,7 +111,7 @@ def meet(
     workers: Sequence[Worker],
     *,
     leaving: Sequence[str] = (),
-    newcomers: Sequence[str] = (),
+    joiners: Sequence[str] = (),
     notes: dict[str, Any] | None = None,
 ) -> list[Any]:
     """Run a sync point with one thread per worker, and return the events."""
@@ -120,8 +120,8 @@ def meet(
 
     def take_part(rank: int) -> Sequence[Any]:
         worker = workers[rank]
-        sync_point = Meeting(Membership(names=names, ranks=(rank,)), told, frozenset(leaving))
-        exchange: Any = worker.rounds.exchange(sync_point, frozenset(newcomers), "k")
+        sync_point = SyncPoint(Membership(names=names, ranks=(rank,)), told, frozenset(leaving))
+        exchange: Any = worker.rounds.exchange(sync_point, frozenset(joiners), "k")
         exchange.confirm = together.wait
         try:
             events = worker.client.meet(exchange)
@@ -143,7 +143,7 @@ def fleet() -> Iterator[Any]:
 
     def make(workers: int, rule: Downpour | EASGD | None = None, wire: Wire = "full") -> Any:
         made.extend(Worker(f"w{n}", rule or Downpour(), wire) for n in range(workers))
-        assert meet(made, newcomers=[worker.name for worker in made]) == []
+        assert meet(made, joiners=[worker.name for worker in made]) == []
         return made
 
     yield make
@@ -301,7 +301,7 @@ def test_primarys_samples_commit_once_a_peer_has_pulled_them(
     assert second.client.count_durable(24) == 24
 
 
-def test_deposed_primary_does_not_hand_over(fleet: Any) -> None:
+def test_demoted_primary_does_not_hand_over(fleet: Any) -> None:
     first, second, third = fleet(3)
     first.sync_with_server(100.0)
     third.sync_with_server(1.0)
@@ -347,7 +347,7 @@ def test_leaving_primary_hands_over(fleet: Any) -> None:
     assert third.weight == 111.0
 
 
-def test_deposed_primary_stops_serving(fleet: Any) -> None:
+def test_demoted_primary_stops_serving(fleet: Any) -> None:
     first, second, third = fleet(3)
     second.sync_with_server(1.0)
     meet([second, third])
@@ -360,7 +360,7 @@ def test_deposed_primary_stops_serving(fleet: Any) -> None:
     first.train(1.0)
     assert first.client.flush(["w0", "w1"]) == (), "what it has is another worker's"
     first.flat.write(second.flat.x)
-    meet([first, second, third], newcomers=["w0"])
+    meet([first, second, third], joiners=["w0"])
     assert first.seen == 1.0 and first.rounds.server_state.is_primary
     first.sync_with_server(100.0)
     assert first.seen == 101.0
@@ -400,5 +400,5 @@ def test_state_dict_includes_the_server(fleet: Any) -> None:
     for worker in (first, second, third):
         worker.rounds.load_state_dict(state)
     everyone = [first, second, third]
-    assert meet(everyone, newcomers=["w0", "w1", "w2"]) == []
+    assert meet(everyone, joiners=["w0", "w1", "w2"]) == []
     assert first.seen == 101.0 and first.rounds.server_state.is_primary

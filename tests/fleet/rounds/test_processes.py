@@ -16,7 +16,7 @@ from shoal.simulation.leases import ShardedSampler
 from shoal.sync import EASGD, Downpour, Independent, Leader, LocalSGD, PowerSGD
 from shoal.testing import sync_processes
 from shoal.testing.links import Board
-from shoal.testing.processes import Child, Herd, reserve_port
+from shoal.testing.processes import Child, WorkerProcesses, reserve_port
 from tests.fleet.rounds import rounds_fleet
 from tests.fleet.rounds.rounds_fleet import Job, data, make
 
@@ -34,7 +34,7 @@ class Launch:
 
     def __init__(self, directory: Path, jobs: Sequence[Job]) -> None:
         self.directory, self.jobs = directory, jobs
-        self.herd = Herd(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"})
+        self.herd = WorkerProcesses(directory, {"OMP_NUM_THREADS": "1", "RUST_LOG": "warn"})
         ports = [reserve_port() for _ in jobs]
         join_timeouts = [job.join_seconds for job in jobs]
         coordinator = self.herd.start(
@@ -64,12 +64,12 @@ class Launch:
     def until(self, slot: int, steps: int) -> None:
         """Wait until a worker has started the given number of steps."""
         while len(self.told[slot]) < steps:
-            self._hear(slot)
+            self._receive_message(slot)
 
     def result(self, slot: int, name: str) -> dict[str, Any]:
         """Wait for a worker's result in one fleet."""
         while True:
-            said = self._hear(slot)
+            said = self._receive_message(slot)
             if said is not None:
                 assert said[1] == name
                 return said[2]
@@ -89,7 +89,7 @@ class Launch:
         for said in self.workers[slot].messages():
             self._take(slot, said)
 
-    def _hear(self, slot: int) -> Any:
+    def _receive_message(self, slot: int) -> Any:
         return self._take(slot, self.workers[slot].message(90))
 
     def _take(self, slot: int, said: Any) -> Any:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from shoal.distributed.base import Meeting, Membership
+from shoal.distributed.base import Membership, SyncPoint
 from shoal.distributed.single import CompletedWork
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange
@@ -95,7 +95,7 @@ class ThreadFleet:
 
         def part(worker: Worker) -> T:
             here = Membership(names=names, ranks=(worker.rank,), token="t")
-            exchange = worker.rounds.exchange(Meeting(here, notes, frozenset()), frozenset(), key)
+            exchange = worker.rounds.exchange(SyncPoint(here, notes, frozenset()), frozenset(), key)
             worker.rounds.admit(exchange, frozenset(), is_new=False)
             return act(worker, exchange)
 

@@ -66,6 +66,6 @@ def compare(rank, directory):
 
 
 def test_two_workers(tmp_path):
-    with processes.Herd(tmp_path, {"GLOO_SOCKET_IFNAME": "lo"}) as herd:
+    with processes.WorkerProcesses(tmp_path, {"GLOO_SOCKET_IFNAME": "lo"}) as herd:
         workers = [herd.start(compare, rank, tmp_path) for rank in range(2)]
         assert [one.message(150) for one in workers] == [2**15] * 2

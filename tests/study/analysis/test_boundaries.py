@@ -16,7 +16,7 @@ from shoal.study.analysis.boundaries import (
     check_search_boundaries,
     exit_status,
     find_boundary_searches,
-    find_void_searches,
+    find_invalid_searches,
     recenter,
 )
 from shoal.study.analysis.search_summary import SearchSummary, TrialSummary, summarise
@@ -149,10 +149,10 @@ def test_one_outlier_search_is_not_flagged():
 def test_decay_at_its_lower_bound_invalidates_the_search():
     units = [(i / 50, 0.5) for i in range(20)]
     row = search(units, list(range(1, 21)))
-    assert find_void_searches([row], {"sgd": ["decay_steps", "lr"]}) == [row.key]
-    assert find_void_searches([row], {"sgd": ["lr", "decay_steps"]}) == []
+    assert find_invalid_searches([row], {"sgd": ["decay_steps", "lr"]}) == [row.key]
+    assert find_invalid_searches([row], {"sgd": ["lr", "decay_steps"]}) == []
     high = search([(1 - u, v) for u, v in units], list(range(1, 21)))
-    assert find_void_searches([high], {"sgd": ["decay_steps", "lr"]}) == []
+    assert find_invalid_searches([high], {"sgd": ["decay_steps", "lr"]}) == []
 
 
 def edge(parameter: str, place: RangeLocation, side: str | None, median: float) -> BoundaryCheck:

@@ -134,8 +134,8 @@ def rejection_reason(name: str, peers: Mapping[str, QuorumRequest], min_workers:
         return "the fleet is evaluating or runs other versions"
     if len(peers) < min_workers:
         return f"only {len(peers)} of at least {min_workers} workers are present"
-    blank = all(peer.position.commits < 0 for peer in peers.values())
-    if blank and any(peer.trained for peer in peers.values()):
+    all_uninitialized = all(peer.position.commits < 0 for peer in peers.values())
+    if all_uninitialized and any(peer.trained for peer in peers.values()):
         return "all workers in the quorum are uninitialized, but a trained worker is still alive"
     return ""
 

@@ -127,14 +127,14 @@ class PeerMonitor:
 
     def _watch(self, exchange: float) -> None:
         """Poll one peer per period until this exchange ends, staying with a silent one."""
-        heard_at = exchange
+        last_reply_at = exchange
         for peer in itertools.cycle(self._peers):
             while fetch_status(peer.state, self._secret, self._period) is None:
-                if self._since == exchange and monotonic() - heard_at > self._timeout_seconds:
+                if self._since == exchange and monotonic() - last_reply_at > self._timeout_seconds:
                     self._since = None
                     self._on_silent_peer(peer.name)
                 if self._stop.wait(self._period / 4) or self._since != exchange:
                     return
-            heard_at = monotonic()
+            last_reply_at = monotonic()
             if self._stop.wait(self._period) or self._since != exchange:
                 return

@@ -35,7 +35,7 @@ from shoal.distributed.elastic.process_group import (
 from shoal.distributed.elastic.quorum import QuorumClient, QuorumRequest
 from shoal.distributed.elastic.state_server import (
     StateServer,
-    await_settled,
+    await_exchanges,
     fetch_state,
     is_receiving,
     reaches,
@@ -432,7 +432,7 @@ class Rendezvous:
         for peer in self.peers:
             left = deadline - monotonic()
             arguments = (self.membership.token, self.server.settled, self._link.token)
-            if left <= 0 or not await_settled(peer.state, *arguments, left):
+            if left <= 0 or not await_exchanges(peer.state, *arguments, left):
                 _log.info("%s did not end the last exchange in time", peer.name)
 
     def close(self) -> None:
@@ -540,11 +540,11 @@ class ConnectivityCheck:
     def _find_unreachable(self, peers: Mapping[str, QuorumRequest]) -> str:
         """Describe the first older member for which either direction is blocked."""
         host = split_address(self._address)[0]
-        mine = _seniority(peers[self._me])
+        mine = _admission_order(peers[self._me])
         far = [
             peer
             for peer in peers.values()
-            if _seniority(peer) < mine and split_address(peer.state)[0] != host
+            if _admission_order(peer) < mine and split_address(peer.state)[0] != host
         ]
         if not far:
             return ""
@@ -562,5 +562,5 @@ class ConnectivityCheck:
         return ""
 
 
-def _seniority(peer: QuorumRequest) -> tuple[bool, tuple[str, int, str]]:
+def _admission_order(peer: QuorumRequest) -> tuple[bool, tuple[str, int, str]]:
     return peer.last == "", rank_order(peer.name)

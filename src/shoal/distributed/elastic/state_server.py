@@ -59,13 +59,13 @@ class StateServer:
         self._received = ""
         self._closed = False
         self._status = b"{}"
-        self._membership, self._settled = "", 0
+        self._membership, self._exchanges_ended = "", 0
         self._first_reduction: tuple[str, int, object] = ("", 0, "")
         routes = {
             "GET /where": lambda _: self._status,
             "GET /state/": self._get_state,
             "GET /received/": self._get_received,
-            "GET /settled/": self._get_settled,
+            "GET /settled/": self._get_exchanges_ended,
             "GET /opening/": self._get_first_reduction,
             "GET /reach/": self._get_reach,
         }
@@ -131,23 +131,23 @@ class StateServer:
     def enter(self, membership: str) -> None:
         """Reset the exchange count for a new membership."""
         with self._changed:
-            self._membership, self._settled = membership, 0
+            self._membership, self._exchanges_ended = membership, 0
             self._changed.notify_all()
 
     def settle(self) -> None:
         """Count an exchange as ended, whether or not it succeeded."""
         with self._changed:
-            self._settled += 1
+            self._exchanges_ended += 1
             self._changed.notify_all()
 
     def set_first_reduction(self, reduction: object) -> None:
         """Publish a description of the current exchange's first reduction."""
-        self._first_reduction = self._membership, self._settled, reduction
+        self._first_reduction = self._membership, self._exchanges_ended, reduction
 
     @property
     def settled(self) -> int:
         """Number of exchanges ended in this membership."""
-        return self._settled
+        return self._exchanges_ended
 
     def close(self) -> None:
         """Stop serving. Idempotent."""
@@ -191,11 +191,13 @@ class StateServer:
                 raise HttpError(404, "The download has not finished.")
         return b""
 
-    def _get_settled(self, request: HttpRequest) -> bytes:
+    def _get_exchanges_ended(self, request: HttpRequest) -> bytes:
         membership, count = _parse_exchange(request)
         with self._changed:
             if not self._changed.wait_for(
-                lambda: self._closed or self._membership != membership or self._settled >= count,
+                lambda: (
+                    self._closed or self._membership != membership or self._exchanges_ended >= count
+                ),
                 self._timeout_seconds,
             ):
                 raise HttpError(404, "The exchange has not ended.")
@@ -204,7 +206,9 @@ class StateServer:
     def _get_first_reduction(self, request: HttpRequest) -> bytes:
         membership, count = _parse_exchange(request)
         end = monotonic() + _FIND_SECONDS
-        while self._membership == membership and self._settled <= count and not self._closed:
+        while (
+            self._membership == membership and self._exchanges_ended <= count and not self._closed
+        ):
             *exchange, reduction = self._first_reduction
             if exchange == [membership, count]:
                 return str(reduction).encode()
@@ -307,7 +311,7 @@ def reaches(address: str, other: str, token: str, seconds: float) -> bool | None
         return None
 
 
-def await_settled(address: str, membership: str, count: int, token: str, seconds: float) -> bool:
+def await_exchanges(address: str, membership: str, count: int, token: str, seconds: float) -> bool:
     """Wait until a peer has ended ``count`` exchanges or is gone. Return False on timeout."""
     try:
         return request(address, f"/settled/{membership}/{count}", token, seconds)[0] == 200

@@ -21,10 +21,10 @@ from shoal.control.base import SupervisorClient
 from shoal.control.coordination_client import CoordinationClient
 from shoal.distributed.base import (
     Change,
-    Meeting,
     Membership,
-    Note,
     StateHolder,
+    SyncMetadata,
+    SyncPoint,
     Work,
     receive_on_host,
     send_from_host,
@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 
 
 class ElasticWorld:
-    """A ``MeetingWorld`` with changing membership.
+    """A ``SyncPointWorld`` with changing membership.
 
     Args:
         link: The client of the supervisor.
@@ -132,7 +132,7 @@ class ElasticWorld:
         self._guard.evaluates = shrink_only
         return self._begin(shrink_only, "")
 
-    def meet(self, note: Note, *, shrink_only: bool = False) -> Meeting:
+    def meet(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
         """Begin a sync point, which always takes a quorum. Raises as :meth:`start_step` does."""
         leaving = "all" if self._is_run_stopping else self._wants_to_leave()
         message = json.dumps({"note": dict(note), "leaving": leaving})
@@ -146,12 +146,12 @@ class ElasticWorld:
                 name: json.loads(text) if text else silent
                 for name, text in self._rendezvous.notes.items()
             }
-        notes: dict[str, Note] = {}
+        notes: dict[str, SyncMetadata] = {}
         for name in membership.names:
             metadata = self._metadata[name]["note"]
             assert isinstance(metadata, dict)
             notes[name] = metadata
-        return Meeting(membership, notes, self._find_leavers())
+        return SyncPoint(membership, notes, self._find_leavers())
 
     def _find_leavers(self) -> frozenset[str]:
         flags = {name: self._metadata[name]["leaving"] for name in self._membership.names}

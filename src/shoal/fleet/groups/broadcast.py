@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.distributed.base import Meeting, MeetingWorld, Membership
+from shoal.distributed.base import Membership, SyncPoint, SyncPointWorld
 from shoal.fleet.rounds.transport import ChainTransport
 from shoal.transfer.serialization import decode
 
@@ -27,7 +27,7 @@ class OperationStatus:
 
 
 def poll_operation(
-    world: MeetingWorld,
+    world: SyncPointWorld,
     membership: Membership,
     *,
     running: bool,
@@ -55,7 +55,7 @@ def poll_operation(
         row = torch.empty(size, dtype=torch.uint8) if held is None else held
         line = [source, *(r for r in range(workers) if r != source)]
         transport = ChainTransport(world)
-        found = transport.broadcast(row, line, Meeting(membership, {}), membership.token)
+        found = transport.broadcast(row, line, SyncPoint(membership, {}), membership.token)
         # The source cannot otherwise know that the last rank has received it.
         world.all_reduce(torch.zeros(1)).wait()
     status = OperationStatus(running=holders, blob=found)

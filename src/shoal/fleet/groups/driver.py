@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
-from shoal.distributed.base import MeetingWorld
+from shoal.distributed.base import SyncPointWorld
 from shoal.fleet.groups.link import group_number
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange
@@ -37,7 +37,7 @@ class GroupSyncDriver(SyncDriver):
         *,
         flat: FlatWeights,
         auxiliary: AuxiliaryStateView,
-        world: MeetingWorld,
+        world: SyncPointWorld,
         transport: BroadcastTransport,
     ) -> GroupSyncDriver:
         """Return a copy that works on staged weights and can reach the other groups."""
@@ -147,9 +147,9 @@ class StagedAuxiliaryView(AuxiliaryStateView):
         """Return the staged state if any, otherwise the worker's."""
         return self._real.read() if self.after is None else self.after
 
-    def take(self, carried: AuxiliaryState) -> None:
+    def take(self, aux_state: AuxiliaryState) -> None:
         """Stage a new state."""
-        self.after = carried
+        self.after = aux_state
 
     def buffer_names(self) -> list[str]:
         """Return the names of the optimizer's buffers."""

@@ -17,7 +17,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from shoal.distributed.base import Meeting, Position, Tree
+from shoal.distributed.base import Position, SyncPoint, Tree
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.distributed.election import elect
@@ -317,10 +317,10 @@ class GroupRepresentative:
         # With a center, a newcomer may be a stale group whose reported score must be ignored.
         replaces = rule.capabilities.replaces_nonfinite and plan.has_round and not rule.center_at
         if tree is not None:
-            own = self._as_newcomer(tree, connection, unknown=replaces)
-        newcomers = plan.newcomers
-        exchange = own.exchange(plan.sync_point, frozenset() if replaces else newcomers, plan.key)
-        own.admit(exchange, newcomers, is_new=tree is not None)
+            own = self._as_joiner(tree, connection, unknown=replaces)
+        joiners = plan.joiners
+        exchange = own.exchange(plan.sync_point, frozenset() if replaces else joiners, plan.key)
+        own.admit(exchange, joiners, is_new=tree is not None)
         events: tuple[Event, ...] = ()
         served: dict[str, Any] = {}
         before = dict(own.traffic.payload_bytes)
@@ -357,7 +357,7 @@ class GroupRepresentative:
         exchange.confirm()
         return found
 
-    def _as_newcomer(
+    def _as_joiner(
         self, tree: dict[str, Any], connection: InterGroupConnection, *, unknown: bool
     ) -> GroupSyncDriver:
         executor, flat = self._replica.executor, self._rounds.flat
@@ -382,7 +382,7 @@ class GroupRepresentative:
             return {"tree": tree}
         assert isinstance(flat, StagedWeights) and isinstance(auxiliary, StagedAuxiliaryView)
         after = auxiliary.after
-        carried = after and {
+        aux_state = after and {
             "momentum": dict(after.momentum),
             "statistics": dict(after.statistics),
             "slow_momentum": dict(after.slow_momentum),
@@ -390,7 +390,7 @@ class GroupRepresentative:
         return {
             "x": flat.flat if flat.is_written else None,
             "rounds": own.state_dict(),
-            "beside": carried,
+            "beside": aux_state,
         }
 
 
@@ -414,7 +414,7 @@ def encode_position(position: Position) -> list[object]:
 class InterGroupPlan:
     """What an inter-group sync will do. All representatives derive the same plan from the metadata."""
 
-    def __init__(self, sync_point: Meeting) -> None:
+    def __init__(self, sync_point: SyncPoint) -> None:
         self.sync_point = sync_point
         names, notes = sync_point.membership.names, sync_point.notes
         self._notes: list[Any] = [notes[name] for name in names]
@@ -423,7 +423,7 @@ class InterGroupPlan:
             for name, note in zip(names, self._notes, strict=True)
         }
         verdict = elect(positions)
-        self.newcomers = frozenset(verdict.sources)
+        self.joiners = frozenset(verdict.sources)
         first = positions[verdict.owner]
         self.held, self.history = max(0, first.commits), first.lineage
         self.groups = [group_number(name) for name in names]
@@ -433,7 +433,7 @@ class InterGroupPlan:
         self.has_round = any(
             note["operation"] == "round"
             for name, note in zip(names, self._notes, strict=True)
-            if name not in self.newcomers
+            if name not in self.joiners
         )
         self.is_last = not self.has_round and all(
             note["operation"] == "end" for note in self._notes

@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator, Sequence
 import torch
 from torch import Tensor
 
-from shoal.distributed.base import MeetingWorld
+from shoal.distributed.base import SyncPointWorld
 
 
 def bf16_mean(
-    world: MeetingWorld, row: Tensor, rank: int, weights: Sequence[float], nodes: Sequence[int]
+    world: SyncPointWorld, row: Tensor, rank: int, weights: Sequence[float], nodes: Sequence[int]
 ) -> Tensor:
     """Return the weighted mean of every rank's bfloat16 row, with identical bits on all ranks.
 
@@ -42,7 +42,7 @@ def bf16_mean(
 
 
 def _sharded_mean(
-    world: MeetingWorld, row: Tensor, rank: int, ranks: Sequence[int], weights: Sequence[float]
+    world: SyncPointWorld, row: Tensor, rank: int, ranks: Sequence[int], weights: Sequence[float]
 ) -> Tensor:
     """Reduce-scatter, then all-gather: each rank averages one shard."""
     padded = torch.nn.functional.pad(row, (0, -len(row) % len(ranks)))
@@ -57,7 +57,9 @@ def _sharded_mean(
     return mean[: len(row)]
 
 
-def _gather(world: MeetingWorld, own: Tensor, rank: int, ranks: Sequence[int]) -> Iterator[Tensor]:
+def _gather(
+    world: SyncPointWorld, own: Tensor, rank: int, ranks: Sequence[int]
+) -> Iterator[Tensor]:
     rows = {peer: own if peer == rank else torch.empty_like(own) for peer in ranks}
     receives = {peer: world.receive(rows[peer], peer) for peer in ranks if peer != rank}
     for peer, row in rows.items():

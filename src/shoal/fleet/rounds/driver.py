@@ -14,7 +14,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from shoal.distributed.base import Meeting, MeetingWorld
+from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.rounds.exchange import FleetExchange, SnapshotExchange, check_shapes, worker_number
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
@@ -27,7 +27,7 @@ from shoal.sync.policies import AuxiliaryState, apply_policies, merge_statistics
 from shoal.sync.powersgd import PowerSGD
 from shoal.sync.scoring import accepts_leader, choose_leader, finite_rows
 from shoal.sync.stacked import Stacked, Wire
-from shoal.sync.states import BESIDE_WEIGHTS, reseat
+from shoal.sync.states import ON_WEIGHTS_DEVICE, remap_rows
 from shoal.sync.traffic import TrafficLog
 
 _LEADERS_TRIED = 2
@@ -42,7 +42,7 @@ class SyncDriver:
         *,
         flat: FlatWeights,
         auxiliary: AuxiliaryStateView,
-        world: MeetingWorld,
+        world: SyncPointWorld,
         transport: BroadcastTransport,
         wire: Wire,
     ) -> None:
@@ -199,10 +199,10 @@ class SyncDriver:
             "unfrozen": format(sum(1 << i for i in self._unfrozen()), "x"),
         }
 
-    def exchange(self, sync_point: Meeting, newcomers: frozenset[str], key: str) -> FleetExchange:
+    def exchange(self, sync_point: SyncPoint, joiners: frozenset[str], key: str) -> FleetExchange:
         """Create the exchange for a sync point."""
-        check_shapes(sync_point, newcomers, self._initial_size)
-        for name in sync_point.notes.keys() - newcomers:
+        check_shapes(sync_point, joiners, self._initial_size)
+        for name in sync_point.notes.keys() - joiners:
             if mask := int(str(sync_point.notes[name].get("unfrozen", 0)), 16):
                 self.add_parameters(i for i in range(mask.bit_length()) if mask >> i & 1)
         buffers = [note.get("buffers") for note in sync_point.notes.values()]
@@ -215,7 +215,7 @@ class SyncDriver:
             sync_point,
             transport=self.transport,
             server_state=self.server_state,
-            newcomers=newcomers,
+            joiners=joiners,
             wire=self._wire,
             traffic=self.traffic,
             key=key,
@@ -224,13 +224,13 @@ class SyncDriver:
         )
 
     @torch.no_grad()
-    def admit(self, exchange: FleetExchange, newcomers: frozenset[str], *, is_new: bool) -> None:
-        """Initialize the rule, or admit ``newcomers``. ``is_new`` says whether this worker is one."""
+    def admit(self, exchange: FleetExchange, joiners: frozenset[str], *, is_new: bool) -> None:
+        """Initialize the rule, or admit ``joiners``. ``is_new`` says whether this worker is one."""
         if self._state is None:
             self._state = self.rule.init(self.flat.x, exchange, self.flat.layout)
             exchange.confirm()
             exchange.commit()
-        elif newcomers:
+        elif joiners:
             exchange.is_admitting = True
             rows = [0] if is_new else []
             x, self._state = self.rule.welcome(self._state, self.flat.x, rows, exchange)
@@ -253,7 +253,7 @@ class SyncDriver:
             lr=exchange.common_lr(signals.lr),
             gives_x=self._can_overwrite_weights(exchange),
         )
-        outcome, carried = self._attempt(exchange, signals)
+        outcome, aux_state = self._attempt(exchange, signals)
         exchange.confirm()
         if not self.rule.capabilities.recovers_nonfinite and not bool(finite_rows(outcome.x).all()):
             raise DivergedError(
@@ -263,7 +263,7 @@ class SyncDriver:
             )
         exchange.commit()
         _record_leader(self, outcome, exchange)
-        self._apply_outcome(outcome, carried)
+        self._apply_outcome(outcome, aux_state)
         return outcome.events
 
     @torch.no_grad()
@@ -297,17 +297,17 @@ class SyncDriver:
         # The snapshot has fully arrived, so the round can work in place.
         signals = replace(self.score.round_signals(), gives_x=self.flat.allows_in_place)
         outcome = self.rule.exchange_round(self._state, self.flat.x, exchange, signals)
-        carried = None
+        aux_state = None
         if outcome.pulls:
             momentum, statistics = self.auxiliary.part_names(momentum=self.sends_momentum)
             exchange.expect([*momentum, *statistics])
-            carried = apply_policies(self.rule, outcome, self.auxiliary.read(), exchange)
+            aux_state = apply_policies(self.rule, outcome, self.auxiliary.read(), exchange)
         is_refused = any(event.kind == "refused" for event in outcome.events)
         self.leader_snapshot = None if is_refused else _downloaded_leader(self, exchange)
         self.is_async_leader = exchange.row is None
         since = self._state.since
         outcome = replace(outcome, state=replace(outcome.state, since=since))
-        self._apply_outcome(outcome, carried)
+        self._apply_outcome(outcome, aux_state)
         return outcome.events
 
     @torch.no_grad()
@@ -343,7 +343,7 @@ class SyncDriver:
         """Return the state for checkpoints and joiners, without per-worker values such as losses."""
         state = None
         if self._state is not None:
-            state = self.rule.state_dict(reseat(self._state, [0], joined=[0]))
+            state = self.rule.state_dict(remap_rows(self._state, [0], joined=[0]))
         return {
             "rule": self.rule.name,
             "settings": self.rule.settings(),
@@ -373,7 +373,7 @@ class SyncDriver:
         self._state = None
         if values["state"] is not None:
             state = self.rule.load_state_dict(values["state"])
-            self._state = reseat(state, [0], joined=[0])
+            self._state = remap_rows(state, [0], joined=[0])
         self.server_state.load_state_dict(values["server"])
         self.auxiliary.load_state_dict(values["slow"])
         self._move_to_device()
@@ -393,7 +393,10 @@ class SyncDriver:
                 entry.name: value.to(device)
                 for entry in fields(self._state)
                 if isinstance(value := getattr(self._state, entry.name), Tensor)
-                and (BESIDE_WEIGHTS.items() <= entry.metadata.items() or value.shape[1:] == (size,))
+                and (
+                    ON_WEIGHTS_DEVICE.items() <= entry.metadata.items()
+                    or value.shape[1:] == (size,)
+                )
             }
             self._state = replace(self._state, **moved)
 
@@ -431,12 +434,12 @@ class SyncDriver:
             return None
         return apply_policies(self.rule, outcome, self.auxiliary.read(), exchange)
 
-    def _apply_outcome(self, outcome: Outcome[Any], carried: AuxiliaryState | None) -> None:
+    def _apply_outcome(self, outcome: Outcome[Any], aux_state: AuxiliaryState | None) -> None:
         self.flat.write(outcome.x)
         self.score.weights_changed()
         self._state = outcome.state
-        if carried is not None:
-            self.auxiliary.take(carried)
+        if aux_state is not None:
+            self.auxiliary.take(aux_state)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

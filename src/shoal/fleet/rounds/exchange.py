@@ -9,7 +9,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from shoal.distributed.base import Meeting, MeetingWorld
+from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.distributed.election import rank_order
 from shoal.errors import UsageError
 from shoal.fleet.gather import all_gather_bytes
@@ -65,7 +65,7 @@ class FleetExchange:
     all workers, and match :class:`~shoal.sync.stacked.Stacked` up to rounding.
 
     Args:
-        newcomers: Workers that have just loaded a state, so their metadata is stale.
+        joiners: Workers that have just loaded a state, so their metadata is stale.
         key: A unique name for the sync point, equal on all workers.
         groups: Number of groups to form, keeping each host's workers together.
     """
@@ -74,12 +74,12 @@ class FleetExchange:
 
     def __init__(
         self,
-        world: MeetingWorld,
-        sync_point: Meeting,
+        world: SyncPointWorld,
+        sync_point: SyncPoint,
         *,
         transport: BroadcastTransport,
         server_state: ParameterServer,
-        newcomers: frozenset[str],
+        joiners: frozenset[str],
         wire: Wire,
         traffic: TrafficLog,
         key: str,
@@ -97,7 +97,7 @@ class FleetExchange:
         self.is_admitting = False
         self.received: dict[int, Tensor] = {}
         """The first row received from each worker number, which holds its weights."""
-        self.sync_point, self.newcomers = sync_point, newcomers
+        self.sync_point, self.joiners = sync_point, joiners
         self._world, self._transport = world, transport
         self._wire, self._traffic = wire, traffic
         self._key, self._broadcasts = key, 0
@@ -139,7 +139,7 @@ class FleetExchange:
         """Return the scores from the metadata, or all-gather them if any is missing."""
         (mine,) = own
         self._record_collective("scores", SCORE_BYTES)
-        if len(self.newcomers) == self.workers:  # all have just loaded the same checkpoint
+        if len(self.joiners) == self.workers:  # all have just loaded the same checkpoint
             return [nan if rank in self.lost else UNKNOWN for rank in range(self.workers)]
         reported = [note.get("score") for note in self.sync_point.notes.values()]
         if all(isinstance(score, int | float) for score in reported):
@@ -147,7 +147,7 @@ class FleetExchange:
         else:
             found = self._gather_scores(mine)
         for rank, name in enumerate(self.sync_point.membership.names):
-            if name in self.newcomers or rank in self.lost:
+            if name in self.joiners or rank in self.lost:
                 found[rank] = nan
         return found
 
@@ -220,7 +220,7 @@ class FleetExchange:
         notes = [
             self.sync_point.notes[name]
             for name in self.sync_point.membership.names
-            if name not in self.newcomers
+            if name not in self.joiners
         ]
         reported = [rate for note in notes if isinstance(rate := note.get("lr"), int | float)]
         return float(max(reported)) if self.workers > 1 and reported else own
@@ -254,7 +254,7 @@ class FleetExchange:
                 notes = self.sync_point.notes.items()
                 self._server_round.align(
                     [
-                        -1 if name in self.newcomers else int(str(note.get("visits", -1)))
+                        -1 if name in self.joiners else int(str(note.get("visits", -1)))
                         for name, note in notes
                     ]
                 )
@@ -310,11 +310,11 @@ class FleetExchange:
         self._traffic.add(TransferRecord(kind=kind, workers=ends, size=self._wired_size(x)))
 
 
-def check_shapes(sync_point: Meeting, newcomers: frozenset[str], own: int) -> None:
+def check_shapes(sync_point: SyncPoint, joiners: frozenset[str], own: int) -> None:
     """Raise UsageError on a joiner whose parameter count differs from the fleet's."""
     me = sync_point.membership.names[sync_point.membership.ranks[0]]
     for name, note in sync_point.notes.items():
-        if me in newcomers and name not in newcomers and note.get("numbers") != own:
+        if me in joiners and name not in joiners and note.get("numbers") != own:
             raise UsageError(
                 f"The model has {own:,} trainable parameters here and {note.get('numbers')} on {name}. "
                 "Start all workers with the same script."

@@ -211,9 +211,9 @@ class AuxiliaryStateView:
         )
 
     @torch.no_grad()
-    def take(self, carried: AuxiliaryState) -> None:
+    def take(self, aux_state: AuxiliaryState) -> None:
         """Write back the result of a round."""
-        for name, value in carried.momentum.items():
+        for name, value in aux_state.momentum.items():
             number, _, key = name.partition(".")
             parameter = self._flat.parameters[int(number)]
             state = self._optimizer.state[parameter]
@@ -229,11 +229,11 @@ class AuxiliaryStateView:
                     state[key] = _initial_buffer(key, parameter, self._optimizer)
                 _reset_nonfinite_scales(state, group)
         for name, value in _named_statistics(self._norm.layers):
-            value.copy_(carried.statistics[name][0])
+            value.copy_(aux_state.statistics[name][0])
         self._norm.save_baseline()
         if self._buffers is not None:
-            self._buffers.load_bytes({name: row[0] for name, row in carried.statistics.items()})
-        self._slow = carried.slow_momentum
+            self._buffers.load_bytes({name: row[0] for name, row in aux_state.statistics.items()})
+        self._slow = aux_state.slow_momentum
 
     def buffer_names(self) -> list[str]:
         """Return the optimizer's state keys that can be initialized for another parameter."""
@@ -273,8 +273,8 @@ class AuxiliaryStateView:
         if momentum:
             # Without a sync point, workers cannot tell each other which buffers they have.
             self.expect(self.buffer_names())
-        carried = self.read()
-        return _without_counts(carried.momentum) if momentum else {}, carried.statistics
+        aux_state = self.read()
+        return _without_counts(aux_state.momentum) if momentum else {}, aux_state.statistics
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the slow momentum. Everything else is in the model and the optimizer."""
@@ -491,16 +491,16 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
             slow_momentum=self._slow,
         )
 
-    def take(self, carried: AuxiliaryState) -> None:
+    def take(self, aux_state: AuxiliaryState) -> None:
         """Write the result of a round into the snapshot."""
         for name, held, key in self._entries:
-            held[key] = carried.momentum[name][0].clone()
+            held[key] = aux_state.momentum[name][0].clone()
         for group in self._groups:
             for index in group["params"]:
                 _reset_nonfinite_scales(self._all.get(index, {}), group)
         for name, held, key in self._statistic_entries:
-            held[key] = carried.statistics[name][0].clone()
+            held[key] = aux_state.statistics[name][0].clone()
         for name, names in self._buffer_names.items():
             for other in names:
-                put_bytes(self._model[other], carried.statistics[name][0])
-        self._slow = carried.slow_momentum
+                put_bytes(self._model[other], aux_state.statistics[name][0])
+        self._slow = aux_state.slow_momentum

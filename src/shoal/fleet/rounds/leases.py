@@ -11,7 +11,7 @@ from shoal.data.allocator import LostPolicy, Span, span_length
 from shoal.data.leases import ReplicatedLeases
 from shoal.data.shards import shard_span
 from shoal.data.shares import shares
-from shoal.distributed.base import Meeting, Membership
+from shoal.distributed.base import Membership, SyncPoint
 from shoal.errors import UsageError
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.recorder import RunRecorder
@@ -42,7 +42,7 @@ class PeriodicLeaseClient:
         self._assigner = LeaseAssigner(lost, has_shards=rounds.shards == "fixed")
         self.lease: WorkerLease | None = None
         self.global_batch = 1
-        self._latest_round: Meeting | None = None
+        self._latest_round: SyncPoint | None = None
 
     @property
     def shard_count(self) -> int:
@@ -270,7 +270,7 @@ class LeaseAssigner:
 
     def commit(
         self,
-        sync_point: Meeting,
+        sync_point: SyncPoint,
         known: Sequence[str],
         *,
         together: bool,
@@ -312,7 +312,7 @@ class LeaseAssigner:
         return lost if drawn or lost else None
 
     def count_drawn(
-        self, sync_point: Meeting, known: Sequence[str], *, together: bool = False
+        self, sync_point: SyncPoint, known: Sequence[str], *, together: bool = False
     ) -> dict[str, int]:
         """Count the samples of each lease whose updates a present worker has.
 
@@ -333,7 +333,7 @@ class LeaseAssigner:
     def assign(
         self,
         batching: Batching,
-        sync_point: Meeting,
+        sync_point: SyncPoint,
         *,
         global_batch: int,
         steps: int,
@@ -373,7 +373,7 @@ class LeaseAssigner:
         ), size
 
     def assign_batches(
-        self, source: BatchSource, sync_point: Meeting, *, steps: int, period: str
+        self, source: BatchSource, sync_point: SyncPoint, *, steps: int, period: str
     ) -> tuple[WorkerLease, int]:
         """As :meth:`assign`, in units of a batch sampler's batches."""
         pool, stay = self.pool, _staying(sync_point)
@@ -392,7 +392,7 @@ class LeaseAssigner:
         return lease, size * source.batching.micro_batch
 
 
-def _staying(sync_point: Meeting) -> list[str]:
+def _staying(sync_point: SyncPoint) -> list[str]:
     return [name for name in sync_point.membership.names if name not in sync_point.leaving]
 
 
@@ -503,11 +503,11 @@ def step_sizes(samples: int, micro_batch: int, workers: int) -> tuple[int, ...]:
     )
 
 
-def _cap_counts(counts: Sequence[int], room: Sequence[int]) -> list[int]:
+def _cap_counts(counts: Sequence[int], capacity: Sequence[int]) -> list[int]:
     """Cap each rank at its local batch, which a short step's micro-batch split can exceed."""
-    fitted = [min(count, most) for count, most in zip(counts, room, strict=True)]
+    fitted = [min(count, most) for count, most in zip(counts, capacity, strict=True)]
     over = sum(counts) - sum(fitted)
-    for rank, most in enumerate(room):
+    for rank, most in enumerate(capacity):
         more = min(over, most - fitted[rank])
         fitted[rank] += more
         over -= more
@@ -557,14 +557,14 @@ def _split_steps(spans: Sequence[Span], size: int, micro_batch: int | None) -> l
     if micro_batch is None:
         return [list(spans[i : i + size]) for i in range(0, len(spans), size)]
     steps: list[list[Span]] = []
-    room = 0
+    capacity = 0
     for start, stop in spans:
         while start < stop:
-            if not room:
+            if not capacity:
                 steps.append([])
-                room = size
-            end = min(stop, start + min(room, micro_batch - (size - room) % micro_batch))
+                capacity = size
+            end = min(stop, start + min(capacity, micro_batch - (size - capacity) % micro_batch))
             steps[-1].append((start, end))
-            room -= end - start
+            capacity -= end - start
             start = end
     return steps

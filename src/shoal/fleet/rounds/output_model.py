@@ -236,18 +236,18 @@ class OutputModelCache:
 
     def share_leader(self, exchange: FleetExchange) -> None:
         """Broadcast the leader for joiners or a checkpoint, or all models if every worker is leaving."""
-        sync_point, known, newcomers = (
+        sync_point, known, joiners = (
             self._sync_points.present,
             self._sync_points.known,
-            self._sync_points.newcomers,
+            self._sync_points.joiners,
         )
         names, notes = sync_point.membership.names, [sync_point.notes[name] for name in known]
         if not any(read_int(note, "step") for note in notes):
             return
-        if not newcomers and all(note.get("leaving") for note in notes):
+        if not joiners and all(note.get("leaving") for note in notes):
             self.exchange_models(list_outputs(self._rounds.rule), exchange)
             return
-        is_wanted = bool(newcomers or sync_point.notes[names[0]].get("checkpoint_due"))
+        is_wanted = bool(joiners or sync_point.notes[names[0]].get("checkpoint_due"))
         is_wanted = is_wanted or len(sync_point.leaving) == len(names)
         if self._rounds.default_output != "leader" or exchange.workers == 1 or not is_wanted:
             return
@@ -257,7 +257,7 @@ class OutputModelCache:
             # All workers see that no score is finite. Only a due round ends the run for that.
             return
         exchange.confirm()
-        if names[exchange.ranks[0]] in newcomers:
+        if names[exchange.ranks[0]] in joiners:
             load_leader(self._rounds, leader_snapshot)
 
     def state_dict(self) -> dict[str, Any] | None:

@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.distributed.base import Meeting, MeetingWorld
+from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.sync.scoring import finite_rows
-from shoal.transfer.parameter_server import VariableMoved, VariableState
+from shoal.transfer.parameter_server import ParameterServerState, PrimaryChanged
 
 _FETCH, _PUSH = 0, 1
 
@@ -41,20 +41,22 @@ class ParameterServer:
     given: int = 0
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 
-    def view(self) -> VariableState | None:
+    def view(self) -> ParameterServerState | None:
         """Return a consistent view of the current state."""
         with self._lock:
             if self.value is None:
                 return None
-            return VariableState(value=self.value, version=self.version, counted=self.counted)
+            return ParameterServerState(
+                value=self.value, version=self.version, counted=self.counted
+            )
 
-    def take(self, view: VariableState, *, is_primary: bool = False) -> None:
+    def take(self, view: ParameterServerState, *, is_primary: bool = False) -> None:
         """Replace the state, as a copy or as the primary."""
         with self._lock:
             self._set(view)
             self.is_primary = is_primary
 
-    def cache_pull(self, view: VariableState) -> None:
+    def cache_pull(self, view: ParameterServerState) -> None:
         """Cache a pulled state, unless this worker has become the primary meanwhile."""
         with self._lock:
             if not self.is_primary:
@@ -65,19 +67,21 @@ class ParameterServer:
         with self._lock:
             self.is_primary = is_primary
 
-    def release(self) -> VariableState | None:
+    def release(self) -> ParameterServerState | None:
         """Step down as primary and return the state, or None if this is not the primary."""
         with self._lock:
             if not self.is_primary or self.value is None:
                 return None
             self.is_primary = False
-            return VariableState(value=self.value, version=self.version, counted=self.counted)
+            return ParameterServerState(
+                value=self.value, version=self.version, counted=self.counted
+            )
 
-    def accept_handover(self, view: VariableState, met: int) -> None:
+    def accept_handover(self, view: ParameterServerState, met: int) -> None:
         """Accept a handover from the previous primary."""
         with self._lock:
             if met != self.met:
-                raise VariableMoved
+                raise PrimaryChanged
             # A handover is repeated if its reply was lost.
             if not self.is_primary:
                 # The served value must be on the CPU, although cached copies may be on a GPU.
@@ -92,7 +96,7 @@ class ParameterServer:
         """Apply a push at most once, and return the new version. Non-finite pushes are dropped."""
         with self._lock:
             if not self.is_primary or self.value is None:
-                raise VariableMoved
+                raise PrimaryChanged
             if number > self.counted.get(client, 0):
                 self.counted = {**self.counted, client: number}
                 if bool(finite_rows(change).all()):
@@ -118,7 +122,7 @@ class ParameterServer:
             self.is_primary = False
             self.given = 0
 
-    def _set(self, view: VariableState) -> None:
+    def _set(self, view: ParameterServerState) -> None:
         self.value, self.version, self.counted = view.value, view.version, view.counted
 
 
@@ -130,8 +134,8 @@ class SynchronousServerRound:
 
     def __init__(
         self,
-        world: MeetingWorld,
-        sync_point: Meeting,
+        world: SyncPointWorld,
+        sync_point: SyncPoint,
         server_state: ParameterServer,
         wired: Callable[[Tensor], Tensor],
     ) -> None:

@@ -24,7 +24,11 @@ from shoal.fleet.rounds.transport import HttpTransport
 from shoal.sync.asynchronous import AsyncExchange
 from shoal.sync.base import Event
 from shoal.sync.traffic import TransferRecord
-from shoal.transfer.parameter_server import VariableClient, VariableMoved, VariableState
+from shoal.transfer.parameter_server import (
+    ParameterServerConnection,
+    ParameterServerState,
+    PrimaryChanged,
+)
 from shoal.transfer.serialization import TransferError
 
 
@@ -33,7 +37,7 @@ class ServerLost(Exception):
 
 
 class _ServerConnection(Protocol):
-    def fetch(self, like: Tensor) -> VariableState: ...
+    def fetch(self, like: Tensor) -> ParameterServerState: ...
 
     def push(self, client: str, number: int, change: Tensor, /) -> int: ...
 
@@ -42,10 +46,12 @@ class _LocalConnection:
     def __init__(self, server_state: ParameterServer) -> None:
         self._server_state = server_state
 
-    def fetch(self, like: Tensor) -> VariableState:
+    def fetch(self, like: Tensor) -> ParameterServerState:
         view = self._server_state.view()
         assert view is not None, "a rule places its variable in init"
-        return VariableState(value=view.value.to(like), version=view.version, counted=view.counted)
+        return ParameterServerState(
+            value=view.value.to(like), version=view.version, counted=view.counted
+        )
 
     def push(self, client: str, number: int, change: Tensor) -> int:
         return self._server_state.add(client, number, change.detach().cpu())
@@ -194,12 +200,12 @@ class ParameterServerClient:
             present, self._name, self._fetch, self._push
         )
         self._pending_exchange.begin()
-        if self._server_state.is_primary and self._failover.is_deposed:
+        if self._server_state.is_primary and self._failover.is_demoted:
             raise ServerLost("another worker has become the primary")
         try:
             with self._connect_to_primary():
                 events = self._rounds.run_server_round(self._pending_exchange)
-        except (TransferError, VariableMoved) as error:
+        except (TransferError, PrimaryChanged) as error:
             raise ServerLost(str(error)) from error
         self._pending_exchange = None
         return events
@@ -255,13 +261,17 @@ class ParameterServerClient:
         try:
             with self._connect_to_primary():
                 version = self._connection.push(self._client, self._number, self._sent)
-        except (TransferError, VariableMoved) as error:
+        except (TransferError, PrimaryChanged) as error:
             raise ExchangeFailed(f"Could not resend the last push: {error}") from error
         self.pushed_as = self._failover.known_version = version
 
     @contextmanager
-    def _connect(self, worker: str, address: str, *, wire: str) -> Iterator[VariableClient]:
-        connection = VariableClient(address, self._token, wire=wire, idle_seconds=self._idle)
+    def _connect(
+        self, worker: str, address: str, *, wire: str
+    ) -> Iterator[ParameterServerConnection]:
+        connection = ParameterServerConnection(
+            address, self._token, wire=wire, idle_seconds=self._idle
+        )
         try:
             yield connection
         finally:

@@ -11,14 +11,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 
-from shoal.distributed.base import Note
+from shoal.distributed.base import SyncMetadata
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.async_leader import StatusStore
 from shoal.fleet.rounds.exchange import FleetExchange, worker_number
 from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.rounds.sync_point import read_int
 from shoal.sync.base import Event
-from shoal.transfer.parameter_server import VariableClient, VariableState
+from shoal.transfer.parameter_server import ParameterServerConnection, ParameterServerState
 from shoal.transfer.serialization import TransferError
 
 
@@ -41,7 +41,7 @@ class ParameterServerFailover:
         status_store: StatusStore,
         name: str,
         *,
-        connect: Callable[[str, str], AbstractContextManager[VariableClient]],
+        connect: Callable[[str, str], AbstractContextManager[ParameterServerConnection]],
         push_again: Callable[[], None],
     ) -> None:
         self._server_state, self._status_store, self._name = server_state, status_store, name
@@ -68,7 +68,7 @@ class ParameterServerFailover:
         }
 
     @property
-    def is_deposed(self) -> bool:
+    def is_demoted(self) -> bool:
         """Whether the others have chosen a primary at a sync point that this worker missed."""
         return any(
             read_int(posted.row, "met") > self._server_state.met
@@ -92,7 +92,7 @@ class ParameterServerFailover:
         names, notes = sync_point.membership.names, sync_point.notes
         if self._server_state.is_primary and not notes[self._name].get("has_server"):
             raise ExchangeFailed("This worker became the primary after sending its metadata.")
-        known = [name for name in names if name not in exchange.newcomers]
+        known = [name for name in names if name not in exchange.joiners]
         stay = [name for name in names if name not in sync_point.leaving]
         primary = stay[0] if stay else names[0]
         had = _most_recent_holder([name for name in known if notes[name].get("has_server")], notes)
@@ -127,10 +127,12 @@ class ParameterServerFailover:
             else self._fetch_state(source, exchange)
         )
         assert view is not None, "a rule places its variable in init"
-        own = VariableState(value=view.value.cpu(), version=view.version, counted=view.counted)
+        own = ParameterServerState(
+            value=view.value.cpu(), version=view.version, counted=view.counted
+        )
         self._server_state.take(own, is_primary=True)
 
-    def _fetch_state(self, source: str, exchange: FleetExchange) -> VariableState:
+    def _fetch_state(self, source: str, exchange: FleetExchange) -> ParameterServerState:
         view = self._server_state.view()
         assert view is not None, "every worker was given a view when it came"
         try:
@@ -163,7 +165,7 @@ class ParameterServerFailover:
 
         Later requests to this worker are rejected, which makes their senders request a sync point.
         """
-        if not self._backups or self.is_deposed:
+        if not self._backups or self.is_demoted:
             return True
         view = self._server_state.release()
         if view is None:
@@ -175,11 +177,11 @@ class ParameterServerFailover:
         return False
 
 
-def _most_recent_holder(names: Sequence[str], notes: Mapping[str, Note]) -> str | None:
+def _most_recent_holder(names: Sequence[str], notes: Mapping[str, SyncMetadata]) -> str | None:
     return max(names, key=lambda name: read_int(notes[name], "visits"), default=None)
 
 
-def _loss(known: Sequence[str], notes: Mapping[str, Note]) -> dict[str, object] | None:
+def _loss(known: Sequence[str], notes: Mapping[str, SyncMetadata]) -> dict[str, object] | None:
     """Describe which copy replaces a lost server, or return None at the start of a run."""
     source = _most_recent_holder(known, notes)
     if source is None:
@@ -188,6 +190,6 @@ def _loss(known: Sequence[str], notes: Mapping[str, Note]) -> dict[str, object] 
     return {"worker": worker_number(source), "heard": known_version}
 
 
-def _is_behind(backup: str, known: Sequence[str], notes: Mapping[str, Note]) -> bool:
+def _is_behind(backup: str, known: Sequence[str], notes: Mapping[str, SyncMetadata]) -> bool:
     known_version = max((read_int(notes[name], "heard") for name in known), default=0)
     return backup not in known or read_int(notes[backup], "visits") < known_version

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from shoal.distributed.base import Meeting, MeetingWorld, Membership, Note
+from shoal.distributed.base import Membership, SyncMetadata, SyncPoint, SyncPointWorld
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.rounds.driver import SyncDriver
@@ -26,7 +26,7 @@ class SyncPointRunner:
         gathered: Called before each action, once the rule is initialized. May raise ExchangeFailed.
 
     Attributes:
-        newcomers: The workers that loaded a state at the current sync point.
+        joiners: The workers that loaded a state at the current sync point.
         epoch: The fleet's epoch when the sync point began.
         healed_for: The result of ``expected`` at that time.
     """
@@ -34,7 +34,7 @@ class SyncPointRunner:
     def __init__(
         self,
         rounds: SyncDriver,
-        world: MeetingWorld,
+        world: SyncPointWorld,
         progress: TrainingProgress,
         *,
         begin: Callable[[str], Membership],
@@ -45,14 +45,14 @@ class SyncPointRunner:
         self._rounds, self.world, self._progress = rounds, world, progress
         self._begin, self._expected = begin, expected
         self._exchanging, self._gathered = exchanging, gathered
-        self._present: Meeting | None = None
+        self._present: SyncPoint | None = None
         self._exchange: FleetExchange | None = None
-        self.newcomers: frozenset[str] = frozenset()
+        self.joiners: frozenset[str] = frozenset()
         self.epoch = 0
         self.healed_for = ""
 
     @property
-    def present(self) -> Meeting:
+    def present(self) -> SyncPoint:
         """The latest sync point."""
         assert self._present is not None, "no sync point has been opened"
         return self._present
@@ -66,9 +66,9 @@ class SyncPointRunner:
     @property
     def known(self) -> list[str]:
         """The workers that arrived with their own state."""
-        return [name for name in self.present.membership.names if name not in self.newcomers]
+        return [name for name in self.present.membership.names if name not in self.joiners]
 
-    def meet(self, note: Note, *, shrink_only: bool) -> Membership:
+    def meet(self, note: SyncMetadata, *, shrink_only: bool) -> Membership:
         """Wait until every peer has arrived or failed."""
         self._present = self.world.meet(note, shrink_only=shrink_only)
         return self._present.membership
@@ -104,12 +104,12 @@ class SyncPointRunner:
         self._exchanging()
         lineage = self._progress.lineage
         notes = self.present.notes
-        self.newcomers = frozenset(n for n, note in notes.items() if note.get("lineage") != lineage)
+        self.joiners = frozenset(n for n, note in notes.items() if note.get("lineage") != lineage)
         self._check_kinds()
         key = f"{membership.token}.{self._progress.commits}"
-        exchange = self._rounds.exchange(self.present, self.newcomers, key)
+        exchange = self._rounds.exchange(self.present, self.joiners, key)
         me = membership.names[membership.ranks[0]]
-        self._rounds.admit(exchange, self.newcomers, is_new=me in self.newcomers)
+        self._rounds.admit(exchange, self.joiners, is_new=me in self.joiners)
         self._gathered(exchange)
         self._exchange = exchange
         return exchange
@@ -125,7 +125,7 @@ class SyncPointRunner:
             )
 
 
-def read_int(note: Note, key: str) -> int:
+def read_int(note: SyncMetadata, key: str) -> int:
     """Read an integer from sync metadata, defaulting to 0."""
     value = note.get(key)
     return value if isinstance(value, int) else 0

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor
 
 from shoal.control.http import split_address
-from shoal.distributed.base import Meeting, MeetingWorld
+from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.errors import ExchangeFailed
 from shoal.transfer.chain import map_from_publisher, relay, upstream
 from shoal.transfer.client import ConnectionStalled, FetchedSnapshot
-from shoal.transfer.parameter_server import VariableClient
+from shoal.transfer.parameter_server import ParameterServerConnection
 from shoal.transfer.serialization import TransferError
 from shoal.transfer.server import WeightServer
 from shoal.transfer.shm import MIN_SHARED_BYTES
@@ -69,7 +69,9 @@ class BroadcastTransport(Protocol):
         """Release the buffers of the previous sync point."""
         ...
 
-    def broadcast(self, row: Tensor, line: Sequence[int], sync_point: Meeting, key: str) -> Tensor:
+    def broadcast(
+        self, row: Tensor, line: Sequence[int], sync_point: SyncPoint, key: str
+    ) -> Tensor:
         """Pass the contiguous ``[d]`` row of rank ``line[0]`` along ``line``, and return it.
 
         ``key`` is a unique name for the broadcast, equal on all workers.
@@ -88,7 +90,7 @@ class BroadcastTransport(Protocol):
 class ChainTransport:
     """A pipelined send/receive chain of (p - 1) N bytes. Any failure aborts the sync point."""
 
-    def __init__(self, world: MeetingWorld) -> None:
+    def __init__(self, world: SyncPointWorld) -> None:
         self._world = world
         self.received_bytes = 0
         self.sent_bytes = 0
@@ -116,7 +118,9 @@ class ChainTransport:
     def begin_sync(self) -> None:
         """Do nothing, because no buffers are kept."""
 
-    def broadcast(self, row: Tensor, line: Sequence[int], sync_point: Meeting, key: str) -> Tensor:
+    def broadcast(
+        self, row: Tensor, line: Sequence[int], sync_point: SyncPoint, key: str
+    ) -> Tensor:
         """Forward the row chunk by chunk."""
         place = list(line).index(sync_point.membership.ranks[0])
         before = line[place - 1] if place else None
@@ -190,7 +194,9 @@ class HttpTransport:
         if self.server.shared_pool is not None:
             self.server.shared_pool.turn()
 
-    def broadcast(self, row: Tensor, line: Sequence[int], sync_point: Meeting, key: str) -> Tensor:
+    def broadcast(
+        self, row: Tensor, line: Sequence[int], sync_point: SyncPoint, key: str
+    ) -> Tensor:
         """Publish the row on the source, and download and relay it on the others."""
         if line[0] == sync_point.membership.ranks[0]:
             # Publish a copy, because training resumes while followers are still reading.
@@ -242,7 +248,7 @@ class HttpTransport:
         self.shared_bytes += fetched.payload_bytes if fetched.shared else 0
         self._received = self._received + fetched.socket
 
-    def count_connection(self, client: VariableClient) -> None:
+    def count_connection(self, client: ParameterServerConnection) -> None:
         """Count the bytes of a parameter server connection."""
         self.received_bytes += client.fetched_bytes
         self._pushed_bytes += client.pushed_bytes

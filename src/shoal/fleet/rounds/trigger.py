@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from shoal.distributed.base import Meeting
+from shoal.distributed.base import SyncPoint
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.rounds.driver import SyncDriver
@@ -47,7 +47,7 @@ class RoundTrigger(Protocol):
         """Return the steps to lease, or ``otherwise`` if the rule has no rounds."""
         ...
 
-    def begin(self, rounds: SyncDriver, key: str, sync_point: Meeting) -> None:
+    def begin(self, rounds: SyncDriver, key: str, sync_point: SyncPoint) -> None:
         """Start a period after the sync point that ``key`` identifies."""
         ...
 
@@ -77,7 +77,7 @@ class FixedTrigger:
         """Lease up to the next round."""
         return rounds.steps_to_round or otherwise
 
-    def begin(self, rounds: SyncDriver, key: str, sync_point: Meeting) -> None:
+    def begin(self, rounds: SyncDriver, key: str, sync_point: SyncPoint) -> None:
         """Do nothing, because the rule counts steps."""
 
     def stepped(self, rounds: SyncDriver, *, is_over: bool) -> None:
@@ -114,7 +114,7 @@ class TotalCountTrigger:
         period = rounds.rule.period
         return otherwise if period is None else _AHEAD * period
 
-    def begin(self, rounds: SyncDriver, key: str, sync_point: Meeting) -> None:
+    def begin(self, rounds: SyncDriver, key: str, sync_point: SyncPoint) -> None:
         """Set the next target, less the steps already made if no round took place."""
         period = rounds.rule.period
         names = [n for n in sync_point.membership.names if n not in sync_point.leaving]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import torch
 from torch import nn
 
-from shoal.distributed.base import MeetingWorld, World
+from shoal.distributed.base import SyncPointWorld, World
 from shoal.distributed.single import SingleWorld
 from shoal.distributed.static import StaticWorld
 from shoal.errors import UsageError
@@ -119,7 +119,7 @@ class StrategyFactory:
         kind: type[DriverT],
         flat: FlatWeights,
         executor: StepExecutor,
-        world: MeetingWorld,
+        world: SyncPointWorld,
         transport: BroadcastTransport,
     ) -> DriverT:
         auxiliary = AuxiliaryStateView(flat, self.optimizer, executor.norm, executor.buffers)
@@ -131,7 +131,7 @@ class StrategyFactory:
     def _local_steps(self) -> SyncStrategy:
         options = self.options
         check_local_steps(self.rule, options, self.world)
-        world = cast(MeetingWorld, self.world)
+        world = cast(SyncPointWorld, self.world)
         elastic = (
             None if isinstance(world, SingleWorld | StaticWorld) else cast("ElasticWorld", world)
         )

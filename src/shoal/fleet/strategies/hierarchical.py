@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from shoal.data.segment import GroupSegment
-from shoal.distributed.base import MeetingWorld, Membership
+from shoal.distributed.base import Membership, SyncPointWorld
 from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
 from shoal.fleet.groups.broadcast import OperationStatus, deserialize_result, poll_operation
 from shoal.fleet.groups.driver import GroupSyncDriver
@@ -74,7 +74,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._cursors: dict[int, int] = {}
         self._commits, self._lineage = 0, ""
         # The lineages at which a poll last found that a peer runs the operation, or that none does.
-        self._running_at = self._vacant_at = ""
+        self._running_at = self._no_representative_at = ""
         self._final_exchange_pending = False
         self.replica.register(GROUP_STATE, self)
         self.replica.started = self._reset_entry
@@ -240,7 +240,9 @@ class HierarchicalStrategy(AllReduceStrategy):
         session, lineage = self.session, self.progress.lineage
         attempt = self._representative.find_running(operation, lineage)
         was_started = lineage in (self._running_at, self.replica.healed_at)
-        may_start = not was_started or (operation != "round" and lineage == self._vacant_at)
+        may_start = not was_started or (
+            operation != "round" and lineage == self._no_representative_at
+        )
         if membership.ranks[0] == 0 and attempt is None and may_start:
             attempt = self._representative.start(operation, lineage, self._group_progress())
         if attempt is None:
@@ -249,7 +251,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         session.enter_collective()
         try:
             status, flags = poll_operation(
-                cast(MeetingWorld, session.world),
+                cast(SyncPointWorld, session.world),
                 membership,
                 running=attempt is not None,
                 blob=attempt.blob if attempt is not None and attempt.wait(POLL_SECONDS) else None,
@@ -264,7 +266,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             session.report("compute")
 
     def _handle_status(self, status: OperationStatus, operation: InterGroupOp) -> None:
-        lineage, self._vacant_at = self.progress.lineage, ""
+        lineage, self._no_representative_at = self.progress.lineage, ""
         if status.blob is not None:
             self._representative.done()
             self._apply(deserialize_result(status.blob))
@@ -275,7 +277,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             if self.is_writer:
                 self.session.recorder.event({"kind": "lost_round", "step": self.progress.step})
         else:
-            self._vacant_at = lineage
+            self._no_representative_at = lineage
             return
         self.progress.commit(token=self.membership.token)
         self.replica.keep_expected(lineage)

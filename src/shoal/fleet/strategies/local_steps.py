@@ -16,7 +16,7 @@ from torch import nn
 
 from shoal.control.failover import check_supervisor
 from shoal.data.allocator import LostPolicy
-from shoal.distributed.base import MeetingWorld, Membership
+from shoal.distributed.base import Membership, SyncPointWorld
 from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
 from shoal.fleet import consistency
 from shoal.fleet.progress import GatherMessage, MessageKind, StopPoint
@@ -52,7 +52,7 @@ class LocalStepStrategy(SyncStrategy):
         super().__init__(session)
         assert isinstance(session.executor, LocalStepExecutor)
         self.executor, self.rounds = session.executor, rounds
-        self.world = cast(MeetingWorld, session.world)
+        self.world = cast(SyncPointWorld, session.world)
         self.sync_points = SyncPointRunner(
             rounds,
             self.world,
@@ -200,7 +200,7 @@ class LocalStepStrategy(SyncStrategy):
 
     def _apply_requests(self) -> None:
         """Act on the stop requests and stale workers that the sync point has reported."""
-        sync_point, newcomers = self.sync_points.present, self.sync_points.newcomers
+        sync_point, joiners = self.sync_points.present, self.sync_points.joiners
         membership = sync_point.membership
         points = [read_int(note, "stop") for note in sync_point.notes.values()]
         self.progress.stopped = StopPoint(max(self.progress.stopped, *points))
@@ -212,7 +212,7 @@ class LocalStepStrategy(SyncStrategy):
             steps = {n: read_int(sync_point.notes[n], "step") for n in self.sync_points.known}
             behind = {name for name, step in steps.items() if step < max(steps.values())}
         if any(self._gathered("in_step")):
-            behind |= newcomers  # their state was taken before the rest of the loop body ran
+            behind |= joiners  # their state was taken before the rest of the loop body ran
         staying = set(membership.names) - sync_point.leaving
         # If every worker has missed something, those with the most steps are the best source.
         stale = stale | behind if staying - stale - behind else behind
@@ -428,7 +428,7 @@ class LocalStepStrategy(SyncStrategy):
     @property
     def _is_in_lockstep(self) -> bool:
         """Whether every member came to the last sync point from inside the same step."""
-        changed = self.sync_points.newcomers or self.sync_points.present.leaving
+        changed = self.sync_points.joiners or self.sync_points.present.leaving
         same_step = len(set(self._gathered("step"))) == 1
         return not changed and same_step and all(self._gathered("in_step"))
 

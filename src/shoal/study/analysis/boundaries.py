@@ -213,7 +213,7 @@ def find_boundary_searches(
     return limited
 
 
-def find_void_searches(
+def find_invalid_searches(
     summaries: Iterable[SearchSummary], parameters: Mapping[str, Sequence[str]]
 ) -> list[SearchKey]:
     """Return the searches whose best decay length is at the lower boundary."""
@@ -228,7 +228,7 @@ def find_void_searches(
     return found
 
 
-def find_void_goals(
+def find_invalid_goals(
     spec: StudySpec,
     key: SearchKey,
     trials: Sequence[Trial],
@@ -248,7 +248,7 @@ def find_void_goals(
     return [
         goal.value
         for goal in spec.goals
-        if find_void_searches(
+        if find_invalid_searches(
             [summary_of_curves(key, trials, curves, goal, settings, end=end)], {key.curve: names}
         )
     ]

@@ -14,7 +14,7 @@ from shoal.study.analysis.boundaries import (
     check_search_boundaries,
     exit_status,
     find_boundary_searches,
-    find_void_searches,
+    find_invalid_searches,
 )
 from shoal.study.analysis.budgets import BestError, BudgetAudit, ScatterPoint, Unit
 from shoal.study.analysis.compare import RatioComparison, compare_fits, compare_steps
@@ -196,7 +196,7 @@ def _analyse_goal(
     resamples: int,
 ) -> GoalAnalysis:
     limited = find_boundary_searches(summaries, parameters)
-    voided = find_void_searches(summaries, parameters)
+    voided = find_invalid_searches(summaries, parameters)
     reasons = limited | dict.fromkeys(voided, "void: the decay's length is at its lower edge")
     sound = [s for s in summaries if s.key not in set(voided)]
     untuned = {s.key.curve for s in sound if not s.has_learning_rates}

@@ -158,8 +158,8 @@ class FeasiblePrefix:
     @classmethod
     def of(cls, known: Sequence[TrialEvents], feasible: int, draws: int) -> FeasiblePrefix:
         """Compute P from the known trials, with a limit of ``draws``."""
-        unborn = [TrialEvents(NEVER, NEVER, -1)] * (draws - len(known))
-        trials = [*known[:draws], *unborn]
+        not_started = [TrialEvents(NEVER, NEVER, -1)] * (draws - len(known))
+        trials = [*known[:draws], *not_started]
         infeasible: list[float] = []
         entry: list[float] = []
         result = NEVER

@@ -371,16 +371,16 @@ def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) 
     directory = Path(directory)
     if not directory.is_dir():
         raise UsageError(f"Cannot read the study {directory}: no such directory.")
-    fetch_arrays = store.with_rows(directory, partial(StudyArrays.fetch, with_samples=with_samples))
+    study_arrays = store.with_rows(directory, partial(StudyArrays.fetch, with_samples=with_samples))
 
     def search(key: SearchKey) -> SearchData:
-        places = fetch_arrays.keys[key]
-        rows = [fetch_arrays.rows[place] for place in places]
-        ending = fetch_arrays.endings.get(str(key))
+        places = study_arrays.keys[key]
+        rows = [study_arrays.rows[place] for place in places]
+        ending = study_arrays.endings.get(str(key))
         return SearchData(
             key=key,
             trials=[row.trial for row in rows],
-            curves=[fetch_arrays.curve(place) for place in places],
+            curves=[study_arrays.curve(place) for place in places],
             outcomes=[row.outcome for row in rows],
             engines=[row.engine for row in rows],
             attempts=[row.attempt for row in rows],
@@ -394,10 +394,10 @@ def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) 
         spec = json.loads((directory / "study.json").read_text()).get("spec", {})
     return StudyTables(
         spec=spec,
-        searches=sorted(fetch_arrays.keys),
+        searches=sorted(study_arrays.keys),
         load=search,
-        load_metric=fetch_arrays.metric,
-        load_samples=fetch_arrays.samples,
+        load_metric=study_arrays.metric,
+        load_samples=study_arrays.samples,
     )
 
 

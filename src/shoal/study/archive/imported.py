@@ -88,13 +88,13 @@ def read_archive(
         facts, endings = _searches(connection, study)
         rows, places, diverged_at = _trials(connection, study, facts, first_n_complete)
         names = list_metrics(Path(directory) / "tables")
-        fetch_arrays = _arrays(connection, names, rows, places, diverged_at)
-    fetch_arrays.endings.update(endings)
+        study_arrays = _arrays(connection, names, rows, places, diverged_at)
+    study_arrays.endings.update(endings)
 
     def search(key: SearchKey) -> SearchData:
-        places = fetch_arrays.keys[key]
-        rows = [fetch_arrays.rows[place] for place in places]
-        curves = [fetch_arrays.curve(place) for place in places]
+        places = study_arrays.keys[key]
+        rows = [study_arrays.rows[place] for place in places]
+        curves = [study_arrays.curve(place) for place in places]
         ended: list[Outcome | None] = []
         for row, curve in zip(rows, curves, strict=True):
             if row.outcome is None and goal is not None:
@@ -102,7 +102,7 @@ def read_archive(
                 ended.append(Outcome.REACHED if reached else Outcome.NOT_REACHED)
             else:
                 ended.append(row.outcome)
-        ending = fetch_arrays.endings[str(key)]
+        ending = study_arrays.endings[str(key)]
         return SearchData(
             key=key,
             trials=[row.trial for row in rows],
@@ -117,9 +117,9 @@ def read_archive(
 
     return StudyTables(
         spec={"name": study, "curves": facts},
-        searches=sorted(fetch_arrays.keys),
+        searches=sorted(study_arrays.keys),
         load=search,
-        load_metric=fetch_arrays.metric,
+        load_metric=study_arrays.metric,
     )
 
 
@@ -306,11 +306,11 @@ def analyse_archive(
         raise UsageError(f"Cannot analyze {name}: no search has a complete trial.")
     fewest = min(filter(None, complete.values()))
     count = min(MOST_TRIALS, fewest) if trials is None else trials
-    richest = max(complete, key=complete.__getitem__)
-    if not 1 <= count <= complete[richest]:
+    most_complete = max(complete, key=complete.__getitem__)
+    if not 1 <= count <= complete[most_complete]:
         raise UsageError(
-            f"Cannot use {count} trials: the largest search, {richest}, has {complete[richest]} "
-            f"complete ones. Use 1 to {complete[richest]}."
+            f"Cannot use {count} trials: the largest search, {most_complete}, has {complete[most_complete]} "
+            f"complete ones. Use 1 to {complete[most_complete]}."
         )
     last = max(curve.step for data in tables for curve in data.curves)
     draws = max(len(data.trials) for data in tables)

@@ -24,7 +24,7 @@ from shoal._support.processes import die_with_parent
 from shoal.engines.denormals import flushed_denormals
 from shoal.errors import ShoalError
 from shoal.storage.study_writer import StudyWriter
-from shoal.study.analysis.boundaries import find_void_goals
+from shoal.study.analysis.boundaries import find_invalid_goals
 from shoal.study.confirmation import (
     DEFAULT_CONFIRM_SEEDS,
     MAX_STEPS_FACTOR,
@@ -176,7 +176,7 @@ class StudyRunner:
             rows=rows,
             directory=self._directory,
             stored=self._finished.load_previous(key, trials, grid),
-            void=partial(find_void_goals, self._spec, key)
+            void=partial(find_invalid_goals, self._spec, key)
             if key.repeat != CONFIRM
             else lambda *_: (),
         )
