@@ -233,17 +233,11 @@ class HttpSupervisorClient:
         if not self._has_commits and _number(row, "commits") > 0:
             self._has_commits = True
             return True
-        return any(
-            trigger is not None and _number(row, key) >= trigger
-            for key, trigger in (
-                ("step", self._trigger("mark_step")),
-                ("samples", self._trigger("mark_samples")),
-            )
-        )
-
-    def _trigger(self, key: str) -> float | None:
-        trigger = self._state.get(key)
-        return trigger if isinstance(trigger, int | float) else None
+        state = self._state
+        for key, mark in (("step", "mark_step"), ("samples", "mark_samples")):
+            if state.get(mark) is not None and _number(row, key) >= _number(state, mark):
+                return True
+        return False
 
     def _poll_loop(self) -> None:
         client = self._watcher

@@ -107,9 +107,7 @@ def find_fashion_mnist(folder: str | os.PathLike[str] | None = None) -> dict[str
             )
         return files
     override = os.environ.get("SHOAL_DATA")
-    files = (
-        _complete(Path(override), f"SHOAL_DATA = {override}") if override else None
-    )
+    files = _complete(Path(override), f"SHOAL_DATA = {override}") if override else None
     for place in (DEBIAN_FOLDER, cache_folder()):
         files = files or _complete(place, str(place))
     if files is None:
