@@ -61,7 +61,8 @@ class Site:
         self.code.mkdir()
         self.shared.mkdir()
         os.chdir(self.code)
-        self.cluster = Cluster(True, head_node_args={"num_cpus": 0, "include_dashboard": False})
+        head = {"num_cpus": 0, "include_dashboard": False}
+        self.cluster = Cluster(True, head_node_args=head, shutdown_at_exit=False)
 
     def __enter__(self):
         return self
@@ -192,10 +193,15 @@ def test_unusable_nodes_are_refused(tmp_path, capfd):
         site.until(lambda: "does not share" in str(site.events("note")))
         broken = site.cluster.add_node(env_vars={"BROKEN": "1"})
         site.until(lambda: "no longer used" in str(site.events("note")))
+        (tmp_path / "torchft-0.0.7.dist-info").mkdir()
+        (tmp_path / "torchft-0.0.7.dist-info/METADATA").write_text("Version: 0.0.7")
+        outdated = site.cluster.add_node(env_vars={"PYTHONPATH": str(tmp_path)})
+        site.until(lambda: "0.0.7" in str(site.events("note")))
         site.cluster.add_node(wait=False)
         site.until_count("through", 2)
         assert [row["worker"] for row in site.events("worker_exited")] == ["w1"]
         site.cluster.remove_node(broken)
+        site.cluster.remove_node(outdated)
         run.terminate()
         assert run.wait(SECONDS) == 75
         site.out.rename(tmp_path / "stopped")
