@@ -52,6 +52,7 @@ class Job:
         only: The one worker that wrongly evaluates alone.
         falls_silent: A worker that catches an error from its loop and stops calling the fleet.
         keeps_epoch: The epoch after which all workers checkpoint and stop.
+        more_epochs: The length of a second training loop.
         join_seconds: The lighthouse's join timeout.
     """
 
@@ -84,6 +85,7 @@ class Job:
     quits: dict[int, int] = field(default_factory=dict)
     falls_silent: int | None = None
     keeps_epoch: int | None = None
+    more_epochs: int = 0
     join_seconds: float = 3.0
     stops_at: int | None = None
     only: int | None = None
@@ -203,7 +205,9 @@ class Life:
     def run(self) -> dict[str, Any]:
         """Train to the end, or until this worker has left."""
         try:
-            self._train()
+            self._train(self.job.epochs)
+            if self.job.more_epochs:
+                self._train(self.job.epochs + self.job.more_epochs)
         except SystemExit:
             return self._result("left")
         except Mistake:
@@ -216,11 +220,11 @@ class Life:
             return self._result("diverged")
         return self._result("ended")
 
-    def _train(self) -> None:
+    def _train(self, epochs: int) -> None:
         job, fleet = self.job, self.fleet
         if job.is_probed:
             fleet.probe(data(job.samples)[:2], _loss_sum, local_batch=job.samples)
-        for epoch in fleet.epochs(job.epochs):
+        for epoch in fleet.epochs(epochs):
             for x, y, rows in fleet.batches(data(job.samples), local_batch=job.local_batch):
                 if self.entered is None:
                     self.entered, self.begun = self._flat(), self._auxiliary()

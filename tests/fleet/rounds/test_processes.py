@@ -592,3 +592,10 @@ def test_a_lost_workers_steps_between_a_round_and_the_epoch_end(tmp_path, period
         launch.kill(1, "kill")
         results = [launch.result(slot, "kill") for slot in (0, 2)]
     assert {(r["used"], r["discarded"]) for r in results} == {(192 - discarded, discarded)}
+
+
+def test_a_second_training_loop_discards_nothing(tmp_path):
+    job = Job(name="twice", sync=LocalSGD(sync_every=7), epochs=1, more_epochs=1)
+    with Launch(tmp_path, [job]) as launch:
+        results = [launch.result(slot, job.name) for slot in range(WORKERS)]
+    assert {(r["used"], r["discarded"]) for r in results} == {(192, 0)}

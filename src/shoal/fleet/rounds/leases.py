@@ -43,6 +43,7 @@ class PeriodicLeaseClient:
         self.lease: WorkerLease | None = None
         self.global_batch = 1
         self._latest_round: SyncPoint | None = None
+        self._has_own_weights = False  # whether it has passed a sync point since it loaded a state
 
     @property
     def shard_count(self) -> int:
@@ -56,7 +57,7 @@ class PeriodicLeaseClient:
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Load the shared state, without taking over the donor's lease."""
         self._assigner.load_state_dict(values)
-        self.lease = None
+        self.lease, self._has_own_weights = None, False
 
     def _seen(self, membership: Membership | None) -> SnapshotCoverage:
         if self._rounds.leader_snapshot is not None:
@@ -94,7 +95,7 @@ class PeriodicLeaseClient:
         has_merged = merged and self._rounds.rule.center_at != "server"
         return {
             **({"merged": merged} if has_merged else {}),
-            "period": pool.period if pool is not None and lease is not None else "",
+            "period": pool.period if pool is not None and (lease or self._has_own_weights) else "",
             "drawn": lease.drawn if lease is not None else 0,
         }
 
@@ -122,6 +123,7 @@ class PeriodicLeaseClient:
                 lost=lost,
                 is_due=is_ending or (pool.cursor + pool.skipped) % pool.samples == 0,
             )
+        self._has_own_weights = True
         self.record_leader(committed=True)
         self._progress.cursor = pool.cursor
 
