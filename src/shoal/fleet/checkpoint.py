@@ -153,10 +153,13 @@ class Checkpointer:
                 with suppress(OSError):
                     claim.rmdir()
 
-    def _on_progress(self) -> None:
+    def _touch_claim(self) -> None:
         if (claim := self._claim) is not None:
             with suppress(OSError):
                 os.utime(claim)
+
+    def _on_progress(self) -> None:
+        self._touch_claim()
         self._throttle.pause()
 
     def _hash_frozen(self, tree: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -165,6 +168,7 @@ class Checkpointer:
             return tree
         model = dict(tree["model"])
         for name in tree["frozen"]:
+            self._touch_claim()
             frozen = FrozenTensor.from_tensor(model[name])
             is_same = self._frozen_sums.get(name, frozen.sha256) == frozen.sha256
             model[name] = frozen if is_same else copy_to_host(frozen.tensor)
@@ -296,7 +300,11 @@ def _save(tree: Mapping[str, Any], part: Path, pause: Callable[[], None]) -> Non
             return super().resolve_data(write_item)
 
     model, earlier = tree.get("model", {}), sorted(part.parent.glob("step-*"), reverse=True)
-    frozen = {k: v.store(part, earlier) for k, v in model.items() if isinstance(v, FrozenTensor)}
+    frozen = {}
+    for name, value in model.items():
+        if isinstance(value, FrozenTensor):
+            frozen[name] = value.store(part, earlier)
+            pause()
     if frozen:  # A reader of format 1 rejects the model for its missing entries.
         tree = {**tree, "model": {k: v for k, v in model.items() if k not in frozen}}
     skeleton, tensors = flatten_state(tree)
