@@ -151,8 +151,8 @@ def test_break_completes_the_run_and_resume_continues_it(run, tmp_path, sync, op
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(("failure", "remote_code"), [("1 / 0", 1), ("os.kill(os.getpid(), 9)", 0)])
-def test_remote_failure_after_training_fails_the_run(run, tmp_path, failure, remote_code):
+@pytest.mark.parametrize("failure", ["1 / 0", "os.kill(os.getpid(), 9)"])
+def test_remote_failure_after_training_fails_the_run(run, tmp_path, failure):
     script = f"{WORKER}\ntrain()\n" + (
         "if link.name == 'x1':\n"
         "    while not (here / 'fail').exists(): time.sleep(0.01)\n"
@@ -168,5 +168,5 @@ def test_remote_failure_after_training_fails_the_run(run, tmp_path, failure, rem
     first.finish()
     first.until_events("finish", 2)
     (tmp_path / "fail").touch()
-    assert (first.wait(), remote.wait()) == (1, remote_code)
+    assert (first.wait(), remote.wait()) == (1, 0)
     assert "x1" in first.err and "--resume" in first.err

@@ -417,17 +417,15 @@ class NodeAgent:
             self._message, self._restarts_left = last_line(log), 0
         elif self._restarts_left > 0:
             self._restarts_left -= 1
-            if not self._rejoin() and code == FAILURE:
-                self._code, self._message = FAILURE, last_traceback(log)
+            self._rejoin()
         else:
             self._code, self._message = FAILURE, last_traceback(log)
 
-    def _rejoin(self) -> bool:
+    def _rejoin(self) -> None:
         try:
             joined, _ = self._register(1)
         except UsageError as error:
             self._print(f"The worker is not replaced: {error}")
-            return False
+            return
         for name, group in joined:
             self._start(name, group)
-        return True

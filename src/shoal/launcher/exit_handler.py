@@ -339,8 +339,9 @@ class ExitHandler:
             )
         elif decision.is_crash:
             self.fail(FAILURE, last_traceback(self._outputs.log_path(member.name)))
-        elif decision.reason == "diverged":
-            self.fail(FAILURE, last_line(self._outputs.log_path(member.name)))
+        elif decision.reason in ("diverged", "resumable"):
+            code = FAILURE if decision.reason == "diverged" else RESUMABLE
+            self.fail(code, last_line(self._outputs.log_path(member.name)))
         else:
             self.fail(
                 RESUMABLE if registry.ever_committed else FAILURE,

@@ -255,6 +255,7 @@ class Supervisor:
                 self._signals.wait(TICK_SECONDS)
                 is_over = self._tick()
             self._handle_events()
+            self._handle_remote_exits()
             self._log_early_finish()
             self._exits.on_last_exit()
         except Exception:
@@ -380,9 +381,7 @@ class Supervisor:
             assert member is not None
             self._exits.on_local_exit(member, code, now)
             self._reserve_workers()  # its node may have been excluded
-        for member in self.registry.pop_remote_exits():
-            self._handle_events()
-            self._exits.on_remote_exit(member, alone=not self._workers.processes)
+        self._handle_remote_exits()
         for member in self.registry.alive():
             silent = now - (member.reported_at or member.started_at)
             if member.closed or member.reported_at is None:
@@ -393,10 +392,15 @@ class Supervisor:
                 limit = min(limit, FINISHED_SILENCE_SECONDS)
             if member.host and silent > limit:
                 self.registry.record_exit(member.name, -signal.SIGKILL)
-                self.registry.pop_remote_exits()
-                self._exits.on_remote_exit(member, alone=False, reason="lost")
+                self._handle_remote_exits(lost=member.name)
         if not self.registry.stopping and not self.registry.finished:
             self._log_fleet_loss()
+
+    def _handle_remote_exits(self, lost: str = "") -> None:
+        for member in self.registry.pop_remote_exits():
+            self._handle_events()
+            reason = "lost" if member.name == lost else "elsewhere"
+            self._exits.on_remote_exit(member, alone=not self._workers.processes, reason=reason)
 
     def _log_fleet_loss(self) -> None:
         if self.registry.pop_fleet_lost():

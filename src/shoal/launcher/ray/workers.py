@@ -80,6 +80,7 @@ class RayWorkerGroup:
         self._capacity: int | None = None
         self.processes: dict[str, RayProcess] = {}
         self._nodes: dict[str, str] = {}
+        self._suspected: set[str] = set()
 
     def __contains__(self, name: str) -> bool:
         return name in self.processes
@@ -127,6 +128,9 @@ class RayWorkerGroup:
         """Stop using the node of a refused worker, unless one of the ``training`` workers is on it."""
         if self._nodes[name] in map(self._nodes.get, training):
             return False
+        self._suspected.add(self._nodes[name])
+        if len(self._suspected) > self._config.max_restarts:
+            return False  # the script is the likelier cause
         self._pool.exclude(self._nodes[name])
         return True
 
