@@ -8,6 +8,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ import torch
 from torch import nn
 
 import shoal
+from shoal.control import failover
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import DivergedError, UsageError
@@ -52,6 +54,7 @@ class Job:
         only: The one worker that wrongly evaluates alone.
         falls_silent: A worker that catches an error from its loop and stops calling the fleet.
         keeps_epoch: The epoch after which all workers checkpoint and stop.
+        stops_after_round: The step whose sync point fails after its round, as the supervisor is lost.
         more_epochs: The length of a second training loop.
         join_seconds: The lighthouse's join timeout.
     """
@@ -85,6 +88,7 @@ class Job:
     quits: dict[int, int] = field(default_factory=dict)
     falls_silent: int | None = None
     keeps_epoch: int | None = None
+    stops_after_round: int | None = None
     more_epochs: int = 0
     join_seconds: float = 3.0
     stops_at: int | None = None
@@ -175,6 +179,9 @@ def take_part(board: str, slot: int, job: Job, workers: int) -> dict[str, Any]:
         (_die_lending if job.lends else _die_in_transfer)(job.dies_in_transfer[1])
     periodic.LEAVE_TIMEOUT_SECONDS = 10.0 if job.falls_silent is None else 0.2
     fleet = shoal.init(model, optimizer, sync=job.sync, world=world, **job.settings)
+    failover._is_supervisor_lost = False
+    if job.stops_after_round is not None:
+        _fail_after_round(fleet, job.stops_after_round)
     return Life(board, slot, job, fleet, model, world, workers).run()
 
 
@@ -216,6 +223,8 @@ class Life:
             return self._result("caught")
         except UsageError as error:
             return {"how": "refused", "error": str(error)}
+        except shoal.ResumableStop:
+            return self._result("stopped")
         except DivergedError:
             return self._result("diverged")
         return self._result("ended")
@@ -413,6 +422,17 @@ def _at_sum(world: ElasticWorld, number: int, act: Callable[[], Any]) -> None:
         return instead
 
     world.all_reduce = all_reduce  # type: ignore[method-assign]
+
+
+def _fail_after_round(fleet, step):
+    def share_leader(exchange):
+        if fleet.step_count == step:
+            with suppress(shoal.ExchangeFailed):
+                exchange.mean(torch.zeros(1, 1))  # all workers have finished the round
+            failover._is_supervisor_lost = True
+            raise shoal.ExchangeFailed("scripted")
+
+    fleet._strategy.outputs.share_leader = share_leader
 
 
 def _die_lending(number: int) -> None:

@@ -599,3 +599,16 @@ def test_a_second_training_loop_discards_nothing(tmp_path):
     with Launch(tmp_path, [job]) as launch:
         results = [launch.result(slot, job.name) for slot in range(WORKERS)]
     assert {(r["used"], r["discarded"]) for r in results} == {(192, 0)}
+
+
+@pytest.mark.parametrize("rule", [leader(4), LocalSGD(sync_every=4)], ids=lambda rule: rule.name)
+def test_a_checkpoint_counts_the_round_of_a_failed_sync_point(tmp_path, rule):
+    settings = {"run_dir": str(tmp_path / "run"), "resume": True}
+    jobs = [
+        Job(name="stopped", sync=rule, settings=settings, stops_after_round=12),
+        Job(name="resumed", sync=rule, settings=settings),
+    ]
+    with Launch(tmp_path, jobs) as launch:
+        results = [launch.result(slot, job.name) for job in jobs for slot in range(WORKERS)]
+    assert [result["how"] for result in results] == ["stopped"] * WORKERS + ["ended"] * WORKERS
+    assert counted(results) == dict.fromkeys(range(96), 2)

@@ -83,18 +83,21 @@ class PeriodicLeaseClient:
         sync_point = self._sync_points.present
         leader = sync_point.membership.names[exchange.members.index(snapshot.worker)]
         is_open = not committed and leader in pool.allocator.leases
-        self._assigner.record_leader(
-            {leader: read_int(sync_point.notes[leader], "drawn")} if is_open else {}
-        )
+        drawn = {leader: read_int(sync_point.notes[leader], "drawn")} if is_open else {}
+        self._assigner.record_leader(self._merged | drawn)
+
+    @property
+    def _merged(self) -> dict[str, int]:
+        """Samples of the current leases that reached these weights through a round or a loaded state."""
+        return {name: count for name, count in self._assigner.seen.drawn.items() if count}
 
     def metadata(self) -> dict[str, object]:
         """Return this worker's lease metadata for a sync point."""
         pool, lease = self._assigner.pool, self.lease
-        merged = {name: count for name, count in self._assigner.seen.drawn.items() if count}
         # With a parameter server, a joiner may replace the weights that it copied.
-        has_merged = merged and self._rounds.rule.center_at != "server"
+        has_merged = self._merged and self._rounds.rule.center_at != "server"
         return {
-            **({"merged": merged} if has_merged else {}),
+            **({"merged": self._merged} if has_merged else {}),
             "period": pool.period if pool is not None and (lease or self._has_own_weights) else "",
             "drawn": lease.drawn if lease is not None else 0,
         }

@@ -24,6 +24,7 @@ class SyncPointRunner:
         expected: Returns the peers' operation if this worker was just healed, otherwise ``""``.
         exchanging: Called once all workers have arrived.
         gathered: Called before each action, once the rule is initialized. May raise ExchangeFailed.
+        interrupted: Called when a peer fails during an action, which may be partly done.
 
     Attributes:
         joiners: The workers that loaded a state at the current sync point.
@@ -41,10 +42,11 @@ class SyncPointRunner:
         expected: Callable[[], str],
         exchanging: Callable[[], None],
         gathered: Callable[[FleetExchange], None] = lambda _: None,
+        interrupted: Callable[[], None] = lambda: None,
     ) -> None:
         self._rounds, self.world, self._progress = rounds, world, progress
         self._begin, self._expected = begin, expected
-        self._exchanging, self._gathered = exchanging, gathered
+        self._exchanging, self._gathered, self._interrupted = exchanging, gathered, interrupted
         self._present: SyncPoint | None = None
         self._exchange: FleetExchange | None = None
         self.joiners: frozenset[str] = frozenset()
@@ -88,11 +90,14 @@ class SyncPointRunner:
             UsageError: Workers with the same state have made different calls.
         """
         while True:
+            exchange = None
             try:
                 exchange = self._gather(kind, prepare)
                 return None if exchange is None else act(exchange)
             except ExchangeFailed:
                 self.world.settle(None)
+                if exchange is not None:
+                    self._interrupted()
 
     def _gather(self, kind: str, prepare: Callable[[], None] | None) -> FleetExchange | None:
         membership = self._begin(kind)

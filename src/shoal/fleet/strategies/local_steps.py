@@ -61,6 +61,7 @@ class LocalStepStrategy(SyncStrategy):
             expected=lambda: session.replica.expected_kind,
             exchanging=session.enter_collective,
             gathered=self._on_quorum,
+            interrupted=lambda: self.accounts.record_leader(committed=False),
         )
         self.outputs = OutputModelCache(rounds, self.sync_points, self.executor, self.progress)
         self._selector = LocalModelSelector(self.outputs.served, rounds, self.executor.model)
