@@ -67,6 +67,7 @@ def test_a_stop_checkpoints_on_the_first_machine_if_others_hear_of_it_late(start
     assert [cluster.launchers[machine].wait() for machine in (0, 1)] == [75, 75]
     (checkpoint,) = cluster.disk.glob("*/checkpoints/step-*")
     assert checkpoint.is_relative_to(cluster.run_dir)
+    assert f"--resume --run-dir {cluster.run_dir}" in cluster.launchers[0].log
 
 
 @pytest.mark.parametrize("mode", ["local-sgd", "parameter-server"])
@@ -175,6 +176,7 @@ def test_survivor_without_a_shared_directory_prints_a_working_command(start):
     cluster.launchers[0].kill()
     (cluster.run_dir / "checkpoints" / "step-000000000001").mkdir(parents=True, exist_ok=True)
     assert cluster.launchers[1].wait() == 75
+    assert "Waiting up to 6 s in total" in cluster.launchers[1].log
     stale = cluster.run_dir
     cluster.resume_as_advised(1)
     returned = cluster.start(0, "--run-dir", str(stale))

@@ -76,7 +76,7 @@ def test_doctor_reports_idle_workers() -> None:
     }
     (found,) = [c for c in batch_checks(config) if c.name == "samples per worker"]
     assert found.value == "1 of 3 workers have none"
-    assert found.fix == "pass micro_batch=7 or smaller to fleet.batches to give all workers a share"
+    assert found.fix == "pass micro_batch=6 or smaller to fleet.batches to give all workers a share"
     few = {**config, "workers": 20}
     (found,) = [c for c in batch_checks(few) if c.name == "samples per worker"]
     assert found.fix == "run at most 16 workers with micro_batch=1, or pass a larger global batch"

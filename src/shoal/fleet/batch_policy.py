@@ -166,8 +166,8 @@ def micro_batch_for_all(global_batch: int, workers: int) -> int:
 
 
 def idle_remedy(global_batch: int, workers: int) -> str:
-    """Suggest how to give every worker a share of a step."""
-    micro = micro_batch_for_all(global_batch, workers)
+    """Suggest how to give every worker a similar share of a step."""
+    micro = min(micro_batch_for_all(global_batch, workers), -(-global_batch // workers))
     if micro == 0:
         return (
             f"run at most {global_batch} workers with micro_batch=1, or pass a larger global batch"

@@ -151,6 +151,7 @@ class NodeAgent:
         self._stopping = self._is_lost = False
         self._unreported: dict[str, int] = {}
         self._polled_at = self._answered_at = time.monotonic()
+        self._warned_at = 0.0
         self._code = SUCCESS
         self._message = ""
         self._exit_codes: dict[str, int] = {}
@@ -355,7 +356,11 @@ class NodeAgent:
     def _handle_silence(self, now: float) -> None:
         silent_seconds = now - self._answered_at
         if self._lease is None:
-            self._is_lost = silent_seconds > UNSHARED_LEASES * self.observer.seconds
+            limit = UNSHARED_LEASES * self.observer.seconds
+            self._is_lost = silent_seconds > limit
+            if silent_seconds > self.observer.seconds and self._warned_at < self._answered_at:
+                self._warned_at = now
+                self._print(f"No reply from the supervisor. Waiting up to {limit:g} s in total.")
         else:
             self.observer.poll()
             # A supervisor that renews its lease is alive behind a partition, which may heal.

@@ -193,7 +193,7 @@ def _membership_line(kind: str, row: Row) -> str:
     if row.get("ramp_end_step") is not None:
         parts.append(f"ramp ends at step {_format_value(row['ramp_end_step'])}")
     lost = _optional_number(row, "seconds_without_progress")
-    if lost is not None:
+    if lost is not None and row.get("names") != []:  # a resumed worker did not see the whole pause
         parts.append(f"{lost:.2f} s without progress")
     return " · ".join(parts)
 

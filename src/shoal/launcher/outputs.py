@@ -16,6 +16,7 @@ from shoal.errors import UsageError
 from shoal.launcher import summary
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.display import LogFollower, RunStatus, event_line, live_table, progress_line
+from shoal.launcher.restart_policy import RESUMABLE
 from shoal.launcher.rundir import log_file, remove_created
 
 # These events are too long or too frequent to print.
@@ -121,6 +122,10 @@ class RunOutputs:
     def finish(self, exit_code: int, total_samples: int | None) -> None:
         """Close the journals and write the summary. ``total_samples`` is the planned total."""
         self.record("end", exit_code=exit_code, total_samples=total_samples)
+        if exit_code == RESUMABLE:
+            self.print(
+                f"The run stopped early. Continue it with --resume --run-dir {self._run_dir}"
+            )
         for journal in (self._journal, *self._metrics.values()):
             journal.close()
         self._write_summary(exit_code)
