@@ -235,8 +235,8 @@ class FaultScript:
         if MODES[cluster.mode].get("trigger") == "background":
             may_repeat = 2 * period_samples * lost
         if cluster.mode == "groups":
-            may_miss = sum(row["untrained_samples"] for row in cluster.events("group_entered"))
-            may_miss += 2 * period_samples * len(cluster.events("group_replaced"))
+            rows = cluster.events("group_entered") + cluster.events("group_replaced")
+            may_miss = sum(row["untrained_samples"] for row in rows)
         return may_miss, may_repeat
 
 

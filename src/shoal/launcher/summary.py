@@ -82,7 +82,7 @@ def _has_approximate_counts(events: Sequence[Row]) -> bool:
         for event in events
     )
     return is_independent and any(
-        event.get("kind") in ("kill", "resume", "group_replaced") or event.get("untrained_samples")
+        event.get("kind") in ("kill", "resume") or event.get("untrained_samples")
         for event in events
     )
 

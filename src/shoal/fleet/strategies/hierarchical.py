@@ -345,8 +345,8 @@ class HierarchicalStrategy(AllReduceStrategy):
             return
         kind = "group_entered" if is_new else "group_replaced"
         row = {"kind": kind, "group": group, "step": self.progress.step, "samples": cursor}
-        if is_new:  # the group's segment was not trained while it had no members
-            row |= {"epoch": self.progress.epoch, "untrained_samples": max(0, cursor - trained)}
+        # These weights lack the group's segment since its last sync with their group.
+        row |= {"epoch": self.progress.epoch, "untrained_samples": max(0, cursor - trained)}
         self.session.recorder.event(row)
 
     def _record(self, row: dict[str, Any], payload: dict[str, int]) -> None:
