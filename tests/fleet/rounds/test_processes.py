@@ -612,3 +612,11 @@ def test_a_checkpoint_counts_the_round_of_a_failed_sync_point(tmp_path, rule):
         results = [launch.result(slot, job.name) for job in jobs for slot in range(WORKERS)]
     assert [result["how"] for result in results] == ["stopped"] * WORKERS + ["ended"] * WORKERS
     assert counted(results) == dict.fromkeys(range(96), 2)
+
+
+def test_workers_that_leave_at_consecutive_sync_points_lose_no_steps(tmp_path):
+    job = Job(name="leaves", sync=LocalSGD(sync_every=4), leaves={1: 1, 2: 5}, holds={0: (6, 1.0)})
+    with Launch(tmp_path, [job]) as launch:
+        results = [launch.result(slot, job.name) for slot in range(WORKERS)]
+    assert [result["how"] for result in results] == ["ended", "left", "left"]
+    assert counted(results) == dict.fromkeys(range(job.samples), job.epochs)

@@ -8,6 +8,7 @@ import secrets
 from collections.abc import Callable, Mapping, Set
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from time import monotonic, sleep
 
 from shoal.control.base import SupervisorClient
@@ -157,13 +158,13 @@ class Rendezvous:
             joins_seen = self._link.joins()
             request = self._build_request(shrink_only=shrink_only, intact=intact, note=note)
             self.server.set_status({"nonce": request.nonce, "waiting": "yes"})
-            stays = intact
+            # An earlier leave breaks the group, but the sync point still needs this worker's steps.
+            stays = intact or bool(note and self.departed and (is_awaited or not failure))
+            is_expected = bool(note) and intact and not is_called
             peers = self._coordinator.request_quorum(
                 request,
                 deadline,
-                lambda waited, stays=stays: self._while_waiting(
-                    waited, stays=stays, is_expected=bool(note) and stays and not is_called
-                ),
+                partial(self._while_waiting, stays=stays, is_expected=is_expected),
                 announce=request.last == "" or (is_called and self._wants_to_leave()),
             )
             if peers is not None:
@@ -208,7 +209,7 @@ class Rendezvous:
             if last_reason:
                 sleep(_REFUSED_PAUSE_SECONDS * fleet_scale(len(peers or ())))
                 # A leaver keeps waiting for a live member, so that its local steps are not lost.
-                self._while_waiting(0.0, stays=intact and is_awaited)
+                self._while_waiting(0.0, stays=stays and is_awaited)
 
     def _build_request(self, *, shrink_only: bool, intact: bool, note: str) -> QuorumRequest:
         assert self.holder is not None, "attach() comes before start_step()"
