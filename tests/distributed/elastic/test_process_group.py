@@ -93,6 +93,11 @@ def test_a_slow_store_connection_gets_the_whole_timeout_and_can_be_cancelled(mon
     assert timeouts == [20]
 
 
+def test_a_new_store_outlasts_several_lost_dns_queries() -> None:
+    resources = GroupResources("127.0.0.1", "cpu", ElasticTimeouts())
+    assert resources.store.timeout > 3 * timedelta(seconds=5)
+
+
 class Stuck:
     """A reduction that hangs, as Gloo's can when a peer disconnects."""
 

@@ -46,6 +46,8 @@ from shoal.transfer.sockets import (
 
 _log = logging.getLogger(__name__)
 _PAUSE_SECONDS = 0.01
+# A new store connects to itself after a reverse DNS lookup, in which each lost query takes 5 s.
+_OWN_STORE_SECONDS = 60.0
 _T = TypeVar("_T")
 
 # Tracked so that forked children can close the inherited sockets.
@@ -78,7 +80,7 @@ class GroupResources:
             port,
             is_master=True,
             wait_for_workers=False,
-            timeout=timedelta(seconds=timing.form_seconds),
+            timeout=timedelta(seconds=max(timing.form_seconds, _OWN_STORE_SECONDS)),
             master_listen_fd=listening.detach(),
         )
         self.host = host
