@@ -36,7 +36,9 @@ class CountingJob:
         self._changed_at = time.time()
 
     def _call(self, route: str, **body: object) -> dict:
-        with contextlib.closing(ControlClient(*find_control(str(self._directory)))) as client:
+        # The supervisor competes with all the workers for the CPU.
+        client = ControlClient(*find_control(str(self._directory)), TIMEOUT_SECONDS)
+        with contextlib.closing(client):
             return client.call(route, body)
 
     def resize(self, workers: int) -> None:
