@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 import torch
@@ -33,6 +35,7 @@ from shoal.fleet.rounds.flat import (
 )
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.strategies.factory import RoundOptions, check_between_groups
+from shoal.fleet.strategies.hierarchical import HierarchicalStrategy
 from shoal.sync.traffic import TransferRecord
 
 
@@ -327,3 +330,18 @@ def test_group_link_requires_several_groups() -> None:
     assert group_link(LinkedWorld(several)) is several  # type: ignore[arg-type]
     assert group_link(LinkedWorld(OneLink(1))) is None  # type: ignore[arg-type]
     assert group_link(SingleWorld()) is None
+
+
+def test_only_one_part_of_a_split_group_counts() -> None:
+    ahead, behind = {"group": 0, "cursor": 20}, {"group": 0, "cursor": 12}
+    assert plan(behind, ahead).is_duplicate and not plan(ahead, behind).is_duplicate
+    assert plan(ahead, behind, {"group": 1}).cursors == {0: 20, 1: 10}
+    replaced = plan(ahead, {**behind, "at": [1, "newer"]})
+    assert replaced.is_duplicate and replaced.cursors == {0: 12}
+
+
+def test_a_restarted_group_does_not_lower_its_count_of_trained_samples() -> None:
+    strategy = MagicMock(_cursors={0: 32, 1: 16}, _groups=[0, 1])
+    result = defaultdict(list, groups=[0, 1], cursors={0: 8, 1: 20}, held=3)
+    HierarchicalStrategy._apply(strategy, result)
+    assert strategy._cursors == {0: 32, 1: 20}

@@ -339,7 +339,8 @@ class GroupRepresentative:
             "sync_key": plan.key,
             "groups": plan.groups,
             "cursors": plan.cursors,
-            "held": plan.held + 1,
+            # A duplicate stays behind, so the next sync replaces its weights instead of merging them.
+            "held": plan.held + (not plan.is_duplicate),
             "history": extend_lineage(
                 plan.history, plan.sync_point.membership.token, plan.held + 1
             ),
@@ -427,9 +428,12 @@ class InterGroupPlan:
         first = positions[verdict.owner]
         self.held, self.history = max(0, first.commits), first.lineage
         self.groups = [group_number(name) for name in names]
-        self.cursors = {
-            group: int(note["cursor"]) for group, note in zip(self.groups, self._notes, strict=True)
-        }
+        # A partition can split a group, and both parts then train the same samples until they merge.
+        cursors = {name: int(note["cursor"]) for name, note in zip(names, self._notes, strict=True)}
+        ranked = sorted(names, key=lambda name: (name not in self.joiners, cursors[name]))
+        chosen = {group_number(name): name for name in ranked}
+        self.cursors = {group: cursors[name] for group, name in sorted(chosen.items())}
+        self.is_duplicate = names[sync_point.membership.ranks[0]] not in chosen.values()
         self.has_round = any(
             note["operation"] == "round"
             for name, note in zip(names, self._notes, strict=True)

@@ -308,7 +308,9 @@ class HierarchicalStrategy(AllReduceStrategy):
         before, self._groups = self._groups, [int(group) for group in result["groups"]]
         if len(before) != len(self._groups) and self.is_primary:
             log_degenerate(recorder, self.rounds, len(self._groups), step, unit="group")
-        self._cursors |= {int(group): int(at) for group, at in result["cursors"].items()}
+        for group, at in result["cursors"].items():
+            # A group that restarted reports less than the weights already contain.
+            self._cursors[int(group)] = max(int(at), self._cursors.get(int(group), 0))
         self._commits, self._lineage = int(result["held"]), str(result["history"])
         for row in result["events"]:
             self._record(row, result["payload_by_link"])
