@@ -160,7 +160,7 @@ class SupervisedFleet:
 
     def result(self, name: str) -> dict[str, Any]:
         """Wait for a worker's result."""
-        result: Any = self.workers[name].result(60)
+        result: Any = self.workers[name].result(180)  # this can include all of its training
         self.registry.record_exit(name, 0)
         return result
 
