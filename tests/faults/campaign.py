@@ -185,7 +185,9 @@ class FaultScript:
         cluster = self.cluster
 
         def intact():
-            paths = sorted(cluster.run_dir.glob("checkpoints/**/step-*"))
+            # A recursive pattern would enter directories that a writer is renaming.
+            group = "group-*/" * (cluster.mode == "groups")
+            paths = sorted(cluster.run_dir.glob(f"checkpoints/{group}step-*"))
             paths = [path for path in paths if not (path / "truncated").exists()]
             return [path for path in paths if path.parent == paths[0].parent]
 

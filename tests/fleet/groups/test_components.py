@@ -101,6 +101,7 @@ def test_plan_follows_from_the_metadata() -> None:
     )
     assert not welcome.is_last and not welcome.has_round and not welcome.waits_for_more
     assert [group_number(name) for name in welcome.joiners] == [1]
+    assert both.merged_cursors == both.cursors and not welcome.merged_cursors
 
 
 def test_start_waits_for_all_groups_until_a_timeout() -> None:

@@ -338,7 +338,7 @@ class GroupRepresentative:
             "stopped": any(note["stopped"] for note in plan.sync_point.notes.values()),
             "sync_key": plan.key,
             "groups": plan.groups,
-            "cursors": plan.cursors,
+            "cursors": plan.merged_cursors,
             # A duplicate stays behind, so the next sync replaces its weights instead of merging them.
             "held": plan.held + (not plan.is_duplicate),
             "history": extend_lineage(
@@ -442,6 +442,11 @@ class InterGroupPlan:
         self.is_last = not self.has_round and all(
             note["operation"] == "end" for note in self._notes
         )
+
+    @property
+    def merged_cursors(self) -> dict[int, int]:
+        """The position in each group's segment up to which this sync shares the updates."""
+        return self.cursors if self.has_round else {}
 
     @property
     def waits_for_more(self) -> bool:

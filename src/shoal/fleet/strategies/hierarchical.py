@@ -342,6 +342,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         group = self._link.group
         trained = int(tree["extra"][GROUP_STATE]["cursors"].get(group, 0))
         cursor = self.replica.adopt(tree, group=group, is_new=is_new)
+        self._cursors[int(tree["extra"][GROUP_STATE]["group"])] = int(tree["progress"]["cursor"])
         self.session.notify_state_loaded()
         if not self.is_writer or (is_new and not cursor):
             return
