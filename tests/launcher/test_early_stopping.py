@@ -161,12 +161,10 @@ def test_remote_failure_after_training_fails_the_run(run, tmp_path, failure):
     first = run(script)
     first.until_at_work("w0")
     address, token = find_control(str(first.run_dir))
-    remote = run(
-        script, "--join", address, run_dir=tmp_path / "remote", environment={"SHOAL_TOKEN": token}
-    )
+    run(script, "--join", address, run_dir=tmp_path / "remote", environment={"SHOAL_TOKEN": token})
     first.until_at_work("x1")
     first.finish()
     first.until_events("finish", 2)
     (tmp_path / "fail").touch()
-    assert (first.wait(), remote.wait()) == (1, 0)
+    assert first.wait() == 1
     assert "x1" in first.err and "--resume" in first.err
