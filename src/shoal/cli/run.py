@@ -138,6 +138,16 @@ RayResources = Annotated[
     list[str] | None,
     _option("With --ray: a resource of each process, such as CPU=4. Repeatable.", "NAME=AMOUNT"),
 ]
+GlobalBatch = Annotated[
+    int | None, _option("Use this global batch instead of the script's batch policy.", "SAMPLES")
+]
+LrFactor = Annotated[float | None, _option("Multiply the script's learning rates.", "FACTOR")]
+Seed = Annotated[
+    int | None, _option("Use this as the start seed and as the seed of shoal.init.", "N")
+]
+MaxSteps = Annotated[
+    int | None, _option("Train this many steps instead of the script's epochs or steps.", "N")
+]
 
 
 def check_ray_options(address: str | None, resources: list[str] | None) -> None:
@@ -178,17 +188,30 @@ def run(
     lease_seconds: LeaseSeconds = 10.0,
     ray: RayAddress = None,
     ray_resource: RayResources = None,
+    global_batch: GlobalBatch = None,
+    lr_factor: LrFactor = None,
+    seed: Seed = None,
+    max_steps: MaxSteps = None,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
     Ctrl-C or SIGTERM stops the workers gracefully (exit code 75). A second Ctrl-C kills them (130).
     """
+    from shoal.control.overrides import RunOverrides
     from shoal.distributed.elastic.timeouts import parse_timeouts
 
     check_ray_options(ray, ray_resource)
     if ray is not None and join is not None:
         raise UsageError(
             "--ray starts a new fleet, and --join adds to a running one. Omit one of them."
+        )
+    overrides = RunOverrides(
+        global_batch=global_batch, lr_factor=lr_factor, seed=seed, max_steps=max_steps
+    )
+    if join is not None and overrides.to_dict():
+        raise UsageError(
+            "Workers added with --join take --global-batch, --lr-factor, --seed and --max-steps "
+            "from the running fleet. Omit them."
         )
     recipe_options = ([f"--data={data}"] if data else []) + (["--smoke"] if smoke else [])
     config = _build_config(
@@ -216,6 +239,7 @@ def run(
         checkpoint_seconds=checkpoint_every,
         lease_seconds=lease_seconds,
         notice_file=notice_file,
+        overrides=overrides,
     )
     if advice is not None:
         config = _follow_advice(config, advice, is_joining=join is not None)

@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from shoal.control.overrides import RunOverrides
 from shoal.data.loaders import parse_loader
 from shoal.errors import UsageError
 from shoal.fleet.arguments import check_count, reject_unknown
@@ -54,6 +55,7 @@ class Fleet:
         # The micro-batch that `batches` has yielded, until `step` is called for it.
         self._batch_index: int | None = None
         self._closed = False
+        self._overrides = RunOverrides.from_environment()
         self._earlier_error = getattr(sys, "last_value", None)
         self._session.on_exit = self.close
         self.on_membership_change(lambda: warn_about_local_metrics(not self._session.is_alone))
@@ -138,6 +140,8 @@ class Fleet:
         """
         if total is not None and total < 1:
             raise UsageError(f"fleet.epochs() needs at least 1 epoch, got {total}.")
+        if self._overrides.max_steps is not None:
+            total, max_steps = None, self._overrides.max_steps
         steps = None if max_steps is None else check_count("max_steps", max_steps)
         self._session.set_limits(epochs=total, steps=steps)
         return self._loop.epochs(total or math.inf)
@@ -210,6 +214,8 @@ class Fleet:
             max_samples: the run ends with the step that reaches this many samples.
             options: as for :meth:`source`.
         """
+        if self._overrides.max_steps is not None:
+            max_samples, max_steps = None, self._overrides.max_steps
         if max_steps is None and max_samples is None:
             raise UsageError("fleet.steps() needs a limit. Pass max_steps= or max_samples=.")
         self._session.set_limits(
@@ -350,6 +356,8 @@ class Fleet:
                 reader.next_epoch = self._reader.next_epoch
                 self._reader.close()
             self._reader = reader
+        if (most := self._overrides.epoch_steps) is not None:
+            limit_steps = most if limit_steps is None else min(limit_steps, most)
         sizes = {"local_batch": local_batch, "micro_batch": micro_batch}
         return BatchSource(reader, self._policy, **sizes, limit_steps=limit_steps)
 

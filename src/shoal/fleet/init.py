@@ -15,6 +15,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from shoal._support.open_files import require_open_files
+from shoal.control.overrides import RunOverrides
 from shoal.distributed.base import World
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError, install_excepthook
@@ -30,13 +31,14 @@ from shoal.fleet.arguments import (
     check_sync,
     reject_unknown,
 )
-from shoal.fleet.batch_policy import Advised, BatchPolicy
+from shoal.fleet.batch_policy import Advised, BatchPolicy, Constant
 from shoal.fleet.batch_policy import batch_policy as _policy
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.recorder import RunRecorder
+from shoal.fleet.run_overrides import ScaledSchedule, StopAtStep
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.combined import combine
 from shoal.fleet.step.device import check_precision, move_to_device, warm_up
@@ -140,6 +142,18 @@ def init(
     schedulers = check_schedulers(scheduler, optimizers)
     sync = check_sync(sync, deterministic=deterministic, batch_norm=batch_norm)
     options = RoundOptions(trigger=trigger, wire=wire, lost=lost, shards=shards)
+    overrides = RunOverrides.from_environment()
+    if overrides.lr_factor is not None:
+        # This refuses an optimizer without an lr, and keeps the factor out of ``param_groups``.
+        scaled = ScaledSchedule(checked_schedule, overrides.lr_factor)
+        checked_schedule = check_schedule(scaled, scaling, sync, optimizers)
+        schedulers = schedulers or []
+    if overrides.global_batch is not None:
+        batch_policy = Constant(overrides.global_batch)
+    if overrides.seed is not None:
+        seed = overrides.seed
+    if overrides.is_trial:
+        run_dir = log_with = None
     directory = run_dir or os.environ.get("SHOAL_RUN_DIR")
     if isinstance(scaling, Measured):
         scaling = resolve_advice(scaling, model, optimizers[0], directory)
@@ -194,6 +208,8 @@ def init(
         executor.on_unfrozen = strategy.rule_driver.add_parameters
     if isinstance(scaling, Measured):
         strategy.session.on_step.append(AdviceRecorder(strategy.session, scaling.advice, policy))
+    if overrides.stop_step is not None:
+        strategy.session.on_step.append(StopAtStep(strategy.session, overrides.stop_step))
     replica.keeps_lr = keep_lr
     replica.settings = {
         **settings,

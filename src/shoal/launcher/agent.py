@@ -130,7 +130,7 @@ class NodeAgent:
         # The default, loopback, is unreachable from other machines.
         own_address = own_address or self._client.own_address
         self._config = replace(
-            config,
+            config.with_shared_fields(cast("dict[str, Any]", reply["shared"])),
             bind=own_address,
             advertise=own_address,
             resume=bool(reply.get("resume")),
@@ -221,7 +221,8 @@ class NodeAgent:
             return "This machine has no checkpoint. Use --resume on a machine that has one."
         with contextlib.suppress(OSError), Journal(config.run_dir / "events.jsonl") as events:
             for name in self._exit_codes:
-                events.append({"kind": "worker_joined", "time": time.time(), "worker": name})
+                row = {"kind": "worker_joined", "time": time.time(), "worker": name}
+                events.append(row | config.shared_fields)
         options = ["--resume", "--run-dir", str(config.run_dir), "--bind", config.bind]
         options += ["--port", self._address.rpartition(":")[2]]
         workers, groups_advice = config.start, ""

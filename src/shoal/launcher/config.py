@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import re
+import secrets
 import sys
-from dataclasses import dataclass, field, fields
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
+from typing import Any
 
+from shoal._support.journal import read
 from shoal.control.client import MAX_PORT
 from shoal.control.event_script import ScriptedEvent
+from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.launcher.grouping import GROUP_BY, LEAVE, MACHINE, NEVER, REBALANCE, SIZE
 from shoal.launcher.registry import NO_LIMIT
@@ -55,6 +61,16 @@ def parse_workers(text: str) -> tuple[int, int, int]:
     return last, first, last
 
 
+def _given_hash_seed() -> int | None:
+    text = os.environ.get("PYTHONHASHSEED", "")
+    return int(text) if text.isdecimal() else None
+
+
+def _choose_hash_seed() -> int:
+    given = _given_hash_seed()
+    return secrets.randbits(32) if given is None else given
+
+
 @dataclass(frozen=True, kw_only=True)
 class LaunchConfig:
     """The settings of one launch. Most fields match an option in ``shoal run --help``.
@@ -68,6 +84,8 @@ class LaunchConfig:
         takeover: This launch continues a run that lost its supervisor, with fewer machines.
         machine_group: The group that this machine was in before, when grouping by machine.
         python: The interpreter that runs the workers.
+        start_seed: Seeds every worker's global generators before the script runs.
+        hash_seed: Every worker's ``PYTHONHASHSEED``. It is the launcher's, if that is set.
     """
 
     train_script: Path
@@ -101,6 +119,40 @@ class LaunchConfig:
     python: str = sys.executable
     # A script that workers run instead, with ``train_script`` (a recipe) as its first argument.
     runner: Path | None = None
+    start_seed: int = field(default_factory=lambda: secrets.randbits(32))
+    hash_seed: int = field(default_factory=_choose_hash_seed)
+    overrides: RunOverrides = field(default_factory=RunOverrides)
+
+    @property
+    def shared_fields(self) -> dict[str, Any]:
+        """What all workers of a run start from. Joining machines receive it, and the run stores it."""
+        seed = self.overrides.seed
+        return {
+            "start_seed": self.start_seed if seed is None else seed,
+            "hash_seed": self.hash_seed,
+            "overrides": self.overrides.to_dict(),
+        }
+
+    def with_shared_fields(self, shared: Mapping[str, Any]) -> LaunchConfig:
+        return replace(
+            self,
+            start_seed=shared["start_seed"],
+            hash_seed=shared["hash_seed"],
+            overrides=RunOverrides(**shared["overrides"]),
+        )
+
+    def with_stored_fields(self) -> LaunchConfig:
+        """On a resume, take the run's :attr:`shared_fields`, except those that are given again."""
+        rows: list[dict[str, Any]] = []
+        with contextlib.suppress(OSError):  # the supervisor reports an unreadable directory
+            rows = read(self.run_dir / "events.jsonl") if self.resume else []
+        stored = next((dict(row) for row in reversed(rows) if "start_seed" in row), None)
+        if stored is None:
+            return self
+        stored["overrides"] = stored["overrides"] | {"stop_step": None} | self.overrides.to_dict()
+        if _given_hash_seed() is not None:
+            stored["hash_seed"] = self.hash_seed
+        return self.with_shared_fields(stored)
 
     @property
     def command(self) -> list[str]:

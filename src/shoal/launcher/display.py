@@ -167,8 +167,8 @@ def event_line(row: Row) -> str:
     if kind == "script_changed":
         hashes = (str(row.get(key) or "none") for key in ("sha256_at_start", "sha256"))
         return f"[{kind}] {row.get('text')} (sha256 {' → '.join(hashes)})"
-    hidden = ("kind", "time", "config", "survivor", "script_sha256")
-    shown = {k: v for k, v in row.items() if k not in hidden and v is not None and v != []}
+    hidden = ("kind", "time", "config", "survivor", "script_sha256", "hash_seed")
+    shown = {k: v for k, v in row.items() if k not in hidden and v not in (None, [], {})}
     return " ".join(
         [f"[{kind}]", " · ".join(f"{k} {_format_value(v)}" for k, v in shown.items())]
     ).strip()

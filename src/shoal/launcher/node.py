@@ -49,6 +49,8 @@ def run_node(
         join: The address and token of the supervisor, or None to be the supervisor.
         on_finish: See :class:`Supervisor`.
     """
+    if join is None:
+        config = config.with_stored_fields()
     node, result = _Node(config, stream, on_finish), None
     if join is not None:
         result = node.run_agent(NodeAgent(config, *join, stream))

@@ -239,6 +239,7 @@ class Supervisor:
                 **({} if config.groups is None else {"groups": config.groups}),
                 resume=config.resume,
                 script_sha256=self._script.sha256,
+                **config.shared_fields,
             )
             if config.takeover:
                 self._outputs.record("takeover", address=self._resources.address)
@@ -347,6 +348,8 @@ class Supervisor:
                 self._exits.on_finish(name)
                 self._finish_logged = True
                 self.registry.finish()
+            if kind == "stop_step" and not self.registry.stopping:
+                self._stop()
             if kind == "advice":
                 self._release_workers(row)
             if kind == "describe":
@@ -539,4 +542,5 @@ class Supervisor:
             "lease": self._resources.lease.path.name,
             "checkpoint_seconds": config.checkpoint_seconds,
             "settings": config.fleet_settings,
+            "shared": config.shared_fields,
         }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,10 +12,12 @@ from typing import Protocol
 from shoal._support.cpu import available_cpus
 from shoal.control.event_script import worker_counts
 from shoal.control.failover import LEASE_VARIABLE
+from shoal.control.overrides import OVERRIDES_VARIABLE
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.processes import ChildProcess, ProcessManager
 from shoal.launcher.registry import NO_LIMIT
 from shoal.launcher.rundir import log_file
+from shoal.launcher.worker_main import START_SEED_VARIABLE
 
 # Lets backward reuse one gradient's memory for the next. glibc's thread cache keeps the padding of
 # aligned allocations, which leaves a freed block too small, so the heap grows by the model's size.
@@ -153,6 +156,9 @@ def worker_environment(
         "PYTHONFAULTHANDLER": "1",
         **inherited,
         "PYTHONUNBUFFERED": "1",
+        "PYTHONHASHSEED": str(config.hash_seed),
+        START_SEED_VARIABLE: str(config.shared_fields["start_seed"]),
+        OVERRIDES_VARIABLE: json.dumps(config.overrides.to_dict()),
         "SHOAL_CONTROL": control,
         "SHOAL_TOKEN": token,
         "SHOAL_WORKER": name,

@@ -1,8 +1,8 @@
 """Entry point of a worker: ``python worker_main.py train.py [arguments]``.
 
-Runs the script as ``python train.py`` would, except that the process dies with its parent and
-shoal's expected errors become one line and an exit code. It is run by path and loads only the
-standard library, to keep startup fast.
+Runs the script as ``python train.py`` would, except that the global generators start from the
+run's seed, the process dies with its parent, and shoal's expected errors become one line and an exit
+code. It is run by path and loads only the standard library, to keep startup fast.
 """
 
 from __future__ import annotations
@@ -13,17 +13,21 @@ import ctypes
 import gc
 import io
 import os
+import random
 import signal
 import sys
 import traceback
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec
 from types import ModuleType, TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer as Buffer
 
 PR_SET_PDEATHSIG = 1
 PARENT_VARIABLE = "SHOAL_PARENT_PID"
+START_SEED_VARIABLE = "SHOAL_START_SEED"
 # Any other error, including shoal's own, indicates a bug and keeps its traceback.
 ONE_LINE_ERRORS = ("UsageError", "DivergedError", "ResumableStop")
 RESUMABLE = 75
@@ -38,6 +42,56 @@ def die_with_parent() -> None:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
     if os.getppid() != parent:  # the parent died before prctl
         os._exit(1)
+
+
+class ImportWatcher:
+    """An import finder that calls ``callback(module)`` once the module ``name`` has been executed."""
+
+    def __init__(self, name: str, callback: Callable[[Any], object]) -> None:
+        self._name = name
+        self._callback: Callable[[Any], object] | None = callback
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        if name != self._name or self._callback is None:
+            return None
+        finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        specs = (f.find_spec(name, path, target) for f in finders if hasattr(f, "find_spec"))
+        spec = next(filter(None, specs), None)
+        if spec is None or spec.loader is None:
+            return spec
+        execute = spec.loader.exec_module
+
+        # Libraries also look for a module without importing it, so the watch ends only here.
+        def execute_and_call(module: ModuleType) -> None:
+            execute(module)
+            if module.__name__ == name and (callback := self._callback) is not None:
+                self._callback = None
+                callback(module)
+
+        spec.loader.exec_module = execute_and_call
+        return spec
+
+
+def after_import(name: str, callback: Callable[[Any], object]) -> None:
+    """Call ``callback(module)`` as soon as the module is imported, without importing it."""
+    if name in sys.modules:
+        callback(sys.modules[name])
+    else:
+        sys.meta_path.insert(0, ImportWatcher(name, callback))
+
+
+def seed_generators(seed: int) -> None:
+    """Seed the global generators of ``random``, NumPy and torch before the script can draw from them.
+
+    The libraries are not imported here, because a script may first set variables that they read.
+    """
+    # All three use one algorithm, so equal seeds would correlate their draws.
+    source = random.Random(seed)
+    numpy_seed = source.getrandbits(32)
+    torch_seed = source.getrandbits(32)
+    random.seed(source.getrandbits(64))
+    after_import("numpy.random", lambda module: module.seed(numpy_seed))
+    after_import("torch", lambda module: module.manual_seed(torch_seed))
 
 
 def expected_exit_code(error: BaseException) -> int | None:
@@ -116,6 +170,8 @@ def main(script: str, arguments: list[str]) -> int:
     """Run the script and return the exit code. ``SystemExit`` propagates."""
     die_with_parent()
     ignore_output_errors()
+    if seed := os.environ.get(START_SEED_VARIABLE):
+        seed_generators(int(seed))
     sys.argv = [script, *arguments]
     sys.path[0] = os.path.dirname(os.path.abspath(script))
     try:

@@ -6,8 +6,10 @@ its memory. They are still the launcher's children, with their own sessions, log
     python -m shoal.testing.forked run --workers 64 train.py
     herd.start(forked.main, ["run", "--workers", "64", "train.py"])  # also forks the launcher
 
-Variables that a library reads on import must be set before the launcher starts. Forking is slow
-on a saturated machine, so ``SHOAL_PREFORK=N`` forks the first N workers before the run begins.
+Variables that a library reads on import must be set before the launcher starts. A fork also keeps its
+parent's string hashes, so the command restarts itself with ``PYTHONHASHSEED=0`` unless that is set.
+Forking is slow on a saturated machine, so ``SHOAL_PREFORK=N`` forks the first N workers before the
+run begins.
 """
 
 from __future__ import annotations
@@ -126,4 +128,6 @@ def _run_worker(command: list[str], environment: Mapping[str, str], log: str) ->
 
 
 if __name__ == "__main__":
+    if not os.environ.get("PYTHONHASHSEED", "").isdecimal():
+        os.execve(sys.executable, sys.orig_argv, {**os.environ, "PYTHONHASHSEED": "0"})
     main(sys.argv[1:])

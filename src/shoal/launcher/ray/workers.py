@@ -39,6 +39,7 @@ def run_on_ray(
     """Supervise a run on the cluster at ``address``. ``resources`` are ``NAME=AMOUNT`` per worker."""
     if config.group_by == grouping.MACHINE:
         raise UsageError("--ray places each worker separately. Omit --group-by machine.")
+    config = config.with_stored_fields()
     request = parse_resources(resources)
     rundir.check_writable(config.run_dir)
     # Ray prints node failures to standard output, which --json needs for the summary.

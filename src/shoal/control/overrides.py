@@ -1,0 +1,56 @@
+"""Settings that the launcher imposes on a script, in place of the script's own."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from shoal.errors import UsageError
+
+OVERRIDES_VARIABLE = "SHOAL_OVERRIDES"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunOverrides:
+    """What ``shoal.init`` and the fleet use whatever the script passes. None keeps the script's value.
+
+    Attributes:
+        global_batch: a constant global batch, in place of the batch policy. The scaling rule follows it.
+        lr_factor: multiplies every learning rate, on top of schedules and the scaling rule.
+        seed: the seed of ``shoal.init``, and the start seed.
+        max_steps: the run's length, in place of its epochs, steps or samples. ``schedule=`` spans it.
+        epoch_steps: end each epoch after at most this many steps, as ``limit_steps`` does.
+        stop_step: stop this launch after that step, as a preemption does. The workers checkpoint and
+            exit inside the training loop, and schedules keep their length. Several workers may need a
+            few more steps to leave.
+        is_trial: ignore the script's ``run_dir`` and ``log_with``, which belong to its real run.
+    """
+
+    global_batch: int | None = None
+    lr_factor: float | None = None
+    seed: int | None = None
+    max_steps: int | None = None
+    epoch_steps: int | None = None
+    stop_step: int | None = None
+    is_trial: bool | None = None
+
+    def __post_init__(self) -> None:
+        for name in ("global_batch", "max_steps", "epoch_steps", "stop_step"):
+            if (count := getattr(self, name)) is not None and count < 1:
+                raise UsageError(f"--{name.replace('_', '-')} must be at least 1, got {count}.")
+        if self.lr_factor is not None and not 0 < self.lr_factor < math.inf:
+            raise UsageError(f"--lr-factor must be finite and above 0, got {self.lr_factor:g}.")
+        if self.seed is not None and not 0 <= self.seed < 2**64:
+            raise UsageError(f"--seed must be from 0 to 2**64 - 1, got {self.seed}.")
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields that are set."""
+        return {name: value for name, value in asdict(self).items() if value is not None}
+
+    @classmethod
+    def from_environment(cls) -> RunOverrides:
+        """Return the overrides that the launcher gave this worker."""
+        return cls(**json.loads(os.environ.get(OVERRIDES_VARIABLE) or "{}"))

@@ -1,0 +1,39 @@
+"""The parts of the launcher's overrides that act during training."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.executor import CommittedStep
+from shoal.scaling.schedules import Schedule
+
+
+@dataclass(frozen=True)
+class ScaledSchedule:
+    """A schedule times a constant."""
+
+    schedule: Schedule
+    factor: float
+
+    def resolve(self, total_samples: int) -> ScaledSchedule:
+        return ScaledSchedule(self.schedule.resolve(total_samples), self.factor)
+
+    def __call__(self, samples: float) -> float:
+        return self.factor * self.schedule(samples)
+
+
+class StopAtStep:
+    """Leave once ``step`` steps are committed, and tell the supervisor not to replace this worker."""
+
+    def __init__(self, session: WorkerSession, step: int) -> None:
+        self._session = session
+        self._step = step
+        self._has_asked = False
+
+    def __call__(self, _: CommittedStep) -> None:
+        step = self._session.executor.progress.step
+        if step >= self._step and not self._has_asked:
+            self._has_asked = True
+            self._session.recorder.event({"kind": "stop_step", "step": step})
+            self._session.world.request_leave()
