@@ -197,7 +197,7 @@ def run_rounds(
         calls, state.cursor, state.parts = state.calls, 0, []
         absent: set[str] = set()  # members that are not in this call
         while state.calls == calls and replica.expected_kind not in ("train", "end"):
-            session.in_collective = True
+            session.stop_communicating()  # until the all-gather has ended
             names = [name for name in membership.names if name not in absent]
             own = [message(names.index(membership.names[rank])) for rank in membership.ranks]
             try:
@@ -213,7 +213,7 @@ def run_rounds(
                 membership = strategy.begin("evaluate")
     except Exception as error:
         if session.is_alone:
-            session.in_collective = False
+            session.exit_collective()
         else:
             strategy.fail(call, error)
         raise

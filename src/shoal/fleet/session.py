@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any, Literal, NoReturn
 
 import torch
 
@@ -21,6 +21,9 @@ from shoal.fleet.source import BatchSource
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import StepPlan
 from shoal.scaling.schedules import Schedule
+
+Collective = Literal["train", "evaluate", "output", "catch_up", "end", "open"]
+"""What a collective is for. ``output`` exchanges an output model, and ``open`` joins any other kind."""
 
 
 class Lifecycle(enum.Enum):
@@ -109,9 +112,9 @@ class EpochTracker:
 class WorkerSession:
     """The state that the training loop, the sync strategy and evaluation share.
 
-    Every collective starts with :meth:`begin`, which names its kind: ``train``, ``evaluate``,
-    ``deliver``, ``catch_up``, ``end``, or ``open`` if that is not known yet. A worker that is healed
-    there learns its peers' kind (``replica.expected_kind``) and follows them.
+    Every collective starts with :meth:`begin`, which names its kind. A worker that is healed there
+    learns its peers' kind (``replica.expected_kind``) and follows them. Only this class assigns
+    ``lifecycle`` and ``in_collective``.
 
     Attributes:
         in_collective: a collective has started and not ended. If an exception unwinds the user's
@@ -140,7 +143,9 @@ class WorkerSession:
         self.epochs = EpochTracker(self.progress)
         self.source: BatchSource | None = None
         self.last_step: CommittedStep | None = None
-        self.in_collective = self.in_step = self.stop_requested = False
+        self.in_collective = False
+        self.in_step = False
+        self.stop_requested = False
         self.pending_error = ""
         self.evaluations = 0
         self.max_epochs: int | None = None
@@ -159,6 +164,27 @@ class WorkerSession:
     @property
     def has_left(self) -> bool:
         return self.lifecycle is Lifecycle.LEFT
+
+    def start_loop(self) -> None:
+        """Let a second loop over the epochs continue a finished run."""
+        self.lifecycle = Lifecycle.ACTIVE
+        self.progress.stopped = StopPoint.NONE
+        self.replica.overlay.remove()
+
+    def defer_leave(self, *, mid_step: bool) -> None:
+        """Postpone the leave that a ``break`` asks for."""
+        self.lifecycle = Lifecycle.LEAVE_AT_NEXT_CALL if mid_step else Lifecycle.LEAVE_AT_NEXT_EPOCH
+
+    def begin_leave(self) -> None:
+        """Announce a graceful leave in the next collective."""
+        self.lifecycle = Lifecycle.LEAVING
+        self.world.request_leave()
+
+    def mark_left(self) -> None:
+        self.lifecycle = Lifecycle.LEFT
+
+    def mark_finished(self) -> None:
+        self.lifecycle = Lifecycle.FINISHED
 
     @property
     def is_alone(self) -> bool:
@@ -189,7 +215,9 @@ class WorkerSession:
             or (self.max_samples is not None and progress.cursor >= self.max_samples)
         )
 
-    def begin(self, kind: str, rendezvous: Callable[[], Membership] | None = None) -> Membership:
+    def begin(
+        self, kind: Collective, rendezvous: Callable[[], Membership] | None = None
+    ) -> Membership:
         """Return the membership of the next collective, healing this worker if it lags.
 
         Args:
@@ -214,7 +242,8 @@ class WorkerSession:
             if commits >= 0:
                 self.checkpoint_before_stop()
             raise
-        self.membership, self.in_collective = membership, False
+        self.membership = membership
+        self.in_collective = False
         self.recorder.add_changes(self.world.take_changes())
         workers_before, progress.workers = progress.workers, membership.workers
         if commits < 0 <= self.replica.resumed_from:
@@ -243,6 +272,14 @@ class WorkerSession:
         """Start waiting for peers. The watchdog does not treat a waiting worker as hung."""
         self.in_collective = True
         self.recorder.phase("exchange")
+
+    def exit_collective(self) -> None:
+        """Stop waiting for peers. An exception must skip this call, so that no leave is attempted."""
+        self.in_collective = False
+
+    def stop_communicating(self) -> None:
+        """Rule out a graceful leave, because the peers are not where this worker would expect them."""
+        self.in_collective = True
 
     def end_collective(self, flags: torch.Tensor | None) -> None:
         """Commit a collective that is not a step. ``flags`` is None if it failed."""

@@ -205,7 +205,7 @@ class OutputModelCache:
     def sync_model(self, which: Which) -> bool:
         """Open a sync point and exchange one model. Return False if the peers have moved on."""
         return bool(
-            self._sync_points.run("deliver", functools.partial(self.exchange_models, (which,)))
+            self._sync_points.run("output", functools.partial(self.exchange_models, (which,)))
         )
 
     def current_model(self, which: Which) -> nn.Module:

@@ -10,10 +10,11 @@ from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange
+from shoal.fleet.session import Collective
 
 T = TypeVar("T")
 
-_CALLS = {"train": "trains", "deliver": "evaluates", "end": "has ended its epochs"}
+_CALLS = {"train": "trains", "output": "evaluates", "end": "has ended its epochs"}
 
 
 class SyncPointRunner:
@@ -38,7 +39,7 @@ class SyncPointRunner:
         world: SyncPointWorld,
         progress: TrainingProgress,
         *,
-        begin: Callable[[str], Membership],
+        begin: Callable[[Collective], Membership],
         expected: Callable[[], str],
         exchanging: Callable[[], None],
         gathered: Callable[[FleetExchange], None] = lambda _: None,
@@ -77,7 +78,7 @@ class SyncPointRunner:
 
     def run(
         self,
-        kind: str,
+        kind: Collective,
         act: Callable[[FleetExchange], T],
         prepare: Callable[[], None] | None = None,
     ) -> T | None:
@@ -99,7 +100,7 @@ class SyncPointRunner:
                 if exchange is not None:
                     self._interrupted()
 
-    def _gather(self, kind: str, prepare: Callable[[], None] | None) -> FleetExchange | None:
+    def _gather(self, kind: Collective, prepare: Callable[[], None] | None) -> FleetExchange | None:
         membership = self._begin(kind)
         self.epoch, self.healed_for = self._progress.epoch, self._expected()
         if self.healed_for not in ("", "open", kind):

@@ -8,7 +8,7 @@ from shoal.distributed.base import Membership
 from shoal.errors import ExchangeFailed
 from shoal.fleet import consistency
 from shoal.fleet.progress import GatherMessage, MessageKind, StopPoint
-from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.session import Collective, WorkerSession
 from shoal.fleet.step.checksum import checksums_agree
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import SyncStrategy
@@ -37,7 +37,7 @@ class AllReduceStrategy(SyncStrategy):
         # While a catch-up is due, the state may be from before or from inside the loop body.
         self._is_stale = self.progress.catch_up_due
 
-    def begin(self, kind: str) -> Membership:
+    def begin(self, kind: Collective) -> Membership:
         session = self.session
         if session.in_step:
             # Workers outside the loop body wait in a catch-up, and join this collective from there.
@@ -130,7 +130,7 @@ class AllReduceStrategy(SyncStrategy):
         session = self.session
         session.enter_collective()
         step = session.executor.finish()
-        session.in_collective = False
+        session.exit_collective()
         self._read_signals()
         if step is None:
             return False
@@ -169,7 +169,7 @@ class AllReduceStrategy(SyncStrategy):
             return
         session.enter_collective()
         session.executor.abort_with_peers()
-        session.in_collective = False
+        session.exit_collective()
         self._read_signals()
 
     def end_step(self, *, checkpoint: bool) -> None:
@@ -197,8 +197,7 @@ class AllReduceStrategy(SyncStrategy):
 
     def leave(self, *, mid_step: bool = False) -> None:
         session = self.session
-        session.lifecycle = Lifecycle.LEAVING
-        session.world.request_leave()
+        session.begin_leave()
         if mid_step:
             self.abort_step()
         for _ in range(_LEAVE_ATTEMPTS):
@@ -210,7 +209,7 @@ class AllReduceStrategy(SyncStrategy):
                 break
             self._open_step(self.source.plan(self.membership))
             self.abort_step()
-        session.lifecycle = Lifecycle.LEFT
+        session.mark_left()
 
     def leave_before_evaluation(self) -> None:
         world = self.session.world
@@ -221,7 +220,7 @@ class AllReduceStrategy(SyncStrategy):
         if world.left:
             self.leave()
         else:
-            self.session.lifecycle = Lifecycle.LEFT
+            self.session.mark_left()
             self.disconnect()
 
     def _barrier(self) -> bool:

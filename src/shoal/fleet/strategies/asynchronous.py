@@ -22,7 +22,7 @@ from shoal.fleet.rounds.parameter_server_client import ServerLost
 from shoal.fleet.rounds.remote_leases import RemoteLeaseClient
 from shoal.fleet.rounds.sync_point import read_int
 from shoal.fleet.rounds.trigger import RoundTrigger
-from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.strategies.local_steps import DEFAULT_PERIOD_STEPS, STATE_KEY, LocalStepStrategy
 from shoal.sync.base import Event
 
@@ -129,10 +129,10 @@ class AsyncStrategy(LocalStepStrategy):
         self._leases.restore(state_dict["mark"])
         self._own.forget()
 
-    def _rendezvous(self, kind: str) -> Membership:
+    def _rendezvous(self, kind: Collective) -> Membership:
         if self._request or self.session.lifecycle is Lifecycle.LEAVING:
             self._elastic.request_sync_point()  # otherwise the peers come at the end of the epoch
-        if kind != "deliver":
+        if kind != "output":
             with suppress(ServerLost):  # the sync point then moves the server
                 self._record(self._own.flush(self._leases.members))
             is_writer = self.session.membership is not None and self.is_writer

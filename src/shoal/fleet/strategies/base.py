@@ -12,7 +12,7 @@ from shoal.distributed.base import Membership
 from shoal.fleet.progress import StopPoint
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.output_model import Which
-from shoal.fleet.session import WorkerSession
+from shoal.fleet.session import Collective, WorkerSession
 from shoal.fleet.source import BatchSource
 from shoal.fleet.step.plan import StepPlan
 
@@ -55,7 +55,7 @@ class SyncStrategy(ABC):
         return None
 
     @abstractmethod
-    def begin(self, kind: str) -> Membership:
+    def begin(self, kind: Collective) -> Membership:
         """Finish pending communication and start a collective; see :meth:`WorkerSession.begin`."""
 
     @property
@@ -161,7 +161,7 @@ class SyncStrategy(ABC):
         # Keep only text: the exception would keep every frame of its traceback alive.
         session.pending_error = session.pending_error or f"fleet.{call}() raised {error!r}"
         if not session.is_alone:
-            session.in_collective = True
+            session.stop_communicating()
             self.disconnect()
 
     def close(self) -> None:

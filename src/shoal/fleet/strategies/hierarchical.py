@@ -31,7 +31,7 @@ from shoal.fleet.rounds.output_model import (
     Which,
     load_output_model,
 )
-from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.socket_meter import SocketMeter
 from shoal.fleet.source import BatchSource
 from shoal.fleet.step.plan import StepPlan
@@ -140,7 +140,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         assert self._segment is not None
         return self._segment.position(position)
 
-    def begin(self, kind: str) -> Membership:
+    def begin(self, kind: Collective) -> Membership:
         while True:
             self._run_operations(kind)
             membership = super().begin(kind)
@@ -227,7 +227,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         is_ending = self.session.lifecycle is Lifecycle.FINISHED
         return "end" if is_ending and not self._ended else None
 
-    def _run_operations(self, next_kind: str) -> None:
+    def _run_operations(self, next_kind: Collective) -> None:
         session = self.session
         while not (session.has_left or session.world.left) and self._due_operation() is not None:
             membership = session.begin(next_kind)
@@ -261,7 +261,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             return
         session.world.settle(flags)
         self._handle_status(status, operation)
-        session.in_collective = False
+        session.exit_collective()
         if self._entered:  # until then, a resumed group waits for the others' checkpoints
             session.report("compute")
 

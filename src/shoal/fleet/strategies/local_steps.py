@@ -27,7 +27,7 @@ from shoal.fleet.rounds.leases import PeriodicLeaseClient, WorkerLease, plan_loc
 from shoal.fleet.rounds.output_model import WHICH, LocalModelSelector, OutputModelCache, Which
 from shoal.fleet.rounds.sync_point import SyncPointRunner, read_int
 from shoal.fleet.rounds.trigger import RoundRunner, RoundTrigger
-from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.source import BatchSource
 from shoal.fleet.step.checksum import DATA_MISMATCH
 from shoal.fleet.step.local import LocalStepExecutor
@@ -114,7 +114,7 @@ class LocalStepStrategy(SyncStrategy):
 
     # Sync points
 
-    def begin(self, kind: str) -> Membership:
+    def begin(self, kind: Collective) -> Membership:
         if kind == "evaluate":
             return self.session.begin(kind)
         while True:
@@ -125,7 +125,7 @@ class LocalStepStrategy(SyncStrategy):
             self.world.settle(None)
             self.session.replica.forget_expected()
 
-    def _rendezvous(self, kind: str) -> Membership:
+    def _rendezvous(self, kind: Collective) -> Membership:
         # A leaving worker joins whichever kind of sync point comes next.
         is_leaving = self.session.lifecycle is Lifecycle.LEAVING
         metadata = self._metadata() | {
@@ -134,7 +134,7 @@ class LocalStepStrategy(SyncStrategy):
         }
         # Every member receives every request, so flags are sent only when set.
         metadata = {key: value for key, value in metadata.items() if value is not False}
-        return self.sync_points.meet(metadata, shrink_only=kind == "deliver")
+        return self.sync_points.meet(metadata, shrink_only=kind == "output")
 
     def _metadata(self) -> dict[str, object]:
         label, checksum = self.source.reader.checksum if self.session.source else ("", 0)
@@ -162,7 +162,7 @@ class LocalStepStrategy(SyncStrategy):
         labels = self._gathered("read")
         if len(set(zip(labels, self._gathered("crc"), strict=True))) > len(set(labels)):
             raise UsageError(DATA_MISMATCH.format(step=self.progress.step))
-        if self.session.lifecycle is Lifecycle.LEAVING and "deliver" in self._gathered("kind"):
+        if self.session.lifecycle is Lifecycle.LEAVING and "output" in self._gathered("kind"):
             raise ShoalError("This worker left the loop while the others evaluate. Disconnecting.")
 
     def _synchronize(self, **request: object) -> bool | None:
@@ -175,7 +175,7 @@ class LocalStepStrategy(SyncStrategy):
             raise
         finally:
             self._request = {}
-        if self.sync_points.healed_for in ("train", "deliver", "evaluate"):
+        if self.sync_points.healed_for in ("train", "output", "evaluate"):
             self.session.epochs.follow_peers()
             self._epoch = self.sync_points.epoch
         if done:
@@ -222,7 +222,7 @@ class LocalStepStrategy(SyncStrategy):
 
     def _end_sync_point(self) -> None:
         self.world.adjourn()
-        self.session.in_collective = False
+        self.session.exit_collective()
 
     def _catch_up(self) -> None:
         """Give stale workers a peer's registered objects, and its weights if replicas are equal.
@@ -249,7 +249,7 @@ class LocalStepStrategy(SyncStrategy):
         else:
             self._is_stale &= any(message.payload for message in messages)
             self.world.settle(torch.zeros_like(flags))  # membership changes only at sync points
-        session.in_collective = False
+        session.exit_collective()
 
     def _commit_samples(self, *, together: bool = False) -> None:
         is_ending = self.session.lifecycle in (Lifecycle.FINISHED, Lifecycle.LEAVING)
@@ -448,11 +448,10 @@ class LocalStepStrategy(SyncStrategy):
         self._catch_up()
 
     def _leave_at_sync_point(self) -> None:
-        self.session.lifecycle = Lifecycle.LEAVING
-        self.world.request_leave()
+        self.session.begin_leave()
         if not self.world.left and self.session.source is not None:
             self._synchronize()
-        self.session.lifecycle = Lifecycle.LEFT
+        self.session.mark_left()
         self._show_output()
 
     def finalize(self) -> None:

@@ -171,7 +171,7 @@ class PeriodicStrategy(LocalStepStrategy):
                 "before the update. Resume from the last checkpoint with a smaller lr and keep_lr=False."
             )
         flat.write_gradients(reduced)
-        self.session.in_collective = False
+        self.session.exit_collective()
         return True
 
     def commit_step(self) -> bool:
@@ -193,7 +193,7 @@ class PeriodicStrategy(LocalStepStrategy):
         # script calls the fleet again, so that a failing process exits at once.
         self.abort_step()
         self.session.recorder.phase("user")
-        self.session.lifecycle = Lifecycle.LEAVE_AT_NEXT_CALL
+        self.session.defer_leave(mid_step=True)
         threading.Thread(target=self._watch_peers, name="shoal-leave", daemon=True).start()
 
     def complete_leave(self) -> None:
@@ -203,7 +203,7 @@ class PeriodicStrategy(LocalStepStrategy):
             try:
                 self._leave_at_sync_point()
             except ShoalError as error:
-                self.session.lifecycle = Lifecycle.LEFT
+                self.session.mark_left()
                 _log.warning("%s", error)
 
     def _watch_peers(self) -> None:
@@ -216,7 +216,7 @@ class PeriodicStrategy(LocalStepStrategy):
                 now = time.monotonic()
                 waiting_since = (waiting_since or now) if self.world.is_awaited() else None
                 if waiting_since is not None and now - waiting_since >= LEAVE_TIMEOUT_SECONDS:
-                    self.session.lifecycle = Lifecycle.LEFT
+                    self.session.mark_left()
                     self.disconnect()
                     _log.warning(
                         "This worker broke out of fleet.batches() and has not called the fleet since. "
@@ -228,5 +228,5 @@ class PeriodicStrategy(LocalStepStrategy):
     def close(self) -> None:
         with self._leave_lock:
             if self.session.lifecycle is Lifecycle.LEAVE_AT_NEXT_CALL:
-                self.session.lifecycle = Lifecycle.LEFT
+                self.session.mark_left()
         super().close()
