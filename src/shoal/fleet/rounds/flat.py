@@ -51,22 +51,25 @@ class FlatWeights:
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
+        # Pruning renames a parameter and moves it in model.parameters(), but keeps the object.
+        self._named = list(unwrap_compiled(model).named_parameters())
         self._aliased: list[tuple[Tensor, Tensor]] = []
-        self.select([i for i, p in enumerate(model.parameters()) if p.requires_grad])
+        self.select([i for i, (_, p) in enumerate(self._named) if p.requires_grad])
 
     @property
     def indices(self) -> list[int]:
-        """The selected parameters' positions in ``model.parameters()``, in ascending order."""
+        """The selected parameters' positions in the initial ``model.parameters()``, ascending."""
         return self._indices
 
     def name_of(self, index: int) -> str:
-        return list(unwrap_compiled(self._model).named_parameters())[index][0]
+        return self._named[index][0]
 
     def select(self, indices: list[int]) -> None:
         """Rebuild the vector from the current values of the parameters ``indices``."""
         self.release()
-        model, parameters = self._model, list(self._model.parameters())
-        self._indices, self.parameters = indices, [parameters[i] for i in indices]
+        model = self._model
+        self._indices = indices
+        self.parameters = [self._named[i][1] for i in indices]
         if not self.parameters:
             raise UsageError("The model has nothing to train: no parameter requires a gradient.")
         kinds = {(str(p.device), str(p.dtype)) for p in self.parameters}
@@ -123,9 +126,9 @@ class FlatWeights:
     def copy_model(self, model: nn.Module, row: Tensor) -> nn.Module:
         """Return a copy of ``model`` with the weights ``row``, ``[d]``, that shares its other parameters."""
         copied = copy_for_evaluation(model, set(model.parameters()) - set(self.parameters))
-        parameters = list(copied.parameters())
-        for i, value in zip(self._indices, self.split(row), strict=True):
-            parameters[i].copy_(value)
+        copies = dict(zip(model.parameters(), copied.parameters(), strict=True))
+        for parameter, value in zip(self.parameters, self.split(row), strict=True):
+            copies[parameter].copy_(value)
         return copied
 
     def gradients(self) -> Tensor:
@@ -218,7 +221,7 @@ class AuxiliaryStateView:
             parameter = self._flat.parameters[int(number)]
             state = self._optimizer.state[parameter]
             if isinstance(held := state.get(key), Tensor):
-                if not held.is_sparse and held.data_ptr() != value.data_ptr():
+                if _is_dense(held) and held.data_ptr() != value.data_ptr():
                     held.copy_(value[0])
             else:
                 state[key] = match_strides(value[0].clone(), parameter)
@@ -316,7 +319,12 @@ def put_statistics(model: nn.Module, statistics: Mapping[str, Tensor]) -> None:
 
 def _is_momentum(value: object, key: str) -> TypeGuard[Tensor]:
     """Return whether an optimizer entry is a dense buffer or count that starts at zero."""
-    return isinstance(value, Tensor) and not value.is_sparse and key not in _SCALES
+    return isinstance(value, Tensor) and _is_dense(value) and key not in _SCALES
+
+
+def _is_dense(value: Tensor) -> bool:
+    """Sparse and quantized optimizer state stays with its worker."""
+    return not value.is_sparse and not hasattr(value, "__tensor_flatten__")
 
 
 def _reset_nonfinite_scales(state: Mapping[str, object], group: Mapping[str, Any]) -> None:
