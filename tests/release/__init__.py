@@ -1,1 +1,1 @@
-"""Programs written for release 0.1.0 keep working, and the files it wrote keep opening."""
+"""Programs written for a release keep working, and the files that it wrote keep opening."""

@@ -1,8 +1,9 @@
-"""Record the fixtures. Run this with release 0.1.0 (commit 8b480d2) installed, never a later one:
+"""Record the fixtures. Run this with release 0.2.0 (commit d4a5520) installed, never a later one:
 
     python -m tests.release.record [interface] [checkpoints] [studies] ...
 
 NAME.tar.gz holds files that the release wrote, and NAME.json the result it got from them.
+The fixtures of 0.1.0 (commit 8b480d2) come from this file as it was in 0.2.0.
 """
 
 import contextlib
@@ -17,24 +18,25 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-import torch
-
 import shoal
 from tests.release import scenarios
 from tests.release.interface import describe_commands, describe_signature
-from tests.release.programs import train, workload
-from tests.release.scenarios import FIXTURES, PROGRAMS
+from tests.release.programs import train
+from tests.release.scenarios import PROGRAMS
 
+FIXTURES = scenarios.FIXTURES / "0.2.0"
 PUBLIC_MODULES = """
     shoal shoal.data shoal.scaling shoal.scaling.schedules shoal.scaling.stateless shoal.sync
     shoal.study shoal.study.run shoal.study.spec shoal.report shoal.world.virtual shoal.fleet.doctor
-    shoal.engines.contract shoal.engines.task
+    shoal.engines.contract shoal.engines.task shoal.errors shoal.recipes shoal.scaling.measured
 """
 PUBLIC_NAMES = """
     shoal.cli:main shoal.report.figures:overview shoal.report.run:load_run shoal.sync.states:Counters
     shoal.fleet.rounds.serving:Which shoal.fleet.socket_meter:SocketMeter
     shoal.workloads.study_digits:digits_mlp shoal.workloads.study_digits:digits_tiny
     shoal.workloads.study_fashion:fashion_cnn shoal.workloads.study_fashion:fashion_fc
+    shoal.fleet.training_step:TrainingStep shoal.integrations.lightning:ShoalStrategy
+    shoal.integrations.transformers:ShoalTrainer
 """
 
 
@@ -63,7 +65,7 @@ def save_archive(name):
         for path in sorted(Path().rglob("*")):
             if "__pycache__" in path.parts:
                 continue
-            if path.suffix in (".json", ".jsonl", ".log", ".sql"):
+            if path.suffix in (".json", ".jsonl", ".log", ".sql", ".toml"):
                 text = path.read_text().replace(f'"{socket.gethostname()}"', '"localhost"')
                 for root in roots:
                     text = text.replace(str(root), ".")
@@ -86,6 +88,7 @@ def list_public_names():
 
 
 def record_interface():
+    importlib.import_module("tests.startup.sitecustomize")  # The adapters import torchvision.
     names = list(list_public_names())
     for name in names.copy():
         for base in getattr(pkgutil.resolve_name(name), "__mro__", ()):
@@ -102,16 +105,40 @@ def record_interface():
     save_result("cli", describe_commands())
 
 
+def record_advice():
+    with scratch_directory():
+        shutil.copy(PROGRAMS / "study_advice.toml", "study.toml")
+        scenarios.resume_study()
+        advice = scenarios.advise()
+        save_archive("advice")
+    with scratch_directory("advice"):
+        save_result("advice", {"advice": advice, "run": scenarios.train_by_advice()})
+
+
+def record_whole_runs():
+    results = {}
+    for mode in scenarios.WHOLE_RUNS:
+        with scratch_directory():
+            results[mode] = scenarios.train_whole_run(mode)
+    save_result("whole_runs", results)
+
+
 def record_checkpoints():
     for mode in train.MODES:
         with scratch_directory():
+            if mode == "advised":
+                with tarfile.open(FIXTURES / "advice.tar.gz") as archive:
+                    archive.extract("study/advice.json", filter="data")
+                # As for imported results, which do not record their model.
+                path = Path("study/advice.json")
+                path.write_text(json.dumps({**json.loads(path.read_text()), "parameters": 0}))
             scenarios.launch(mode, 2, interrupt=True)
             save_archive(f"run_{mode}")
 
 
 def record_resumes():
     results, logs = {}, {}
-    for mode, workers in scenarios.RESUMES:
+    for mode, workers in scenarios.RESUMES_0_2:
         with scratch_directory(f"run_{mode}"):
             if mode in ("allreduce", "groups"):
                 logs[mode] = scenarios.read_run_logs()
@@ -132,7 +159,7 @@ def pause_study():
         polls += any(Path("study/searches").rglob("done.*"))
         return polls > 5
 
-    runner = load_private("study.runner:Runner")
+    runner = load_private("study.execution.runner:StudyRunner")
     runner(directory, spec, name="release", stopped=stopped).work()
     assert any(Path("study/searches").rglob("*.safetensors"))
 
@@ -153,45 +180,6 @@ def record_studies():
             scenarios.run_cli("study", "import", "csv", "table")
             save_archive("imported_table")
             save_result("imported_table", scenarios.analyze_imported_table())
-
-
-def record_fingerprints():
-    save_result("fingerprints", {name: scenarios.fingerprint(name) for name in scenarios.WORKLOADS})
-
-
-def record_models():
-    models = {batch_norm: train.make_model() for batch_norm in ("worker", "ghost:4")}
-    with scratch_directory(), contextlib.ExitStack() as fleets:
-        for batch_norm, model in models.items():
-            optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-            fleets.enter_context(shoal.init(model, optimizer, batch_norm=batch_norm, device="cpu"))
-        torch.save({**models, "study": workload.make_model()}, "models.pt")
-        save_archive("pickled_models")
-        save_result("pickled_models", scenarios.run_pickled_models())
-
-
-def record_simulation():
-    with scratch_directory():
-        save_result("simulation", scenarios.simulate())
-
-
-def record_reproduction():
-    """Cache a slice of the leader paper's digits comparison, under the full run's fingerprint."""
-    compare = load_private("reproduce.leader.compare")
-    pool = load_private("reproduce.side_by_side:SideBySide")
-    grid = {
-        "workers": (16,),
-        "periods": (64,),
-        "rates": (0.05, 0.1),
-        "extensions": 0,
-        "seeds": (92_000,),
-    }
-    settings = compare.Settings(**grid)
-    with scratch_directory(), pool(1, compare.cell_store(Path("digits"), settings)) as jobs:
-        runs = compare.run_comparison(settings, print, jobs).runs
-        save_archive("reproduction")
-    outcomes = {method: cells[16, 64][0].to_values() for method, cells in runs.items()}
-    save_result("reproduction", {"grid": grid, "outcomes": outcomes})
 
 
 if __name__ == "__main__":

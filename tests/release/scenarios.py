@@ -31,6 +31,24 @@ RESUMES = [
     ("background", 1),
     ("groups", 2),
 ]
+RESUMES_0_2 = [
+    *RESUMES,
+    ("groups_mean", 2),
+    ("local_sgd", 2),
+    ("total_count", 1),
+    ("fixed_shards", 2),
+    ("nested_leaders", 0),
+    ("gated", 0),
+    ("powersgd", 0),
+    ("slowmo", 0),
+    ("downpour", 1),
+    ("frozen", 0),
+    ("stream", 0),
+    ("loader", 0),
+    ("advised", 0),
+]
+# These modes do not depend on timing, so a run without failures has one right result.
+WHOLE_RUNS = ["allreduce", "leader", "diloco", "groups", "groups_mean", "fixed_shards", "gated"]
 WORKLOADS = ["digits_mlp", "digits_tiny", "fashion_cnn", "fashion_fc", "fashion_fc_64x3"]
 
 
@@ -41,24 +59,57 @@ def run_cli(*arguments):
     return {"exit_code": exit_code, **json.loads(output.getvalue())}
 
 
-def launch(mode, workers, *, interrupt=False):
-    command = [sys.executable, "-m", "shoal", "run", "--run-dir=run", "--no-report"]
-    command += [f"--workers={workers}", *(["--groups=2"] if mode == "groups" else [])]
-    script = [train.__file__, mode]
-    command += [*script, "--interrupt"] if interrupt else ["--resume", *script]
-    done = subprocess.run(command, capture_output=True, text=True)
-    assert done.returncode == (75 if interrupt else 0), done.stdout + done.stderr
+def run_launcher(*arguments, exit_code=0):
+    command = [sys.executable, "-m", "shoal.testing.forked", "run", "--run-dir=run", "--no-report"]
+    done = subprocess.run([*command, *arguments], capture_output=True, text=True)
+    assert done.returncode == exit_code, done.stdout + done.stderr
+
+
+def launch(mode, workers, *, interrupt=False, resume=False):
+    options = [f"--workers={workers}", *["--groups=2"] * mode.startswith("groups")]
+    script = [train.__file__, mode, *["--interrupt"] * interrupt, *["--resume"] * resume]
+    run_launcher(*options, *["--resume"] * resume, *script, exit_code=75 if interrupt else 0)
 
 
 def resume_training(mode, workers):
     if workers:
-        launch(mode, workers)
+        launch(mode, workers, resume=True)
     else:
-        train.train(mode)
+        train.train(mode, resume=True)
+    return read_results()
+
+
+def train_whole_run(mode):
+    launch(mode, 2)
+    return read_results()
+
+
+def train_by_advice():
+    """Train the recipe that ``shoal advise`` wrote into the study."""
+    run_launcher("--workers=1", "study/advice.toml")
+    run = load_run(Path("run"))
+    return {"steps": len(run.steps), "model": read_model("run/model.safetensors")}
+
+
+def advise():
+    options = ["--local-batch=4", "--step-seconds=0.01", "--link=100gbe", "--no-report"]
+    advice = run_cli("advise", "study", *options)
+    return {key: advice[key] for key in ("exit_code", "workers", "max_workers", "local_batch")}
+
+
+def read_model(path):
+    """Return the values of small tensors and the sums of large ones."""
+    return {
+        name: value.tolist() if value.numel() < 1000 else value.sum().item()
+        for name, value in load_file(path).items()
+    }
+
+
+def read_results():
     results = [json.loads(path.read_text()) for path in Path().glob("worker-*.json")]
     return {
         "workers": sorted(results, key=lambda result: result["trained"]),
-        "model": {name: value.tolist() for name, value in load_file("final.safetensors").items()},
+        "model": read_model("final.safetensors"),
     }
 
 

@@ -1,4 +1,4 @@
-"""Every import, call and command line that the release accepted is still accepted."""
+"""Every import, call and command line that a release accepted is still accepted."""
 
 import json
 import pkgutil
@@ -8,7 +8,13 @@ import pytest
 from tests.release.interface import describe_commands, describe_signature
 from tests.release.scenarios import FIXTURES
 
-API = json.loads((FIXTURES / "api.json").read_text())
+RELEASES = ["0.1.0", "0.2.0"]
+APIS = {release: json.loads((FIXTURES / release / "api.json").read_text()) for release in RELEASES}
+MODULES = [
+    pytest.param(release, module, marks=[pytest.mark.slow] * ("integrations" in module))
+    for release, api in APIS.items()
+    for module in sorted({name.partition(":")[0] for name in api})
+]
 
 
 def find_signature_breaks(released, current):
@@ -32,12 +38,12 @@ def find_signature_breaks(released, current):
             yield f"{name} is new and required"
 
 
-@pytest.mark.parametrize("module", sorted({name.partition(":")[0] for name in API}))
-def test_public_names_and_signatures(module):
+@pytest.mark.parametrize(("release", "module"), MODULES)
+def test_public_names_and_signatures(release, module):
     if module.startswith("shoal.testing"):
         pytest.importorskip("torchft")
     breaks = []
-    for name, released in API.items():
+    for name, released in APIS[release].items():
         if not name.startswith(f"{module}:"):
             continue
         try:
@@ -51,8 +57,9 @@ def test_public_names_and_signatures(module):
     assert not breaks, "\n".join(breaks)
 
 
-def test_command_line_options_and_defaults():
-    released = json.loads((FIXTURES / "cli.json").read_text())
+@pytest.mark.parametrize("release", RELEASES)
+def test_command_line_options_and_defaults(release):
+    released = json.loads((FIXTURES / release / "cli.json").read_text())
     current = describe_commands()
     assert not released.keys() - current.keys()
     defaults = {name: default for name, default in released.items() if default is not None}

@@ -1,4 +1,4 @@
-"""Files written by the release give the results that the release got from them."""
+"""Files written by a release give the results that the release got from them."""
 
 import json
 import os
@@ -18,12 +18,15 @@ def work_in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def unpack(name):
-    shutil.unpack_archive(FIXTURES / f"{name}.tar.gz", filter="data")
+each_release = pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
 
 
-def load_result(name):
-    return json.loads((FIXTURES / f"{name}.json").read_text())
+def unpack(name, release="0.1.0"):
+    shutil.unpack_archive(FIXTURES / release / f"{name}.tar.gz", filter="data")
+
+
+def load_result(name, release="0.1.0"):
+    return json.loads((FIXTURES / release / f"{name}.json").read_text())
 
 
 def assert_matches(actual, expected, path="result"):
@@ -45,36 +48,54 @@ def assert_matches(actual, expected, path="result"):
 
 
 @pytest.mark.parametrize(
-    ("mode", "workers"),
+    ("release", "mode", "workers"),
     [
-        pytest.param(mode, workers, marks=[pytest.mark.processes] if workers else [])
-        for mode, workers in scenarios.RESUMES
+        pytest.param(release, mode, workers, marks=[pytest.mark.processes] if workers else [])
+        for release, resumes in {"0.1.0": scenarios.RESUMES, "0.2.0": scenarios.RESUMES_0_2}.items()
+        for mode, workers in resumes
     ],
 )
-def test_checkpoint_resumes(mode, workers):
-    unpack(f"run_{mode}")
-    expected = load_result("resumed_runs")[f"{mode}-{workers}"]
+def test_checkpoint_resumes(release, mode, workers):
+    unpack(f"run_{mode}", release)
+    expected = load_result("resumed_runs", release)[f"{mode}-{workers}"]
     assert_matches(scenarios.resume_training(mode, workers), expected)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("mode", scenarios.WHOLE_RUNS)
+def test_run_without_failures_keeps_its_trajectory(mode):
+    assert_matches(scenarios.train_whole_run(mode), load_result("whole_runs", "0.2.0")[mode])
+
+
+@pytest.mark.processes
+def test_stored_advice_trains_the_same_model():
+    unpack("advice", "0.2.0")
+    expected = load_result("advice", "0.2.0")
+    assert_matches(scenarios.train_by_advice(), expected["run"])
+    assert_matches(scenarios.advise(), expected["advice"])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["allreduce", "groups"])
-def test_run_logs_open(mode):
-    unpack(f"run_{mode}")
-    assert_matches(scenarios.read_run_logs(), load_result("run_logs")[mode])
+@each_release
+def test_run_logs_open(release, mode):
+    unpack(f"run_{mode}", release)
+    assert_matches(scenarios.read_run_logs(), load_result("run_logs", release)[mode])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["study_builtin", "study_custom"])
-def test_paused_study_resumes(name):
-    unpack(name)
-    assert_matches(scenarios.resume_study(), load_result(name))
+@each_release
+def test_paused_study_resumes(release, name):
+    unpack(name, release)
+    assert_matches(scenarios.resume_study(), load_result(name, release))
 
 
 @pytest.mark.slow
-def test_imported_table_opens():
-    unpack("imported_table")
-    assert_matches(scenarios.analyze_imported_table(), load_result("imported_table"))
+@each_release
+def test_imported_table_opens(release):
+    unpack("imported_table", release)
+    assert_matches(scenarios.analyze_imported_table(), load_result("imported_table", release))
 
 
 @pytest.mark.slow
