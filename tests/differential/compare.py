@@ -1,0 +1,74 @@
+"""Compare the loops on generated scripts, and reduce a script that differs.
+
+python -m tests.differential.compare FIRST_SEED LAST_SEED
+"""
+
+import dataclasses
+import gc
+import logging
+import sys
+import tempfile
+import warnings
+from pathlib import Path
+
+import torch
+
+from tests.differential import loops
+from tests.differential.script import Case
+
+
+def assert_same(name, found, expected):
+    results, steps = found
+    assert steps == expected[1], f"{name}: the steps have other samples"
+    assert results, f"{name}: no worker finished"
+    for result in results:
+        torch.testing.assert_close(
+            result, expected[0][0], rtol=1e-5, atol=1e-6, msg=lambda text: f"{name}: {text}"
+        )
+
+
+def compare(case):
+    """Raise if shoal differs from the plain loop or DDP, or if the workers or the fault matter."""
+    plain = loops.train_plain(case)
+    with tempfile.TemporaryDirectory() as directory:
+        found = loops.train_shoal(case, Path(directory))
+    if case.draws_globally:
+        alone = loops.train_shoal(dataclasses.replace(case, workers=1, fault="none"), None)
+        assert list(map(len, alone[1])) == list(map(len, plain[1])), "the steps have other sizes"
+        assert_same("against one undisturbed worker", found, alone)
+        return
+    assert_same("against the plain loop", found, plain)
+    # DDP weights its ranks equally, and fixes the set of parameters that it reduces at the start.
+    if case.samples % 2 == 0 and not case.processes and case.epoch_start != "prune":
+        assert_same("against DDP", found, loops.train_ddp(case))
+
+
+def find_difference(case):
+    try:
+        compare(case)
+    except Exception as error:
+        return f"{type(error).__name__}: {' '.join(str(error).split())[:400]}"
+    return None
+
+
+def reduce_case(case):
+    """Set each feature to its default, as long as the difference remains."""
+    for field in dataclasses.fields(case):
+        simpler = dataclasses.replace(case, **{field.name: field.default})
+        if simpler != case and simpler.is_valid and find_difference(simpler):
+            case = simpler
+    return case
+
+
+if __name__ == "__main__":
+    logging.disable(logging.WARNING)
+    warnings.simplefilter("ignore")
+    compare(Case())
+    gc.freeze()  # Each fleet searches the heap for schedulers.
+    failed = False
+    for seed in range(int(sys.argv[1]), int(sys.argv[2]) + 1):
+        if find_difference(Case.draw(seed)):
+            failed = True
+            case = reduce_case(Case.draw(seed))
+            print(f"seed {seed}: {case}\n    {find_difference(case)}", flush=True)
+    sys.exit(failed)

@@ -1,0 +1,148 @@
+"""Train a generated script in the plain loop, under DDP and under shoal.
+
+Each loop returns the results of the processes that finished, and the sorted samples of every step.
+"""
+
+import datetime
+import itertools
+import shutil
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+
+import torch
+import torch.distributed as dist
+
+import shoal
+from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.differential.script import EPOCHS, GLOBAL_BATCH, LOCAL_BATCH, Script
+
+
+def join_batches(loader):
+    """Yield the global batches."""
+    batches = iter(loader)
+    while parts := list(itertools.islice(batches, GLOBAL_BATCH // LOCAL_BATCH)):
+        yield [torch.cat(tensors) for tensors in zip(*parts, strict=True)]
+
+
+def run_plain_loop(script, forward, share=slice(None)):
+    def validate(tensors, measure):
+        with torch.no_grad():
+            total, count = measure(script.model.eval(), tensors)["loss"]
+        script.model.train()
+        return total.item() / count
+
+    steps = []
+    for epoch in range(EPOCHS):
+        script.start_epoch(epoch)
+        for batch in join_batches(script.loader):
+            script.compute_loss(forward, [part[share] for part in batch]).backward()
+            script.edit_gradients()
+            for optimizer in script.optimizers:
+                optimizer.step()
+            script.model.zero_grad()
+            script.end_step()
+            steps.append(sorted(batch[2].tolist()))
+        script.end_epoch(validate)
+    return [script.collect_result()], steps
+
+
+def train_plain(case):
+    script = Script(case)
+    return run_plain_loop(script, script.model)
+
+
+def train_ddp(case):
+    """Train on two ranks, each of which takes every second sample of a step."""
+    store = dist.HashStore()
+    has_unused = case.model == "rare_branch" or case.epoch_start == "unfreeze"
+    scripts = [Script(case) for _ in range(2)]
+
+    def train(rank):
+        options = dist.ProcessGroupGloo._Options()
+        options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
+        options._timeout = datetime.timedelta(seconds=60)
+        group = dist.ProcessGroup(store, rank, 2)
+        kind = dist.ProcessGroup.BackendType.GLOO
+        backend = dist.ProcessGroupGloo(store, rank, 2, options)
+        group._set_default_backend(kind)
+        group._register_backend(torch.device("cpu"), kind, backend)
+        model = torch.nn.parallel.DistributedDataParallel(
+            scripts[rank].model, process_group=group, find_unused_parameters=has_unused
+        )
+        return run_plain_loop(scripts[rank], model, slice(rank, None, 2))
+
+    with ThreadPoolExecutor(2) as pool:
+        (first, steps), (second, _) = pool.map(train, range(2))
+    return first + second, steps
+
+
+def run_shoal_loop(case, world, trained, *, interrupt=None, **options):
+    script = Script(case)
+    policy = f"constant:{GLOBAL_BATCH}"
+    with shoal.init(
+        script.model, script.optimizers, world=world, batch_policy=policy, **options
+    ) as fleet:
+        fleet.register("counter", script.counter)
+        fleet.register("average", script.average)
+        for epoch in fleet.epochs(EPOCHS):
+            script.start_epoch(epoch)
+            indices = []
+            for batch in fleet.batches(script.loader):
+                fleet.backward(script.compute_loss(script.model, batch))
+                indices += batch[2].tolist()
+                is_last = fleet.sync_gradients
+                if is_last:
+                    script.edit_gradients()
+                step = fleet.step_count + 1
+                is_committed = fleet.step()
+                # The peers of a worker that alone sees a step fail commit its samples.
+                if is_committed or (is_last and case.fault == "failed_step"):
+                    trained[step] += indices
+                if is_committed:
+                    script.end_step()
+                    if interrupt and fleet.step_count == case.fault_step:
+                        interrupt(fleet)
+                if is_last:
+                    indices = []
+            script.end_epoch(lambda tensors, measure: fleet.evaluate(tensors, measure)["loss"])
+    return script.collect_result()
+
+
+def train_shoal(case, directory):
+    workers = case.workers
+    at = case.fault_step
+    events = {
+        "kill": {"kills": {case.victim: at}},
+        "leave": {"leaves": {case.victim: at}},
+        "join": {"joins": {workers: at}},
+        "replace": {"kills": {case.victim: at}, "joins": {workers: at + 2}},
+        "failed_step": {"failures": {at: [case.victim]}},
+    }.get(case.fault, {})
+    trained = defaultdict(list)
+    options = {}
+    if case.fault in ("stop", "crash"):
+
+        def copy_run(fleet):
+            """Keep the files that a crash of all workers just after a checkpoint would leave."""
+            fleet.checkpoint()
+            if fleet.is_primary:
+                shutil.copytree(directory / "stop", directory / "crash")
+
+        first = {"stop": shoal.Fleet.stop, "crash": copy_run}[case.fault]
+        run_workers(
+            workers,
+            lambda world: run_shoal_loop(
+                case, world, trained, interrupt=first, run_dir=directory / "stop"
+            ),
+        )
+        if case.fault == "crash":
+            trained = defaultdict(list, {step: trained[step] for step in range(1, at + 1)})
+        options = {"run_dir": directory / case.fault, "resume": True}
+        workers = 1 + case.victim
+    results = run_workers(
+        workers + len(events.get("joins", ())),
+        lambda world: run_shoal_loop(case, world, trained, **options),
+        ThreadScript(**events),
+    )
+    steps = [sorted(trained[step]) for step in sorted(trained)]
+    return [result for result in results if not isinstance(result, Ended)], steps
