@@ -597,13 +597,14 @@ def test_the_final_model_does_not_overwrite_a_user_file(tmp_path: Path) -> None:
     assert torch.equal(load_file(path)["0.weight"], other.state_dict()["0.weight"])
 
 
-def test_failing_to_write_the_final_model_only_warns(
+def test_failing_to_write_the_final_model_raises_at_the_close(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def full(*_: object) -> None:
         raise SafetensorError("No space left on device")
 
     monkeypatch.setattr(weights, "save_file", full)
-    train(run_dir=tmp_path)
+    with pytest.raises(shoal.ShoalError, match=r"final model.*No space left.*resume"):
+        train(run_dir=tmp_path)
     assert "Could not write the final model" in caplog.text
     assert [path.name for path in tmp_path.glob("*model*")] == []

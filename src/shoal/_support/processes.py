@@ -57,3 +57,13 @@ def _is_internet_socket(descriptor: int) -> bool:
         return False
     with socket.socket(fileno=os.dup(descriptor)) as view:
         return view.family in INTERNET
+
+
+def set_exit_code(code: int) -> None:
+    """Make the process exit with ``code`` after Python has shut down. For ``atexit`` handlers.
+
+    Python ignores their exceptions, and ``os._exit`` would skip the other handlers and lose the
+    buffers of the script's open files.
+    """
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(code), None)

@@ -13,9 +13,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from shoal._support.processes import set_exit_code
 from shoal.control.overrides import RunOverrides
 from shoal.data.loaders import parse_loader
-from shoal.errors import UsageError
+from shoal.errors import ShoalError, UsageError
 from shoal.fleet.arguments import check_count, reject_unknown
 from shoal.fleet.batch_policy import BatchPolicy
 from shoal.fleet.evaluation import Evaluator, gather_values, reduce_values
@@ -57,9 +58,9 @@ class Fleet:
         self._closed = False
         self._overrides = RunOverrides.from_environment()
         self._earlier_error = getattr(sys, "last_value", None)
-        self._session.on_exit = self.close
+        self._session.on_exit = self._close_at_exit
         self.on_membership_change(lambda: warn_about_local_metrics(not self._session.is_alone))
-        atexit.register(self.close)
+        atexit.register(self._close_at_exit)
 
     @property
     def step_count(self) -> int:
@@ -574,11 +575,15 @@ class Fleet:
             self._session.write_checkpoint(wait=True)
 
     def close(self) -> None:
-        """Leave the run, remove shoal's hooks and release its resources. Also runs at exit."""
+        """Leave the run, remove shoal's hooks and release its resources. Also runs at exit.
+
+        Raises:
+            ShoalError: the disk did not take the final model. ``shoal run`` reports that itself.
+        """
         if self._closed:
             return
         self._closed = True
-        atexit.unregister(self.close)
+        atexit.unregister(self._close_at_exit)
         warn_about_local_metrics(False)
         session, error = self._session, sys.exception()
         if error is None and getattr(sys, "last_value", None) is not self._earlier_error:
@@ -597,6 +602,15 @@ class Fleet:
                 self._rounds.flat.release()
             session.recorder.close()
             self._trackers.close(failed=not is_clean and not session.world.left)
+        if is_clean and self._loop.write_error:
+            raise ShoalError(f"{self._loop.write_error}. Free some space, and resume to write it.")
+
+    def _close_at_exit(self) -> None:
+        try:
+            self.close()
+        except ShoalError as error:
+            set_exit_code(error.exit_code)
+            print(f"shoal: {error}", file=sys.stderr)
 
     def __enter__(self) -> Fleet:
         return self

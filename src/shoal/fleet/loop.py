@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -30,6 +31,7 @@ class TrainingLoop:
 
     Attributes:
         step: the step that the user's loop holds.
+        write_error: why the disk did not take the final model, unless the launcher was told.
     """
 
     def __init__(self, strategy: SyncStrategy) -> None:
@@ -43,6 +45,7 @@ class TrainingLoop:
         self._state_at_leave: dict[str, Any] | None = None
         self._state_at_join: tuple[str, dict[str, Any]] | None = None
         self._has_warned = False
+        self.write_error = ""
 
     def epochs(self, total: float) -> Generator[int]:
         """Yield the epochs below ``total`` that are not complete, then finish the run."""
@@ -291,12 +294,20 @@ class TrainingLoop:
                     {"kind": "finish", "step": progress.step, "samples": progress.cursor}
                 )
             session.write_checkpoint(wait=True, state=state)
+        is_launched = "SHOAL_CONTROL" in os.environ
+        outcome: dict[str, object] = {"kind": "loop_end"}
         if is_primary and strategy.is_run_over and recorder.run_dir is not None:
             path = recorder.run_dir / "model.safetensors"
             try:
                 write_final_weights(strategy.model_for_save(None), path)
-            except Exception as error:  # the script did not ask for this file
-                _log.warning("Could not write the final model %s: %s", path, error)
+                outcome["model_error"] = self.write_error = ""
+            except Exception as error:  # the script may still save the model somewhere else
+                text = outcome["model_error"] = f"Could not write the final model {path}: {error}"
+                _log.warning("%s", text)
+                if isinstance(error, OSError) and not is_launched:
+                    self.write_error = text
+        if is_launched:
+            session.world.event(outcome)
         session.report("user")
 
     def close(self, *, failed: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import time
 from collections.abc import Iterable
@@ -28,6 +29,8 @@ from shoal.launcher.worker_main import DIVERGED
 
 # How long the remaining workers get to exit after the run has failed.
 FAILURE_DRAIN_SECONDS = 10.0
+# An event arrives after its cause, and a file system has its own clock.
+_CLOCK_SLACK_SECONDS = 2.0
 _MISSING_RESULTS = (
     "The last checkpoint, the final model or the script's own output may be missing. Use --resume "
     "to write them."
@@ -120,6 +123,9 @@ class ExitHandler:
         self._succeeded = 0
         self._warned_no_init = False
         self._writers: set[str] = set()
+        self._past_loop: set[str] = set()
+        # Since when the final model is due, and why it is missing. None once it is written.
+        self._missing_model: tuple[float, str] | None = None
 
     def pending_restarts(self, now: float) -> int:
         """Return the number of restarts that are still backing off."""
@@ -144,6 +150,31 @@ class ExitHandler:
     def on_finish(self, name: str) -> None:
         """Record which worker reported the end of training and writes the final outputs."""
         self._writers.add(name)
+        self._past_loop.add(name)
+
+    def expect_model(self) -> None:
+        """Record that the run trains, and so has to end with a final model."""
+        if not self._past_loop:
+            self._missing_model = self._missing_model or (
+                time.time() - _CLOCK_SLACK_SECONDS,
+                "The run ended without its final model. Use --resume to write it.",
+            )
+
+    def on_loop_end(self, name: str, model_error: object) -> None:
+        """Record that a worker's training loop has ended.
+
+        Args:
+            model_error: Empty if the worker wrote the final model, and None if that was not its task.
+        """
+        self._past_loop.add(name)
+        if model_error:
+            self._missing_model = (
+                time.time() - _CLOCK_SLACK_SECONDS,
+                f"{model_error}. If the disk is full, free some space and use --resume. If safetensors "
+                "cannot store the model, have the script write that file itself.",
+            )
+        elif model_error is not None:
+            self._missing_model = None
 
     def on_hang(self, member: WorkerRecord) -> None:
         commits = max(m.commits for m in self._registry.members())
@@ -217,7 +248,7 @@ class ExitHandler:
         code = member.code or SUCCESS
         if not self._registry.finished or code in (SUCCESS, RESUMABLE):
             return
-        has_raised = code > 0 and member.commits > 0
+        has_raised = code > 0 and member.name in self._past_loop
         if (has_raised or member.name in self._writers) and self._shutdown.exit_code is None:
             message = (
                 f"{member.name} on {member.host} exited with code {code} after training finished. See "
@@ -226,17 +257,23 @@ class ExitHandler:
             self._shutdown.fail(FAILURE, message, already_stopping=False)
 
     def on_last_exit(self) -> None:
-        """Fail an unfinished run whose last worker ended on another machine."""
+        """Fail a run that lacks its final model, or whose last worker failed on another machine."""
         registry = self._registry
-        if registry.finished or registry.stopping:
+        if registry.stopping:
             return
         last = max(registry.members(), key=lambda member: member.exited_at or 0.0)
-        if last.host and last.code:
+        if last.host and last.code and not registry.finished:
             self.fail(
                 RESUMABLE if last.code < 0 or last.code == RESUMABLE else FAILURE,
                 f"The last worker, {last.name} on {last.host}, exited with code {last.code} before "
                 "training finished. See its log on that machine, and continue with --resume.",
             )
+        if self._missing_model is not None and self._shutdown.exit_code is None:
+            since, message = self._missing_model
+            with contextlib.suppress(OSError):  # the script may have written the file itself
+                if (self._config.run_dir / "model.safetensors").stat().st_mtime >= since:
+                    return
+            self._shutdown.fail(FAILURE, message, already_stopping=False)
 
     def record_exit(self, member: WorkerRecord, reason: str, *, error: str = "") -> None:
         fields: dict[str, object] = {"host": member.host} if member.host else {}
@@ -271,10 +308,12 @@ class ExitHandler:
             )
 
     def _fail_after_finish(self, member: WorkerRecord, decision: ExitDecision) -> None:
-        """Handle a failure in the part of the script that follows training."""
+        """Handle an exit that is seen after training has finished."""
         self._registry.grow(-1)
         if self._shutdown.exit_code is not None:
             return
+        if self._writers and member.name not in self._past_loop:
+            return  # it failed during training, and the others finished without it
         if decision.is_crash:
             message = last_traceback(self._outputs.log_path(member.name))
         elif member.name in self._writers or not self._succeeded:

@@ -340,6 +340,9 @@ class Supervisor:
     def _handle_events(self) -> None:
         for name, row in self.registry.events.drain():
             kind = str(row.get("kind", "note"))
+            if kind == "loop_end":
+                self._exits.on_loop_end(name, row.get("model_error"))
+                continue
             member = self.registry.get(name)
             more = {} if member is None else member.group_field
             fields = {**more, "worker": name, **{k: v for k, v in row.items() if k != "kind"}}
@@ -353,6 +356,7 @@ class Supervisor:
             if kind == "advice":
                 self._release_workers(row)
             if kind == "describe":
+                self._exits.expect_model()
                 self._outputs.write_run_config(row)
         self._outputs.write_metrics(self.registry.metrics.drain())
 
