@@ -20,7 +20,7 @@ _KEYS: dict[str, type] = {
     **dict.fromkeys(("epochs", "max_steps", "local_batch", "micro_batch"), int),
     **dict.fromkeys(("seed", "num_workers"), int),
     **dict.fromkeys(("workload_parameters", "smoke", *_NAMED_TABLES), dict),
-    "drop_last": bool,
+    **dict.fromkeys(("drop_last", "cpu_bf16"), bool),
     "stop_at_predicted": float,
     "evaluate_model": str,
 }

@@ -11,29 +11,37 @@ import gzip
 import io
 import logging
 import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, redirect_stdout
+from collections.abc import Callable
+from contextlib import redirect_stdout
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from shoal.errors import UsageError
+from shoal.recipes.cifar10 import read_cifar10
+from shoal.recipes.files import (
+    Splits,
+    check_file,
+    check_holdout,
+    check_labels,
+    find_files,
+    name_splits,
+    reading,
+)
 from shoal.recipes.libraries import require
 
 _log = logging.getLogger(__name__)
 
-Splits: TypeAlias = tuple[int, dict[str, Any]]
 IGNORED = -1
 """The target of unlabeled pixels and of padding."""
 COCO_CLASSES = 91
 ADE20K_CLASSES = 150
 _IMAGENET_STATISTICS = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
-_CIFAR_STATISTICS = (0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010)
 
 
 class LazyDataset:
@@ -49,53 +57,8 @@ class LazyDataset:
         return self._read(index, self._records[int(index)])
 
 
-@contextmanager
-def _reading(location: object) -> Iterator[None]:
-    try:
-        yield
-    except UsageError:
-        raise
-    except Exception as error:  # Each library has its own errors for damaged files.
-        cause = error.__cause__ or error
-        reason = " ".join(f"{type(cause).__name__}: {cause}".split())
-        raise UsageError(f"Cannot read {location} ({reason}). Repair or replace it.") from error
-
-
-def _find(root: Path, *patterns: str) -> list[Path]:
-    for pattern in patterns:
-        if found := sorted(root.glob(pattern)):
-            return found
-    raise UsageError(f"Found no {root / patterns[0]}. Check the data directory.")
-
-
-def _check_file(path: Path, index: int) -> Path:
-    if not path.is_file():
-        raise UsageError(f"{path} (sample {index}) is missing. Restore it.")
-    return path
-
-
-def _check_labels(labels: Any, classes: int, location: object, item: str = "sample") -> None:
-    values = np.asarray(labels).ravel()
-    for index in np.flatnonzero((values < 0) | (values >= classes))[:1]:
-        raise UsageError(
-            f"{location}: {item} {index} has label {values[index]}. Expected 0 to {classes - 1}."
-        )
-
-
-def _check_holdout(holdout: int, samples: int) -> int:
-    if not 0 <= holdout < samples:
-        raise UsageError(
-            f"workload_parameters.holdout must be from 0 to {samples - 1}, got {holdout}."
-        )
-    return samples - holdout
-
-
-def _name_splits(train: Any, held: Any, test: Any, holdout: int) -> dict[str, Any]:
-    return {"train": train, "val": held, "test": test} if holdout else {"train": train, "val": test}
-
-
 def _open_image(path: Path | str, index: int, mode: str | None = "RGB") -> Any:
-    with _reading(f"{path} (sample {index})"), require("PIL.Image").open(path) as image:
+    with reading(f"{path} (sample {index})"), require("PIL.Image").open(path) as image:
         return image.convert(mode) if mode else image.copy()
 
 
@@ -110,8 +73,8 @@ def read_mnist(root: Path, holdout: int = 5000) -> Splits:
     """Read MNIST or Fashion-MNIST into tensors. torchvision cannot read them compressed."""
 
     def read(name: str) -> tuple[Path, Tensor]:
-        path = _find(root, name, f"{name}.gz", f"raw/{name}")[0]
-        with _reading(path):
+        path = find_files(root, name, f"{name}.gz", f"raw/{name}")[0]
+        with reading(path):
             raw = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
             shape = np.frombuffer(raw, ">u4", raw[3], offset=4)
             return path, torch.tensor(
@@ -123,7 +86,7 @@ def read_mnist(root: Path, holdout: int = 5000) -> Splits:
             read(f"{name}-images-idx3-ubyte"),
             read(f"{name}-labels-idx1-ubyte"),
         )
-        _check_labels(labels.numpy(), 10, path)
+        check_labels(labels.numpy(), 10, path)
         if len(images) != len(labels):
             raise UsageError(
                 f"{path} has {len(labels)} labels for {len(images)} images. Replace it."
@@ -131,43 +94,13 @@ def read_mnist(root: Path, holdout: int = 5000) -> Splits:
         return images[:, None] / 255, labels.long()
 
     x, y = read_split("train")
-    n = _check_holdout(holdout, len(x))
-    return 10, _name_splits((x[:n], y[:n]), (x[n:], y[n:]), read_split("t10k"), holdout)
-
-
-def read_cifar10(
-    root: Path, holdout: int = 0, image_size: int = 32, padding: int = 4, verify: bool = True
-) -> Splits:
-    """Read CIFAR-10's Python version. Its files are pickles, so ``verify`` checks their MD5 first."""
-    vision, v2 = require("torchvision.datasets"), require("torchvision.transforms.v2")
-    base = vision.CIFAR10
-    root = root.parent if root.name == base.base_folder else root
-
-    def read(name: str, md5: str) -> list[Any]:
-        path = _find(root, f"{base.base_folder}/{name}")[0]
-        if verify and not vision.utils.check_md5(path, md5):
-            raise UsageError(f"{path} is damaged: its MD5 is not {md5}. Download it again.")
-        # Read one file at a time, so that an error can name it.
-        files = {"train_list": [[name, None]], "test_list": [], "_load_meta": lambda _: None}
-        with _reading(path):
-            part: Any = type("CIFAR10File", (base,), files)(root)
-            _check_labels(part.targets, 10, path)
-            return list(zip(part.data, part.targets, strict=True))
-
-    train, test = (
-        [r for file in files for r in read(*file)] for files in (base.train_list, base.test_list)
-    )
-    compose = partial(_compose, v2.ToImage(), statistics=_CIFAR_STATISTICS)
-    augment = compose(v2.RandomCrop(image_size, padding), v2.RandomHorizontalFlip())
-    n = _check_holdout(holdout, len(train))
-    center = compose(v2.CenterCrop(image_size))
-    held, tested = (LazyDataset(part, _read_labeled, center) for part in (train[n:], test))
-    return 10, _name_splits(LazyDataset(train[:n], _read_labeled, augment), held, tested, holdout)
+    n = check_holdout(holdout, len(x))
+    return 10, name_splits((x[:n], y[:n]), (x[n:], y[n:]), read_split("t10k"), holdout)
 
 
 def _read_labeled(transform: Any, index: int, record: Any) -> tuple[Tensor, Any]:
     image, label = record
-    return transform(image if isinstance(image, np.ndarray) else _open_image(image, index)), label
+    return transform(_open_image(image, index)), label
 
 
 def _imagenet_transform(split: str, size: int) -> Any:
@@ -181,7 +114,7 @@ def read_imagenet(root: Path, image_size: int = 224, classes: int = 1000) -> Spl
     """Read ``train`` and ``val`` directories that have one subdirectory per class."""
     splits, names = {}, []
     for split in ("train", "val"):
-        with _reading(path := _find(root, split)[0]):
+        with reading(path := find_files(root, split)[0]):
             folder = require("torchvision.datasets").ImageFolder(path)
         names = names or folder.classes
         if odd := sorted(set(names) ^ set(folder.classes)):
@@ -198,14 +131,14 @@ def read_imagenet(root: Path, image_size: int = 224, classes: int = 1000) -> Spl
 
 def read_open_images(root: Path, image_size: int = 224) -> Splits:
     """Read Open Images v4. A target is 1 for each label that a person has confirmed."""
-    path = _find(root, "class-descriptions.csv")[0]
-    with _reading(path), path.open(encoding="utf-8-sig", newline="") as file:
+    path = find_files(root, "class-descriptions.csv")[0]
+    with reading(path), path.open(encoding="utf-8-sig", newline="") as file:
         classes = {row[0]: index for index, row in enumerate(filter(None, csv.reader(file)))}
     splits = {}
     for split, name in (("train", "train"), ("val", "validation")):
-        path = _find(root, f"{name}-annotations-human-imagelabels.csv")[0]
+        path = find_files(root, f"{name}-annotations-human-imagelabels.csv")[0]
         labels: dict[str, list[int]] = {}
-        with _reading(path), path.open(encoding="utf-8-sig", newline="") as file:
+        with reading(path), path.open(encoding="utf-8-sig", newline="") as file:
             for row in (reader := csv.DictReader(file)):
                 if row["LabelName"] not in classes:
                     raise UsageError(
@@ -215,7 +148,7 @@ def read_open_images(root: Path, image_size: int = 224) -> Splits:
                 confirmed = [classes[row["LabelName"]]] if float(row["Confidence"]) == 1 else []
                 labels.setdefault(row["ImageID"], []).extend(confirmed)
         records = [
-            (str(_check_file(root / name / f"{key}.jpg", i)), labels[key])
+            (str(check_file(root / name / f"{key}.jpg", i)), labels[key])
             for i, key in enumerate(labels)
         ]
         splits[split] = LazyDataset(
@@ -244,9 +177,9 @@ def read_coco(root: Path) -> Splits:
     augment += [v2.RandomHorizontalFlip(), v2.SanitizeBoundingBoxes()]
     splits = {}
     for split, steps in (("train", augment), ("val", [])):
-        path = _find(root, f"annotations/instances_{split}2017.json")[0]
+        path = find_files(root, f"annotations/instances_{split}2017.json")[0]
         records = []
-        with _reading(path), redirect_stdout(io.StringIO()):
+        with reading(path), redirect_stdout(io.StringIO()):
             coco = require("pycocotools.coco").COCO(path)
             for key, image in sorted(coco.imgs.items()):
                 rows = [
@@ -255,7 +188,7 @@ def read_coco(root: Path) -> Splits:
                     if _check_box(box, path) and (split == "val" or not box.get("iscrowd"))
                 ]
                 if rows or split == "val":
-                    file = _check_file(root / f"{split}2017" / image["file_name"], len(records))
+                    file = check_file(root / f"{split}2017" / image["file_name"], len(records))
                     records.append((file, torch.tensor(rows, dtype=torch.float32).view(-1, 7)))
         if not any(len(rows) for _, rows in records):
             raise UsageError(f"{path} has no boxes with a positive size. Check the annotations.")
@@ -297,8 +230,8 @@ def read_ade20k(root: Path, image_size: int = 480) -> Splits:
     splits = {}
     for split, name, steps in (("train", "training", augment), ("val", "validation", center)):
         records = [
-            (image, _check_file(root / "annotations" / name / f"{image.stem}.png", index))
-            for index, image in enumerate(_find(root, f"images/{name}/*.jpg"))
+            (image, check_file(root / "annotations" / name / f"{image.stem}.png", index))
+            for index, image in enumerate(find_files(root, f"images/{name}/*.jpg"))
         ]
         splits[split] = LazyDataset(records, _read_mask, _compose(*steps))
     return ADE20K_CLASSES, splits
@@ -311,7 +244,7 @@ def _read_mask(transform: Any, index: int, record: Any) -> tuple[Tensor, Tensor]
         raise UsageError(
             f"{location} has shape {mask.shape}. Expected its image's, {image.size[::-1]}."
         )
-    _check_labels(mask, ADE20K_CLASSES + 1, location, "pixel")
+    check_labels(mask, ADE20K_CLASSES + 1, location, "pixel")
     image, target = transform(image, require("torchvision.tv_tensors").Mask(mask))
     return image, target.long() - 1  # Unlabeled pixels and padding are 0, which becomes IGNORED.
 
@@ -325,15 +258,15 @@ def _read_text(
 ) -> Splits:
     """Read one sample per line. Tokens are UTF-8 bytes, unless ``tokenizer`` names a tokenizer.json."""
     library = require("datasets")
-    with _reading(tokenizer):
+    with reading(tokenizer):
         encoder = require("tokenizers").Tokenizer.from_file(tokenizer) if tokenizer else None
     boundary = encoder.get_vocab_size() if encoder else 256
     splits = {}
     for split, pattern in zip(("train", "val"), patterns, strict=True):
         parts = []
-        for path in _find(root, pattern):
+        for path in find_files(root, pattern):
             load = library.Dataset.from_json if ".json" in path.name else library.Dataset.from_text
-            with _reading(path):
+            with reading(path):
                 part = (
                     load(str(path), cache_dir=cache_dir).select_columns("text")
                     if path.stat().st_size

@@ -57,7 +57,8 @@ def build_workload(
     for split, count in (("train", train_samples), ("val", val_samples)):
         if count is not None:
             splits[split] = _subsample(splits[split], count, split)
-    factory = partial(MODELS[model], classes, **for_model)
+    bind = _ChannelsLast if dataset in ("cifar10", "imagenet", "open_images") else partial
+    factory = bind(MODELS[model], classes, **for_model)
     if ghost_batch:
         signature = inspect.signature(factory)
         factory = partial(_build_with_ghost_norm, factory, ghost_batch)
@@ -70,6 +71,25 @@ def build_workload(
         **splits,
         **describe_task(classes),
     )
+
+
+class _ChannelsLast(partial[nn.Module]):
+    """Builds a model that converts its input to ``channels_last``, in which CPU convolutions are faster.
+
+    Weights keep their layout. To a study's fingerprint this is the plain factory.
+    """
+
+    def __call__(self, /, *arguments: Any, **options: Any) -> nn.Module:
+        model = super().__call__(*arguments, **options)
+        model.register_forward_pre_hook(_to_channels_last)
+        return model
+
+
+def _to_channels_last(model: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor | None:
+    if len(inputs) != 1 or inputs[0].dim() != 4 or not inputs[0].is_cpu:
+        return None
+    # Unlike contiguous(memory_format=...), this also works under vmap.
+    return inputs[0].permute(0, 2, 3, 1).contiguous().permute(0, 3, 1, 2)
 
 
 def _list_option_types(function: Callable[..., Any]) -> dict[str, type]:

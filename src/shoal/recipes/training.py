@@ -114,7 +114,8 @@ def train(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) 
         return scores
 
     with create_fleet(recipe, workload, model.train(), **options) as fleet:
-        run = partial(train_batches, fleet, workload, model, settings["optimizer"].get("clip"))
+        clip = settings["optimizer"].get("clip")
+        run = partial(train_batches, fleet, workload, model, clip, cpu_bf16=_uses_cpu_bf16(recipe))
         scores = None
         if steps := SMOKE_STEPS if recipe.is_smoke else settings.get("max_steps"):
             batches = fleet.steps(data, max_steps=steps, **loading)
@@ -165,12 +166,28 @@ class _PredictedProgress:
             self._fleet.stop()
 
 
+def _uses_cpu_bf16(recipe: Recipe) -> bool:
+    """Each worker decides for its own processor, since emulated bf16 is slower than float32.
+
+    That is why this is not the fleet's ``precision``, on which all workers must agree.
+    """
+    is_wanted = recipe.settings.get("cpu_bf16", False) and "precision" not in recipe.settings
+    return is_wanted and getattr(torch.cpu, "_is_avx512_bf16_supported", bool)()
+
+
 def train_batches(
-    fleet: Fleet, workload: Workload, model: nn.Module, clip: float | None, batches: Iterable[Any]
+    fleet: Fleet,
+    workload: Workload,
+    model: nn.Module,
+    clip: float | None,
+    batches: Iterable[Any],
+    *,
+    cpu_bf16: bool = False,
 ) -> None:
     """Run the training loop over a fleet's micro-batches."""
     for batch in batches:
-        loss, weight = workload.batch_loss(model, batch)
+        with torch.autocast("cpu", torch.bfloat16, enabled=cpu_bf16):
+            loss, weight = workload.batch_loss(model, batch)
         fleet.backward(loss, weight=weight if workload.loss_weight else None)
         if clip is not None:
             fleet.clip_grad_norm_(clip)
