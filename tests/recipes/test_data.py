@@ -9,7 +9,9 @@ import torch
 from PIL import Image
 
 from shoal.errors import UsageError
+from shoal.recipes.cifar10 import MEAN, STD
 from shoal.recipes.data import IGNORED, READERS
+from shoal.recipes.libraries import require
 from shoal.recipes.smoke_data import SAMPLES, write_smoke_data
 
 pytestmark = pytest.mark.slow
@@ -100,6 +102,24 @@ def test_errors_when_a_sample_is_read(read, dataset, pattern, change, message):
 def test_cifar_files_are_verified(read):
     with pytest.raises(UsageError, match="data_batch_1 is damaged"):
         read("cifar10", verify=True)
+
+
+@pytest.mark.parametrize(("size", "padding"), [(32, 4), (28, 0), (32, 0), (29, 1), (35, 2)])
+def test_cifar_samples_equal_those_of_torchvision(read, tmp_path, size, padding):
+    v2 = require("torchvision.transforms.v2")
+    splits = read("cifar10", image_size=size, padding=padding, holdout=0)
+    augment = [v2.RandomCrop(size, padding), v2.RandomHorizontalFlip()]
+    finish = [v2.ToDtype(torch.float32, scale=True), v2.Normalize(MEAN, STD)]
+    for split, file, steps in (
+        ("train", "data_batch_1", augment),
+        ("val", "test_batch", [v2.CenterCrop(size)]),
+    ):
+        batch = pickle.loads((tmp_path / "cifar-10-batches-py" / file).read_bytes())
+        for index, pixels in enumerate(torch.tensor(batch["data"]).view(-1, 3, 32, 32)):
+            torch.manual_seed(index)
+            expected = v2.Compose(steps + finish)(pixels), batch["labels"][index]
+            torch.manual_seed(index)
+            torch.testing.assert_close(splits[split][index], expected, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("dataset", sorted(READERS.keys() - {"mnist", "fashion_mnist"}))
