@@ -162,6 +162,27 @@ def models(
     _run(PAPER, options, as_json=as_json, strict=strict)
 
 
+@reproduce.command("cifar10")
+def cifar10(
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            "--data", metavar="DIR", help="CIFAR-10. Without it, only stored runs are judged."
+        ),
+    ] = None,
+    out: OutOption = Path("reproduce-out/cifar10"),
+    as_json: JsonOption = False,
+    strict: StrictOption = False,
+    only: OnlyOption = None,
+) -> None:
+    """Claims of all three papers on CIFAR-10 at full width (many CPU-hours, resumable)."""
+    from shoal.reproduce.cifar10.run import build_paper
+    from shoal.reproduce.harness import ReproductionOptions
+
+    options = ReproductionOptions(directory=out, processes=1, only=tuple(only or ()))
+    _run(build_paper(data), options, as_json=as_json, strict=strict)
+
+
 @reproduce.command("loop")
 def loop(
     out: OutOption = Path("reproduce-out/loop"),

@@ -1,0 +1,212 @@
+"""Pass an experiment's settings to ``shoal run``, ``simulate`` or ``study``, and keep a summary.
+
+Each function takes the experiment's table, the settings of one run and a directory for its
+checkpoints. A simulation has no checkpoints, so an interrupted one starts again.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from shoal._support.fs import write_json
+from shoal._support.journal import read
+from shoal.distributed.virtual import VirtualEvent, VirtualWorld
+from shoal.errors import DivergedError, ResumableStop, ShoalError
+from shoal.recipes.config import Recipe
+from shoal.recipes.training import open_workload, train
+from shoal.report.run import load_run
+from shoal.reproduce.batch_size.studies import analyze_tables
+from shoal.reproduce.dynamic.spikes import spikes
+from shoal.reproduce.jobs import JobResult
+from shoal.reproduce.result import describe_environment
+from shoal.simulation.recipe import parse_recipe
+from shoal.simulation.simulate import simulate
+from shoal.study.analysis.tables import read_study
+from shoal.study.run import run_study
+from shoal.study.spec_file import spec_from
+
+Table: TypeAlias = Mapping[str, Any]
+Trainer: TypeAlias = Callable[[Table, Table, Path], dict[str, Any]]
+
+_ERROR = "classification_error"
+# These runs are meant to share a machine at low priority, where a slow worker has not failed.
+_PATIENT_OPTIONS = (
+    "--hang-seconds=1800",
+    "--gather-seconds=3600",
+    "--drain-seconds=600",
+    "--lease-seconds=120",
+    *(f"--timeout={name}=60" for name in ("heartbeat", "connect", "transfer-idle")),
+    *(f"--timeout={name}=1800" for name in ("silent-peer", "exchange", "heal")),
+)
+
+
+def measure_cpu(trainer: Trainer, experiment: Table, settings: Table, work: Path) -> JobResult:
+    """Run ``trainer`` and add its CPU seconds, with those of child processes and earlier attempts."""
+    work.mkdir(parents=True, exist_ok=True)
+    ledger = work / "cpu_seconds.json"
+    earlier = json.loads(ledger.read_text()) if ledger.exists() else 0.0
+    start = sum(os.times()[:4])
+    try:
+        values = trainer(experiment, settings, work)
+    finally:
+        seconds = round(earlier + sum(os.times()[:4]) - start, 1)
+        write_json(ledger, seconds)
+    return values | {"cpu_seconds": seconds, "environment": describe_environment()}
+
+
+def train_elastic(experiment: Table, settings: Table, work: Path) -> dict[str, Any]:
+    """Run a recipe on real worker processes, with the experiment's script of events."""
+    run = work / "run"
+    is_resumed = _resume_or_clear(run)
+    # A launch plays its whole script, so a resumed one gets only the events that remain.
+    played = sum(row["kind"] == "script" for row in read(run / "events.jsonl")) if is_resumed else 0
+    past, remaining = experiment["events"][:played], experiment["events"][played:]
+    workers = experiment["workers"] + sum(e.get("join", 0) - e.get("kill", 0) for e in past)
+    command = [sys.executable, "-m", "shoal", "run", f"--workers={workers}", f"--run-dir={run}"]
+    command += [*_PATIENT_OPTIONS, *["--resume"] * is_resumed]
+    if remaining:
+        command.append(f"--script={_write_toml(work / 'script.toml', {'event': remaining})}")
+    command.append(str(_write_toml(work / "recipe.toml", settings)))
+    with subprocess.Popen(command, stdout=sys.__stderr__, start_new_session=True) as launcher:
+        try:
+            code = launcher.wait()
+        except KeyboardInterrupt:  # One signal stops the workers with a checkpoint.
+            launcher.terminate()
+            launcher.wait()
+            raise
+    if code:
+        error = ResumableStop if code == ResumableStop.exit_code else ShoalError
+        raise error(f"shoal run exited with {code}. Its logs are in {run / 'logs'}.")
+    summary: Any = load_run(run).summary
+    return _summarize_scores(run, _ERROR) | {
+        "events": [event["kind"] for event in summary["events"]],
+        **{key: summary[key] for key in ("samples_used", "samples_repeated", "steps")},
+        "restarts_of_survivors": summary["restarts_of_survivors"],
+    }
+
+
+def _resume_or_clear(run: Path) -> bool:
+    """Return whether a run can resume. Remove an attempt that ended before its first checkpoint."""
+    if any(run.glob("checkpoints/step-*/manifest.json")):
+        return True
+    shutil.rmtree(run, ignore_errors=True)
+    return False
+
+
+def _write_toml(path: Path, values: Table) -> Path:
+    def inline(value: Any) -> str:
+        if isinstance(value, Mapping):
+            return "{" + ", ".join(f"{key} = {inline(v)}" for key, v in value.items()) + "}"
+        if isinstance(value, list):
+            return "[" + ", ".join(map(inline, value)) + "]"
+        return json.dumps(value, ensure_ascii=False)
+
+    path.write_text("".join(f"{key} = {inline(v)}\n" for key, v in values.items()), "utf-8")
+    return path
+
+
+def _to_percent(error: float | None) -> float:
+    """A diverged model counts as always wrong."""
+    return 100.0 if error is None or not math.isfinite(error) else round(100 * error, 3)
+
+
+def _summarize_scores(run: Path, metric: str) -> dict[str, Any]:
+    errors: dict[str, dict[int, float]] = {"val": {}, "test": {}}
+    rows: Any = load_run(run).evaluations
+    for row in rows:
+        errors[row["name"]][row["step"]] = _to_percent(row["scores"][metric])
+    curve = sorted(errors["val"].items())
+    return {
+        "curves": {"val": curve},
+        "error": curve[-1][1],
+        "test_error": errors["test"][max(errors["test"])],
+    }
+
+
+@dataclass(frozen=True)
+class _OnePass:
+    """A proportional global batch that fits in one forward pass of the fleet's ``local_batch``.
+
+    Virtual workers compute in turn and cannot synchronize BatchNorm. One pass does the same.
+    """
+
+    samples_per_worker: int
+    name: str = "proportional"
+
+    def global_batch(self, local_batch: int, workers: int) -> int:
+        return self.samples_per_worker * workers
+
+
+def train_growing(experiment: Table, settings: Table, work: Path) -> dict[str, Any]:
+    """Train a recipe on a fleet of virtual workers, which grows if the settings say ``grows``."""
+    before, after = experiment["workers"]
+    values = {key: value for key, value in settings.items() if key != "grows"}
+    recipe = Recipe().override(values | {"local_batch": after * settings["local_batch"]})
+    join = VirtualEvent(
+        kind="join", workers=after - before, at_samples=experiment["grow_at_samples"]
+    )
+    run = work / "run"
+    is_resumed = _resume_or_clear(run)
+    with open_workload(recipe) as workload, ExitStack() as stack:
+        log = logging.getLogger("shoal")  # It warns of the workers that one pass leaves idle.
+        stack.callback(log.setLevel, log.level)
+        log.setLevel(logging.ERROR)
+        try:
+            train(
+                recipe,
+                workload,
+                workload.build(settings["seed"]),
+                world=VirtualWorld(before, [join] * settings["grows"]),
+                batch_policy=_OnePass(settings["local_batch"]),
+                device="cpu",
+                run_dir=run,
+                resume=is_resumed,
+            )
+        except DivergedError:
+            return {"curves": {"val": []}, "error": 100.0, "test_error": 100.0, "spike": None}
+    steps = load_run(run).steps
+    spike = spikes(np.array(steps.loss, float)[:, None], np.array(steps.workers))
+    return _summarize_scores(run, experiment["metric"]) | {"spike": float(spike[0])}
+
+
+def train_simulated(experiment: Table, settings: Table, work: Path) -> dict[str, Any]:
+    """Simulate a cluster. ``error`` is the last one of the first output model."""
+    (setup,) = parse_recipe(settings).setups.values()
+    record = simulate(setup)
+    curves = {
+        model: [
+            (row.steps / setup.workers, _to_percent(row.scores[model][_ERROR]))
+            for row in record.evaluations
+        ]
+        for model in setup.models
+    }
+    is_scored = bool(curves) and record.ended == "finished"
+    return {
+        "curves": curves,
+        "error": curves[setup.models[0]][-1][1] if is_scored else None,
+        "ended": record.ended,
+        "seconds_per_step": record.virtual_seconds * setup.workers / record.steps,
+        "idle_share": record.idle_share,
+    }
+
+
+def train_search(experiment: Table, settings: Table, work: Path) -> dict[str, Any]:
+    """Run a study of one search, and return its row of the curve table."""
+    spec = spec_from(settings)
+    run_study(spec, work / "study", confirm_seeds=experiment["confirm_seeds"])
+    analysis = analyze_tables(spec, work / "study", read_study(work / "study")).analysis
+    (row,) = analysis.main.rows
+    return asdict(row) | {"is_at_edge": bool(analysis.exit_status)}

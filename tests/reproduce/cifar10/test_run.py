@@ -1,0 +1,171 @@
+"""The CIFAR-10 experiments, reduced to a few steps on generated data."""
+
+import io
+import json
+
+import pytest
+import torch
+
+from shoal.errors import ResumableStop, UsageError
+from shoal.recipes.smoke_data import write_smoke_data
+from shoal.reproduce.cifar10 import criteria, training
+from shoal.reproduce.cifar10.run import build_paper, merge, read_experiments
+from shoal.reproduce.harness import ReproductionOptions, run_paper
+
+NARROW = {"settings": {"workload_parameters": {"verify": False, "width": 2, "holdout": 16}}}
+SIMULATED = {
+    "seeds": [1, 2],
+    "settings": {"local_batch": 1, "samples": 64, "evaluate_every_samples": 32, "probe_samples": 4},
+}
+SHORT_RULE = {"rule": {"sync_every": 2}}
+LEADER = merge(
+    SIMULATED,
+    {
+        "timing": {"samples": 64},
+        "tuning": {"samples": 16, "workload_parameters": {"holdout": 64}},
+        "methods": {"leader": SHORT_RULE, "easgd": SHORT_RULE},
+    },
+)
+REDUCED = {
+    "elastic": {
+        "events": [{"at_samples": 64, "join": 1}, {"at_samples": 128, "kill": 1, "name": "w0"}],
+        "settings": {"epochs": 2, "local_batch": 4},
+    },
+    "statistics": merge(SIMULATED, {"seeds": [1], "settings": SHORT_RULE}),
+    "dynamic-resnet8": {
+        "workers": [2, 8],
+        "grow_at_samples": 304,
+        "seeds": [1],
+        "tuning": {"epochs": 1},
+        "settings": {"epochs": 2, "local_batch": 16},
+    },
+    "batch-size": {
+        "confirm_seeds": 1,
+        "settings": {
+            "workload_parameters": {"val_samples": 16},
+            "global_batches": [2, 4, 8],
+            "goals": [{"metric": "val/cross_entropy_error", "value": 2.32}],
+            "budget": {"trials": 2, "max_steps": 8},
+        },
+    },
+    "leader-4": LEADER,
+    "leader-16": merge(LEADER, {"methods": {"leader": {"rule": {"global_sync_every": 4}}}}),
+}
+
+
+@pytest.fixture
+def reproduce(tmp_path, monkeypatch):
+    write_smoke_data("cifar10", tmp_path / "data")
+    monkeypatch.setattr(criteria, "COLLAPSED_ERROR", 100.0)  # The labels are random.
+    monkeypatch.setattr(training, "_PATIENT_OPTIONS", ())
+
+    def reproduce(name, data=tmp_path / "data", **changes):
+        table = merge(read_experiments()[name], NARROW, REDUCED[name], changes)
+        options = ReproductionOptions(directory=tmp_path / "out", processes=1)
+        return run_paper(build_paper(data, {name: table}), options, io.StringIO())
+
+    return reproduce
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    [
+        "statistics",
+        "dynamic-resnet8",
+        "leader-4",
+        pytest.param("leader-16", marks=pytest.mark.nightly),
+        pytest.param("elastic", marks=[pytest.mark.nightly, pytest.mark.processes]),
+        pytest.param("batch-size", marks=[pytest.mark.nightly, pytest.mark.processes]),
+    ],
+)
+def test_verdicts_follow_from_the_stored_runs_alone(reproduce, name, tmp_path):
+    assert {claim.verdict for claim in reproduce(name, None).claims} == {"not run"}
+    trained = reproduce(name).to_dict()
+    assert "not run" not in {claim["verdict"] for claim in trained["claims"]}
+    assert trained["raw"][name]["cpu_hours"] > 0
+    judged = reproduce(name, None).to_dict()
+    assert (judged["claims"], judged["tables"]) == (trained["claims"], trained["tables"])
+
+    stored = sorted((tmp_path / "out" / name).glob("*.json"))
+    assert not any(str(tmp_path) in path.read_text() for path in stored)
+    with pytest.raises(UsageError, match="other settings"):
+        reproduce(name, None, settings={"seed": 5})
+    stored[0].unlink()
+    assert {claim.verdict for claim in reproduce(name, None).claims} == {"not run"}
+
+
+@pytest.mark.slow
+def test_an_interrupted_experiment_repeats_only_the_missing_run(reproduce, monkeypatch, tmp_path):
+    simulate, calls = training.simulate, []
+
+    def interrupt_second(setup):
+        calls.append(setup.rule.statistics_policy)
+        if len(calls) == 2:
+            raise KeyboardInterrupt
+        return simulate(setup)
+
+    monkeypatch.setattr(training, "simulate", interrupt_second)
+    with pytest.raises(ResumableStop, match="1 of at least 2 runs"):
+        reproduce("statistics")
+    reproduce("statistics")
+    assert calls == ["own", "recompute", "recompute"]
+
+
+@pytest.mark.slow
+def test_a_growing_fleet_ramps_its_rate_and_normalizes_whole_batches(tmp_path, monkeypatch):
+    data = write_smoke_data("cifar10", tmp_path) | {"holdout": 64, "width": 2}
+    table = read_experiments()["dynamic-resnet8"] | {"grow_at_samples": 256, "workers": [4, 8]}
+    own = {"workload_parameters": data, "epochs": 2, "optimizer": {"lr": 0.01}, "seed": 0}
+    settings = merge(table["settings"], own, {"grows": True})
+    settings |= {
+        "scaling": {"name": "dynamic", "reference_batch": 16},
+        "schedule": {"name": "constant"},
+    }
+    sizes, normalize = [], torch.nn.functional.batch_norm
+
+    def record(x, mean, var, weight, bias, is_training, *rest):
+        sizes.extend([len(x)] * is_training)
+        return normalize(x, mean, var, weight, bias, is_training, *rest)
+
+    monkeypatch.setattr(torch.nn.functional, "batch_norm", record)
+    training.train_growing(table, settings, tmp_path)
+    (path,) = (tmp_path / "run/metrics").iterdir()
+    rows = [json.loads(line) for line in path.read_text().splitlines()]
+    assert [row["workers"] for row in rows] == [4] * 16 + [8] * 8
+    assert [row["lr"] for row in rows[16:]] == pytest.approx(
+        [0.01 * (1 + t / 16) for t in range(8)]
+    )
+    assert sizes == [16] * 16 * 7 + [32] * 8 * 7
+
+
+@pytest.mark.parametrize(
+    ("errors", "rate"),
+    [
+        ({0.1: 30, 0.2: 29, 0.4: 90}, 0.1),
+        ({0.1: 30, 0.2: 29, 0.4: None}, 0.1),
+        ({0.1: 30, 0.2: 29, 0.4: 20}, 0.2),
+        ({0.1: 30, 0.2: 88}, None),
+    ],
+)
+def test_a_rate_whose_double_collapses_is_rejected(errors, rate):
+    assert criteria.choose_rate(errors) == rate
+
+
+@pytest.mark.parametrize(
+    ("easgd_steps", "verdicts"),
+    [
+        ((160, 161, 162), [True, True]),
+        ((120, 121, 122), [False, True]),
+        ((99, 400, 400), [False, False]),
+    ],
+)
+def test_a_speedup_must_hold_in_every_seed(easgd_steps, verdicts):
+    def run(steps):
+        curve = [(steps, 40.0), (500, 38.0)]
+        return {"curves": {"mean": curve, "center": curve}, "step_seconds": {"1 Gbit/s": 0.02}}
+
+    runs = {"leader": [run(100)] * 3, "easgd": [run(steps) for steps in easgd_steps]}
+    judged = [judge(runs) for judge in criteria.list_claims("leader-16").values()]
+    assert [holds for holds, _ in judged] == verdicts
+    assert judged[0][1]["level"] == 40
