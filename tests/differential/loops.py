@@ -4,6 +4,7 @@ Each loop returns the results of the processes that finished, and the sorted sam
 """
 
 import datetime
+import functools
 import itertools
 import shutil
 from collections import defaultdict
@@ -51,13 +52,12 @@ def train_plain(case):
     return run_plain_loop(script, script.model)
 
 
-def train_ddp(case):
-    """Train on two ranks, each of which takes every second sample of a step."""
+@functools.cache
+def connect_ranks():
+    """Return a Gloo group per rank. They are kept, since destroying one in a thread can deadlock."""
     store = dist.HashStore()
-    has_unused = case.model == "rare_branch" or case.epoch_start == "unfreeze"
-    scripts = [Script(case) for _ in range(2)]
 
-    def train(rank):
+    def connect(rank):
         options = dist.ProcessGroupGloo._Options()
         options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
         options._timeout = datetime.timedelta(seconds=60)
@@ -66,8 +66,21 @@ def train_ddp(case):
         backend = dist.ProcessGroupGloo(store, rank, 2, options)
         group._set_default_backend(kind)
         group._register_backend(torch.device("cpu"), kind, backend)
+        return group
+
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(connect, range(2)))
+
+
+def train_ddp(case):
+    """Train on two ranks, each of which takes every second sample of a step."""
+    has_unused = case.model == "rare_branch" or case.epoch_start == "unfreeze"
+    scripts = [Script(case) for _ in range(2)]
+    groups = connect_ranks()
+
+    def train(rank):
         model = torch.nn.parallel.DistributedDataParallel(
-            scripts[rank].model, process_group=group, find_unused_parameters=has_unused
+            scripts[rank].model, process_group=groups[rank], find_unused_parameters=has_unused
         )
         return run_plain_loop(scripts[rank], model, slice(rank, None, 2))
 
