@@ -15,7 +15,13 @@ import shoal.cli
 NOTICE = "Generated from the source by `make docs`. Do not edit."
 # A module stands for the classes and functions that it exports.
 API = {
-    "Training": ["shoal.init", "shoal.Fleet", "shoal.fleet.training_step.TrainingStep", "shoal"],
+    "Training": [
+        "shoal.init",
+        "shoal.init_process_group",
+        "shoal.Fleet",
+        "shoal.fleet.training_step.TrainingStep",
+        "shoal",
+    ],
     "Scaling rules": ["shoal.scaling"],
     "Schedules": ["shoal.schedules"],
     "Sync rules": ["shoal.sync"],

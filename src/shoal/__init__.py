@@ -21,6 +21,7 @@ if TYPE_CHECKING:
         UsageError,
     )
     from shoal.fleet.batch_policy import Capped, Constant, Proportional
+    from shoal.fleet.default_group import init_process_group
     from shoal.fleet.fleet import Fleet
     from shoal.fleet.init import init
     from shoal.scaling import schedules
@@ -38,6 +39,7 @@ _LAZY_IMPORTS = {
     "VirtualEvent": "shoal.distributed.virtual",
     "VirtualWorld": "shoal.distributed.virtual",
     "init": "shoal.fleet.init",
+    "init_process_group": "shoal.fleet.default_group",
 }
 _MODULES = {
     "data": "shoal.data",
@@ -60,6 +62,7 @@ __all__ = [
     "VirtualWorld",
     "data",
     "init",
+    "init_process_group",
     "scaling",
     "schedules",
     "sync",

@@ -57,6 +57,11 @@ class TrainingStep:
         return len(self._plan.micro_batches)
 
     @property
+    def plan(self) -> StepPlan:
+        """How the step's samples are split between the workers."""
+        return self._plan
+
+    @property
     def loss(self) -> float:
         """The mean loss over the workers that share the step, right after its commit. Otherwise NaN."""
         last = self._session.last_step

@@ -15,6 +15,7 @@ from shoal.control.supervisor_client import WATCH_SECONDS
 from shoal.errors import UsageError
 from shoal.launcher.coordination_store import CoordinationStore
 from shoal.launcher.registry import WorkerRegistry
+from shoal.launcher.setup_exchange import SetupExchange
 from shoal.launcher.worker_main import DIVERGED
 
 Reply = dict[str, object]
@@ -127,7 +128,10 @@ class ControlHandlers:
         join_config: Callable[[], Reply],
     ) -> None:
         self._registry, self._status, self._join_config = registry, status, join_config
+        self._setup = SetupExchange(registry)
         self._handlers: dict[str, Callable[[ConfigTable], Reply]] = {
+            "setup_position": self._setup_position,
+            "setup_gather": self._setup_gather,
             "hello": self._hello,
             "ready": self._ready,
             "announce": self._announce,
@@ -149,6 +153,15 @@ class ControlHandlers:
         return {
             f"POST /{name}": partial(_dispatch, handler) for name, handler in self._handlers.items()
         }
+
+    def _setup_position(self, body: ConfigTable) -> Reply:
+        rank, size = self._setup.position(_short_string(body, "name"))
+        return {"rank": rank, "size": size}
+
+    def _setup_gather(self, body: ConfigTable) -> Reply:
+        key, rank = _short_string(body, "key"), body.require("rank", int)
+        payload, names = body.require("payload", str), body.list_of("names", str)
+        return {"parts": self._setup.gather(key, rank, payload, names, WATCH_SECONDS)}
 
     def _hello(self, body: ConfigTable) -> Reply:
         self._check_versions(body)

@@ -31,6 +31,7 @@ from shoal.fleet.step.checksum import (
     checksums_agree,
     encode_checksum,
 )
+from shoal.fleet.step.collectives import StepCollectives
 from shoal.fleet.step.device import (
     AUTOCAST_DTYPES,
     install_autocast,
@@ -115,8 +116,11 @@ class StepExecutor:
         self.rate: LearningRate[Any] | None = None
         self.norm = RunningStatistics(model)
         self.buffers = ModelBuffers(model, self.norm)
+        self.collectives: StepCollectives | None = None
         self.reducer = GradientReducer(
-            model, bucket_bytes=sync.bucket_bytes, all_reduce=world.all_reduce
+            model,
+            bucket_bytes=sync.bucket_bytes,
+            all_reduce=lambda tensor: (self.collectives or world).all_reduce(tensor),
         )
         self.managed_optimizer = ManagedOptimizer(optimizer, self.reducer.parameters)
         self.rates = self.managed_optimizer.rates
@@ -124,6 +128,7 @@ class StepExecutor:
         self.overflowed = False
         self.launched = False
         self.on_wait: Callable[[bool], None] = lambda waiting: None
+        self.on_close: Callable[[], None] = lambda: None
         self._buffers_start = _FIXED_SLOTS + len(self.reducer.parameters)
         self._norm_start = self._buffers_start + self.buffers.slots
         self._flags_start = self._norm_start + self.norm.slots
@@ -170,6 +175,12 @@ class StepExecutor:
                 'underflow. Keep it in float32 and pass precision="bf16" for mixed precision.'
             )
 
+    def add_collectives(self, collectives: StepCollectives) -> None:
+        """Let the script make collectives of its own in every step."""
+        self.collectives = collectives
+        if self._norm_sync is not None:
+            self._norm_sync.collectives = collectives
+
     def begin(self, plan: StepPlan) -> None:
         """Start a step."""
         self._plan = plan
@@ -199,6 +210,8 @@ class StepExecutor:
             self.buffers.begin()
         if self._norm_sync is not None:
             self._norm_sync.begin(plan.membership.workers)
+        if self.collectives is not None:
+            self.collectives.begin(plan)
         self._micro_batches_done = 0
         self._local_sums, self.signals = [0.0] * _SIGNALS, [0.0] * (_FIXED_SLOTS - _SIGNALS)
         if plan.checksum:
@@ -239,7 +252,11 @@ class StepExecutor:
             sums[_NONFINITE] += not is_finite
         before = self._bucketed_gradients() if self.rule.needs_noise else None
         factor = (1.0 if summed else weight) / total * scale
-        self._backward(loss, factor, skip=is_empty or not is_finite, last=last)
+        skip = is_empty or not is_finite
+        if self.collectives is not None and self.collectives.was_called:
+            # The peers' backward passes may wait for this one's collectives.
+            skip = (is_empty and not is_finite) or not loss.requires_grad
+        self._backward(loss, factor, skip=skip, last=last)
         update = self.norm.end_micro_batch(samples / total) if self._averages_statistics else None
         if self.buffers.slots and len(self._plan.shares) > 1:
             self._end_virtual_rank(self._plan.shares)
@@ -262,6 +279,8 @@ class StepExecutor:
         self.launched = True
         if self._norm_sync is not None:
             self._norm_sync.end()
+        if self.collectives is not None:
+            abort = self.collectives.end_backward(abort=abort)
         self._local_sums[_ABORTED] = float(abort)
         header = self.reducer.header
         changed = self.buffers.changed() if self.buffers.slots else ()
@@ -282,6 +301,8 @@ class StepExecutor:
         """Wait for the exchange, once, and return whether the gradients are the global mean."""
         if self._reduced is None:
             self._reduced = self._reduce()
+            if self.collectives is not None:
+                self.collectives.begin_update(can_commit=self._reduced)
         return self._reduced
 
     def clip(self, max_norm: float, norm_type: float) -> Tensor | None:
@@ -336,6 +357,7 @@ class StepExecutor:
 
     def close(self) -> None:
         """Remove everything that was installed on the model and the optimizer."""
+        self.on_close()
         self.reducer.close()
         self.managed_optimizer.close()
         self._overrides.remove_all()
@@ -417,6 +439,8 @@ class StepExecutor:
         assert self._plan is not None and self._sums is not None
         is_source, all_reduce = 0 in self._plan.membership.ranks, self.world.all_reduce
         try:
+            if self.collectives is not None:
+                self.collectives.end_update()
             if self._plan.has_idle_workers and self._has_peers:
                 self.reducer.broadcast_edits(self._unedited)
             if self._averages_statistics and self._sums[self._flags_start - 1]:

@@ -23,6 +23,7 @@ from torch.overrides import TorchFunctionMode
 from shoal.distributed.base import World
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import ExchangeFailed, UsageError
+from shoal.fleet.step.collectives import StepCollectives
 from shoal.fleet.step.overrides import MethodOverrides
 
 logger = logging.getLogger(__name__)
@@ -189,6 +190,7 @@ class BatchNormSynchronizer:
         is_active: Whether this worker is in a step with peers.
         failed: Whether a reduction of this step failed.
         on_wait: Called with True before waiting for peers and with False afterwards.
+        collectives: If the script has collectives of its own, they share one protocol with these.
     """
 
     def __init__(self, world: World, layers: Sequence[_BatchNorm], device: torch.device) -> None:
@@ -200,6 +202,7 @@ class BatchNormSynchronizer:
         self._outputs: list[Tensor] = []
         self.is_active = self.failed = False
         self.on_wait: Callable[[bool], None] = lambda waiting: None
+        self.collectives: StepCollectives | None = None
 
     def begin(self, workers: int) -> None:
         """Start a step."""
@@ -214,7 +217,7 @@ class BatchNormSynchronizer:
 
     def end(self) -> None:
         """Contribute zeros until every worker has finished its micro-batches."""
-        while self.is_active and not self.failed:
+        while self.is_active and not self.failed and self.collectives is None:
             self.is_active = bool(self._all_reduce(self._zeros.clone())[-1])
         self.is_active, self._outputs = False, []
 
@@ -256,6 +259,9 @@ class BatchNormSynchronizer:
         return packed[: len(values)]
 
     def _all_reduce(self, packed: Tensor) -> Tensor:
+        if self.collectives is not None:
+            total = self.collectives.sum("a synchronized BatchNorm layer", packed, workers=0)
+            return packed if total is None else packed.copy_(total)
         self.on_wait(True)
         try:
             self._world.all_reduce(packed).wait()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from shoal.data.cursor import step_span
@@ -24,6 +24,7 @@ class StepPlan:
         has_idle_workers: Whether some worker has no samples.
         ends_epoch: Whether the rest of the epoch is skipped after this step.
         checksum: Identifies the order of the data. Workers compare it before they commit.
+        all_shares: The number of micro-batches of every rank, if the workers step together.
     """
 
     membership: Membership
@@ -35,6 +36,7 @@ class StepPlan:
     has_idle_workers: bool
     ends_epoch: bool = False
     checksum: int = 0
+    all_shares: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,6 +73,22 @@ class Batching:
             ),
             shares=tuple(len(assigned[rank]) for rank in membership.ranks),
             has_idle_workers=any(not micro_batches for micro_batches in assigned),
+            all_shares=tuple(map(len, assigned)),
+        )
+
+    def split_evenly(self, plan: StepPlan, position: int) -> StepPlan:
+        """Give all workers equal parts of a short step that starts at ``position``, as DDP does."""
+        workers, (rank,) = plan.membership.workers, plan.membership.ranks
+        each, extra = divmod(plan.stop - plan.start, workers)
+        sizes = [each + (other < extra) for other in range(workers)]
+        first = position + sum(sizes[:rank])
+        starts = range(first, first + sizes[rank], self.micro_batch)
+        return replace(
+            plan,
+            micro_batches=tuple((s, min(s + self.micro_batch, starts.stop)) for s in starts),
+            shares=(len(starts),),
+            has_idle_workers=not each,
+            all_shares=tuple(-(-size // self.micro_batch) for size in sizes),
         )
 
     def count_micro_batches(self, workers: int) -> int:
@@ -90,6 +108,7 @@ class Batching:
             micro_batches=tuple(batches[m.start] for r in membership.ranks for m in assigned[r]),
             shares=tuple(len(assigned[rank]) for rank in membership.ranks),
             has_idle_workers=not all(assigned),
+            all_shares=tuple(map(len, assigned)),
         )
 
 

@@ -107,12 +107,23 @@ class AllReduceStrategy(SyncStrategy):
         if plan.start == plan.stop:  # resumed with a lower limit or a larger batch
             session.end_epoch()
             return None
+        if self._needs_even_split(plan):
+            plan = self.source.batching.split_evenly(plan, progress.position)
         session.update_total(plan.membership.workers)
         self._open_step(plan)
         session.recorder.check_range(session.executor.rule, plan.global_batch)
         if self.source.batching.policy.name != "advised":  # it reports surplus workers itself
             session.recorder.check_idle(plan, self.source.batching.micro_batch)
         return plan
+
+    def _needs_even_split(self, plan: StepPlan) -> bool:
+        """Whether this is a short step of a script whose collectives expect DDP's equal batches."""
+        return (
+            self.session.executor.collectives is not None
+            and plan.stop - plan.start < plan.global_batch
+            and self.source.batching.policy.name == "proportional"
+            and not (self.session.is_alone or self.source.reader.settings.samples_batches)
+        )
 
     def _open_step(self, plan: StepPlan) -> None:
         session, executor = self.session, self.session.executor

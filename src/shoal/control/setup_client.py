@@ -1,0 +1,65 @@
+"""A worker's client for the collectives that the supervisor serves outside a fleet."""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from itertools import count
+from typing import Any
+
+from shoal.control.client import ControlClient, RequestRejected
+from shoal.control.supervisor_client import START_SECONDS
+from shoal.errors import ResumableStop
+
+# In base64, a chunk stays below the limit on a request's body.
+_CHUNK_BYTES = 2**19
+
+
+class SetupClient:
+    """All-gathers bytes among the workers that a run started with, or among ``names``.
+
+    Args:
+        prefix: Equal on the workers that make the same calls, and new for each set of ``names``.
+    """
+
+    def __init__(self, prefix: str = "setup", names: Sequence[str] = ()) -> None:
+        self._keys = (f"{prefix}/{number}" for number in count())
+        self._names = list(names)
+        if names:
+            self.rank = self._names.index(os.environ["SHOAL_WORKER"])
+            self.size = len(names)
+        else:
+            reply = _call("setup_position", {})
+            self.rank: int = reply["rank"]
+            self.size: int = reply["size"]
+
+    def gather(self, payload: bytes) -> list[bytes | None]:
+        """Return each rank's payload: None if its worker is gone, and empty if it skipped the call."""
+        chunks: list[list[bytes] | None] = [[] for _ in range(self.size)]
+        for start in count(0, _CHUNK_BYTES):
+            parts = self._gather_chunk(payload[start : start + _CHUNK_BYTES])
+            chunks = [
+                None if part is None or earlier is None else [*earlier, part]
+                for earlier, part in zip(chunks, parts, strict=True)
+            ]
+            if all(len(part or b"") < _CHUNK_BYTES for part in parts):
+                break
+        return [None if pieces is None else b"".join(pieces) for pieces in chunks]
+
+    def _gather_chunk(self, chunk: bytes) -> list[bytes | None]:
+        text = base64.b64encode(chunk).decode()
+        body = {"key": next(self._keys), "rank": self.rank, "payload": text, "names": self._names}
+        while (parts := _call("setup_gather", body)["parts"]) is None:
+            pass
+        return [None if part is None else base64.b64decode(part) for part in parts]
+
+
+def _call(route: str, body: Mapping[str, object]) -> dict[str, Any]:
+    name = os.environ["SHOAL_WORKER"]
+    with closing(ControlClient(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"])) as client:
+        try:
+            return client.call(route, {"name": name, **body}, wait_seconds=START_SECONDS)
+        except (OSError, RequestRejected) as error:
+            raise ResumableStop(f"Worker {name} lost the supervisor: {error}") from None

@@ -1,0 +1,271 @@
+"""A ``torch.distributed`` backend whose every collective is an all-gather among :class:`Peers`."""
+
+# torch passes these methods their arguments by position, and its stubs add convenience overloads.
+# pyright: reportIncompatibleMethodOverride=false, reportAssignmentType=false
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Sequence
+from functools import reduce
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch._C._distributed_c10d import _create_work_from_future
+
+from shoal._support.tensors import byte_view
+from shoal.errors import UsageError
+from shoal.fleet.default_group.peers import Peers, find_caller, warn_about_missing
+from shoal.fleet.step.collectives import INLINE_BYTES, SUM_DTYPES
+
+BACKEND = "shoal"
+_OPERATORS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
+    "SUM": torch.add,
+    "AVG": torch.add,
+    "PRODUCT": torch.mul,
+    "MIN": torch.minimum,
+    "MAX": torch.maximum,
+    "BAND": torch.bitwise_and,
+    "BOR": torch.bitwise_or,
+    "BXOR": torch.bitwise_xor,
+}
+
+
+class ElasticDefaultGroup(dist.ProcessGroup):
+    """The default process group. The method names and arguments are torch's. All calls block.
+
+    Args:
+        peers: Returns the workers of the next collective.
+        on_read: Called with ``"rank"`` or ``"world size"`` when the script reads it.
+
+    Attributes:
+        transport: Under torchrun, the group that torch would have made the default.
+        on_shutdown: Called by ``destroy_process_group``.
+    """
+
+    def __init__(self, peers: Callable[[], Peers], on_read: Callable[[str], None]) -> None:
+        super().__init__(0, 1)  # pyright: ignore[reportCallIssue, reportArgumentType]
+        self._peers = peers
+        self._on_read = on_read
+        self.transport: dist.ProcessGroup | None = None
+        self.on_shutdown: Callable[[], None] = lambda: None
+
+    def shutdown(self) -> None:
+        self.on_shutdown()
+
+    def rank(self) -> int:
+        self._on_read("rank")
+        return self._peers().position()[0]
+
+    def size(self) -> int:
+        self._on_read("world size")
+        return self._peers().position()[1]
+
+    getRank = rank
+    getSize = size
+
+    def getBackendName(self) -> str:
+        return BACKEND
+
+    @property
+    def group_name(self) -> str:
+        return dist.distributed_c10d._world.pg_names[self]
+
+    def barrier(self, opts: Any = None) -> Any:
+        self._gather_bytes("barrier()", b"")
+        return _completed([])
+
+    def allreduce(self, tensors: Any, opts: Any = None) -> Any:
+        for tensor in [tensors] if isinstance(tensors, Tensor) else tensors:
+            _write(tensor, self._reduce("all_reduce", tensor, opts))
+        return _completed(tensors)
+
+    allreduce_coalesced = allreduce
+
+    def reduce(self, tensors: Any, opts: Any) -> Any:
+        for tensor in tensors:
+            total = self._reduce("reduce", tensor, opts)
+            if self._rank == opts.rootRank:
+                _write(tensor, total)
+        return _completed(tensors)
+
+    def broadcast(self, tensors: Any, opts: Any) -> Any:
+        for tensor in tensors:
+            call = f"broadcast({_describe(tensor)}, src={opts.rootRank})"
+            if data := self._broadcast(call, opts.rootRank, lambda t=tensor: _to_bytes(t)):
+                _write(tensor, _from_bytes(data, tensor))
+        return _completed(tensors)
+
+    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+        for slots, tensor in zip(outputs, inputs, strict=True):
+            self._fill(slots, self._gather("all_gather", tensor))
+        return _completed(outputs)
+
+    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
+        parts = self._gather("all_gather_into_tensor", tensor)
+        if output.numel():
+            slots = torch.empty_like(output, memory_format=torch.contiguous_format).view(-1)
+            self._fill(slots.split(max(1, tensor.numel())), parts)
+            _write(output, slots)
+        return _completed([output])
+
+    def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+        for output, tensor in zip(outputs, inputs, strict=True):
+            self.all_gather_single(output, tensor)
+        return _completed(outputs)
+
+    def gather(self, outputs: Any, inputs: Any, opts: Any) -> Any:
+        parts = self._gather("gather", inputs[0])
+        if outputs and outputs[0]:
+            self._fill(outputs[0], parts)
+        return _completed(outputs)
+
+    def scatter(self, outputs: Any, inputs: Any, opts: Any) -> Any:
+        call = f"scatter({_describe(outputs[0])}, src={opts.rootRank})"
+        pieces = inputs[0] if inputs else ()
+        if data := self._broadcast(call, opts.rootRank, lambda: b"".join(map(_to_bytes, pieces))):
+            rows = _from_bytes(data, outputs[0]).view(-1, outputs[0].numel())
+            _write(outputs[0], rows[self._rank])
+        return _completed(outputs)
+
+    def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+        for output, pieces in zip(outputs, inputs, strict=True):
+            self.reduce_scatter_single(output, torch.cat([p.flatten() for p in pieces]), opts)
+        return _completed(outputs)
+
+    def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
+        total = self._reduce("reduce_scatter", tensor, opts)
+        _write(output, total.view(-1, output.numel())[self._rank])
+        return _completed([output])
+
+    def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+        for output, tensor in zip(outputs, inputs, strict=True):
+            self.reduce_scatter_single(output, tensor, opts)
+        return _completed(outputs)
+
+    def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+        self._fill(outputs, self._all_to_all(inputs))
+        return _completed(outputs)
+
+    def all_to_all_single(
+        self, output: Tensor, tensor: Tensor, _sizes: Any, input_sizes: Any, opts: Any = None
+    ) -> Any:
+        equal = len(tensor) // self._peers().position()[1]
+        _write(output, torch.cat(self._all_to_all(tensor.split(list(input_sizes) or equal))))
+        return _completed([output])
+
+    # The names of these methods before torch 2.13, which its C++ code still calls.
+    _allgather_base = all_gather_single
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
+    _reduce_scatter_base = reduce_scatter_single
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
+    alltoall_base = all_to_all_single
+
+    def send(self, *args: Any) -> Any:
+        raise UsageError(
+            f"Cannot send or receive at {find_caller()}: the other rank may belong to another worker "
+            "by then. Use a collective, such as torch.distributed.broadcast or all_gather."
+        )
+
+    recv = send
+    recv_anysource = send
+
+    def gather_objects(self, name: str, value: object) -> list[Any]:
+        """Return every worker's ``value``, in rank order."""
+        return [pickle.loads(part) for part in self._gather_bytes(name, pickle.dumps(value))]
+
+    def broadcast_object(self, name: str, value: object, source: int) -> Any:
+        """Return the ``value`` of rank ``source``, or this worker's own if that cannot be had."""
+        data = self._broadcast(f"{name}(src={source})", source, lambda: pickle.dumps(value))
+        return pickle.loads(data) if data and self._rank != source else value
+
+    @property
+    def _rank(self) -> int:
+        return self._peers().position()[0]
+
+    def _gather_bytes(self, call: str, payload: bytes) -> list[bytes]:
+        try:
+            return self._peers().gather(call, payload)
+        except UsageError as error:
+            error.args = (f"{find_caller()}: {error}",)
+            raise
+
+    def _gather(self, name: str, tensor: Tensor) -> list[Tensor]:
+        parts = self._gather_bytes(f"{name}({_dtype_name(tensor)})", _to_bytes(tensor))
+        return [_from_bytes(part, tensor) for part in parts]
+
+    def _broadcast(self, call: str, source: int, payload: Callable[[], bytes]) -> bytes:
+        """Return the source's payload. If that worker was lost, its rank's new holder sends one."""
+        for _ in range(2):
+            parts = self._gather_bytes(call, payload() if self._rank == source else b"")
+            if data := next(filter(None, parts), b""):
+                return data
+        return b""
+
+    def _reduce(self, name: str, tensor: Tensor, opts: Any) -> Tensor:
+        op = getattr(opts, "reduceOp", opts) or dist.ReduceOp.SUM
+        op_name = getattr(op, "op", op).name
+        if op_name not in _OPERATORS:
+            raise UsageError(f"Cannot reduce with {op_name}. Use one of {', '.join(_OPERATORS)}.")
+        call, peers = f"{name}({_describe(tensor)}, {op_name})", self._peers()
+        operator, total = _OPERATORS[op_name], None
+        if operator is torch.add and tensor.dtype in SUM_DTYPES and tensor.nbytes > INLINE_BYTES:
+            total = peers.sum(call, tensor)
+        if total is None:
+            parts = self._gather_bytes(call, _to_bytes(tensor))
+            total = reduce(operator, (_from_bytes(part, tensor) for part in parts))
+        return total / peers.position()[1] if op_name == "AVG" else total
+
+    def _all_to_all(self, pieces: Sequence[Tensor]) -> list[Tensor]:
+        rank = self._rank
+        rows = self.gather_objects("all_to_all()", [_to_bytes(piece) for piece in pieces])
+        return [_from_bytes(row[rank], pieces[0]) for row in rows]
+
+    def _fill(self, slots: Sequence[Tensor], parts: Sequence[Tensor]) -> None:
+        """Write one part into each slot."""
+        if len(slots) < len(parts) or (len(slots) > len(parts) and self._peers().is_in_step):
+            raise UsageError(
+                f"{find_caller()}: the gather has room for {len(slots)} worker(s), but {len(parts)} take "
+                "part. Call torch.distributed.get_world_size() for every gather instead of storing it."
+            )
+        if len(slots) > len(parts):  # A worker was lost since the caller read the size.
+            warn_about_missing("a gather", len(parts), len(slots))
+        for rank, slot in enumerate(slots):
+            part = parts[rank if rank < len(parts) else 0]
+            if part.numel() != slot.numel():
+                raise UsageError(
+                    f"{find_caller()}: the gather expects {slot.numel()} elements from rank {rank}, but got "
+                    f"{part.numel()}. If an epoch's last batches differ in size, pass drop_last=True."
+                )
+            _write(slot, part)
+
+
+def _completed(result: Any) -> Any:
+    future: torch.futures.Future[Any] = torch.futures.Future()
+    future.set_result(result)
+    return _create_work_from_future(future)
+
+
+def _dtype_name(tensor: Tensor) -> str:
+    return str(tensor.dtype).removeprefix("torch.")
+
+
+def _describe(tensor: Tensor) -> str:
+    return f"{_dtype_name(tensor)}[{tensor.numel()}]"
+
+
+def _to_bytes(tensor: Tensor) -> bytes:
+    return byte_view(tensor.cpu()).numpy().tobytes()
+
+
+def _from_bytes(data: bytes, like: Tensor) -> Tensor:
+    if not data:
+        return torch.empty(0, dtype=like.dtype)
+    return torch.frombuffer(bytearray(data), dtype=like.dtype)
+
+
+def _write(tensor: Tensor, flat: Tensor) -> None:
+    # As in torch's backends, autograd does not see the write.
+    tensor.data.copy_(flat.view(tensor.shape))

@@ -1,0 +1,231 @@
+"""Decide which workers take part in a collective of the script, and exchange their payloads.
+
+The answer depends on where the script is: before its fleet has joined (:class:`SetupPeers`), in a step
+or between steps (:class:`FleetPeers`), or after the fleet was closed (:class:`SetupPeers` again).
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from typing import Protocol
+
+import torch
+from torch import Tensor
+
+from shoal.errors import UsageError
+from shoal.fleet.evaluation import run_rounds
+from shoal.fleet.loop import TrainingLoop
+from shoal.fleet.progress import GatherMessage, MessageKind
+from shoal.fleet.step.collectives import StepCollectives, mismatch_error
+from shoal.fleet.step.local import LocalStepExecutor
+from shoal.fleet.training_step import StepState
+
+_log = logging.getLogger(__name__)
+
+SetupGather = Callable[[bytes], Sequence[bytes | None]]
+"""All-gathers outside a fleet. A worker that is gone has None, and one that skipped the call ``b""``."""
+
+_LIBRARY_DIRECTORIES = (
+    os.path.dirname(torch.__file__) + os.sep,
+    os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep,
+)
+
+
+class Peers(Protocol):
+    """The workers of the script's next collective."""
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether a step is open, in which the workers cannot change."""
+        ...
+
+    def position(self) -> tuple[int, int]:
+        """Return this worker's rank and the number of workers."""
+        ...
+
+    def gather(self, call: str, payload: bytes) -> list[bytes]:
+        """Return one payload per rank. Another worker's stands in for one that is missing.
+
+        Args:
+            call: Describes the collective. Workers that pass different ones raise ``UsageError``.
+        """
+        ...
+
+    def sum(self, call: str, tensor: Tensor) -> Tensor | None:
+        """Return the flattened sum of ``tensor``, or None if the caller should gather instead."""
+        ...
+
+
+def find_caller() -> str:
+    """Return the file and line of the innermost frame outside torch and shoal."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and frame.f_code.co_filename.startswith(_LIBRARY_DIRECTORIES):
+        frame = frame.f_back
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+
+def _label(call: str, payload: bytes) -> bytes:
+    return call.encode() + b"\0" + payload
+
+
+def _remove_labels(parts: Sequence[bytes], names: Sequence[str]) -> list[bytes]:
+    split = [part.partition(b"\0") for part in parts]
+    calls = [call.decode() or "no collective" for call, _, _ in split]
+    if len(set(calls)) > 1:
+        raise mismatch_error(dict(zip(names, calls, strict=False)))
+    return [payload for _, _, payload in split]
+
+
+class SetupPeers:
+    """A fixed set of workers, outside a fleet."""
+
+    is_in_step = False
+
+    def __init__(self, rank: int = 0, size: int = 1, gather: SetupGather | None = None) -> None:
+        self._position = rank, size
+        self._gather = gather
+
+    def position(self) -> tuple[int, int]:
+        return self._position
+
+    def gather(self, call: str, payload: bytes) -> list[bytes]:
+        size = self._position[1]
+        if self._gather is None or size == 1:
+            return [payload] * size
+        parts = self._gather(_label(call, payload))
+        present = {f"rank {rank}": part for rank, part in enumerate(parts) if part is not None}
+        payloads = iter(found := _remove_labels(list(present.values()), list(present)))
+        if len(found) < size:
+            warn_about_missing(call, len(found), size)
+        return [found[0] if part is None else next(payloads) for part in parts]
+
+    def sum(self, call: str, tensor: Tensor) -> None:
+        return None
+
+
+def warn_about_missing(call: str, present: int, expected: int) -> None:
+    if not call.startswith("barrier"):
+        _log.warning(
+            "Only %d of %d workers took part in %s at %s, because the others have just joined, left "
+            "or failed. The result lacks their values.",
+            present,
+            expected,
+            call,
+            find_caller(),
+        )
+
+
+class FleetPeers:
+    """The members of a fleet. In the loop body, only those that have the current micro-batch."""
+
+    def __init__(self, loop: TrainingLoop) -> None:
+        self._loop = loop
+        self._strategy = loop.strategy
+        self.session = loop.session
+        self._has_warned = False
+
+    def enable(self) -> None:
+        """Make room for the script's collectives in every step. All workers must do so."""
+        executor = self.session.executor
+        if executor.collectives is None and not isinstance(executor, LocalStepExecutor):
+            executor.add_collectives(
+                StepCollectives(executor.world, self.session.device, executor.on_wait)
+            )
+        self.session.replica.settings["shoal.init_process_group()"] = True
+
+    def position(self) -> tuple[int, int]:
+        membership, step = self.session.membership, self._loop.step
+        assert membership is not None
+        if self.session.is_alone:
+            return 0, 1
+        rank = membership.ranks[0]
+        if self.session.has_left and not self._strategy.is_writer:
+            return max(1, rank), membership.workers  # A survivor has become rank 0.
+        if step is None or self._steps_alone:
+            return rank, membership.workers
+        # Lower ranks have more micro-batches, so the ranks that have this one start at 0.
+        done = (
+            step.backward_calls if step.state in (StepState.ACCUMULATING, StepState.FAILED) else 0
+        )
+        planned = step.plan.membership.names[: sum(n > done for n in step.plan.all_shares)]
+        if membership.names == step.plan.membership.names:
+            return rank, len(planned)
+        names = [name for name in membership.names if name in planned]
+        return names.index(membership.names[rank]), len(names)
+
+    def gather(self, call: str, payload: bytes) -> list[bytes]:
+        session, size = self.session, self.position()[1]
+        if session.is_alone:
+            return [payload]
+        if self._strategy.evaluates_locally(None):
+            self._check_local_call(call)
+            return [payload] * size
+        if (collectives := self._open_collectives()) is None:
+            return self._gather_between_steps(call, payload, size)
+        with self._waiting(call):
+            return collectives.gather(call, payload, size) or [payload] * size
+
+    def sum(self, call: str, tensor: Tensor) -> Tensor | None:
+        if self.session.is_alone or (collectives := self._open_collectives()) is None:
+            return None
+        with self._waiting(call):
+            return collectives.sum(call, tensor, self.position()[1])
+
+    @contextmanager
+    def _waiting(self, call: str) -> Generator[None]:
+        """Enclose a call in a step. After an exception the worker cannot leave gracefully."""
+        self.session.enter_collective()
+        try:
+            yield
+        except UsageError as error:
+            self._strategy.fail(call, error)
+            raise
+        self.session.exit_collective()
+        self.session.recorder.phase("compute")
+
+    @property
+    def _steps_alone(self) -> bool:
+        return isinstance(self.session.executor, LocalStepExecutor)
+
+    @property
+    def is_in_step(self) -> bool:
+        return self._open_collectives() is not None
+
+    def _open_collectives(self) -> StepCollectives | None:
+        step = self._loop.step
+        if step is None or step.state is StepState.ENDED:
+            return None
+        return self.session.executor.collectives
+
+    def _gather_between_steps(self, call: str, payload: bytes, expected: int) -> list[bytes]:
+        self._strategy.complete_leave()
+        if self.session.is_detached:
+            return [payload] * expected
+        message = GatherMessage(MessageKind.VALUE, payload=_label(call, payload))
+        labelled = run_rounds(self._strategy, call, lambda _: message)
+        parts = _remove_labels(labelled, self._strategy.membership.names) if labelled else [payload]
+        if len(parts) < expected:
+            warn_about_missing(call, len(parts), expected)
+        # Keep sum / get_world_size() a mean.
+        return parts + parts[:1] * (self.position()[1] - len(parts))
+
+    def _check_local_call(self, call: str) -> None:
+        if call.startswith("barrier"):
+            return
+        if not call.startswith(("all_reduce", "reduce(")):
+            raise UsageError(
+                f"Cannot call {call} inside an epoch under this sync rule, whose workers do not step "
+                "together. Call it after the loop over fleet.batches(), or use sync=AllReduce()."
+            )
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "Workers do not step together under this sync rule, so inside an epoch %s at %s "
+                "counts this worker's value for every worker.",
+                call,
+                find_caller(),
+            )

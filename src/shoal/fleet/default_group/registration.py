@@ -1,0 +1,180 @@
+"""Make the elastic group torch's default, and connect it to the script's current fleet."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import HashStore
+
+from shoal.control.setup_client import SetupClient
+from shoal.errors import UsageError
+from shoal.fleet.default_group.backend import BACKEND, ElasticDefaultGroup
+from shoal.fleet.default_group.overrides import override_torch
+from shoal.fleet.default_group.peers import FleetPeers, Peers, SetupPeers, find_caller
+from shoal.fleet.loop import TrainingLoop
+
+_log = logging.getLogger(__name__)
+
+
+class _Registration:
+    """The group of this process and the fleets that it can serve.
+
+    Attributes:
+        fleets: The open fleet of each thread. Only tests have more than one.
+        outside: The peers while no fleet has joined.
+        early_reads: The places where the script read its size before that.
+    """
+
+    def __init__(self) -> None:
+        self.group: ElasticDefaultGroup | None = None
+        self.fleets: dict[int, FleetPeers] = {}
+        self.outside = SetupPeers()
+        self.early_reads: dict[str, int] = {}
+        self.undo: list[Callable[[], object]] = []
+
+    def peers(self) -> Peers:
+        # Autograd runs backward on a GPU in a thread of its own.
+        fleet = self.fleets.get(threading.get_ident()) or next(iter(self.fleets.values()), None)
+        return self.outside if fleet is None or fleet.session.membership is None else fleet
+
+    def record_read(self, what: str) -> None:
+        if what == "world size" and self.peers() is self.outside:
+            self.early_reads[find_caller()] = self.outside.position()[1]
+
+    def warn_about_early_reads(self, fleet: FleetPeers) -> None:
+        assert fleet.session.membership is not None
+        workers = fleet.session.membership.workers
+        if stale := {place: size for place, size in self.early_reads.items() if size != workers}:
+            self.early_reads = {}
+            _log.warning(
+                "The run now has %d worker(s), but the script read the world size %d before training, "
+                "at %s. Values computed from it keep the old size. To follow the workers, call "
+                "torch.distributed.get_world_size() where the value is used.",
+                workers,
+                max(stale.values()),
+                ", ".join(stale),
+            )
+
+    def remove(self) -> None:
+        while self.undo:
+            self.undo.pop()()
+        self.group = None
+        self.outside = SetupPeers()
+        self.early_reads = {}
+
+
+_registration = _Registration()
+
+
+def init_process_group() -> None:
+    """Replace ``torch.distributed.init_process_group`` with a group that follows the fleet's workers.
+
+    Collectives, ``get_rank`` and ``get_world_size`` then work inside a step and between steps. In the loop
+    body they cover the workers that have the current micro-batch. A step that loses a worker is retried.
+    Before training starts they cover the workers that the run started with, and a later worker gets the
+    recorded results.
+
+    Call it on every worker, before the script first uses ``torch.distributed``. Under ``shoal run`` it sets
+    ``RANK`` and ``WORLD_SIZE``. Until ``destroy_process_group()``, torch's own ``init_process_group`` does
+    nothing, and ``DistributedDataParallel`` only calls its module.
+
+    Raises:
+        UsageError: A launcher other than torchrun has already created a default group.
+
+    Example:
+        >>> import torch, torch.distributed as dist, shoal
+        >>> shoal.init_process_group()
+        >>> boxes = torch.tensor(7.0)
+        >>> dist.all_reduce(boxes)
+        >>> float(boxes) / dist.get_world_size()
+        7.0
+        >>> dist.destroy_process_group()
+    """
+    install()
+    if "SHOAL_CONTROL" in os.environ and "RANK" not in os.environ:
+        for name, value in zip(
+            ("RANK", "WORLD_SIZE"), _registration.outside.position(), strict=True
+        ):
+            os.environ[name] = str(value)
+            _registration.undo.append(partial(os.environ.pop, name, None))
+
+
+def install() -> None:
+    """Like :func:`init_process_group`, but leave the environment as it is. Idempotent."""
+    state = _registration
+    if state.group is not None:
+        return
+    has_launcher = "SHOAL_CONTROL" in os.environ
+    is_torchrun = not has_launcher and "RANK" in os.environ and "WORLD_SIZE" in os.environ
+    if dist.is_initialized() and not is_torchrun:
+        raise UsageError(
+            "torch.distributed already has a default process group. Call shoal.init_process_group() "
+            "before torch.distributed.init_process_group(), or instead of it."
+        )
+    if has_launcher:
+        client = SetupClient()
+        state.outside = SetupPeers(client.rank, client.size, client.gather)
+    group = ElasticDefaultGroup(state.peers, state.record_read)
+    if BACKEND not in dist.Backend.backend_list:
+        dist.Backend.register_backend(BACKEND, lambda *_: state.group, devices=["cpu", "cuda"])
+    excepthook = sys.excepthook
+    if is_torchrun:
+        group.transport = _create_transport()
+        gather = partial(_gather_with_torch, dist.all_gather_object, group.transport)
+        state.outside = SetupPeers(group.transport.rank(), group.transport.size(), gather)
+        state.group = group
+        dist.group.WORLD = dist.new_group(backend=BACKEND)  # pyright: ignore[reportAttributeAccessIssue]
+    else:
+        state.group = group
+        dist.init_process_group(BACKEND, store=HashStore(), rank=0, world_size=1)
+    sys.excepthook = excepthook  # torch's would label every traceback with a fixed rank.
+    state.early_reads = {}
+    state.undo = override_torch(group)
+    group.on_shutdown = state.remove
+    for fleet in state.fleets.values():
+        fleet.enable()
+
+
+def _create_transport() -> dist.ProcessGroup:
+    if not dist.is_initialized():
+        os.environ.setdefault("TORCH_NCCL_BLOCKING_WAIT", "1")
+        dist.init_process_group("cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo")
+    assert dist.group.WORLD is not None
+    return dist.group.WORLD
+
+
+def _gather_with_torch(gather: Any, group: dist.ProcessGroup, payload: bytes) -> list[bytes]:
+    parts = [b""] * group.size()
+    gather(parts, payload, group)
+    return parts
+
+
+def attach(loop: TrainingLoop) -> None:
+    """Serve the group's calls from a new fleet, now or once the group is installed."""
+    fleet = _registration.fleets[threading.get_ident()] = FleetPeers(loop)
+    loop.session.on_membership_change.append(partial(_registration.warn_about_early_reads, fleet))
+    if _registration.group is not None:
+        fleet.enable()
+
+
+def detach(loop: TrainingLoop) -> None:
+    """Forget a fleet that is being closed. Its last members keep their ranks for later calls."""
+    state, session = _registration, loop.session
+    for thread, fleet in list(state.fleets.items()):
+        if fleet.session is not session:
+            continue
+        del state.fleets[thread]
+        membership = session.membership
+        if state.group is None or membership is None or "SHOAL_CONTROL" not in os.environ:
+            continue
+        is_member = not (session.has_left or session.is_alone)
+        gather = SetupClient(membership.token, membership.names).gather if is_member else None
+        state.outside = SetupPeers(*fleet.position(), gather)

@@ -1,0 +1,96 @@
+"""Serve the collectives that a script makes outside a fleet, such as a barrier after a download.
+
+Set-up code sees the number of workers that the run started with, and a rank below it. Results are
+kept, so that a replacement, which takes the rank of the worker it replaces, gets the same ones without
+its peers. Payloads are opaque text.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+
+from shoal.launcher.registry import WorkerRecord, WorkerRegistry
+
+_POLL_SECONDS = 0.2
+
+
+class SetupExchange:
+    """The ranks and results of one run. Thread-safe."""
+
+    def __init__(self, registry: WorkerRegistry) -> None:
+        self._registry = registry
+        self._changed = threading.Condition()
+        self._holders: list[str] = []
+        self._parts: dict[str, dict[int, str]] = {}
+        self._results: dict[str, list[str | None]] = {}
+
+    def position(self, name: str) -> tuple[int, int]:
+        """Return a worker's rank and the size. Workers beyond that size share the last rank."""
+        with self._changed:
+            if not any(map(self._registry.is_alive, self._holders)):
+                self._holders = [""] * max(self._wanted(), 1)
+                self._parts.clear()
+                self._results.clear()
+            holders = self._fill_ranks()
+            return holders.index(name) if name in holders else len(holders) - 1, len(holders)
+
+    def gather(
+        self, key: str, rank: int, payload: str, names: Sequence[str], seconds: float
+    ) -> list[str | None] | None:
+        """Add a payload and return all of them, or None if some are still missing after ``seconds``.
+
+        A rank whose worker is gone has None. One whose worker went on without the call has ``""``.
+
+        Args:
+            names: The workers in rank order, if they are not those of :meth:`position`.
+        """
+        with self._changed:
+            parts = self._parts.setdefault(key, {})
+            parts.setdefault(rank, payload)
+            self._changed.notify_all()
+            for _ in range(max(1, round(seconds / _POLL_SECONDS))):
+                if key not in self._results:
+                    self._complete(key, parts, names)
+                if key in self._results:
+                    return self._results[key]
+                self._changed.wait(_POLL_SECONDS)
+            return None
+
+    def _complete(self, key: str, parts: dict[int, str], names: Sequence[str]) -> None:
+        result: list[str | None] = []
+        for rank, name in enumerate(names or self._fill_ranks()):
+            worker = self._registry.get(name)
+            if rank in parts:
+                result.append(parts[rank])
+            elif worker is not None and worker.alive:
+                if not _has_moved_on(worker, is_setup=not names):
+                    return
+                result.append("")
+            elif not names and self._expects_replacement():
+                return
+            else:
+                result.append(None)
+        self._results[key] = result
+        self._changed.notify_all()
+
+    def _fill_ranks(self) -> list[str]:
+        """Give the free ranks to workers that have none, in the order of the fleet's own ranks."""
+        waiting = [m for m in self._registry.active() if m.name not in self._holders]
+        names = iter(m.name for m in sorted(waiting, key=lambda m: bool(m.host)))
+        is_alive = self._registry.is_alive
+        self._holders = [name if is_alive(name) else next(names, "") for name in self._holders]
+        return self._holders
+
+    def _wanted(self) -> int:
+        remote = sum(bool(m.host) for m in self._registry.active())
+        return max(self._registry.expected_local + remote, self._registry.minimum)
+
+    def _expects_replacement(self) -> bool:
+        registry = self._registry
+        is_ending = registry.stopping or registry.finished
+        return not is_ending and len(registry.active()) < self._wanted()
+
+
+def _has_moved_on(worker: WorkerRecord, *, is_setup: bool) -> bool:
+    return is_setup and worker.at_barrier

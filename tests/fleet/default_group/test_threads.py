@@ -1,0 +1,267 @@
+"""The script's collectives through scripted failures. The oracle is one process with the global batch."""
+
+import copy
+import logging
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.nn.functional import all_gather
+from torch.nn.parallel import DistributedDataParallel
+
+import shoal
+from shoal.sync import AllReduce
+from shoal.testing.threads import Ended, ThreadScript, run_workers
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:.*torch.distributed.nn.functional:FutureWarning"),
+    # run_workers ends a thread with an exception, which can reach a loop that is being discarded.
+    pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet"),
+]
+
+X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+
+
+@pytest.fixture(autouse=True)
+def default_group():
+    shoal.init_process_group()
+    yield
+    dist.destroy_process_group()
+
+
+def make_model(norm=nn.Identity):
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 8), norm(8), nn.Tanh(), nn.Linear(8, 40)).double()
+
+
+def start(world, model=None, **options):
+    model = model or make_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    return model, shoal.init(model, optimizer, world=world, **options)
+
+
+def contrastive(z, gathered):
+    return (z @ gathered.T).logsumexp(1).mean()
+
+
+def train_plain(model, batches, loss):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for x in batches:
+        optimizer.zero_grad()
+        loss(model, x).backward()
+        optimizer.step()
+    return model.state_dict()
+
+
+def survivors(results):
+    found = [result for result in results if not isinstance(result, Ended)]
+    assert found
+    return found
+
+
+SCRIPTS = {
+    "steady": None,
+    "kill of the primary": ThreadScript(kills={0: 2}),
+    "leave": ThreadScript(leaves={1: 1}),
+    "join": ThreadScript(joins={2: 2}),
+    "one worker sees a failure": ThreadScript(failures={1: [1]}),
+}
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.parametrize("norm", [nn.Identity, nn.SyncBatchNorm])
+def test_a_differentiable_gather_gives_the_global_batchs_gradient(script, norm):
+    """Two micro-batches per step, so one of three workers is idle."""
+
+    def worker(world):
+        model, fleet = start(
+            world, make_model(norm), batch_policy="constant:8", sync=AllReduce(bucket_bytes=1024)
+        )
+        sizes = []
+        with fleet:
+            for x in fleet.steps(X, local_batch=4, shuffle=False, max_steps=5):
+                z = model(x)
+                sizes.append(dist.get_world_size())
+                fleet.backward(contrastive(z, torch.cat(all_gather(z))))
+                fleet.step()
+        assert set(sizes) <= {2}
+        return model.state_dict()
+
+    reference = make_model(nn.BatchNorm1d if norm is nn.SyncBatchNorm else norm)
+    expected = train_plain(reference, (X.split(8) * 2)[:5], lambda m, x: contrastive(z := m(x), z))
+    for result in survivors(run_workers(3, worker, SCRIPTS[script])):
+        torch.testing.assert_close(result, expected)
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.parametrize("global_batch", [2, 4, 6, 8])
+def test_a_mean_counts_only_the_workers_that_have_the_micro_batch(script, global_batch):
+    def worker(world):
+        model, fleet = start(world, batch_policy=f"constant:{global_batch}")
+
+        def check_mean(elements):
+            ones = torch.ones(elements)
+            dist.all_reduce(ones)
+            assert (ones / dist.get_world_size()).tolist() == [1.0] * elements
+            assert dist.get_rank() < dist.get_world_size()
+
+        with fleet:
+            for _ in fleet.epochs(2):
+                check_mean(1)
+                for x in fleet.batches(X[:16], local_batch=2, shuffle=False):
+                    check_mean(1000)
+                    fleet.backward(model(x).square().mean())
+                    check_mean(2)
+                    fleet.step()
+                    check_mean(3)
+                check_mean(4)
+        return model.state_dict()
+
+    batches = X[:16].split(global_batch) * 2
+    expected = train_plain(make_model(), batches, lambda m, x: m(x).square().mean())
+    for result in survivors(run_workers(3, worker, SCRIPTS[script])):
+        torch.testing.assert_close(result, expected)
+
+
+@pytest.mark.parametrize("first_step", [0, 2])
+def test_a_collective_in_the_middle_of_backward(first_step):
+    """From step 2 on, the call comes after buckets have left, and that step is retried."""
+
+    def forward(model, x, gather):
+        hidden = model[0](x)
+        return model[1:](hidden - gather(hidden).mean(0)).square().mean()
+
+    def worker(world):
+        model, fleet = start(world, sync=AllReduce(bucket_bytes=1024))
+        with fleet:
+            for x in fleet.steps(X, local_batch=3, shuffle=False, max_steps=4):
+                if fleet.step_count < first_step:
+                    fleet.backward(forward(model, x, torch.zeros_like))
+                else:
+                    fleet.backward(forward(model, x, lambda h: torch.cat(all_gather(h))))
+                fleet.step()
+        return model.state_dict()
+
+    gathers = iter([torch.zeros_like] * first_step + [lambda h: h] * 4)
+    expected = train_plain(make_model(), X.split(6), lambda m, x: forward(m, x, next(gathers)))
+    for result in run_workers(2, worker):
+        torch.testing.assert_close(result, expected)
+
+
+def test_one_worker_stops_the_run_while_its_peer_is_in_a_collective():
+    def worker(world):
+        model, fleet = start(world)
+        with fleet:
+            for x in fleet.steps(X, local_batch=2, max_steps=5):
+                z = model(x)
+                fleet.backward(contrastive(z, torch.cat(all_gather(z))))
+                if fleet.step() and fleet.step_count == 2 and dist.get_rank() == 1:
+                    fleet.stop()
+        return fleet.step_count
+
+    assert run_workers(2, worker) == [2, 2]
+
+
+def test_a_nonfinite_loss_on_one_worker_is_reported_as_divergence():
+    def worker(world):
+        model, fleet = start(world)
+        with fleet:
+            for x in fleet.steps(X, local_batch=2, max_steps=1):
+                z = model(x)
+                fleet.backward(contrastive(z, torch.cat(all_gather(z))) / dist.get_rank())
+                fleet.step()
+
+    with pytest.raises(shoal.DivergedError):
+        run_workers(2, worker)
+
+
+def test_the_rank_zero_guard_and_object_collectives_follow_a_kill():
+    def worker(world):
+        model, fleet = start(world)
+        seen = []
+        with fleet:
+            for _ in fleet.epochs(2):
+                for x in fleet.batches(X[:6], local_batch=2):
+                    numbers = [None] * dist.get_world_size()
+                    dist.all_gather_object(numbers, "w" * 200 * world.number)
+                    fleet.backward(model(x).mean())
+                    fleet.step()
+                numbers, first = [None] * dist.get_world_size(), [world.number]
+                dist.all_gather_object(numbers, world.number)
+                dist.broadcast_object_list(first, src=0)
+                seen.append((numbers, first, dist.get_rank()))
+        return seen
+
+    _, second, third = run_workers(3, worker, ThreadScript(kills={0: 2}))
+    assert second == [([0, 1, 2], [1], 0), ([1, 2], [1], 0)]
+    assert third == [([0, 1, 2], [1], 1), ([1, 2], [1], 1)]
+
+
+@pytest.mark.parametrize("local_batch", [2, 8])
+@pytest.mark.parametrize("place", ["forward", "update"])
+def test_a_collective_on_one_rank_is_named(place, local_batch):
+    def worker(world):
+        model, fleet = start(world)
+        with fleet:
+            for x in fleet.steps(X[:16], local_batch=local_batch, max_steps=2):
+                if place == "forward" and dist.get_rank() == 0:
+                    dist.all_reduce(torch.ones(3))
+                fleet.backward(model(x).mean())
+                if place == "update" and dist.get_rank() == 0:
+                    dist.all_reduce(torch.ones(3))
+                fleet.step()
+
+    message = r"test_threads.py:\d+: .* t0 called all_reduce\(float32\[3\], SUM\), but t1 called no"
+    with pytest.raises(shoal.UsageError, match=message):
+        run_workers(3, worker)
+
+
+@pytest.mark.parametrize("in_step", [True, False])
+def test_collectives_of_different_sizes_are_named(in_step):
+    def worker(world):
+        model, fleet = start(world)
+        with fleet:
+            for x in fleet.steps(X, local_batch=2, max_steps=1):
+                fleet.backward(model(x).mean())
+                if not in_step:
+                    fleet.step()
+                dist.all_reduce(torch.ones(100 + dist.get_rank()))
+
+    with pytest.raises(shoal.UsageError, match=r"\[100\], SUM\), but t1 called .*\[101\]"):
+        run_workers(2, worker)
+
+
+def test_a_size_that_was_read_at_start_up_is_reported(caplog):
+    size = dist.get_world_size()
+
+    def worker(world):
+        _, fleet = start(world)
+        with fleet:
+            for x in fleet.steps(X, local_batch=2, max_steps=1):
+                dist.all_gather([torch.empty_like(x) for _ in range(size)], x)
+
+    with caplog.at_level(logging.WARNING), pytest.raises(shoal.UsageError, match="room for 1 work"):
+        run_workers(2, worker)
+    assert "read the world size 1 before training, at " + __file__ in caplog.text
+
+
+def test_ddp_becomes_a_plain_wrapper_until_the_group_is_destroyed():
+    model = make_model()
+    wrapped = DistributedDataParallel(model, device_ids=None, find_unused_parameters=True)
+    with wrapped.no_sync():
+        assert torch.equal(copy.deepcopy(wrapped).eval()(X), model(X))
+    assert isinstance(wrapped, DistributedDataParallel) and wrapped.module is model
+    dist.destroy_process_group()
+    with pytest.raises(ValueError, match="has not been initialized"):
+        DistributedDataParallel(model)
+    shoal.init_process_group()
+
+
+def test_subgroups_and_point_to_point_messages_are_refused():
+    assert dist.new_group(backend="gloo") is dist.group.WORLD
+    with pytest.raises(shoal.UsageError, match=r"group of ranks \[0, 1\]"):
+        dist.new_group([0, 1])
+    with pytest.raises(shoal.UsageError, match="Cannot send or receive"):
+        dist.isend(X, 1)
