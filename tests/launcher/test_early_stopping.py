@@ -81,9 +81,11 @@ else:
 
 
 @pytest.mark.processes
-def test_script_without_init_is_reported_once(run):
-    launched = run("", "--workers", "2")
-    assert launched.wait() == 0
+@pytest.mark.parametrize(("workers", "code"), [("1", 0), ("2", 1)])
+def test_script_without_init_is_reported_once(run, workers, code):
+    launched = run("", "--workers", workers)
+    assert launched.wait() == code
+    assert ("2 workers each ran all of it" in launched.err) == bool(code)
     assert launched.out.count("without calling shoal.init") == 1
 
 

@@ -268,6 +268,14 @@ class ExitHandler:
                 f"The last worker, {last.name} on {last.host}, exited with code {last.code} before "
                 "training finished. See its log on that machine, and continue with --resume.",
             )
+        members = registry.members()
+        copies = sum(m.code == SUCCESS and m.leave_requested_at is None for m in members)
+        if copies > 1 and all(m.connected_at is None for m in members):
+            self.fail(
+                FAILURE,
+                f"The script never called shoal.init, so {copies} workers each ran all of it and may "
+                "have overwritten each other's files. Port it, or run it with --workers 1.",
+            )
         if self._missing_model is not None and self._shutdown.exit_code is None:
             since, message = self._missing_model
             with contextlib.suppress(OSError):  # the script may have written the file itself
