@@ -145,6 +145,9 @@ LrFactor = Annotated[float | None, _option("Multiply the script's learning rates
 Seed = Annotated[
     int | None, _option("Use this as the start seed and as the seed of shoal.init.", "N")
 ]
+IsModule = Annotated[
+    bool, typer.Option("--module", "-m", help="TRAIN.PY is a module's name, as with python -m.")
+]
 MaxSteps = Annotated[
     int | None, _option("Train this many steps instead of the script's epochs or steps.", "N")
 ]
@@ -192,6 +195,7 @@ def run(
     lr_factor: LrFactor = None,
     seed: Seed = None,
     max_steps: MaxSteps = None,
+    is_module: IsModule = False,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
@@ -219,6 +223,7 @@ def run(
         script,
         recipe_options,
         train_script=train_script,
+        module=str(train_script) if is_module else None,
         arguments=tuple(arguments or ()),
         run_dir=run_dir,
         groups=groups,
@@ -256,8 +261,16 @@ def _build_config(
     from shoal.control import event_script as scripts
     from shoal.launcher import rundir
     from shoal.launcher.config import LaunchConfig, parse_workers
+    from shoal.launcher.module_main import find_module_file
     from shoal.recipes.config import WORKER_SCRIPT, is_recipe, parse_command
 
+    if module := fields.get("module"):
+        fields["train_script"] = find_module_file(module)
+        if fields["train_script"] is None:
+            raise UsageError(
+                f"-m {module}: no such module. Run from the directory that holds the package, or "
+                "install it. A package needs a __main__.py."
+            )
     if is_recipe(fields["train_script"]):
         fields["arguments"] += tuple(recipe_options)
         parse_command(str(fields["train_script"]), fields["arguments"])
@@ -270,7 +283,7 @@ def _build_config(
     fields["events"] = scripts.load(script) if script is not None else ()
     if fields["run_dir"] is None:
         find = rundir.latest_dir if fields["resume"] else rundir.default_dir
-        fields["run_dir"] = find(fields["train_script"])
+        fields["run_dir"] = find(Path(f"{module}.py") if module else fields["train_script"])
     return LaunchConfig(start=start, minimum=minimum, maximum=maximum, **fields)
 
 

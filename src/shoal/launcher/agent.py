@@ -230,7 +230,8 @@ class NodeAgent:
             options += ["--groups", str(config.groups), "--group-by", config.group_by]
             groups_advice = "First copy the other machines' checkpoints/group-* directories to it. "
             workers += -workers % config.groups if config.group_by == grouping.SIZE else 0
-        options += ["--workers", str(workers), str(config.train_script), *config.arguments]
+        script = ["-m", config.module] if config.module else [str(config.train_script)]
+        options += ["--workers", str(workers), *script, *config.arguments]
         return (
             f"This machine has the checkpoint {max(written)}. If the first machine is gone, resume "
             "on the machine with the newest checkpoint, and --join it from the others with an empty "

@@ -18,6 +18,7 @@ from shoal.control.client import MAX_PORT
 from shoal.control.event_script import ScriptedEvent
 from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
+from shoal.launcher import module_main
 from shoal.launcher.grouping import GROUP_BY, LEAVE, MACHINE, NEVER, REBALANCE, SIZE
 from shoal.launcher.registry import NO_LIMIT
 
@@ -119,6 +120,8 @@ class LaunchConfig:
     python: str = sys.executable
     # A script that workers run instead, with ``train_script`` (a recipe) as its first argument.
     runner: Path | None = None
+    # With ``-m``, the name of the module whose file is ``train_script``.
+    module: str | None = None
     start_seed: int = field(default_factory=lambda: secrets.randbits(32))
     hash_seed: int = field(default_factory=_choose_hash_seed)
     overrides: RunOverrides = field(default_factory=RunOverrides)
@@ -157,6 +160,8 @@ class LaunchConfig:
     @property
     def command(self) -> list[str]:
         """The script that a worker runs, and its arguments."""
+        if self.module is not None:
+            return [module_main.__file__, self.module, *self.arguments]
         runner = [str(self.runner)] if self.runner else []
         return [*runner, str(self.train_script), *self.arguments]
 

@@ -13,7 +13,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import _create_work_from_future
+from torch._C._distributed_c10d import (
+    _create_work_from_future,  # pyright: ignore[reportAttributeAccessIssue] - the stubs lack it
+)
 
 from shoal._support.tensors import byte_view
 from shoal.errors import UsageError
