@@ -320,7 +320,6 @@ BAD = [
     ('optimizer = "nesterov"', "", "curves.decayed .*`optimizer`"),
     ('schedule = "linear_decay"', 'schedule = "cyclic"', "schedule 'cyclic'.*constant"),
     ('schedule = "linear_decay"', "", "'decay_steps'. nesterov with the schedule constant"),
-    ('optimizer = "nesterov"', 'optimizer = "sgd"', "'momentum'. sgd with the schedule"),
     (
         'end_factor = { scale = "discrete", values = [0.0] }',
         "",

@@ -10,8 +10,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-import torch
-
+from shoal._support.user_code import relocate_reference
 from shoal.advise.advice import Advice
 from shoal.advise.steps import StepsPredictor
 from shoal.errors import UsageError
@@ -19,9 +18,9 @@ from shoal.fleet.batch_policy import Advised
 from shoal.recipes.config import Recipe, parse_command
 from shoal.recipes.training import open_workload
 from shoal.scaling.measured import TrainingAdvice
+from shoal.scaling.schedules import convert_lengths
 from shoal.study.spec import StudySpec
 from shoal.trials.curve_spec import CurveSpec
-from shoal.trials.torch_optimizers import build_optimizer
 from shoal.workloads.load import REGISTRY
 
 # The prediction is a median, so half of the seeds need more steps however narrow its interval is.
@@ -118,29 +117,27 @@ def _follow_advice(directory: Path) -> dict[str, Any]:
 
 
 def _build_optimizer_table(curve: CurveSpec, values: Mapping[str, float]) -> dict[str, Any]:
-    others = ("warmup_steps", "decay_steps", "end_factor", *curve.workload_parameters)
-    settings = {key: value for key, value in values.items() if key not in others}
-    if curve.optimizer not in ("heavy_ball", "nesterov"):
-        # A study numbers the members of tuples, such as beta1, and stores flags as numbers.
-        built = build_optimizer(curve.optimizer, [torch.zeros(1, 1, requires_grad=True)], settings)
-        settings = {k: v for k, v in settings.items() if k == "clip"} | {
-            k: v
-            for k, v in built.defaults.items()
-            if k in settings or (isinstance(v, tuple) and None not in v)
-        }
-    return {"name": curve.optimizer, **settings}
+    spec = curve.optimizer_at(values)
+    table = {"name": relocate_reference(spec.name, spec.base), **spec.arguments}
+    if spec.name == "nesterov":
+        del table["nesterov"]  # The name says it.
+    if "clip" in values:
+        table["clip"] = values["clip"]
+    if spec.groups:
+        table["groups"] = [group.to_table() for group in spec.groups]
+    # TOML cannot hold None, such as the first member of Adafactor's eps.
+    for key in [k for k, v in table.items() if isinstance(v, tuple) and None in v]:
+        del table[key]
+        table |= {k: v for k, v in values.items() if k[:-1] == key}
+    return {key: list(v) if isinstance(v, tuple) else v for key, v in table.items()}
 
 
 def describe_training(
     spec: StudySpec, curve: str, settings: Mapping[str, float], local_batch: int
 ) -> dict[str, Any]:
     """Return the recipe keys for a curve's workload and optimizer."""
-    workload = str(spec.workload)
-    file, _, function = workload.rpartition(":")
-    if file.endswith(".py"):
-        workload = f"{((spec.base or Path()) / file).resolve()}:{function}"
     return {
-        "workload": workload,
+        "workload": relocate_reference(str(spec.workload), spec.base),
         "workload_parameters": spec.workload_parameters,
         "local_batch": local_batch,
         "drop_last": True,
@@ -157,13 +154,11 @@ def format_recipe(spec: StudySpec, advice: Advice, study: Path | None = None) ->
     if not isinstance(spec.workload, str) or curve.workload_parameters:
         return None
     settings = option.settings
-    warmup, decay = (
-        round(settings.get(name, 0)) * option.global_batch
-        for name in ("warmup_steps", "decay_steps")
+    schedule = convert_lengths(
+        curve.schedule_at(settings),
+        epoch_samples=spec.resolved.samples("train"),
+        step_samples=option.global_batch,
     )
-    schedule: dict[str, Any] = {"name": curve.schedule, "warmup_samples": warmup}
-    if curve.schedule != "constant":
-        schedule |= {"total_samples": warmup + decay, "floor": settings.get("end_factor", 0.0)}
     margin = round(max(_SEED_MARGIN, option.steps.high / option.steps.value), 2)
     # A decay was tuned for one batch size, so its length does not carry over to others.
     is_elastic = study is not None and curve.schedule == "constant"

@@ -6,6 +6,7 @@ This is the reference for the other engines and the fallback for models that the
 from __future__ import annotations
 
 import contextlib
+import io
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -21,9 +22,9 @@ from shoal.engines.task import Task
 from shoal.engines.trial_progress import EngineBase, TrialProgress, has_diverged
 from shoal.trials.curve_spec import OptimizerName
 from shoal.trials.records import Trial
-from shoal.trials.torch_optimizers import build_optimizer
 
 TORCH_SLOTS = {"momentum": "momentum_buffer", "mean": "exp_avg", "square": "exp_avg_sq"}
+_STATE_DICT = "optimizer"
 _PLANNED_STEPS = 256
 _MODEL_STREAM = 2**63
 RESIDENT_BYTES = 2**30
@@ -59,10 +60,10 @@ class EagerEngine(EngineBase):
             self._offloaded[newest] = _move_to_disk(self.save(newest))
             del self._models[newest], self._optimizers[newest], self._sizes[newest]
         model = model.to(task.device).train()
-        if task.kind in SLOTS:
+        if task.curve.stacked_kind:
             optimizer = create_torch_optimizer(task.kind, progress.settings, model)
         else:
-            optimizer = build_optimizer(task.kind, model.parameters(), trial.parameters)
+            optimizer = task.curve.optimizer_at(trial.parameters).build(get_trained(model).items())
         if saved is not None:
             _restore(model, optimizer, saved, task)
         self._models[number], self._optimizers[number], self._sizes[number] = model, optimizer, size
@@ -160,6 +161,11 @@ class EagerEngine(EngineBase):
         model, optimizer = self._models[trial], self._optimizers[trial]
         tensors = {f"p/{n}": p.detach() for n, p in model.named_parameters()}
         tensors |= {f"b/{n}": b for n, b in model.named_buffers()}
+        if ":" in self._task.kind:
+            # Another class may keep any values, also in its groups.
+            torch.save(optimizer.state_dict(), file := io.BytesIO())
+            tensors[_STATE_DICT] = torch.frombuffer(bytearray(file.getvalue()), dtype=torch.uint8)
+            return self._progress[trial].saved(tensors)
         for name, parameter in model.named_parameters():
             if not self._task.is_stackable:
                 state = optimizer.state.get(parameter, {})
@@ -183,7 +189,7 @@ class EagerEngine(EngineBase):
 def apply_gradients(optimizer: torch.optim.Optimizer, lr: float, clip: float | None) -> None:
     """Take one optimizer step, after clipping the gradient's norm to ``clip``."""
     for group in optimizer.param_groups:
-        group["lr"] = lr
+        group["lr"] = lr * group.get("lr_factor", 1.0)
     if clip is not None:
         nn.utils.clip_grad_norm_([p for g in optimizer.param_groups for p in g["params"]], clip)
     optimizer.step()
@@ -205,6 +211,11 @@ def seed_step(seed: int, step: int, device: torch.device, worker: int = 0) -> It
 def get_weights(model: nn.Module) -> dict[str, Tensor]:
     """Return a model's parameters and buffers by name, without copying."""
     return {n: t.detach() for n, t in (*model.named_parameters(), *model.named_buffers())}
+
+
+def get_trained(model: nn.Module) -> dict[str, nn.Parameter]:
+    """Return a model's trainable parameters by name."""
+    return {name: p for name, p in model.named_parameters() if p.requires_grad}
 
 
 def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
@@ -285,7 +296,7 @@ def _restore(
             for key in keys:
                 if (value := saved.tensors.get(f"o/{key}/{name}")) is not None:
                     # Only fused optimizers keep their step count on the device.
-                    is_on_cpu = key in ("step", "mu_product") and kind not in SLOTS
+                    is_on_cpu = key in ("step", "mu_product") and not task.curve.stacked_kind
                     state[key] = value.to("cpu" if is_on_cpu else parameter.device, copy=True)
             continue
         for slot in SLOTS[kind]:
@@ -296,3 +307,6 @@ def _restore(
             state["step"] = torch.tensor(float(saved.step), device=parameter.device)
     for name, buffer in model.named_buffers():
         buffer.copy_(saved.tensors[f"b/{name}"])
+    if _STATE_DICT in saved.tensors:
+        file = io.BytesIO(saved.tensors[_STATE_DICT].numpy().tobytes())
+        optimizer.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
+from typing import get_args
 
 import numpy as np
 import numpy.typing as npt
@@ -11,11 +12,12 @@ import torch
 from torch import Tensor, nn
 
 from shoal.data import Order
-from shoal.engines.optimizers import SLOTS, Floats, RowHyperparameters
+from shoal.engines.optimizers import Floats, RowHyperparameters
 from shoal.errors import UsageError
+from shoal.scaling import schedules
 from shoal.trials.curve_spec import CurveSpec, OptimizerName
 from shoal.trials.records import Trial
-from shoal.trials.schedule import lr_factor
+from shoal.trials.schedule import ScheduleName, lr_factor
 from shoal.workloads.study_workload import Workload
 
 
@@ -59,14 +61,14 @@ class Task(BatchTask):
 
     @property
     def kind(self) -> OptimizerName:
-        return self.curve.optimizer
+        return self.curve.stacked_kind or self.curve.optimizer
 
     @cached_property
     def is_stackable(self) -> bool:
         """Whether stacked engines support the workload, the optimizer and all parameters."""
         curve = self.curve
         is_plain = not curve.workload_parameters and "clip" not in (*curve.space, *curve.fixed)
-        return is_plain and self.kind in SLOTS and self.workload.is_stackable
+        return is_plain and curve.stacked_kind is not None and self.workload.is_stackable
 
     def tuned_values(self, trial: Trial) -> dict[str, float]:
         """Return the parameters of a trial that go to the workload."""
@@ -82,13 +84,28 @@ class Task(BatchTask):
     def settings(self, trial: Trial) -> RowHyperparameters:
         """Return a trial's optimizer hyperparameters."""
         p = trial.parameters
+        if self.curve.schedule in get_args(ScheduleName) and not self.curve.schedule_options:
+            # Stored trials resume bit for bit only with these unrounded formulas in steps.
+            lr = _TrialSchedule(self.curve.schedule, dict(p))
+        else:
+            schedule = schedules.from_table(
+                self.curve.schedule_at(p),
+                epoch_samples=self.workload.samples("train"),
+                step_samples=self.global_batch,
+            )
+            lr = partial(self._follow_schedule, schedule, p["lr"])
         return RowHyperparameters(
-            lr=_TrialSchedule(self.curve.schedule, dict(p)),
+            lr=lr,
             momentum=p.get("momentum", 0.0),
             weight_decay=p.get("weight_decay", 0.0),
             betas=(p.get("beta1", 0.0), p.get("beta2", 0.0)),
             eps=p.get("eps", 0.0),
         )
+
+    def _follow_schedule(
+        self, schedule: schedules.Schedule, lr: float, start: int, steps: int
+    ) -> Floats:
+        return lr * np.array([schedule(t * self.global_batch) for t in range(start, start + steps)])
 
     def order(self, trial: Trial) -> TrialOrder:
         return TrialOrder(

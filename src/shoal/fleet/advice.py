@@ -38,7 +38,8 @@ def resolve_advice(
             f"one has {size:,}. Run a study of this one."
         )
     kind = optimizer_kind(optimizer)
-    if (name := advised.get("name", kind)) != kind and not {name, kind} <= SGD_FAMILY:
+    name = advised.get("name", kind).rpartition(":")[2].lower()
+    if name != kind and not {name, kind} <= SGD_FAMILY:
         raise UsageError(
             f"The advice is for the optimizer {name}, got {kind}. Use {name}, or run `shoal advise "
             f"--curve` on a study of {kind}."

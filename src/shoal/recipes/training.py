@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -13,8 +13,7 @@ import torch
 from torch import nn
 from torch.utils.data import Subset, TensorDataset
 
-from shoal._support.config import suggest
-from shoal.errors import UsageError
+from shoal._support.user_code import wrap_user_errors
 from shoal.fleet.batch_policy import Advised
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.init import init
@@ -23,11 +22,10 @@ from shoal.recipes.smoke_data import write_smoke_data
 from shoal.scaling import registry as scaling_rules
 from shoal.scaling import schedules
 from shoal.sync import registry as sync_rules
-from shoal.trials.torch_optimizers import TORCH_OPTIMIZERS
+from shoal.trials.optimizer_spec import OptimizerSpec
 from shoal.workloads.load import load_workload
 from shoal.workloads.metrics import MetricAccumulator, SetMetric, WeightedMean
 from shoal.workloads.study_workload import Workload
-from shoal.workloads.user_errors import wrap_user_errors
 
 SMOKE_STEPS = 3
 SMOKE_EVALUATION_SAMPLES = 4
@@ -44,26 +42,11 @@ def open_workload(recipe: Recipe) -> Iterator[Workload]:
         yield load_workload(recipe.settings["workload"], parameters, base=recipe.base)
 
 
-def create_optimizer(model: nn.Module, /, name: str, **options: Any) -> torch.optim.Optimizer:
-    """Create a ``torch.optim`` optimizer. As in studies, "heavy_ball" and "nesterov" are forms of SGD."""
-    kinds: dict[str, Callable[..., torch.optim.Optimizer]] = {
-        **TORCH_OPTIMIZERS,
-        "heavy_ball": partial(torch.optim.SGD, momentum=0.9),
-        "nesterov": partial(torch.optim.SGD, momentum=0.9, nesterov=True),
-    }
-    options.pop("clip", None)  # The training loop applies it.
-    if name not in kinds:
-        raise UsageError(f"Unknown optimizer {name!r}. {suggest(name, kinds)}")
-    with wrap_user_errors(f"The optimizer {name!r}"):
-        return kinds[name](model.parameters(), **options)
-
-
-def _create_schedule(epoch_samples: int, /, name: str, **options: Any) -> schedules.Schedule:
-    with wrap_user_errors(f"The schedule {name!r}"):
-        for key in [key for key in options if key.endswith("_epochs")]:
-            samples = torch.tensor(options.pop(key), dtype=torch.float64) * epoch_samples
-            options[key.removesuffix("epochs") + "samples"] = samples.round().long().tolist()
-        return schedules.by_name(name, **options)
+def create_optimizer(
+    model: nn.Module, base: Path | None = None, /, **table: Any
+) -> torch.optim.Optimizer:
+    """Create the optimizer of a recipe's table. A class's file is relative to ``base``."""
+    return OptimizerSpec.from_table(table, base).build(model.named_parameters())
 
 
 def create_fleet(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) -> Fleet:
@@ -76,10 +59,17 @@ def create_fleet(recipe: Recipe, workload: Workload, model: nn.Module, **options
     if "rule" in settings:
         given["sync"] = sync_rules.by_name(**settings["rule"])
     if "schedule" in settings:
-        schedule = _create_schedule(workload.samples("train"), **settings["schedule"])
+        with wrap_user_errors("The schedule"):
+            schedule = schedules.from_table(
+                settings["schedule"],
+                epoch_samples=workload.samples("train"),
+                step_samples=settings.get("scaling", {}).get("reference_batch") or None,
+            )
         # A smoke run would end inside the warm-up.
         given["schedule"] = None if recipe.is_smoke else schedule
-    return init(model, create_optimizer(model, **settings["optimizer"]), **given | options)
+    return init(
+        model, create_optimizer(model, recipe.base, **settings["optimizer"]), **given | options
+    )
 
 
 def train(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) -> dict[str, float]:

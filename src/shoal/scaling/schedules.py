@@ -7,13 +7,14 @@ that of the run unless ``total_samples`` is given; :meth:`Schedule.resolve` fill
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from inspect import signature
 from itertools import pairwise
 from math import cos, inf, pi
-from typing import Protocol, SupportsFloat
+from typing import Any, Protocol, SupportsFloat
 
+from shoal._support.config import check_type
 from shoal.errors import UsageError
 from shoal.scaling.checks import number_in, whole_number
 
@@ -329,3 +330,58 @@ def by_name(name: str, **settings: int | float | Sequence[int] | None) -> Schedu
     except TypeError as error:
         raise UsageError(f"Cannot create schedule {name!r}: {error}. It takes {known}.") from error
     return make(**settings)
+
+
+def from_table(
+    table: Mapping[str, Any], *, epoch_samples: int, step_samples: int | None
+) -> Schedule:
+    """Create a schedule from the ``schedule`` table of a recipe, study or simulation.
+
+    Raises:
+        UsageError: See :func:`by_name` and :func:`convert_lengths`.
+    """
+    return by_name(**convert_lengths(table, epoch_samples=epoch_samples, step_samples=step_samples))
+
+
+def convert_lengths(
+    table: Mapping[str, Any], *, epoch_samples: int, step_samples: int | None
+) -> dict[str, Any]:
+    """Convert a ``schedule`` table to the arguments of :func:`by_name`.
+
+    A length may be in ``_samples``, ``_epochs`` or ``_steps``. ``decay_*`` is the length after the
+    warm-up, in place of ``total_*``, and ``end_factor`` is another name for ``floor``.
+
+    Raises:
+        UsageError: A value is given twice, or is in steps although ``step_samples`` is None.
+    """
+    units = {"epochs": epoch_samples, "steps": step_samples}
+    settings: dict[str, Any] = {}
+    for key, value in table.items():
+        stem, _, unit = key.rpartition("_")
+        name = f"{stem}_samples" if unit in units else "floor" if key == "end_factor" else key
+        if name in settings:
+            raise UsageError(f"schedule.{key} repeats another key of the schedule. Remove one.")
+        if unit not in units:
+            settings[name] = value
+        elif (size := units[unit]) is None:
+            raise UsageError(
+                f"schedule.{key} depends on the number of workers. Use {stem}_samples or "
+                f"{stem}_epochs, or count steps of a fixed size with scaling.reference_batch."
+            )
+        elif isinstance(value, list | tuple):
+            settings[name] = [_count_samples(key, item, size) for item in value]
+        else:
+            settings[name] = _count_samples(key, value, size)
+    if "decay_samples" in settings:
+        if "total_samples" in settings:
+            raise UsageError("The schedule has both a decay length and a total length. Remove one.")
+        lengths = settings.pop("decay_samples"), settings.get("warmup_samples", 0)
+        settings["total_samples"] = sum(check_type(n, int, "A length in samples") for n in lengths)
+    return settings
+
+
+def _count_samples(key: str, length: object, unit_samples: int) -> int:
+    length = check_type(length, float, f"schedule.{key}")
+    if not 0 <= length < 2**63:
+        raise UsageError(f"schedule.{key} must be at least 0 and below 2**63, got {length}.")
+    return round(length * unit_samples)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import MISSING, dataclass, fields
+from dataclasses import MISSING, dataclass, fields, replace
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from shoal._support.config import ConfigTable, check_type, error_context, read_toml
-from shoal.engines.optimizers import SLOTS
 from shoal.errors import UsageError
 from shoal.scaling import schedules
 from shoal.simulation.clock import StepTimeModel, WorkerStall
@@ -19,7 +18,7 @@ from shoal.simulation.network import LinkClass, NetworkTopology
 from shoal.simulation.training import OptimizerConfig
 from shoal.sync.pulling import scalings_of
 from shoal.sync.registry import by_name
-from shoal.trials.torch_optimizers import TORCH_OPTIMIZERS, list_options
+from shoal.trials.optimizer_spec import OptimizerSpec, read_groups
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import Workload
 
@@ -81,7 +80,7 @@ def parse_recipe(
         if name in setups:
             raise UsageError(f"Two runs are named {name!r}. Give each run its own name.")
         with error_context(f"run {name}") if len(runs) > 1 else nullcontext():
-            setups[name] = setup = _parse_run(merged, workload)
+            setups[name] = setup = _parse_run(merged, workload, base)
         pulls = scalings_of(setup.rule, setup.optimizer.lr)
         settings[name] = (
             {"workload": reference} | merged.values | {k: str(v) for k, v in pulls.items()}
@@ -91,11 +90,10 @@ def parse_recipe(
     )
 
 
-def _parse_run(table: ConfigTable, workload: Workload) -> SimulationConfig:
+def _parse_run(table: ConfigTable, workload: Workload, base: Path | None) -> SimulationConfig:
     parsers: Mapping[str, Callable[[str], object]] = {
         "rule": lambda key: _parse_named(table.table(key), by_name),
-        "schedule": lambda key: _parse_named(table.table(key), schedules.by_name),
-        "optimizer": lambda key: _parse_optimizer(table.table(key)),
+        "optimizer": lambda key: _parse_optimizer(table.table(key), base),
         "pace": lambda key: _build(StepTimeModel, table.table(key)),
         "network": lambda key: _parse_network(table.table(key)),
         "slowdowns": lambda key: _parse_slowdowns(table.table(key)),
@@ -105,7 +103,16 @@ def _parse_run(table: ConfigTable, workload: Workload) -> SimulationConfig:
         "target": lambda key: _parse_target(table.table(key)),
     }
     parsed = {key: parse(key) for key, parse in parsers.items() if key in table}
-    return _build(SimulationConfig, table, workload=workload, **parsed)
+    setup = _build(SimulationConfig, table, workload=workload, schedule=None, **parsed)
+    if "schedule" not in table:
+        return setup
+    table.table("schedule").require("name", str)
+    schedule = schedules.from_table(
+        table.table("schedule").values,
+        epoch_samples=workload.samples("train"),
+        step_samples=setup.workers * setup.local_batch,
+    )
+    return replace(setup, schedule=schedule)
 
 
 def _build(cls: type[T], table: ConfigTable, **parsed: object) -> T:
@@ -139,21 +146,22 @@ def _parse_named(table: ConfigTable, create: Callable[..., T]) -> T:
     return create(table.require("name", str), **settings)
 
 
-def _parse_optimizer(table: ConfigTable) -> OptimizerConfig:
-    if "name" in table:
-        table.values["kind"] = check_type(table.values.pop("name"), str, table.path_of("name"))
-    kind = table.get("kind", str, "")
-    if "betas" in table and "adam" in kind and len(table.list_of("betas", float)) != 2:
+def _parse_optimizer(table: ConfigTable, base: Path | None) -> OptimizerConfig:
+    kind = table.get("name", str, table.get("kind", str, OptimizerConfig.kind))
+    if "betas" in table and kind.startswith("adam") and len(table.list_of("betas", float)) != 2:
         raise UsageError(f"optimizer.betas must be two numbers, got {table.values['betas']}.")
     table.values |= table.table("options").values
-    table.values.pop("options", None)
-    options: dict[str, float] = {}
-    if kind in TORCH_OPTIMIZERS and kind not in SLOTS:
-        for key in list_options(kind):
-            if key in table and key != "lr":
-                _convert_number(table, key)
-                options[key] = check_type(table.values.pop(key), float, table.path_of(key))
-    return _build(OptimizerConfig, table, options=options)
+    for key in ("lr", "clip", *OptimizerSpec(name=kind, base=base).numeric_options):
+        _convert_number(table, key)
+        table.get(key, float)
+    own = ("name", "kind", "options", "groups", "lr", "clip")
+    return OptimizerConfig(
+        kind=kind,
+        options={key: value for key, value in table.values.items() if key not in own},
+        groups=read_groups(table),
+        base=base,
+        **table.pick(lr=float, clip=float),
+    )
 
 
 def _parse_network(table: ConfigTable) -> NetworkTopology:

@@ -6,9 +6,12 @@ vectorized trainers work on the same rows and agree up to rounding.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import logging
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Protocol
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -19,6 +22,7 @@ from shoal.engines.eager import (
     TORCH_SLOTS,
     apply_gradients,
     create_torch_optimizer,
+    get_trained,
     get_weights,
     seed_step,
 )
@@ -27,9 +31,11 @@ from shoal.engines.parameter_stack import NotStackable, ParameterStack, RowLayou
 from shoal.errors import UsageError
 from shoal.simulation.faults import FaultInjector
 from shoal.sync.policies import AuxiliaryState
-from shoal.trials.curve_spec import OPTIMIZER_NAMES, OptimizerName
-from shoal.trials.torch_optimizers import build_optimizer, list_options
+from shoal.trials.curve_spec import OptimizerName
+from shoal.trials.optimizer_spec import OptimizerSpec, ParameterGroup
 from shoal.workloads.study_workload import Workload
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,69 +95,75 @@ class ReplicaTrainer(Protocol):
 
 def to_hyperparameters(optimizer: OptimizerConfig, lr: Floats) -> RowHyperparameters:
     """Combine the optimizer settings with per-step learning rates."""
+    given = optimizer.spec.arguments
     return RowHyperparameters(
         lr=lambda start, steps: lr,
-        momentum=0.0 if optimizer.kind in ("sgd", "adamw") else optimizer.momentum,
-        weight_decay=optimizer.weight_decay,
-        betas=optimizer.betas,
-        eps=optimizer.eps,
+        momentum=given.get("momentum", 0.0),
+        weight_decay=optimizer.resolved_weight_decay,
+        betas=given.get("betas", (0.9, 0.999)),
+        eps=given.get("eps", 1e-8),
     )
 
 
 @dataclass(frozen=True, kw_only=True)
 class OptimizerConfig:
-    """The optimizer of all workers, with the semantics of ``torch.optim``.
+    """The optimizer of all workers. Its settings mean what they mean in a recipe or a study.
 
-    ``momentum`` applies to ``heavy_ball`` and ``nesterov``. ``betas`` and ``eps`` apply to
-    ``adamw``. Other ``torch.optim`` classes go by their lower-case names and keep torch's defaults,
-    except for ``lr``, ``options`` and fields that differ from their defaults here. ``clip`` is the
-    maximum gradient norm, applied after any exchange of gradients.
+    ``kind`` is the name of an ``OptimizerSpec``. A field that is None keeps the class's default,
+    and ``options`` holds the class's other arguments. ``clip`` is the maximum gradient norm,
+    applied after any exchange of gradients.
     """
 
     kind: OptimizerName = "heavy_ball"
     lr: float = 0.1
-    momentum: float = 0.9
-    weight_decay: float = 0.0
-    betas: tuple[float, float] = (0.9, 0.999)
-    eps: float = 1e-8
+    momentum: float | None = None
+    weight_decay: float | None = None
+    betas: tuple[float, float] | None = None
+    eps: float | None = None
     clip: float | None = None
-    options: Mapping[str, float] = field(default_factory=dict[str, float], hash=False)
+    options: Mapping[str, Any] = field(default_factory=dict[str, Any], hash=False)
+    groups: tuple[ParameterGroup, ...] = ()
+    base: Path | None = field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
-        if self.kind not in OPTIMIZER_NAMES:
-            raise UsageError(
-                f"Unknown optimizer {self.kind!r}. Expected one of: {', '.join(OPTIMIZER_NAMES)}."
-            )
-        if not (self.lr >= 0 and 0 <= self.momentum < 1 and self.weight_decay >= 0):
+        given = self.spec.arguments
+        momentum = given.get("momentum", 0.0)
+        decay = given.get("weight_decay", 0.0)
+        if not (self.lr >= 0 and 0 <= momentum < 1 and decay >= 0):
             raise UsageError(
                 "The optimizer needs lr >= 0, 0 <= momentum < 1 and weight_decay >= 0, got "
-                f"{self.lr:g}, {self.momentum:g} and {self.weight_decay:g}."
+                f"{self.lr:g}, {momentum:g} and {decay:g}."
             )
-        object.__setattr__(self, "betas", tuple(self.betas))
         if self.clip is not None and not self.clip > 0:
             raise UsageError(f"optimizer.clip must be positive, got {self.clip}.")
-        known = [] if self.kind in SLOTS else list_options(self.kind)
-        for name in self._torch_options if known else self.options:
-            if name not in known:
-                raise UsageError(
-                    f"{self.kind} has no option {name!r}. It has {', '.join(known) or 'none'}."
-                )
+
+    @cached_property
+    def spec(self) -> OptimizerSpec:
+        """These settings in the shared form."""
+        names = ("lr", "momentum", "weight_decay", "betas", "eps")
+        given = {name: getattr(self, name) for name in names if getattr(self, name) is not None}
+        spec = OptimizerSpec(name=self.kind, groups=self.groups, base=self.base)
+        options = {**given, **self.options}
+        if self.kind in SLOTS:
+            # Released simulations could give these optimizers each other's settings.
+            for name in [name for name in names if name in options and not spec.takes(name)]:
+                _log.warning("%s has no option %s, so it is ignored.", self.kind, name)
+                del options[name]
+        return replace(spec, options=options)
+
+    @cached_property
+    def stacked_kind(self) -> OptimizerName | None:
+        """The key of ``SLOTS`` that implements these settings, if there is one."""
+        return self.spec.stacked_kind
 
     @property
-    def _torch_options(self) -> dict[str, float]:
-        names = ("momentum", "weight_decay", "eps")
-        given = {n: getattr(self, n) for n in names if getattr(self, n) != getattr(type(self), n)}
-        if self.betas != type(self).betas:
-            given |= {f"beta{i}": beta for i, beta in enumerate(self.betas, 1)}
-        return {"lr": self.lr, **given, **self.options}
-
-    def build(self, parameters: Iterable[Tensor]) -> torch.optim.Optimizer:
-        """Create an optimizer that has no stacked form."""
-        return build_optimizer(self.kind, parameters, self._torch_options)
+    def resolved_weight_decay(self) -> float:
+        """The weight decay of an optimizer that has a stacked form."""
+        return self.spec.arguments.get("weight_decay", self.spec.signature["weight_decay"].default)
 
     @property
     def slots(self) -> tuple[str, ...]:
-        return SLOTS.get(self.kind, ())
+        return SLOTS.get(self.stacked_kind or "", ())
 
 
 class ReplicaStack(ParameterStack):
@@ -169,8 +181,8 @@ class ReplicaStack(ParameterStack):
         self.frozen, layout.frozen = layout.frozen, {}
         super().__init__(layout, capacity, optimizer.slots)
         self.steps = [0] * capacity
-        self._state_shapes: dict[str, dict[str, Size]] = {}
-        if optimizer.kind not in SLOTS:
+        self._state_examples: dict[str, dict[str, Any]] = {}
+        if optimizer.stacked_kind is None:
             self._add_slots(optimizer)
 
     def _add_slots(self, config: OptimizerConfig) -> None:
@@ -181,28 +193,49 @@ class ReplicaStack(ParameterStack):
         }
         for parameter in parameters.values():
             parameter.grad = torch.ones_like(parameter)
-        optimizer = config.build(parameters.values())
+        optimizer = config.spec.build(parameters.items())
+        settings = _describe_groups(optimizer)
         optimizer.step()
+        is_movable = settings == _describe_groups(optimizer)
         for name, parameter in parameters.items():
             for key, value in optimizer.state[parameter].items():
-                if key != "step":
-                    self._state_shapes.setdefault(key, {})[name] = value.shape
-        for key, shapes in self._state_shapes.items():
-            self.slots[key] = self.parameters.new_zeros(
-                self.capacity, sum(s.numel() for s in shapes.values())
+                is_movable &= isinstance(value, Tensor | int | float)
+                self._state_examples.setdefault(key, {})[name] = value
+        if not is_movable:
+            raise UsageError(
+                f"Cannot simulate {config.kind}, because its state is not only tensors and numbers "
+                "per parameter. Train a recipe with it instead."
             )
+        for key, examples in self._state_examples.items():
+            if key != "step":
+                size = sum(torch.as_tensor(value).numel() for value in examples.values())
+                self.slots[key] = self.parameters.new_zeros(self.capacity, size)
         self._bind_views()
 
-    def get_torch_state(self, row: int) -> dict[str, dict[str, Tensor]]:
-        """Return views of a row's optimizer state by parameter, for an optimizer outside ``SLOTS``."""
-        state = {
-            name: {"step": torch.tensor(float(self.steps[row]))} for name in self.layout.slices
-        }
-        for key, shapes in self._state_shapes.items():
-            parts = self.slots[key][row].split([shape.numel() for shape in shapes.values()])
+    def _view_state(self, row: int) -> Iterator[tuple[str, str, Tensor]]:
+        """Yield the parameter's name, the key and the view of each entry of a row's state."""
+        for key, examples in self._state_examples.items():
+            shapes = {name: torch.as_tensor(value).shape for name, value in examples.items()}
+            if key == "step":
+                parts = [torch.tensor(float(self.steps[row])) for _ in shapes]
+            else:
+                parts = self.slots[key][row].split([shape.numel() for shape in shapes.values()])
             for (name, shape), part in zip(shapes.items(), parts, strict=True):
-                state[name][key] = part.view(shape)
+                yield name, key, part.view(shape)
+
+    def get_torch_state(self, row: int) -> dict[str, dict[str, Any]]:
+        """Return a row's state by parameter, in the types of an optimizer without a stacked form."""
+        state: dict[str, dict[str, Any]] = {name: {} for name in self.layout.slices}
+        for name, key, view in self._view_state(row):
+            like = self._state_examples[key][name]
+            state[name][key] = view.to(like.dtype) if isinstance(like, Tensor) else type(like)(view)
         return state
+
+    def set_torch_state(self, row: int, state: Mapping[str, Mapping[str, Any]]) -> None:
+        """Write back the state that the optimizer replaced instead of updating in place."""
+        for name, key, view in self._view_state(row):
+            if key in state[name]:
+                _put(view, torch.as_tensor(state[name][key]))
 
     @property
     def capacity(self) -> int:
@@ -272,6 +305,10 @@ class ReplicaStack(ParameterStack):
         return {**self.layout.views(vector), **self.frozen, **buffers}
 
 
+def _describe_groups(optimizer: torch.optim.Optimizer) -> str:
+    return repr([{**group, "params": None} for group in optimizer.param_groups])
+
+
 def _put(rows: Tensor, value: Tensor) -> None:
     """Copy ``value`` unless it already aliases ``rows``."""
     if value.data_ptr() != rows.data_ptr():
@@ -289,7 +326,6 @@ class EagerTrainer:
         self._stack, self._workload, self._optimizer = stack, workload, optimizer
         self._seed = seed
         self._tensors = workload.split("train") if workload.is_stackable else None
-        self._settings = to_hyperparameters(optimizer, np.zeros(1))
         self._at: dict[int, tuple[nn.Module, torch.optim.Optimizer]] = {}
 
     def advance(self, work: Sequence[WorkerSteps]) -> Mapping[int, Floats]:
@@ -306,7 +342,7 @@ class EagerTrainer:
             weights.append(weight)
             losses[one.row] = np.array([loss.item()])
             views = list(layout.views(result[one.row]).values())
-            for view, parameter in zip(views, _list_trained(optimizer), strict=True):
+            for view, parameter in zip(views, get_trained(model).values(), strict=True):
                 if parameter.grad is not None:
                     view.copy_(parameter.grad)
             one.faults.corrupt(views, one.first)
@@ -317,12 +353,12 @@ class EagerTrainer:
 
     def update(self, work: Sequence[WorkerSteps], gradients: Tensor) -> None:
         for one, row in zip(work, gradients, strict=True):
-            _, optimizer = self._get_replica(one.row)
+            model, optimizer = self._get_replica(one.row)
             # Clipping works in place, and the rows may share memory.
             views = self._stack.layout.views(
                 row.clone() if self._optimizer.clip else row.contiguous()
             )
-            for parameter, view in zip(_list_trained(optimizer), views.values(), strict=True):
+            for parameter, view in zip(get_trained(model).values(), views.values(), strict=True):
                 parameter.grad = view
             self._step(one.row, optimizer, float(one.lr[0]))
 
@@ -345,21 +381,19 @@ class EagerTrainer:
 
     def _step(self, row: int, optimizer: torch.optim.Optimizer, lr: float) -> None:
         stack, config = self._stack, self._optimizer
-        if config.kind in SLOTS:
+        if config.stacked_kind:
             apply_gradients(optimizer, lr, config.clip)
         else:
-            states = dict(
-                zip(_list_trained(optimizer), stack.get_torch_state(row).values(), strict=True)
-            )
+            named = get_trained(self._at[row][0])
             # A new or reset row is all zeros, but an optimizer's initial state need not be.
-            if any(slot[row].any() for slot in stack.slots.values()):
-                optimizer.state.update({p: dict(state) for p, state in states.items()})
+            if any(slot[row].any() for slot in stack.slots.values()) or (
+                stack.steps[row] and not stack.slots
+            ):
+                optimizer.state.update({named[n]: s for n, s in stack.get_torch_state(row).items()})
             else:
-                optimizer = config.build(states)
+                optimizer = config.spec.build(named.items())
             apply_gradients(optimizer, lr, config.clip)
-            for parameter, state in optimizer.state.items():
-                for key, value in state.items():
-                    _put(states[parameter][key], value)
+            stack.set_torch_state(row, {name: optimizer.state[p] for name, p in named.items()})
         stack.steps[row] += 1
 
     def _run(self, work: WorkerSteps) -> Floats:
@@ -379,8 +413,8 @@ class EagerTrainer:
         if row not in self._at:
             self._at[row] = self._build_replica(row)
         model, optimizer = self._at[row]
-        if self._optimizer.kind == "adamw":
-            for parameter in _list_trained(optimizer):
+        if self._optimizer.stacked_kind == "adamw":
+            for parameter in optimizer.param_groups[0]["params"]:
                 optimizer.state[parameter]["step"].fill_(float(self._stack.steps[row]))
         return model, optimizer
 
@@ -393,17 +427,14 @@ class EagerTrainer:
         for name, rows in stack.buffers.items():
             owner, _, leaf = name.rpartition(".")
             model.get_submodule(owner)._buffers[leaf] = rows[row]
-        if self._optimizer.kind not in SLOTS:
-            return model, self._optimizer.build(model.parameters())
-        optimizer = create_torch_optimizer(self._optimizer.kind, self._settings, model)
-        for name, parameter in zip(stack.layout.slices, _list_trained(optimizer), strict=True):
+        if (kind := self._optimizer.stacked_kind) is None:
+            return model, self._optimizer.spec.build(get_trained(model).items())
+        settings = to_hyperparameters(self._optimizer, np.zeros(1))
+        optimizer = create_torch_optimizer(kind, settings, model)
+        for name, parameter in get_trained(model).items():
             state = optimizer.state[parameter]
             for slot, rows in stack.slots.items():
                 state[TORCH_SLOTS[slot]] = stack.layout.views(rows[row])[name]
-            if self._optimizer.kind == "adamw":
+            if kind == "adamw":
                 state["step"] = torch.zeros(())
         return model, optimizer
-
-
-def _list_trained(optimizer: torch.optim.Optimizer) -> list[Tensor]:
-    return optimizer.param_groups[0]["params"]

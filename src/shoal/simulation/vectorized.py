@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from shoal.engines.layers import LayersProgram
-from shoal.engines.optimizers import LONG_ROW, SLOTS, Floats, StackedOptimizer
+from shoal.engines.optimizers import LONG_ROW, Floats, StackedOptimizer
 from shoal.engines.parameter_stack import NotStackable, ParameterStack, initial_tensors
 from shoal.engines.stacked import StackedProgram, StackedStep
 from shoal.engines.task import BatchTask
@@ -95,7 +95,7 @@ class VectorizedTrainer:
         self._stack, self._optimizer, self._local_batch = stack, optimizer, local_batch
         if not workload.is_stackable or stack.frozen:
             raise NotStackable("its data, model or loss needs the eager loop")
-        if optimizer.kind not in SLOTS or optimizer.clip is not None:
+        if optimizer.stacked_kind is None or optimizer.clip is not None:
             raise NotStackable("its optimizer or clipping needs the eager loop")
         task = BatchTask(workload=workload, global_batch=local_batch, device=stack.layout.device)
         self._program, self.name, self._together = _choose_program(task, stack, together)
@@ -226,7 +226,9 @@ class VectorizedTrainer:
         return self._chunks[key]
 
     def _create_optimizer(self, stack: ParameterStack) -> StackedOptimizer:
-        return stack.create_optimizer(self._optimizer.kind, decays=self._optimizer.weight_decay > 0)
+        config = self._optimizer
+        assert config.stacked_kind is not None
+        return stack.create_optimizer(config.stacked_kind, decays=config.resolved_weight_decay > 0)
 
 
 def _choose_program(

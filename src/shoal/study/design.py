@@ -129,6 +129,7 @@ def address(spec: StudySpec, key: SearchKey, parameters: Mapping[str, float], se
         "parameters": {name: float(parameters[name]) for name in sorted(parameters)},
         "seed": seed,
         "grid": {"ratio": float(spec.grid.ratio), "stride": spec.grid.stride},
+        **curve.extras,
     }
     return hashlib.sha256(canonical_json(facts).encode()).hexdigest()
 

@@ -14,9 +14,11 @@ from typing import Literal
 
 from shoal._support.config import error_context
 from shoal.errors import UsageError
+from shoal.scaling import schedules
 from shoal.study.grid import Grid
 from shoal.trials.curve_spec import CurveSpec
 from shoal.trials.records import Budget, Goal, SearchKey, hardest
+from shoal.trials.schedule import SCHEDULE_PARAMETERS
 from shoal.workloads.load import load_workload
 from shoal.workloads.study_workload import LAZY_PREFIX, Workload
 
@@ -72,7 +74,11 @@ class StudySpec:
     def __post_init__(self) -> None:
         for name in ("global_batches", "goals"):
             object.__setattr__(self, name, tuple(getattr(self, name)))
-        object.__setattr__(self, "curves", dict(self.curves))
+        curves = {
+            name: replace(curve, base=self.base) if ":" in curve.optimizer and self.base else curve
+            for name, curve in self.curves.items()
+        }
+        object.__setattr__(self, "curves", curves)
         self._check_names()
         self._check_numbers()
         self._check_goals()
@@ -97,7 +103,7 @@ class StudySpec:
         workload = self._as_recorded(workload)
         for name, curve in self.curves.items():
             with error_context(f"curves.{name}"):
-                workload.tuned(dict.fromkeys(curve.workload_parameters))
+                self._check_curve(curve, workload)
         workload.check_batches(self.global_batches, allow_batch_norm=self.allow_batch_norm)
         metric = self.goals[0].metric.partition("/")[2]
         if metric not in workload.metrics:
@@ -111,6 +117,22 @@ class StudySpec:
                 "SetMetric(metric, value=lambda score: 1 - score)."
             )
         return workload
+
+    def _check_curve(self, curve: CurveSpec, workload: Workload) -> None:
+        curve.check_names()
+        workload.tuned(dict.fromkeys(curve.workload_parameters))
+        if curve.optimizer_fingerprint not in (None, curve.fingerprint_optimizer()):
+            raise UsageError(
+                f"The source of {curve.optimizer} changed after this study began. Restore it, or "
+                "start a new study in another directory."
+            )
+        # Fail now rather than in a runner.
+        for batch in (
+            self.global_batches if curve.extras or curve.schedule not in SCHEDULE_PARAMETERS else ()
+        ):
+            parameters = curve.parameters(batch, (0.0,) * len(curve.space))
+            table = curve.schedule_at(parameters)
+            schedules.from_table(table, epoch_samples=workload.samples("train"), step_samples=batch)
 
     def _as_recorded(self, workload: Workload) -> Workload:
         """Read the data once if the study began that way, so that its objective stays the same."""

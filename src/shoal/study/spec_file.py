@@ -13,7 +13,8 @@ from shoal.errors import UsageError
 from shoal.study.directory import StudyDirectory
 from shoal.study.grid import Grid
 from shoal.study.spec import FORMAT, StudySpec
-from shoal.trials.curve_spec import OPTIMIZER_NAMES, CurveSpec
+from shoal.trials.curve_spec import CurveSpec
+from shoal.trials.optimizer_spec import OPTIMIZER_NAMES, OptimizerSpec, read_groups
 from shoal.trials.records import Budget, Goal
 from shoal.trials.space import SCALES, Scale, Space
 
@@ -33,6 +34,7 @@ _STUDY = (
 )
 _SYNONYMS = {"batch_size": "global_batches", "batch_sizes": "global_batches"}
 _CURVE = ("optimizer", "schedule", "fixed", "space", "space_at")
+_STORED_CURVE = ("groups", "options", "schedule_options", "optimizer_fingerprint")
 _BUDGET = ("trials", "draw_limit", "max_steps", "kappa", "full")
 _GRID = ("ratio", "stride")
 _GOAL = ("metric", "value", "larger_is_better")
@@ -69,7 +71,7 @@ def spec_from(table: Mapping[str, object], *, base: Path | None = None) -> Study
         name=study.require("name", str),
         workload=study.require("workload", str),
         workload_parameters=study.table("workload_parameters").values,
-        curves={name: _read_curve(name, curves.table(name)) for name in curves},
+        curves={name: _read_curve(name, curves.table(name), base) for name in curves},
         global_batches=tuple(study.list_of("global_batches", int)),
         goals=tuple(map(_read_goal, goals)),
         budget=_read_budget(study.table("budget", required=True)),
@@ -112,8 +114,8 @@ def open_study(path: Path | str) -> tuple[StudyDirectory, StudySpec]:
     return directory, replace(spec, migrated_fingerprint=content.get("migrated_fingerprint"))
 
 
-def _read_curve(name: str, table: ConfigTable) -> CurveSpec:
-    table.check_keys(_CURVE)
+def _read_curve(name: str, table: ConfigTable, base: Path | None) -> CurveSpec:
+    table.check_keys(_CURVE + _STORED_CURVE)
     if "optimizer" not in table and name not in OPTIMIZER_NAMES:
         raise UsageError(
             f"{table.path} is not named after an optimizer. Set its `optimizer` to one of "
@@ -128,10 +130,46 @@ def _read_curve(name: str, table: ConfigTable) -> CurveSpec:
         "space": _read_space(table.table("space", required=True)),
         "spaces": {int(key): _read_space(overrides.table(key)) for key in overrides},
         "fixed": {key: fixed.require(key, float) for key in fixed},
-        **table.pick(optimizer=str, schedule=str),
+        "groups": read_groups(table),
+        **table.pick(options=dict, schedule_options=dict, optimizer_fingerprint=str),
     }
+    for key in ("optimizer", "schedule"):
+        if isinstance(table.values.get(key), Mapping):
+            fields[key] = table.table(key).require("name", str)
+        elif key in table:
+            fields[key] = table.require(key, str)
     with error_context(table.path):
-        return CurveSpec(**fields)
+        if isinstance(table.values.get("optimizer"), Mapping):
+            _read_optimizer(table.table("optimizer"), fields, base)
+        if isinstance(table.values.get("schedule"), Mapping):
+            _read_schedule(table.table("schedule"), fields)
+        return CurveSpec(**fields, base=base)
+
+
+def _fix(fields: dict[str, Any], values: Mapping[str, float]) -> None:
+    if repeated := sorted(values.keys() & fields["fixed"].keys()):
+        raise UsageError(f"The parameter {repeated[0]!r} is also in `fixed`. Remove one of them.")
+    fields["fixed"] |= values
+
+
+def _read_optimizer(table: ConfigTable, fields: dict[str, Any], base: Path | None) -> None:
+    """Add a recipe's optimizer table to a curve's fields. Its numbers become fixed parameters."""
+    spec = OptimizerSpec.from_table(table.values, base)
+    numbers, fields["options"] = spec.split_options()
+    _fix(fields, numbers | table.pick(clip=float))
+    fields["groups"] += spec.groups
+
+
+def _read_schedule(table: ConfigTable, fields: dict[str, Any]) -> None:
+    """Add a recipe's schedule table to a curve's fields."""
+    numbers = table.pick(warmup_steps=float, decay_steps=float, end_factor=float)
+    options = {k: v for k, v in table.values.items() if k not in ("name", "floor", *numbers)}
+    if "floor" in table:
+        numbers["end_factor"] = table.require("floor", float)
+    _fix(fields, numbers)
+    fields["schedule_options"] = options
+    if fields["schedule"] == "linear_decay" and "end_factor" not in fields["space"]:
+        fields["fixed"].setdefault("end_factor", 0.0)
 
 
 def _read_space(table: ConfigTable) -> Space:

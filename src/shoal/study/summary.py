@@ -137,7 +137,7 @@ def noise_scales(spec: StudySpec, analysis: StudyAnalysis) -> dict[str, NoiseSca
     found: dict[str, NoiseScale] = {}
     for name, curve in spec.curves.items():
         reached = [s for s in analysis.main.winners_of(name) if s.steps]
-        if curve.optimizer != "sgd" or not reached:
+        if curve.stacked_kind != "sgd" or not reached:
             continue
         fit = analysis.main.fits.get(name)
         at = fit.b_crit.value if fit is not None and fit.b_crit.value > 0 else 1.0

@@ -22,6 +22,7 @@ SCHEDULE_PARAMETERS: Mapping[str, tuple[str, ...]] = {
     "constant": (),
     "linear_decay": ("decay_steps", "end_factor"),
     "cosine": ("decay_steps",),
+    "polynomial": ("decay_steps",),
 }
 """The parameters that each schedule requires."""
 

@@ -17,8 +17,8 @@ from torch import Tensor
 from torch.utils.data import Subset, TensorDataset, default_collate
 
 from shoal._support.tensors import byte_view
+from shoal._support.user_code import wrap_user_errors
 from shoal.data.randomness import SampleRandomness
-from shoal.workloads.user_errors import wrap_user_errors
 
 
 def stack_pairs(pairs: list[Any]) -> tuple[Tensor, Tensor]:

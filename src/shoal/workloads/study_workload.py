@@ -23,6 +23,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import default_collate
 
 from shoal._support.tensors import byte_view
+from shoal._support.user_code import wrap_user_errors
 from shoal.data.randomness import SampleRandomness
 from shoal.errors import UsageError
 from shoal.trials.space import cast_like
@@ -38,7 +39,6 @@ from shoal.workloads.batches import (
 from shoal.workloads.fingerprint import describe_code, versioned
 from shoal.workloads.metrics import MetricAccumulator, SetMetric, WeightedMean, is_torchmetric
 from shoal.workloads.study_ghost_norm import GhostBatchNorm
-from shoal.workloads.user_errors import wrap_user_errors
 
 Split: TypeAlias = tuple[Tensor, Tensor]
 """Inputs [n, ...] and targets [n, ...] of the same samples."""

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
+from shoal._support.user_code import relocate_reference
 from shoal.errors import UsageError
 from shoal.study.analysis.boundaries import SpaceProposal, recenter
 from shoal.study.analysis.results import StudyAnalysis
@@ -61,15 +61,15 @@ def as_toml(spec: StudySpec, folder: Path = Path()) -> str:
     facts = {
         k: v for k, v in spec.canonical().items() if k not in ("format", "workload_fingerprint")
     }
-    where, _, function = spec.workload.rpartition(":")
-    if where.endswith(".py") and spec.base is not None:
-        facts["workload"] = f"{os.path.relpath(spec.base / where, folder)}:{function}"
+    facts["workload"] = relocate_reference(spec.workload, spec.base, folder)
     curves = facts.pop("curves")
     assert isinstance(curves, Mapping)
     if not facts["workload_parameters"]:
         del facts["workload_parameters"]
     lines = [f"{key} = {_value(value)}" for key, value in facts.items()]
     for curve, entry in curves.items():
+        entry["optimizer"] = relocate_reference(entry["optimizer"], spec.base, folder)
+        entry.pop("optimizer_fingerprint", None)
         lines += ["", f"[curves.{curve}]"]
         lines += [f"{key} = {_value(value)}" for key, value in entry.items() if value]
     return "\n".join(lines) + "\n"

@@ -155,7 +155,7 @@ def _resolution(spec: StudySpec, steps: Mapping[tuple[str, int], int]) -> Iterat
 
 def _decays(spec: StudySpec) -> Iterator[str]:
     for name, curve in spec.curves.items():
-        if curve.schedule == "constant":
+        if "decay_steps" not in curve.defaults:
             continue
         seen: set[str] = set()
         for batch in spec.global_batches:
