@@ -1,9 +1,11 @@
 """Importing tables of steps and sweep logs."""
 
+import json
+
 import pytest
 
 from shoal.errors import UsageError
-from shoal.storage.user_results import import_results
+from shoal.storage.user_results import STEP_DOUBT, import_results
 from shoal.study.summary import parse_goal, summarize_archive
 
 TABLE = "curve,global_batch,steps\nsgd,8,900\nsgd,64,200\n"
@@ -14,7 +16,7 @@ HEADER = "global_batch,trial,step,"
 def load(tmp_path):
     def run(files, goal=None, **options):
         for name, text in files.items():
-            (tmp_path / name).parent.mkdir(exist_ok=True)
+            (tmp_path / name).parent.mkdir(exist_ok=True, parents=True)
             (tmp_path / name).write_text(text)
         source = tmp_path / next(iter(files)) if len(files) == 1 else tmp_path
         report = import_results(source, tmp_path / "out", **options)
@@ -86,3 +88,110 @@ def test_evaluations_file_reports_changes(load, text, note):
 def test_empty_batch_and_unknown_metric(load, batch, message):
     with pytest.raises(UsageError, match=message):
         load({"evaluations.csv": f"{HEADER}val/loss\n{batch},0,1,2\n"}, "val/los<1")
+
+
+def trainer_state(batch, losses):
+    history = [{"step": 5, "loss": 0.1, "learning_rate": 0.01}]
+    history += [{"step": 10 * i, "eval_loss": loss} for i, loss in enumerate(losses, start=1)]
+    return json.dumps({"log_history": history, "train_batch_size": batch})
+
+
+def test_trainer_states_use_each_runs_newest_checkpoint(load):
+    files = {
+        "a/checkpoint-9/trainer_state.json": trainer_state(8, [2]),
+        "a/checkpoint-30/trainer_state.json": trainer_state(8, [2, 2, 0.5]),
+        "b/trainer_state.json": trainer_state(16, [2, 0.5]),
+    }
+    rows, notes = load(files, "val/loss<1")
+    assert [(r.global_batch, r.steps, r.lr) for r in rows] == [(8, 30, 0.01), (16, 20, 0.01)]
+    assert "accumulation" in notes and STEP_DOUBT not in notes
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [("{", "not JSON"), ("[" * 10**5, "not JSON"), ('{"log_history": [1]}', r"log_history\[0\]")],
+    ids=["cut", "deep", "entry"],
+)
+def test_invalid_trainer_state(load, text, message):
+    with pytest.raises(UsageError, match=f"trainer_state.json.*{message}"):
+        load({"a/trainer_state.json": text, "a/other": ""})
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("store", ["file:{}/mlruns", "sqlite:///{}/mlflow.db"])
+def test_mlflow(load, tmp_path, monkeypatch, store):
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
+    monkeypatch.chdir(tmp_path)
+    client = pytest.importorskip("mlflow").MlflowClient(store.format(tmp_path))
+    experiment = client.create_experiment("sweep")
+    for accumulation in (1, 2, 4):
+        run = client.create_run(experiment, run_name="same").info.run_id
+        settings = {"per_device_train_batch_size": 8, "gradient_accumulation_steps": accumulation}
+        for key, value in (settings | {"lr": 0.1, "eval_strategy": "steps"}).items():
+            client.log_param(run, key, value)
+        for step in (10, 20, 30):
+            client.log_metric(run, "val/loss", 25 / step / accumulation, step=step)
+    client.delete_run(run)
+    rows, _ = load({}, "val/loss<1")
+    assert [(r.global_batch, r.steps, r.lr) for r in rows] == [(8, 30, 0.1), (16, 20, 0.1)]
+
+
+def test_table_of_runs_and_text_settings(load, tmp_path):
+    files = {f"{run}/metrics.csv": "step,val_loss\n10,2\n20,.5\n" for run in "abc"}
+    files["a/hparams.yaml"] = (
+        "train_dir: /x\nval_split: .1\nmomentum: null\nlr: auto\nbatch_size: 1\n"
+    )
+    files["runs.csv"] = "Run;Batch Size;step_scale\na;8;\nb;16;0.5\nd;32;\n"
+    rows, notes = load(files, "val/loss<1", runs=tmp_path / "runs.csv")
+    assert [(r.global_batch, r.steps) for r in rows] == [(8, 20), (16, 10)]
+    assert all(text in notes for text in ("skipped run c", "run d, which is not", "lr 'auto'"))
+
+
+@pytest.mark.parametrize(
+    ("table", "message"),
+    [("a,8\na,16", "line 3.*twice"), ("a,8.5", "line 2: global_batch"), ("z,8", "which are a")],
+)
+def test_invalid_table_of_runs(load, tmp_path, table, message):
+    files = {"a/metrics.csv": "step,val_loss\n10,2\n", "runs.csv": f"run,global_batch\n{table}\n"}
+    with pytest.raises(UsageError, match=message):
+        load(files, runs=tmp_path / "runs.csv")
+
+
+def test_dropped_columns_and_unmatched_runs(load):
+    text = "run,step,val_loss,val_note,eval_mode\nbs8,10,.5,1,a\nbs8,20,.4,x,a\ntest,10,.5,,\n"
+    options = {"run_pattern": r"bs(?P<global_batch>\d+)"}
+    with pytest.raises(UsageError, match=r"line 3.*--drop-column"):
+        load({"t.csv": text}, **options)
+    (row,), notes = load({"t.csv": text}, "val/loss<1", drop=["*_note"], **options)
+    assert row.steps == 10 and "skipped run test" in notes and "columns eval_mode" in notes
+
+
+@pytest.mark.parametrize(
+    ("column", "options", "steps"),
+    [("step", {}, 2), ("step", {"step_scale": 50}, 100), ("epoch", {"epoch_samples": 100}, 39)],
+)
+def test_steps_that_count_log_calls_or_epochs(load, tmp_path, column, options, steps):
+    text = f"batch_size,{column},val_loss\n8,0,3\n8,1,2\n8,2,.5\n"
+    (row,), notes = load({"t.csv": text}, "val/loss<1", **options)
+    warnings = summarize_archive(tmp_path / "out", goals=[parse_goal("val/loss<1")]).warnings
+    assert row.steps == steps
+    assert (STEP_DOUBT in notes) == ("log calls" in str(warnings)) == (not options)
+
+
+@pytest.mark.parametrize(
+    ("rows", "message"),
+    [
+        ("8,9," + "x" * 140_000, "line 2: a cell has more"),
+        ('8,9,\n8,9,"a\n16,5,\n', "line 3: a quotation mark"),
+        ('8,9,"a\n' + "16,5,\n" * 30_000, "line 2: a quotation mark"),
+        ("8," + "9" * 5000 + ",", "line 2: steps"),
+        ("," * 2**24 + "1", "line 2: has more"),
+    ],
+    ids=["cell", "quote", "long quote", "number", "line"],
+)
+def test_malformed_csv_names_the_line(load, rows, message):
+    with pytest.raises(UsageError, match=message) as error:
+        load({"t.csv": f"global_batch,steps,note\n{rows}"})
+    assert len(str(error.value)) < 400

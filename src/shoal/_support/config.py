@@ -132,6 +132,8 @@ def check_type(value: object, kind: type[T], name: str) -> T:
     accepted = (int, float) if kind is float else Mapping if kind is dict else kind
     if not isinstance(value, accepted) or (isinstance(value, bool) and kind in (int, float)):
         raise UsageError(f"{name} must be {_TYPE_NAMES[kind]}, got {reprlib.repr(value)}.")
+    if kind in (int, float) and isinstance(value, int) and value.bit_length() > 1023:
+        raise UsageError(f"{name} is too large, got {reprlib.repr(value)}. Use a smaller number.")
     return cast(T, value)
 
 

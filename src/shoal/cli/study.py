@@ -292,7 +292,7 @@ def import_(
         Path,
         typer.Argument(
             metavar="ARCHIVE",
-            help="A CSV file, a directory of logs or CSV files, or an unpacked archive.",
+            help="A CSV file, a directory of logs, an MLflow database or an unpacked archive.",
         ),
     ],
     out: Annotated[Path, typer.Argument(metavar="DIR", help="Output directory for the tables.")],
@@ -308,13 +308,36 @@ def import_(
         str | None,
         typer.Option(metavar="REGEX", help="Read columns from run names with named groups."),
     ] = None,
+    runs: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="A CSV file with each run's global_batch, lr and so on."),
+    ] = None,
+    drop_column: Annotated[
+        list[str] | None,
+        typer.Option(metavar="PATTERN", help="Ignore the matching columns. Repeatable."),
+    ] = None,
+    step_scale: Annotated[
+        float | None, typer.Option(metavar="FACTOR", help="Optimizer steps per logged step.")
+    ] = None,
+    epoch_samples: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="The logs count epochs of N training samples."),
+    ] = None,
 ) -> None:
     """Import a table of steps, sweep logs or an archive, and list what was skipped or renamed."""
     with one_line("import"):
         from shoal.storage.user_results import import_results
 
         report = import_results(
-            archive, out, columns=columns or (), run_pattern=run_pattern, processes=processes
+            archive,
+            out,
+            columns=columns or (),
+            run_pattern=run_pattern,
+            processes=processes,
+            runs=runs,
+            drop=drop_column or (),
+            step_scale=step_scale,
+            epoch_samples=epoch_samples,
         )
         problems = [{"path": p.path, "reason": p.reason} for p in report.problems]
         if as_json:

@@ -18,6 +18,7 @@ from shoal.errors import UsageError
 _BYTE_ORDER_MARKS = {b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16", b"\xef\xbb\xbf": "utf-8-sig"}
 _SEPARATORS = ",;\t|"
 _MAX_TITLE_LINES = 20
+_MAX_LINE_CHARACTERS = 2**24
 _METRIC = re.compile(r"(train|val|test|eval)(?:ing|id|idation)?[/_.-](.+)")
 
 
@@ -75,7 +76,10 @@ def detect_format(path: Path, needed: Sequence[str], known: Sequence[str] = ()) 
     header, separator, title_lines = "", ",", 0
     for number, line in enumerate(islice(_lines(path, encoding), _MAX_TITLE_LINES)):
         for candidate in _SEPARATORS:
-            cells = [cell.strip() for cell in next(csv.reader([line], delimiter=candidate), [])]
+            try:
+                cells = [cell.strip() for cell in next(csv.reader([line], delimiter=candidate), [])]
+            except csv.Error:  # A long cell, which read_rows reports if this is the separator
+                continue
             cells = [fold_name(cell) if fold_name(cell) in names else cell for cell in cells]
             if len(names.intersection(cells)) > len(names.intersection(best)) or not best:
                 best, header, separator, title_lines = cells, line, candidate, number
@@ -99,14 +103,9 @@ def read_rows(path: Path, form: CsvFormat) -> Iterator[tuple[int, list[str]]]:
     """Yield the line number and stripped cells of each non-empty data row.
 
     Raises:
-        UsageError: A line cannot be decoded or has too many cells.
+        UsageError: A line cannot be decoded, or has too many cells, a huge one or an open quote.
     """
-    reader = csv.reader(
-        islice(_lines(path, form.encoding), form.title_lines, None), delimiter=form.separator
-    )
-    next(reader, None)
-    for row in reader:
-        number = reader.line_num + form.title_lines
+    for number, row in islice(_parse_records(path, form), 1, None):
         cells = [cell.strip() for cell in row]
         if not any(cells):
             continue
@@ -115,6 +114,34 @@ def read_rows(path: Path, form: CsvFormat) -> Iterator[tuple[int, list[str]]]:
                 f"{path}, line {number}: found {len(cells)} cells for {len(form.columns)} columns."
             )
         yield number, cells[: len(form.columns)]
+
+
+def _parse_records(path: Path, form: CsvFormat) -> Iterator[tuple[int, list[str]]]:
+    is_exhausted = False
+
+    def read_lines() -> Iterator[str]:
+        nonlocal is_exhausted
+        yield from islice(_lines(path, form.encoding), form.title_lines, None)
+        is_exhausted = True
+
+    def explain(problem: str) -> UsageError:
+        if reader.line_num + form.title_lines > last + 1:
+            problem = "a quotation mark is not closed. Close or remove it"
+        return UsageError(f"{path}, line {last + 1}: {problem}.")
+
+    reader = csv.reader(read_lines(), delimiter=form.separator)
+    last = form.title_lines
+    try:
+        for row in reader:
+            # The reader looks past the last line only for the end of a quoted cell. A single such
+            # line is a truncated file, which the callers handle.
+            if is_exhausted and reader.line_num + form.title_lines > last + 1:
+                raise explain("")
+            last = reader.line_num + form.title_lines
+            yield last, row
+    except csv.Error:
+        limit = csv.field_size_limit()
+        raise explain(f"a cell has more than {limit:,} characters. Shorten or remove it") from None
 
 
 def write_plain(path: Path, form: CsvFormat, target: Path) -> bool:
@@ -144,7 +171,13 @@ def _lines(path: Path, encoding: str) -> Iterator[str]:
     number = 0
     try:
         with path.open(encoding=encoding, newline="") as file:
-            for number, line in enumerate(file, start=1):  # noqa: B007
+            while line := file.readline(_MAX_LINE_CHARACTERS + 1):
+                number += 1
+                if len(line) > _MAX_LINE_CHARACTERS:
+                    raise UsageError(
+                        f"{path}, line {number}: has more than {_MAX_LINE_CHARACTERS:,} characters. "
+                        "Shorten it, or pass a CSV file."
+                    )
                 yield line
     except UnicodeError:
         raise UsageError(f"{path}: is not UTF-8 (after line {number}). Save it as UTF-8.") from None

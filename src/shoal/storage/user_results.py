@@ -5,9 +5,12 @@ from __future__ import annotations
 import csv
 import math
 import re
+import reprlib
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
+from itertools import pairwise
 from pathlib import Path
 from statistics import geometric_mean
 from typing import Any
@@ -15,16 +18,25 @@ from typing import Any
 from shoal.errors import UsageError
 from shoal.storage.archive import ImportReport, import_archive
 from shoal.storage.archive_layout import ImportProblem
-from shoal.storage.csv_rows import detect_format, fold_name, is_total_row, name_metrics, read_rows
+from shoal.storage.csv_rows import detect_format, fold_name, name_metrics
 from shoal.storage.plain_csv import import_csv
+from shoal.storage.run_logs import EVENTS, Row, RunLog, is_database, read_runs, read_table
 from shoal.trials.records import TABLE_GOAL
 
-Row = tuple[str, dict[str, str]]
-"""A row's location, for messages, and its cells."""
+STEP_DOUBT = (
+    "the steps may count log calls or epochs rather than optimizer steps. If so, import again with "
+    "--step-scale or --epoch-samples; if not, --step-scale 1 removes this warning"
+)
 
 # In order of preference. W&B's own step counts calls to log(), so a trainer's step comes first.
 _ALIASES = {
-    "global_batch": ("global_batch", "global_batch_size", "batch_size", "batch"),
+    "global_batch": (
+        "global_batch",
+        "global_batch_size",
+        "batch_size",
+        "batch",
+        "train_batch_size",
+    ),
     "step": ("trainer/global_step", "train/global_step", "global_step", "step", "_step"),
     "steps": ("steps",),
     "trial": ("trial", "run_id", "run", "name"),
@@ -33,9 +45,11 @@ _ALIASES = {
     "repeat": ("repeat",),
     "lr": ("lr", "learning_rate", "p_lr"),
     "momentum": ("momentum", "p_momentum"),
+    "step_scale": ("step_scale",),
 }
 _KNOWN = [name for names in _ALIASES.values() for name in names]
-_EVENTS = "*.tfevents.*"
+_EMPTY = ("", "null", "none", "~", "n/a")
+_NUMBER_LIKE = re.compile(r"(?i)[-+\u2212]?([\d.,'\s]*\d[.,]?(e[-+]?\d+)?\s?%?|nan|inf(inity)?)")
 
 
 def import_results(
@@ -45,37 +59,76 @@ def import_results(
     columns: Sequence[str] = (),
     run_pattern: str | None = None,
     processes: int = 2,
+    runs: Path | None = None,
+    drop: Sequence[str] = (),
+    step_scale: float | None = None,
+    epoch_samples: int | None = None,
 ) -> ImportReport:
     """Import an archive, CSV files or sweep logs into ``out/tables``.
 
     Args:
         columns: ``NAME=THEIRS`` reads the column or hyperparameter THEIRS as NAME.
         run_pattern: A regular expression whose named groups read columns from a run's name.
+        runs: A CSV file with a row per run, whose settings override those in the logs.
+        drop: Shell-style patterns of the columns to ignore.
+        step_scale: Optimizer steps per logged step.
+        epoch_samples: The size of the training set, if the logged steps count epochs.
     """
     mapping = _parse_mapping(columns)
+    if step_scale is not None and epoch_samples is not None:
+        raise UsageError("--step-scale and --epoch-samples both convert the steps. Pass one.")
+    for option, value in (("--step-scale", step_scale), ("--epoch-samples", epoch_samples)):
+        if value is not None and not 1e-9 <= value <= 1e15:
+            raise UsageError(f"{option} must be between 1e-9 and 1e15, got {value}.")
+    is_converted = bool(mapping or run_pattern or runs or drop or step_scale or epoch_samples)
     if (source / "evaluations.csv").is_file():
         source /= "evaluations.csv"
     notes: list[str] = []
-    if source.is_file() and not source.match(_EVENTS):
+    known = [*_KNOWN, *mapping.values()]
+    is_log = source.match(EVENTS) or source.name == "trainer_state.json"
+    if source.is_file() and not is_log and not is_database(source):
         header = detect_format(source, (), ("metric", "value")).columns
         is_ours = source.name == "evaluations.csv" or {"metric", "value"} <= set(header)
-        if is_ours and not (mapping or run_pattern):
+        if is_ours and not is_converted:
             return import_csv(source, out)
         if source.with_name("trials.csv").exists():
             notes.append("ignored trials.csv, which goes with an unmapped evaluations.csv")
-        rows = list(_read_csv(source, mapping, notes))
-    elif not any(source.rglob("measurements.csv")) and (runs := _find_runs(source)):
-        rows = [row for run in runs for row in _read_run(run, source, mapping, notes)]
-    elif mapping or run_pattern:
-        raise UsageError(f"{source} is not a CSV file and has no metrics.csv or TensorBoard logs.")
+        rows = list(read_table(source, known, notes))
+    elif not any(source.rglob("measurements.csv")) and (logs := read_runs(source, known, notes)):
+        rows = [row for log in logs for row in _merge_settings(log, mapping, notes)]
+    elif is_converted or source.is_file():
+        raise UsageError(
+            f"{source} is not a CSV file and has no metrics.csv, trainer_state.json, MLflow runs or "
+            "TensorBoard logs."
+        )
     else:
         return import_archive(source, out, processes=processes)
     if not rows:
         raise UsageError(f"{source} has no rows of data.")
+    _drop_cells(rows, drop)
     if run_pattern:
-        _apply_pattern(rows, run_pattern, mapping)
-    rows, is_table = _rename_columns(rows, mapping, notes)
-    trials, evaluations = (_convert_table if is_table else _convert_logs)(rows, notes)
+        rows = _apply_pattern(rows, run_pattern, mapping, notes)
+    given = {} if runs is None else _read_run_settings(runs, rows, mapping, notes)
+    if (
+        epoch_samples
+        and "step" not in mapping
+        and any("epoch" in map(fold_name, c) for _, c in rows)
+    ):
+        mapping["step"] = "epoch"
+    rows, chosen = _rename_columns(rows, mapping, given, notes)
+    if "steps" in chosen:
+        _convert_steps(rows, "steps", step_scale, epoch_samples, notes)
+        trials, evaluations = _convert_table(rows, notes)
+    else:
+        rows = _skip_runs_without_batch(rows, notes)
+        is_scaled = _convert_steps(rows, "step", step_scale, epoch_samples, notes)
+        trials, evaluations = _convert_logs(rows, notes)
+        if not trials:
+            raise UsageError(f"{source} has no run with both a batch size and a metric.")
+        if not is_scaled and _may_count_calls(chosen["step"], evaluations):
+            notes.append(STEP_DOUBT)
+        if len(evaluations) == len(trials):
+            notes.append("each run has one row, but advice needs the history of the goal's metric")
     if any(trial.get("p_lr") == 0 for trial in trials):
         raise UsageError(f"{source} has a trial with lr 0. Correct or remove it.")
     with tempfile.TemporaryDirectory() as scratch:
@@ -101,86 +154,128 @@ def _parse_mapping(columns: Sequence[str]) -> dict[str, str]:
     return mapping
 
 
-def _read_csv(path: Path, mapping: Mapping[str, str], notes: list[str]) -> Iterator[Row]:
-    form = detect_format(path, (), [*_KNOWN, *mapping.values()])
-    names = [name or f"column {i}" for i, name in enumerate(form.columns, start=1)]
-    if len(set(names)) < len(names):
-        raise UsageError(f"{path}: the header repeats {max(names, key=names.count)!r}. Rename one.")
-    if form.title_lines:
-        notes.append(f"skipped {form.title_lines} lines above the header")
-    for number, cells in read_rows(path, form):
-        if is_total_row(cells):
-            notes.append(f"skipped the summary row in line {number}")
-            continue
-        # A W&B chart export has a column "RUN - METRIC" for each run.
-        runs: dict[str, dict[str, str]] = defaultdict(dict)
-        for name, cell in zip(names, cells, strict=False):
-            run, _, metric = name.rpartition(" - ")
-            if name.endswith(("__MIN", "__MAX")):
-                notes.append("left out the __MIN and __MAX columns")
-            elif cell:
-                runs[run][metric] = cell
-        shared = runs.pop("", {})
-        for own in [values | {"trial": run} for run, values in runs.items()] or [{}]:
-            yield f"{path}, line {number}", shared | own
+def _merge_settings(log: RunLog, mapping: Mapping[str, str], notes: list[str]) -> list[Row]:
+    """Add a run's name and usable settings to its rows. A setting is never a metric or a step."""
+    if not log.rows:
+        notes.append(f"skipped {log.name}, which has no scalars")
+    mapped = set(map(fold_name, mapping.values()))
+    excluded = {*name_metrics(list(log.settings)).values(), *_ALIASES["step"], "steps", "epoch"}
+    settings = {
+        k: v for k, v in log.settings.items() if k not in excluded or fold_name(k) in mapped
+    }
+    if "train_batch_size" in log.settings:
+        settings["train_batch_size"] = log.settings["train_batch_size"]
+    elif (size := settings.get("per_device_train_batch_size", "")).isdecimal():
+        steps = settings.get("gradient_accumulation_steps", "1")
+        settings["train_batch_size"] = (
+            f"{float(size) * float(steps if steps.isdecimal() else 1):.0f}"
+        )
+        notes.append(
+            "the batch is per_device_train_batch_size times gradient_accumulation_steps. If the "
+            "runs used several devices, give each run's global_batch with --runs"
+        )
+    return [(where, cells | settings | {"trial": log.name}) for where, cells in log.rows]
 
 
-def _find_runs(source: Path) -> list[Path]:
-    if source.is_file():
-        raise UsageError(f"{source} holds one run. Pass the directory that contains all runs.")
-    return sorted({path.parent for name in ("metrics.csv", _EVENTS) for path in source.rglob(name)})
+def _drop_cells(rows: Sequence[Row], patterns: Sequence[str]) -> None:
+    """Remove the columns that match a pattern, and cells that stand for no value."""
+    names = list({name: 0 for _, cells in rows for name in cells})
+    dropped: set[str] = set()
+    for pattern in patterns:
+        found = {n for n in names if n == pattern or fnmatchcase(fold_name(n), fold_name(pattern))}
+        if not found:
+            raise UsageError(f"--drop-column {pattern}: no such column. {_list_columns(names)}")
+        dropped |= found
+    labels = {*_ALIASES["trial"], *_ALIASES["curve"], "study"}
+    for _, cells in rows:
+        for name, cell in list(cells.items()):
+            if name in dropped or (cell.lower() in _EMPTY and name not in labels):
+                del cells[name]
 
 
-def _read_run(run: Path, root: Path, mapping: Mapping[str, str], notes: list[str]) -> list[Row]:
-    settings = {"trial": str(run.relative_to(root))}
-    if (path := run / "hparams.yaml").is_file():
-        text = path.read_text(encoding="utf-8", errors="replace")
-        settings |= dict(re.findall(r"(?m)^([\w./-]+): +['\"]?(.+?)['\"]?$", text))
-    if (run / "metrics.csv").is_file():
-        rows = list(_read_csv(run / "metrics.csv", mapping, notes))
-    else:
-        rows = list(_read_events(run))
-    if not rows:
-        notes.append(f"skipped {run}, which has no scalars")
-    return [(where, cells | settings) for where, cells in rows]
+def _list_columns(names: Sequence[str]) -> str:
+    shown = ", ".join(name[:60] for name in names[:60])
+    return f"The columns with values are {shown}{', ...' * (len(names) > 60)}."
 
 
-def _read_events(run: Path) -> Iterator[Row]:
-    try:
-        from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
-        from tensorboard.util.tensor_util import make_ndarray
-    except ImportError:
-        raise UsageError("Reading event files needs `pip install tensorboard`.") from None
-    for path in sorted(run.glob(_EVENTS)):
-        events: Any = EventFileLoader(str(path)).Load()
-        for event in events:
-            for value in event.summary.value:
-                array = make_ndarray(value.tensor)
-                if array.ndim == 0 and array.dtype.kind in "fiu":
-                    yield str(path), {"step": str(event.step), value.tag: str(array)}
+def _list_run_names(cells: Mapping[str, str], mapping: Mapping[str, str]) -> list[str]:
+    names = [fold_name(mapping["trial"])] if "trial" in mapping else _ALIASES["trial"]
+    return [cells[name] for name in names if name in cells]
 
 
-def _apply_pattern(rows: Sequence[Row], pattern: str, mapping: Mapping[str, str]) -> None:
+def _apply_pattern(
+    rows: Sequence[Row], pattern: str, mapping: Mapping[str, str], notes: list[str]
+) -> list[Row]:
+    """Add the pattern's groups to the rows, and skip the runs that it does not match."""
     try:
         compiled = re.compile(pattern)
     except re.error as error:
         raise UsageError(f"--run-pattern is not a regular expression: {error}.") from None
-    names = [fold_name(mapping["trial"])] if "trial" in mapping else _ALIASES["trial"]
+    kept: list[Row] = []
+    unmatched: dict[str, str] = {}
     for where, cells in rows:
-        given = [cells[name] for name in names if name in cells]
+        given = _list_run_names(cells, mapping)
         match = next(filter(None, map(compiled.search, given)), None)
         if given and match is None:
-            raise UsageError(f"{where}: --run-pattern does not match the run {given[-1]!r}.")
+            unmatched.setdefault(given[-1], where)
+            continue
         cells.update({k: v for k, v in match.groupdict().items() if v} if match else {})
+        kept.append((where, cells))
+    for run, where in unmatched.items():
+        if not any(_list_run_names(cells, mapping) for _, cells in kept):
+            raise UsageError(f"{where}: --run-pattern does not match the run {run!r}.")
+        notes.append(f"skipped run {run}, which --run-pattern does not match")
+    return kept
+
+
+def _read_run_settings(
+    path: Path, rows: Sequence[Row], mapping: Mapping[str, str], notes: list[str]
+) -> dict[str, dict[str, str]]:
+    """Read the table of ``--runs``, and return each run's settings under shoal's names."""
+    if not path.is_file():
+        raise UsageError(f"--runs {path}: no such file.")
+    logged = {name: 0 for _, cells in rows for name in _list_run_names(cells, mapping)}
+    found: dict[str, dict[str, str]] = {}
+    for where, cells in read_table(path, _KNOWN, notes):
+        settings = {
+            name: cells[alias]
+            for name, aliases in _ALIASES.items()
+            for alias in reversed(aliases)
+            if alias in cells and name not in ("step", "steps", "trial")
+        }
+        names = _list_run_names(cells, {})
+        if not names or not settings:
+            raise UsageError(
+                f"{where}: expected a run and a setting, in columns such as run and global_batch."
+            )
+        if unused := [name for name in cells if name not in _KNOWN]:
+            notes.append(f"left out the columns {', '.join(unused)} of {path}")
+        if (name := next((n for n in names if n in logged), None)) is None:
+            notes.append(f"{where} names the run {names[-1]}, which is not in the logs")
+            continue
+        if found.setdefault(name, settings) != settings:
+            raise UsageError(f"{where}: the run {name!r} is listed twice. Remove one row.")
+        for key in settings.keys() & {"global_batch", "repeat"}:
+            _parse_count((where, settings), key, int(key == "global_batch"))
+        for key in settings.keys() & {"lr", "momentum", "step_scale"}:
+            _parse_number((where, settings), key)
+    if not found:
+        raise UsageError(
+            f"{path} names none of the runs, which are {', '.join(list(logged)[:20])}."
+        )
+    return found
 
 
 def _rename_columns(
-    rows: Sequence[Row], mapping: Mapping[str, str], notes: list[str]
-) -> tuple[list[Row], bool]:
-    """Return the rows under shoal's column names, and whether they are a table of steps."""
+    rows: Sequence[Row],
+    mapping: Mapping[str, str],
+    settings: Mapping[str, Mapping[str, str]],
+    notes: list[str],
+) -> tuple[list[Row], dict[str, str]]:
+    """Return the rows under shoal's column names with their runs' ``settings``, and those names."""
     given = list({name: 0 for _, cells in rows for name in cells})
     unused = {fold_name(name): name for name in given}
-    known = f"The columns with values are {', '.join(given)}."
+    known = _list_columns(given)
     chosen: dict[str, str] = {}
     for name, theirs in mapping.items():
         if fold_name(theirs) not in unused:
@@ -192,20 +287,85 @@ def _rename_columns(
     is_table = "steps" in mapping or ("steps" in chosen and "step" not in chosen)
     for name in ("step", "trial", "repeat") if is_table else ("steps",):
         chosen.pop(name, None)
-    for name in ("global_batch", "steps" if is_table else "step"):
-        if name not in chosen:
-            raise UsageError(
-                f"Found no {name}. {known} Pass --column {name}=THEIRS. To read settings from run "
-                r"names, pass a pattern such as --run-pattern 'bs(?P<global_batch>\d+)'."
-            )
+    if "global_batch" not in chosen and not any("global_batch" in s for s in settings.values()):
+        names = list({n: 0 for _, cells in rows for n in _list_run_names(cells, mapping)})
+        raise UsageError(
+            f"Found no global_batch. {known} Pass --column global_batch=THEIRS, a pattern for the "
+            r"run names such as --run-pattern 'bs(?P<global_batch>\d+)', or --runs FILE with the "
+            f"columns run and global_batch. The runs are {', '.join(names[:20]) or 'not named'}."
+        )
     if not is_table:
-        chosen = name_metrics(list(unused.values())) | chosen
+        if "step" not in chosen:
+            raise UsageError(
+                f"Found no step. {known} Pass --column step=THEIRS, or --epoch-samples N to count "
+                "by a column named epoch."
+            )
+        metrics = {
+            name: theirs
+            for name, theirs in name_metrics(list(unused.values())).items()
+            if any(_NUMBER_LIKE.fullmatch(cells.get(theirs, "")) for _, cells in rows)
+        }
+        chosen = metrics | chosen
         if not set(chosen) - set(_ALIASES):
             raise UsageError(f"Found no metric. {known} Pass --column val/loss=THEIRS.")
     notes += [f"read {theirs} as {name}" for name, theirs in chosen.items() if theirs != name]
     if left_out := [name for name in given if name not in chosen.values()]:
         notes.append(f"left out the columns {', '.join(left_out)}")
-    return [(w, {n: c[t] for n, t in chosen.items() if t in c}) for w, c in rows], is_table
+    renamed: list[Row] = []
+    for where, cells in rows:
+        own = {name: cells[theirs] for name, theirs in chosen.items() if theirs in cells}
+        for name in ("lr", "momentum") if is_table else ("lr", "momentum", "global_batch"):
+            if name in own and not _NUMBER_LIKE.match(own[name]):
+                notes.append(f"ignored the {name} {own.pop(name)[:60]!r}, which is not a number")
+        for run in _list_run_names(cells, mapping):
+            own |= settings.get(run, {})
+        renamed.append((where, own))
+    return renamed, chosen
+
+
+def _skip_runs_without_batch(rows: Sequence[Row], notes: list[str]) -> list[Row]:
+    sized = {cells.get("trial") for _, cells in rows if "global_batch" in cells}
+    if not sized:
+        raise UsageError(
+            "No run has a numeric batch size. Give each run's global_batch with --runs."
+        )
+    sized.add(None)  # A row without a run is refused later, with its line.
+    skipped = {cells["trial"]: 0 for _, cells in rows if cells.get("trial") not in sized}
+    notes += [f"skipped run {run}, which has no batch size; add it with --runs" for run in skipped]
+    return [row for row in rows if row[1].get("trial") not in skipped]
+
+
+def _convert_steps(
+    rows: Sequence[Row], name: str, scale: float | None, epoch_samples: int | None, notes: list[str]
+) -> bool:
+    """Convert the column ``name`` to optimizer steps in place. Return whether its unit was given."""
+    counted = [row for row in rows if name in row[1] and len(row[1]) > 1]
+    offset = 0
+    if epoch_samples:
+        epochs = {_parse_number(row, name) for row in counted}
+        if offset := int(0 in epochs and all(epoch.is_integer() for epoch in epochs)):
+            notes.append("the epochs count from 0, so epoch 0 is read as the end of the first")
+    is_given = False
+    for row in counted:
+        if epoch_samples:
+            factor = -(-epoch_samples // _parse_count(row, "global_batch"))
+        elif (
+            factor := _parse_number(row, "step_scale") if "step_scale" in row[1] else scale
+        ) is None:
+            continue
+        steps = (_parse_number(row, name) + offset) * factor
+        row[1][name] = str(round(steps)) if math.isfinite(steps) else str(steps)
+        is_given = True
+    return is_given
+
+
+def _may_count_calls(column: str, evaluations: Sequence[Mapping[str, Any]]) -> bool:
+    """W&B's own step counts log calls, and few runs are evaluated after every optimizer step."""
+    if "global_step" in column:
+        return False
+    steps = [e["step"] for e in evaluations if any(key.startswith(("val/", "test/")) for key in e)]
+    gaps = [after - before for before, after in pairwise(steps or [e["step"] for e in evaluations])]
+    return column == "_step" or 2 * sum(0 < gap <= 2 for gap in gaps) > len(gaps)
 
 
 def _parse_count(row: Row, name: str, least: int = 1) -> int:
@@ -213,7 +373,7 @@ def _parse_count(row: Row, name: str, least: int = 1) -> int:
     # "1.000" is refused because it may mean a thousand.
     if not re.fullmatch(r"\d{1,15}(\.00?)?", text) or float(text) < least:
         raise UsageError(
-            f"{row[0]}: {name} is {text!r}. Write a whole number of at least {least}, without "
+            f"{row[0]}: {name} is {reprlib.repr(text)}. Write a whole number of at least {least}, without "
             "separators, or remove the row."
         )
     return int(float(text))
@@ -224,9 +384,11 @@ def _parse_number(row: Row, name: str) -> float:
         value = float(row[1][name])
     except ValueError:
         raise UsageError(
-            f"{row[0]}: {name} is {row[1][name]!r}. Write a number with a decimal point."
+            f"{row[0]}: {name} is {reprlib.repr(row[1][name])}. Write a number with a decimal "
+            "point, or ignore the column with --drop-column."
         ) from None
-    if (name == "lr" and not 0 <= value < math.inf) or (name == "momentum" and not 0 <= value < 1):
+    limits = {"lr": math.inf, "momentum": 1, "step_scale": 1e15}
+    if (name in limits and not 0 <= value < limits[name]) or (name == "step_scale" and not value):
         raise UsageError(f"{row[0]}: {name} cannot be {value:g}.")
     return value
 
