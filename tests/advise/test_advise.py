@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from shoal.advise.advice import advise_workers
+from shoal.advise.advice import advise_workers, format_options
 from shoal.advise.recipe import format_recipe
 from shoal.advise.step_time import StepTime, summarize_steps
 from shoal.advise.steps import StepsPredictor, explain_unusable_curve, select_curve
@@ -213,3 +213,90 @@ def test_recipe_translates_betas_and_schedules(spec, analysis, tmp_path):
     assert settings["optimizer"]["betas"] == [0.5, 0.999]
     assert settings["schedule"]["total_samples"] == 202 * 1024
     assert train_recipe("r.toml") < 0.01
+
+
+def make_table(steps):
+    return "global_batch,steps\n" + "".join(f"{b},{round(s)}\n" for b, s in steps)
+
+
+CURVE = [(2**i, 500 * (1 + 128 / 2**i)) for i in range(4, 10)]
+
+
+def test_steps_that_rise_again_limit_the_advice(tmp_path, capsys, advise):
+    import_table(tmp_path, make_table([*CURVE, (1024, 1100)]))
+    advice = advise(tmp_path, *TIMING)
+    assert advice["fastest_workers"] == 32 and advice["workers"] == 8
+    assert main(["advise", str(tmp_path), "--no-report", *TIMING]) == 0
+    assert re.match("Warning: .*rise again.*1,100 at 1,024", capsys.readouterr().out.split("\n")[1])
+
+
+def test_poor_fit_widens_the_intervals_and_ends_extrapolation(tmp_path, advise):
+    steps = [(b, s * (1.25 if b == 64 else 1) + repeat) for b, s in CURVE for repeat in range(5)]
+    advice = advise(import_table(tmp_path, make_table(steps)), *TIMING)
+    (option,) = (o for o in advice["options"] if o["global_batch"] == 64)
+    assert option["steps"][2] >= 1875 and advice["fastest_workers"] == 32
+    assert "fits poorly" in advice["warnings"][0]
+
+
+def test_wide_interval_is_in_the_headline(tmp_path, advise):
+    advice = advise(
+        import_table(tmp_path, make_table([(16, 5000), (64, 1100), (1024, 600)])), *TIMING
+    )
+    assert advice["headline"].startswith("Uncertain") and "too wide" in advice["warnings"][-1]
+
+
+def test_unconverged_tuning_names_the_trials_to_run(analysis):
+    settings = replace(analysis.settings, grid=(0, 1))
+    study = replace(analysis, settings=settings, still_falls=(("imported", 64),))
+    (warning,) = select_curve(study).warnings
+    assert "batch 64" in warning and "budget.trials to 2" in warning
+    assert not select_curve(analysis).warnings
+
+
+def test_uneven_sweep_uses_every_run_and_stores_the_goal(tmp_path, advise):
+    rows = [
+        f"b{b}k{k},{b},{0.004 * 2**k},{t},{2 * 0.5 ** (t / s / (1 + k * k))}\n"
+        for b, s in CURVE
+        for k in ((0,) if b == 512 else (-1, 0, 1))
+        for t in range(100, 5000, 100)
+    ]
+    import_table(tmp_path, "run,batch_size,lr,step,val_loss\n" + "".join(rows))
+    advice = advise(tmp_path, *TIMING, "--goal", "val/loss<1")
+    assert advice["options"][0]["settings"]["lr"] == pytest.approx(0.004)
+    assert "batch 512 has 1 of up to 3" in advice["warnings"][0]
+    assert Measured(tmp_path).advice.goal == "val/loss<1.0"
+    assert "histories" in advise(tmp_path, *TIMING, "--goal", "val/loss<3", code=3)
+
+
+@pytest.mark.parametrize("seconds", ["1e308", "1e-323"])
+def test_absurd_step_time_is_refused(table, advise, seconds):
+    assert "1e-12" in advise(table, "--local-batch", 16, "--step-seconds", seconds, code=2)
+
+
+def test_huge_batches_and_tiny_times_stay_readable(tmp_path, analysis):
+    import_table(tmp_path, make_table([(b * 10**9, s) for b, s in CURVE]))
+    predictor = select_curve(summarize_archive(tmp_path, goals=()).analysis)
+    advice = advise_workers(predictor, StepTime(compute_seconds=1), 1)
+    assert advice.workers == pytest.approx(128e9, rel=0.01)
+    advice = advise_workers(select_curve(analysis), StepTime(compute_seconds=1e-6), 256, price=1)
+    text = "\n".join(format_options(advice))
+    assert "worker time" in text and not re.search(r"\de-|0\.00 ", text)
+
+
+def test_curve_json_has_the_fit(table):
+    document = summarize_archive(table, goals=()).to_dict(table)
+    fit = json.loads(json.dumps(document, allow_nan=False))["goals"][0]["fits"]["imported"]
+    assert fit["b_crit"] == pytest.approx([1024] * 3, rel=0.02) and fit["is_usable"]
+    assert fit["s_min"][1] < fit["s_min"][0] < fit["s_min"][2]
+
+
+@pytest.mark.parametrize(("batch", "decay"), [(32, 8192), (4, 64_600), (4096, 138)])
+def test_decay_is_interpolated_and_outlasts_the_predicted_steps(
+    analysis, monkeypatch, batch, decay
+):
+    lengths = {16: 16384, 64: 4096, 256: 1024, 1024: 256, 4096: 64}
+    monkeypatch.setattr(
+        StepsPredictor, "_get_best_settings", lambda _, b: {"decay_steps": lengths[b]}
+    )
+    settings = select_curve(analysis).predict_settings(batch)
+    assert settings["decay_steps"] == pytest.approx(decay, rel=0.01)

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
+
+import numpy as np
 
 from shoal.advise.step_time import StepTime
 from shoal.advise.steps import StepsPredictor
 from shoal.errors import UsageError
 
 SECONDS_PER_UNIT = {"d": 86400, "h": 3600, "m": 60, "s": 1}
-_MAX_EXTRAPOLATION = 4
+_EVERY_COUNT = 4096
+_WIDE_MARGIN = 2.0
 _NEGLIGIBLE_GAIN = 0.05
 
 
@@ -45,6 +48,7 @@ class Advice:
     """The advised number of ``workers`` and its alternatives.
 
     The advised batch policy keeps at most ``max_workers``, for ``max_workers_reason``.
+    ``warnings`` are reasons to doubt the advice, and ``notes`` its assumptions.
     """
 
     headline: str
@@ -56,6 +60,7 @@ class Advice:
     max_workers_reason: str
     options: list[WorkerOption]
     notes: list[str]
+    warnings: list[str] = field(default_factory=list[str])
 
     @property
     def chosen(self) -> WorkerOption:
@@ -76,14 +81,14 @@ def advise_workers(
     Without either, minimize time times worker-hours, which is at B_crit if communication is free.
     ``budget`` is in worker-hours, or in money given a ``price`` per worker-hour.
     """
-    largest = min(_MAX_EXTRAPOLATION * predictor.largest, predictor.train_samples or math.inf)
+    largest = predictor.max_batch
     if (most := int(largest // local_batch)) < 1:
         raise UsageError(
             f"The study covers a --local-batch of at most {largest}, got {local_batch}."
         )
     seconds = {
         w: predictor.predict_steps(w * local_batch) * step_time.seconds(w)
-        for w in range(1, most + 1)
+        for w in _list_counts(most)
     }
     fastest = min(seconds, key=seconds.__getitem__)
     workers = _choose(seconds, deadline_seconds, budget, price or 1.0)
@@ -133,6 +138,13 @@ def advise_workers(
         else f"1 worker reaches the goal in {format_duration(seconds[1])}"
     )
     limit = "gain nothing" if fastest < most else "are beyond this study"
+    warnings = list(predictor.warnings)
+    if (margin := predictor.predict_margin(workers * local_batch)) > _WIDE_MARGIN:
+        warnings.append(
+            f"The interval is too wide to plan with: the steps may be off by a factor of "
+            f"{format_number(margin)}. {predictor.remedy}"
+        )
+        gain = f"Uncertain: {gain}"
     return Advice(
         headline=f"{gain}; more than {fastest} {limit}.",
         curve=predictor.curve,
@@ -143,7 +155,21 @@ def advise_workers(
         max_workers_reason=reason,
         options=[predict(count) for count in shown],
         notes=notes,
+        warnings=warnings,
     )
+
+
+def _list_counts(most: int) -> list[int]:
+    """List the worker counts to compare. Large ones are 0.1 % apart, which bounds the memory."""
+    counts = {
+        *range(1, min(most, _EVERY_COUNT) + 1),
+        *(2**i for i in range(most.bit_length())),
+        most,
+    }
+    count = _EVERY_COUNT
+    while (count := count + count // 1000) < most:
+        counts.add(count)
+    return sorted(counts)
 
 
 def _choose(
@@ -153,7 +179,9 @@ def _choose(
     affordable = [w for w in seconds if budget is None or cost[w] <= budget]
     if not affordable:
         least = _round_up(min(cost.values()))
-        raise UsageError(f"The budget is too small. The nearest possible is --budget {least:g}.")
+        raise UsageError(
+            f"The budget is too small. The nearest possible is --budget {format_number(least)}."
+        )
     fastest = min(affordable, key=seconds.__getitem__)
     if deadline is None:
         return fastest if budget else min(seconds, key=lambda w: seconds[w] * cost[w])
@@ -170,10 +198,15 @@ def _round_up(value: float) -> float:
     return math.ceil(value / unit) * unit
 
 
+def format_number(value: float) -> str:
+    """Format three significant digits without an exponent."""
+    return np.format_float_positional(value, precision=3, fractional=False, trim="-")
+
+
 def format_duration(seconds: float) -> str:
     """Format a time as ``--deadline`` takes it, rounded up to three digits."""
     unit = next((unit for unit, size in SECONDS_PER_UNIT.items() if seconds >= 2 * size), "s")
-    return f"{_round_up(seconds / SECONDS_PER_UNIT[unit]):g}{unit}"
+    return f"{format_number(_round_up(seconds / SECONDS_PER_UNIT[unit]))}{unit}"
 
 
 def format_options(advice: Advice) -> list[str]:
@@ -184,16 +217,21 @@ def format_options(advice: Advice) -> list[str]:
             "workers": f"{'> ' if option is advice.chosen else ''}{option.workers}",
             "global batch": f"{'*' if option.is_extrapolated else ''}{option.global_batch}",
             **{
-                n: f"{option.settings[n]:.3g}"
-                for n in ("lr", "momentum", "beta1")
+                n: format(option.settings[n], ",.0f" if n.endswith("_steps") else ".3g")
+                for n in ("lr", "momentum", "beta1", "warmup_steps", "decay_steps")
                 if n in option.settings
             },
             "steps": "{:,.0f} ({:,.0f} to {:,.0f})".format(*option.steps),
             "time": "{} ({} to {})".format(*map(format_duration, option.seconds)),
-            "worker-hours": "{:g} ({:g} to {:g})".format(*map(_round_up, option.worker_hours)),
         }
+        if advice.chosen.worker_hours.value >= 0.1:
+            row["worker-hours"] = "{} ({} to {})".format(*map(format_number, option.worker_hours))
+        else:
+            total = option.worker_hours.scale(3600)
+            row["worker time"] = "{} ({} to {})".format(*map(format_duration, total))
         if option.cost:
-            row["cost"] = "{:,.2f} ({:,.2f} to {:,.2f})".format(*option.cost)
+            costs = (f"{cost:,.2f}" if cost >= 1 else format_number(cost) for cost in option.cost)
+            row["cost"] = "{} ({} to {})".format(*costs)
         rows.append(row)
     rows.insert(0, {name: name for row in rows for name in row})
     widths = {name: max(len(row.get(name, "")) for row in rows) for name in rows[0]}

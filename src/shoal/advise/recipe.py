@@ -21,10 +21,12 @@ from shoal.scaling.measured import TrainingAdvice
 from shoal.scaling.schedules import convert_lengths
 from shoal.study.spec import StudySpec
 from shoal.trials.curve_spec import CurveSpec
+from shoal.trials.records import TABLE_GOAL
 from shoal.workloads.load import REGISTRY
 
 # The prediction is a median, so half of the seeds need more steps however narrow its interval is.
 _SEED_MARGIN = 1.5
+_EVALUATIONS = 10
 
 
 def has_loadable_workload(spec: StudySpec) -> bool:
@@ -72,6 +74,7 @@ def build_training_advice(
         optimizer = _build_optimizer_table(spec.curves[advice.curve], settings)
         if not spec.curves[advice.curve].workload_parameters:
             parameters = sum(p.numel() for p in spec.resolved.build(0).parameters())
+    goal = predictor.goal
     min_samples = predictor.s_min * predictor.b_crit
     return TrainingAdvice(
         optimizer=optimizer,
@@ -84,6 +87,9 @@ def build_training_advice(
         effective_lrs=list(predictor.effective_lr.values),
         min_steps=predictor.predict_steps(1) - min_samples,
         min_samples=min_samples,
+        goal=""
+        if goal == TABLE_GOAL
+        else f"{goal.metric}{'<>'[goal.larger_is_better]}{goal.value!r}",
     )
 
 
@@ -162,9 +168,15 @@ def format_recipe(spec: StudySpec, advice: Advice, study: Path | None = None) ->
     margin = round(max(_SEED_MARGIN, option.steps.high / option.steps.value), 2)
     # A decay was tuned for one batch size, so its length does not carry over to others.
     is_elastic = study is not None and curve.schedule == "constant"
+    steps = math.ceil(margin * (advice.options[0] if is_elastic else option).steps.value)
+    if "total_samples" in schedule and not schedule.get("floor"):
+        steps = min(
+            steps, -(-schedule["total_samples"] // option.global_batch)
+        )  # lr is 0 from here.
     recipe = {
         **describe_training(spec, advice.curve, settings, advice.local_batch),
-        "max_steps": math.ceil(margin * (advice.options[0] if is_elastic else option).steps.value),
+        "max_steps": steps,
+        "evaluate_every": math.ceil(option.steps.value / _EVALUATIONS),
         **({"stop_at_predicted": margin} if is_elastic else {}),
         "schedule": schedule,
         **(_follow_advice(study) if study else {}),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import reprlib
 import shlex
 import sys
 from contextlib import redirect_stdout
@@ -26,6 +27,10 @@ if TYPE_CHECKING:
 def _check_positive(value: Any) -> Any:
     if isinstance(value, int | float) and not 0 < value < math.inf:
         raise typer.BadParameter(f"expected a positive number, got {value}.")
+    if isinstance(value, int | float) and not 1e-12 <= value <= 1e15:
+        raise typer.BadParameter(
+            f"expected a number from 1e-12 to 1e15, got {reprlib.repr(value)}."
+        )
     return value
 
 
@@ -137,7 +142,10 @@ def advise(
         spec, predictor, local_batch, step_seconds, run, link, parameters
     )
     if summary.done < summary.searches:
-        notes.append(f"Only {summary.done} of {summary.searches} searches are finished.")
+        predictor.warnings.append(
+            f"Only {summary.done} of {summary.searches} searches are finished. Finish them with "
+            f"`shoal study run {study}`."
+        )
     limits = {"deadline_seconds": deadline_seconds, "budget": budget, "price": price}
     advice = advise_workers(predictor, step_time, local_batch, **limits)
     if training_advice := build_training_advice(spec, predictor, advice):
@@ -148,7 +156,8 @@ def advise(
         )
     command = _prepare_command(study, spec, advice, notes)
     scope = f"Curve: {advice.curve}. Goal: {summary.analysis.main.goal.describe()}."
-    advice = replace(advice, notes=[scope, *summary.warnings, *advice.notes, *notes])
+    warnings = [*advice.warnings, *summary.warnings]
+    advice = replace(advice, warnings=warnings, notes=[scope, *advice.notes, *notes])
     save_advice_inputs(study, summary.analysis, advice, step_time, limits)
     if report:
         from shoal.report.study_page import write_study_report
@@ -158,15 +167,13 @@ def advise(
         except (UsageError, OSError) as error:
             advice.notes.append(f"Could not write report.html: {error}")
     if as_json:
-        typer.echo(
-            json.dumps({**asdict(advice), "step_time": asdict(step_time), "command": command})
-        )
+        # Released versions had their warnings among the notes.
+        document = asdict(advice) | {"notes": [*advice.notes, *warnings]}
+        typer.echo(json.dumps({**document, "step_time": asdict(step_time), "command": command}))
     else:
-        typer.echo(
-            "\n".join(
-                [advice.headline, "", *format_options(advice), "", *advice.notes, "", command]
-            )
-        )
+        doubts = [f"Warning: {warning}" for warning in warnings]
+        lines = [advice.headline, *doubts, "", *format_options(advice), "", *advice.notes]
+        typer.echo("\n".join([*lines, "", command]))
 
 
 def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +30,7 @@ def resolve_advice(
     if path and path.exists() and (kept := TrainingAdvice.read(path.parent)) != rule.advice:
         _log.warning("The study's advice has changed. The run keeps its own, in %s.", path)
         reference = 0 if rule.has_advised_reference else rule.reference_batch
-        return replace(rule, study=asdict(kept), reference_batch=reference)
+        return replace(rule, study=kept.to_dict(), reference_batch=reference)
     advised, size = rule.advice.optimizer, sum(p.numel() for p in model.parameters())
     if rule.advice.parameters not in (0, size):
         raise UsageError(

@@ -16,6 +16,7 @@ from shoal.errors import UsageError
 from shoal.launcher import summary
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.display import LogFollower, RunStatus, event_line, live_table, progress_line
+from shoal.launcher.goal import format_goal
 from shoal.launcher.restart_policy import RESUMABLE
 from shoal.launcher.rundir import log_file, remove_created
 
@@ -129,6 +130,8 @@ class RunOutputs:
         for journal in (self._journal, *self._metrics.values()):
             journal.close()
         self._write_summary(exit_code)
+        if exit_code == 0 and isinstance(goal := (self.summary or {}).get("goal"), dict):
+            self.print(format_goal(goal))
 
     def _write_summary(self, exit_code: int) -> None:
         path = self._run_dir / "summary.json"

@@ -8,6 +8,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from shoal._support.journal import read
+from shoal.launcher.goal import check_goal
 from shoal.launcher.registry import get_number
 from shoal.launcher.restart_policy import RESUMABLE
 
@@ -48,6 +49,7 @@ def build_summary(
     unlogged_steps, unlogged_samples = _count_unlogged(chain)
     last = chain[-1] if chain else {}
     groups = _summarize_groups(events, by_worker, since, expected)
+    goal = check_goal(run_dir, events, chain)
     return {
         "run": run_dir.name,
         "seconds": round(_running_seconds(events), 3),
@@ -70,6 +72,7 @@ def build_summary(
             if event.get("kind") == "worker_exited"
         },
         "evaluations": [dict(event) for event in events if event.get("kind") == "evaluate"],
+        **({"goal": goal} if goal else {}),
         "resumable": exit_code == RESUMABLE,
         "exit_code": exit_code,
     }

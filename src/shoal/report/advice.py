@@ -62,7 +62,7 @@ def plot_advice(advice: Advice) -> PageFigure:
         name="advice",
         title=f"How many workers pay: {advice.curve}",
         caption=f"{advice.headline} The local batch is {advice.local_batch}. The dashed line "
-        "is the advice. Open markers are extrapolated.",
+        "is the advice. Open markers are extrapolated." + "".join(f" {w}" for w in advice.warnings),
         draw=partial(_draw, advice),
         rows=[flat_row(option) for option in advice.options],
     )
@@ -80,5 +80,8 @@ def _draw(advice: Advice, width: float) -> Figure:
         ax.axvline(advice.workers, color=BEST, linestyle="--")
         ax.set_ylim(bottom=0)
         set_log_axis(ax, "x", workers)
+        if len(workers) < 3:  # A short log axis would get ticks between whole numbers.
+            ax.set_xticks(workers, [f"{count:g}" for count in workers])
+            ax.set_xticks([], minor=True)
         label_axes(ax, "workers", f"{name.replace('_', '-')} to the goal")
     return figure

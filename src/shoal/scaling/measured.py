@@ -38,6 +38,7 @@ class TrainingAdvice:
         max_workers: the most workers that pay, for the ``reason`` given.
         effective_lrs: the best lr / (1 - momentum) at each of the ascending ``global_batches``.
         min_steps, min_samples: a global batch B needs min_steps + min_samples / B steps.
+        goal: what those steps reach, such as ``val/loss<0.5``, or empty if it is unknown.
     """
 
     optimizer: dict[str, Any]
@@ -50,6 +51,7 @@ class TrainingAdvice:
     effective_lrs: list[float]
     min_steps: float
     min_samples: float
+    goal: str = ""
 
     @classmethod
     def from_dict(cls, values: object) -> TrainingAdvice:
@@ -71,6 +73,7 @@ class TrainingAdvice:
             min_steps=steps,
             min_samples=samples,
             **counts,
+            **table.pick(goal=str),
         )
 
     @classmethod
@@ -85,8 +88,12 @@ class TrainingAdvice:
         except (ValueError, RecursionError) as error:
             raise UsageError(f"{path} is invalid ({str(error).rstrip('.')}). {remedy}") from error
 
+    def to_dict(self) -> dict[str, Any]:
+        """Invert :meth:`from_dict`. An empty goal is omitted, so older checkpoints still match."""
+        return {key: value for key, value in asdict(self).items() if key != "goal" or value}
+
     def write(self, directory: Path) -> None:
-        write_json(directory / ADVICE_FILE, asdict(self))
+        write_json(directory / ADVICE_FILE, self.to_dict())
 
     def predict_steps(self, global_batch: int) -> float:
         return max(1.0, self.min_steps + self.min_samples / global_batch)
@@ -127,7 +134,7 @@ class Measured(Dynamic):
     def __post_init__(self) -> None:
         advice = self.advice
         # Checkpoints store the fields, and must not depend on where the study is.
-        object.__setattr__(self, "study", asdict(advice))
+        object.__setattr__(self, "study", advice.to_dict())
         if self.reference_batch == 0:
             object.__setattr__(self, "reference_batch", advice.workers * advice.local_batch)
         super().__post_init__()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -9,9 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UsageError
+from shoal.storage.user_results import STEP_DOUBT
 from shoal.study.analysis.boundaries import RangeLocation
-from shoal.study.analysis.fit import RESAMPLES
+from shoal.study.analysis.fit import RESAMPLES, FitEstimate, TradeoffFit
 from shoal.study.analysis.noise_scale import NoiseScale
+from shoal.study.analysis.regimes import ScalingRegimes
 from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parameters, settings_of
 from shoal.study.analysis.steps_to_result import FEW_STEPS
 from shoal.study.analysis.tables import read_study
@@ -70,6 +73,10 @@ class StudySummary:
                     "findings": {
                         curve: list(messages) for curve, messages in goal.findings.items()
                     },
+                    "fits": {
+                        curve: fit and _describe_fit(fit, goal.regimes[curve])
+                        for curve, fit in goal.fits.items()
+                    },
                     "points": [
                         {
                             "curve": row.curve,
@@ -90,6 +97,31 @@ class StudySummary:
                 for goal in self.analysis.goals
             ],
         }
+
+
+def _describe_fit(fit: TradeoffFit, regimes: ScalingRegimes) -> dict[str, object]:
+    """Convert a fit to JSON. An estimate is ``[value, low, high]``, with None for infinity."""
+
+    def listed(*values: float) -> list[float | None]:
+        return [value if math.isfinite(value) else None for value in values]
+
+    estimates: dict[str, FitEstimate] = {
+        "s_min": fit.s_min,
+        "b_crit": fit.b_crit,
+        "e_min": fit.e_min,
+    }
+    limits = {
+        "perfect_scaling_to": regimes.perfect_to,
+        "diminishing_returns_to": regimes.worth_to,
+        "no_gain_beyond": regimes.nothing_beyond,
+    }
+    return {
+        **{name: listed(e.value, *e.profile) for name, e in estimates.items()},
+        **{name: limit and listed(limit.value, *limit.interval) for name, limit in limits.items()},
+        "is_usable": fit.is_usable,
+        "rms_log_residual": fit.rms,
+        "lack_of_fit_p": fit.lack_of_fit and fit.lack_of_fit.p_value,
+    }
 
 
 def summarize_study(
@@ -188,6 +220,19 @@ def summarize_archive(
             f"{unused} faster trials are not counted: each search uses its first "
             f"{analysis.settings.budget.feasible} complete trials. Change that with --trials."
         )
+    counts = [s.result.feasible for s in analysis.main.summaries if not s.is_short]
+    if analysis.settings.counts_all_trials and min(counts) < max(counts):
+        fewest = {
+            s.key.global_batch for s in analysis.main.summaries if s.result.feasible == min(counts)
+        }
+        short.append(
+            f"The sweep is uneven: batch {', '.join(map(str, sorted(fewest)))} has {min(counts)} of "
+            f"up to {max(counts)} runs, so its steps may be too high. Add runs there, or use the "
+            "same number everywhere with --trials."
+        )
+    report = json.loads((directory / "tables" / "import.json").read_bytes())
+    if any(problem["reason"] == STEP_DOUBT for problem in report.get("problems", ())):
+        short.append(f"{STEP_DOUBT[0].upper()}{STEP_DOUBT[1:]}.")
     return StudySummary(
         directory=directory,
         analysis=analysis,

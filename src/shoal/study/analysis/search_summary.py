@@ -36,12 +36,14 @@ class AnalysisSettings:
         grid: Evaluation steps from 0. None for imported trials without a common grid; S is then the
             first crossing among the first N complete trials.
         train_samples: n for sampling without replacement, else None.
+        counts_all_trials: An imported search uses all its complete trials, which may exceed N.
     """
 
     goals: tuple[Goal, ...]
     budget: Budget
     grid: tuple[int, ...] | None
     train_samples: int | None = None
+    counts_all_trials: bool = False
 
     def __post_init__(self) -> None:
         if not self.goals:
@@ -239,7 +241,7 @@ def _summarise_imported(data: SearchData, goal: Goal, settings: AnalysisSettings
     complete = {Outcome.REACHED, Outcome.NOT_REACHED}
     chosen: set[int] = set()
     for trial, outcome in zip(data.trials, data.outcomes, strict=True):
-        if outcome in complete and len(chosen) < feasible:
+        if outcome in complete and (settings.counts_all_trials or len(chosen) < feasible):
             chosen.add(trial.id)
     rows = []
     best: tuple[float, int] = (math.inf, -1)

@@ -276,7 +276,7 @@ def analyse_archive(
         study: May be None if the archive has only one.
         goals: Goals on one metric. The first is the report's headline.
         trials: N per search. Defaults to the smallest non-zero count of complete trials, at most
-            100. Searches with fewer are short.
+            100. Searches with fewer are short. Logs without a search space use all trials.
         split_by: Make one curve for each value of this parameter.
         train_samples: n, if samples were drawn without replacement.
 
@@ -319,6 +319,8 @@ def analyse_archive(
         budget=Budget(feasible=count, draws=max(draws, count), steps=max(last, 1), full=True),
         grid=None,
         train_samples=train_samples,
+        # The first N trials are a fair sample of a random search, but not of a hand-made sweep.
+        counts_all_trials=trials is None and not any(t.unit for d in tables for t in d.trials),
     )
     return analyse(tables, settings, name=name, parameters=parameters, resamples=resamples)
 
