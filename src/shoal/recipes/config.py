@@ -18,7 +18,7 @@ _NAMED_TABLES = ("optimizer", "schedule", "scaling", "rule")
 _KEYS: dict[str, type] = {
     **dict.fromkeys(("workload", "batch_policy", "batch_norm", "precision", "trigger"), str),
     **dict.fromkeys(("epochs", "max_steps", "local_batch", "micro_batch"), int),
-    **dict.fromkeys(("seed", "num_workers"), int),
+    **dict.fromkeys(("seed", "num_workers", "evaluate_every"), int),
     **dict.fromkeys(("workload_parameters", "smoke", *_NAMED_TABLES), dict),
     **dict.fromkeys(("drop_last", "cpu_bf16"), bool),
     "stop_at_predicted": float,
@@ -182,7 +182,7 @@ def _check_settings(table: ConfigTable) -> None:
         table.require(key, _KEYS[key])
     if ("epochs" in table) == ("max_steps" in table):
         raise UsageError("Set either epochs or max_steps.")
-    for key in ("epochs", "max_steps", "local_batch", "micro_batch"):
+    for key in ("epochs", "max_steps", "local_batch", "micro_batch", "evaluate_every"):
         if table.get(key, int, 1) < 1:
             raise UsageError(f"{key} must be positive, got {table.values[key]}.")
     for key in _NAMED_TABLES:

@@ -103,6 +103,14 @@ def train(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) 
             print(f"step {fleet.step_count}: {values}", flush=True)
         return scores
 
+    def validate_periodically(batches: Iterable[Any]) -> Iterator[Any]:
+        every = settings.get("evaluate_every")
+        for batch in batches:
+            before = fleet.step_count
+            yield batch
+            if every and fleet.step_count > before and fleet.step_count % every == 0:
+                report("val")
+
     with create_fleet(recipe, workload, model.train(), **options) as fleet:
         clip = settings["optimizer"].get("clip")
         run = partial(train_batches, fleet, workload, model, clip, cpu_bf16=_uses_cpu_bf16(recipe))
@@ -111,10 +119,10 @@ def train(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) 
             batches = fleet.steps(data, max_steps=steps, **loading)
             if factor := settings.get("stop_at_predicted"):
                 batches = _PredictedProgress(fleet, factor).watch(batches)
-            run(batches)
+            run(validate_periodically(batches))
         else:
             for _ in fleet.epochs(settings["epochs"]):
-                run(fleet.batches(data, **loading))
+                run(validate_periodically(fleet.batches(data, **loading)))
                 scores = report("val")
         scores = scores or report("val")
         if workload.test is not None:
