@@ -186,12 +186,14 @@ class StepsPredictor:
         fit = study.main.fits[self.curve]
         is_rejected = not rise and fit and fit.lack_of_fit and fit.lack_of_fit.is_evident
         if errors[worst] > (1.05 if is_rejected else _POOR_FIT):
-            self.max_batch = min(self.max_batch, self.largest)
             self._least_margin = errors[worst]
+            effect = "The intervals are widened to that"
+            if is_rejected:  # Without repeats, the residual may be the noise of one search.
+                self.max_batch = min(self.max_batch, self.largest)
+                effect += ", and the advice ends at the largest measured batch"
             self.warnings.append(
                 f"The curve fits poorly: it is off by a factor of {errors[worst]:.2f} at batch "
-                f"{worst:,}. The intervals are widened to that, and larger batches than measured are "
-                f"not advised. Check the tuning at that batch, or add {more}."
+                f"{worst:,}. {effect}. Check the tuning at that batch, or add {more}."
             )
         falling = [f"{b:,}" for name, b in study.still_falls if name == self.curve]
         if falling and not self._is_imported:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from inspect import signature
 from itertools import pairwise
 from math import cos, inf, pi
-from typing import Any, Protocol, SupportsFloat
+from typing import Any, Protocol, SupportsFloat, cast
 
 from shoal._support.config import check_type
 from shoal.errors import UsageError
@@ -369,7 +369,9 @@ def convert_lengths(
                 f"{stem}_epochs, or count steps of a fixed size with scaling.reference_batch."
             )
         elif isinstance(value, list | tuple):
-            settings[name] = [_count_samples(key, item, size) for item in value]
+            settings[name] = [
+                _count_samples(key, item, size) for item in cast("list[object]", value)
+            ]
         else:
             settings[name] = _count_samples(key, value, size)
     if "decay_samples" in settings:

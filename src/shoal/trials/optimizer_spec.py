@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -138,8 +138,7 @@ class OptimizerSpec:
         return {
             f"{name if name == 'eps' else name.removesuffix('s')}{index + 1}": (name, index)
             for name, argument in self.signature.items()
-            if isinstance(argument.default, tuple)
-            for index in range(len(argument.default))
+            for index in range(_count_members(argument.default))
         }
 
     @property
@@ -198,14 +197,12 @@ class OptimizerSpec:
                 name, index = self._members[option]
                 old = arguments.get(name, defaults[name])
                 arguments[name] = (*old[:index], value, *old[index + 1 :])
-            elif isinstance(default := defaults.get(option), tuple) and (
-                not isinstance(value, list | tuple) or len(value) != len(default)
-            ):
-                raise UsageError(f"optimizer.{option} must be {len(default)} numbers, got {value}.")
-            elif isinstance(value, list):
+            elif (count := _count_members(defaults.get(option))) not in (0, _count_members(value)):
+                raise UsageError(f"optimizer.{option} must be {count} numbers, got {value}.")
+            elif count:
                 arguments[option] = tuple(value)
             else:
-                arguments[option] = cast_like(default, value)
+                arguments[option] = cast_like(defaults.get(option), value)
         return arguments
 
     @property
@@ -255,3 +252,7 @@ class OptimizerSpec:
                 {**options, "params": [left.pop(n) for n in names], "lr_factor": group.lr_factor}
             )
         return [{"params": list(left.values())}, *groups] if left else groups
+
+
+def _count_members(value: object) -> int:
+    return len(cast("list[object]", value)) if isinstance(value, list | tuple) else 0
