@@ -148,7 +148,7 @@ def test_a_data_set_that_changes_its_length_is_noticed() -> None:
     draws = Draws(items, seed=0)
     draws.check_length()
     items.append(10)
-    with pytest.raises(UsageError, match="has 11 samples, but had 10 when the run began"):
+    with pytest.raises(UsageError, match="has 11 samples, but had 10 when reading began"):
         draws.check_length()
     with pytest.raises(UsageError, match="has 11 samples, but had 10"):
         Draws(items, seed=0, n=10)

@@ -10,7 +10,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from hypothesis import HealthCheck, given, settings
@@ -23,7 +22,6 @@ from shoal import VirtualEvent, VirtualWorld
 from shoal.fleet import checkpoint as module
 from shoal.fleet import weights
 from shoal.fleet.checkpoint import Checkpointer
-from shoal.fleet.fingerprint import fingerprint_dataset
 from shoal.fleet.weights import write_final_weights, write_weights
 from shoal.testing.threads import run_workers
 from tests.fleet.small_fleet import Run, classes, classifier, count, digest, same_bits, train
@@ -415,17 +413,17 @@ def test_resume_rejects_a_different_map_style_dataset(tmp_path: Path) -> None:
 
 
 class Noisy:
-    """Adds noise from a private generator or from torch's global one."""
+    """Draws samples and labels from a private generator."""
 
-    def __init__(self, generator: torch.Generator | None) -> None:
-        self.generator, self.reads = generator, 0
+    def __init__(self, generator: torch.Generator) -> None:
+        self.generator = generator
 
     def __len__(self) -> int:
         return 100
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
-        self.reads += 1
-        return classes()[0][index] + torch.randn(6, generator=self.generator), index % 3
+        noise = torch.randn(6, generator=self.generator)
+        return noise, int(noise[:3].argmax())
 
 
 def test_resume_warns_if_the_dataset_cannot_be_fingerprinted(
@@ -435,14 +433,6 @@ def test_resume_warns_if_the_dataset_cannot_be_fingerprinted(
     assert "cannot be compared" not in caplog.text
     train(run_dir=tmp_path, resume=True, data=Noisy(torch.Generator().manual_seed(5)))
     assert caplog.text.count("cannot be compared") == 1
-
-
-def test_fingerprinting_opens_no_file_before_loaders_fork() -> None:
-    here, elsewhere = Noisy(None), Noisy(None)
-    assert fingerprint_dataset(here) == fingerprint_dataset(elsewhere, num_workers=2) != []
-    assert (here.reads, elsewhere.reads) == (8, 0)
-    pictures = [{"image": np.full((2, 2), k), "text": "a" * k, "sizes": [k, 2.0]} for k in range(9)]
-    assert fingerprint_dataset(pictures)[:6] == [0.0, 0.0, 1.0, 1.0, 2.0, 0.0]
 
 
 def test_every_worker_rejects_different_data(tmp_path: Path) -> None:
@@ -502,15 +492,6 @@ def test_resume_with_a_curriculum_dataset(tmp_path: Path) -> None:
                     break
         fleet.close()
     assert fleet.samples_seen == 300
-
-
-def test_a_dataset_in_loader_processes_is_fingerprinted_once(tmp_path: Path) -> None:
-    data, model = Harder(), classifier()
-    with shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1)) as fleet:
-        for data.epoch in fleet.epochs(2):
-            for _ in fleet.batches(data, local_batch=50, num_workers=1):
-                fleet.skip()
-    assert fleet._progress.fingerprint and not fleet._progress.sets_differ
 
 
 def test_resume_skips_a_truncated_checkpoint(

@@ -335,9 +335,9 @@ def test_a_data_set_that_changes_its_length_stops_with_the_step() -> None:
                     data.pop()
 
 
-def test_another_data_set_in_mid_run() -> None:
+def test_another_length_in_mid_run_under_a_sync_rule() -> None:
     with (
-        fleet_of() as fleet,
+        fleet_of(sync=shoal.sync.LocalSGD(sync_every=2)) as fleet,
         pytest.raises(shoal.UsageError, match=r"90 samples, but .* started with 100"),
     ):
         for _ in fleet.epochs(2):

@@ -13,19 +13,21 @@ import sys
 import threading
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from multiprocessing.process import BaseProcess
 from types import TracebackType
 from typing import Any, cast
 
 import torch
-from torch import Tensor
 from torch.utils.data import DataLoader
+from torch.utils.data._utils.pin_memory import pin_memory as pin_batch  # pyright: ignore
 
 from shoal.data.order import Order
+from shoal.data.randomness import LOADER_STREAM, sample_seed
 from shoal.data.reading import (
     NOTHING,
+    IndexRequest,
     LoaderFailure,
     LoaderProcessSetup,
     RemoteReader,
@@ -33,7 +35,7 @@ from shoal.data.reading import (
     Span,
     SpanReader,
 )
-from shoal.data.sources import Collate, source_of
+from shoal.data.sources import Collate, source_of, unwrap_members
 from shoal.errors import UsageError
 
 Upcoming = Callable[[], Iterable[Span]]
@@ -116,7 +118,8 @@ class Draws:
             remote = SpanReader(self._source, **reading, shuffled=shuffled, restores=False)
             self._readers.append(remote)
             self._prefetcher = _Prefetcher(
-                RemoteReader(remote),
+                RemoteReader(remote, unwrap_members(dataset)),
+                seed=seed,
                 processes=num_workers,
                 prefetch=prefetch,
                 pins=self._pins,
@@ -143,13 +146,24 @@ class Draws:
             raise ValueError("Cannot fetch from a closed Draws. Create a new one.")
         if self._prefetcher is None:
             batch = self._reader.read(request)
-            return _pin(batch) if self._pins else batch
+            return cast("object", pin_batch(batch)) if self._pins else batch
         return self._prefetcher.fetch(request, upcoming)
 
-    def restart(self) -> None:
-        """Have the next fetch start new loader processes, which see changes to the dataset."""
+    def restart(self, generator: torch.Generator | None = None) -> None:
+        """Have the next fetch start new loader processes, which see changes to the dataset.
+
+        Args:
+            generator: Supplies their base seed, as in DataLoader. By default that follows from ``seed``
+                and the first position that they read, so it differs between epochs and workers.
+        """
         if self._prefetcher is not None:
             self._prefetcher.close()
+            self._prefetcher.generator = generator
+
+    def rewind(self) -> None:
+        """Send the next fetch to the first loader process, as a persistent DataLoader's new epoch does."""
+        if self._prefetcher is not None:
+            self._prefetcher.feed.rewind()
 
     def divide(self, parts: int) -> None:
         """Use ``parts`` fixed shards, or 0 for a shared order. Call this before the first fetch."""
@@ -161,8 +175,8 @@ class Draws:
         length = len(self._source)
         if length != self.n:
             raise UsageError(
-                f"The dataset has {length} samples, but had {self.n} when the run began. Continuing "
-                "would skip or repeat samples. Change the dataset only between runs."
+                f"The dataset has {length} samples, but had {self.n} when reading began. Continuing "
+                "would skip or repeat samples. Change its length only between epochs."
             )
 
     def close(self) -> None:
@@ -193,17 +207,26 @@ class Draws:
 class _SpanSampler:
     """An endless sampler that pads with no-op spans, which keeps the loader processes alive."""
 
-    def __init__(self) -> None:
+    def __init__(self, processes: int) -> None:
         self.todo: deque[Request] = deque()
         self.in_flight: deque[Request] = deque()
+        self._processes = processes
+        self._sent = 0
+        self._padding = 0
 
     def __iter__(self) -> Iterator[Request]:
         return self
 
     def __next__(self) -> Request:
-        span = self.todo.popleft() if self.todo else NOTHING
+        span = self.todo.popleft() if self.todo and not self._padding else NOTHING
+        self._padding = max(0, self._padding - 1)
+        self._sent += 1
         self.in_flight.append(span)
         return span
+
+    def rewind(self) -> None:
+        """Pad until it is the first process's turn."""
+        self._padding = -self._sent % self._processes
 
 
 class _Prefetcher:
@@ -211,6 +234,7 @@ class _Prefetcher:
         self,
         reader: RemoteReader,
         *,
+        seed: int,
         processes: int,
         prefetch: int,
         pins: bool,
@@ -222,13 +246,15 @@ class _Prefetcher:
                 "multiprocessing_context must be one of "
                 f"{', '.join(multiprocessing.get_all_start_methods())}, got {context!r}."
             )
+        self.generator: torch.Generator | None = None
         self._reader = reader
+        self._seed = seed
         self._processes = processes
         self._prefetch = prefetch
         self._pins = pins
         self._user_init = user_init
         self._context = context
-        self._feed = _SpanSampler()
+        self.feed = _SpanSampler(self._processes)
         self._prefetched: dict[Request, object] = {}
         self._answers: Iterator[tuple[Request, object]] | None = None
         self._children: list[BaseProcess] = []
@@ -237,15 +263,15 @@ class _Prefetcher:
         ahead = islice(upcoming(), self._processes * self._prefetch) if upcoming else ()
         wanted = dict.fromkeys((span, *ahead))
         self._prefetched = {s: batch for s, batch in self._prefetched.items() if s in wanted}
-        in_flight = set(self._feed.in_flight)
-        self._feed.todo = deque(
+        in_flight = set(self.feed.in_flight)
+        self.feed.todo = deque(
             s for s in wanted if s not in in_flight and s not in self._prefetched
         )
         if self._answers is None:
-            self._start()
+            self._start(span)
         while span not in self._prefetched:
             answered, batch = self._next_answer()
-            sent = self._feed.in_flight.popleft()
+            sent = self.feed.in_flight.popleft()
             assert answered == sent, f"asked for {sent}, got {answered}"
             if answered in wanted:
                 self._prefetched[answered] = batch
@@ -269,17 +295,19 @@ class _Prefetcher:
             self.close()
             raise
 
-    def _start(self) -> None:
+    def _start(self, first: Request) -> None:
+        place = (first.epoch, first.start) if isinstance(first, IndexRequest) else (0, first[0])
+        seed = sample_seed(self._seed, *place, LOADER_STREAM)
         loader = DataLoader(
             cast("torch.utils.data.Dataset[tuple[Request, object]]", self._reader),
             batch_size=None,
-            sampler=self._feed,
+            sampler=self.feed,
             num_workers=self._processes,
             prefetch_factor=self._prefetch,
             collate_fn=_unchanged,
             pin_memory=self._pins,
             # Without a generator of its own it would draw from the training process's.
-            generator=torch.Generator(),
+            generator=self.generator or torch.Generator().manual_seed(seed),
             **loader_process_options(self._context, self._user_init),
         )
         before = set(multiprocessing.active_children())
@@ -289,7 +317,7 @@ class _Prefetcher:
     def close(self) -> None:
         answers, self._answers = self._answers, None
         self._prefetched.clear()
-        self._feed = _SpanSampler()
+        self.feed = _SpanSampler(self._processes)
         if answers is None:
             return
         # Dropping the iterator would do, but only once the last traceback that holds it is gone.
@@ -344,19 +372,3 @@ def _may_pin(asked: bool) -> bool:
         )
         return False
     return asked
-
-
-def _pin(batch: object) -> object:
-    if isinstance(batch, Tensor):
-        return batch.pin_memory() if batch.device.type == "cpu" else batch
-    if isinstance(batch, Mapping):
-        named = cast("Mapping[object, object]", batch)
-        return {name: _pin(member) for name, member in named.items()}
-    if isinstance(batch, list):
-        return [_pin(member) for member in cast("list[object]", batch)]
-    if isinstance(batch, tuple):
-        members = cast("tuple[object, ...]", batch)
-        make = cast("Callable[[list[object]], object]", getattr(members, "_make", tuple))
-        return make([_pin(member) for member in members])
-    own = getattr(batch, "pin_memory", None)
-    return own() if callable(own) else batch

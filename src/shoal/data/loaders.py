@@ -6,13 +6,16 @@
 from __future__ import annotations
 
 import copy
+import functools
 import logging
 import operator
+import random
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from contextlib import suppress
 from dataclasses import dataclass, fields, replace
-from itertools import accumulate, chain
-from typing import Any
+from itertools import accumulate, chain, zip_longest
+from typing import Any, Literal, get_args
 
 import numpy as np
 import torch
@@ -27,11 +30,16 @@ from torch.utils.data import (
 )
 
 from shoal.data.order import MAX_SAMPLES, Indices
-from shoal.data.randomness import SampleRandomness
-from shoal.data.sources import Collate
+from shoal.data.randomness import GlobalRandomState, SampleRandomness
+from shoal.data.samples import extend_checksum
+from shoal.data.sources import Collate, Members
+from shoal.data.wrappers import LoaderWrapper
 from shoal.errors import UsageError
 
 _log = logging.getLogger(__name__)
+
+WorkerData = Literal["same", "unchecked", "shard"]
+_GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -41,6 +49,8 @@ class LoaderSettings:
     Attributes:
         sampler: None for the data set's own order or, with ``shuffle``, shoal's permutation.
         samples_batches: ``sampler`` yields whole batches.
+        persistent_loader: the DataLoader, if it has ``persistent_workers``. Another one starts new processes.
+        wrapper: the user's object around the DataLoader, which changes each batch.
     """
 
     dataset: Any
@@ -49,15 +59,21 @@ class LoaderSettings:
     shuffle: bool = False
     drop_last: bool = False
     replayable: bool = True
+    worker_data: WorkerData = "same"
     is_loader: bool = False
     batch_size: int | None = None
     sampler: Any = None
     samples_batches: bool = False
     generator: torch.Generator | None = None
     prefetch_factor: int = 2
-    persistent_workers: bool = True
+    persistent_loader: Any = None
+    wrapper: LoaderWrapper | None = None
     worker_init_fn: Callable[[int], None] | None = None
     multiprocessing_context: str | None = None
+
+    @property
+    def persistent_workers(self) -> bool:
+        return self.persistent_loader is not None
 
     @property
     def is_stream(self) -> bool:
@@ -80,20 +96,11 @@ class LoaderSettings:
     def indexable(self) -> Any:
         """Return the data set for ``Draws``."""
         is_container = self.is_loader and isinstance(self.dataset, list | tuple | Mapping)
-        return _Members(self.dataset) if is_container else self.dataset
+        return Members(self.dataset) if is_container else self.dataset
 
-
-@dataclass(frozen=True)
-class _Members:
-    """To a DataLoader, a container's members are samples and never columns."""
-
-    container: Any
-
-    def __len__(self) -> int:
-        return len(self.container)
-
-    def __getitem__(self, index: int) -> object:
-        return self.container[index]
+    def epoch_sampler(self) -> Any:
+        """Return the sampler whose indices this worker needs: those of all ranks, or of its shard."""
+        return self.sampler if self.worker_data == "shard" else unshard(self.sampler)
 
 
 def parse_loader(
@@ -104,8 +111,15 @@ def parse_loader(
     shuffle: bool | None = None,
     drop_last: bool | None = None,
     replayable: bool = True,
+    worker_data: WorkerData = "same",
 ) -> LoaderSettings:
     """Combine a data set, stream or ``DataLoader`` with explicit arguments, which take precedence."""
+    if worker_data not in get_args(WorkerData):
+        raise UsageError(
+            f'worker_data must be "same", "unchecked" or "shard", got {worker_data!r}.'
+        )
+    if wrapper := LoaderWrapper.find(data):
+        data = wrapper.loader
     is_loader = isinstance(data, DataLoader)
     found = _unpack(data) if is_loader else LoaderSettings(dataset=data, shuffle=True)
     if shuffle and found.is_stream:
@@ -124,17 +138,26 @@ def parse_loader(
         num_workers=num_workers or found.num_workers,
         shuffle=found.shuffle if shuffle is None else shuffle,
         drop_last=found.drop_last if drop_last is None else drop_last,
-        replayable=replayable,
+        replayable=replayable and not (found.is_stream and worker_data == "shard"),
+        worker_data=worker_data,
+        wrapper=wrapper,
     )
+
+
+@functools.cache
+def _warn_about_iter(kind: type) -> None:
+    # These loaders only set the epoch and move batches to the device, which shoal does too.
+    if not kind.__module__.startswith(("accelerate.", "litdata.")):
+        _log.warning(
+            "shoal reads the loader's data set itself, so %s.__iter__ does not run. Move any "
+            "processing from there into collate_fn.",
+            kind.__name__,
+        )
 
 
 def _unpack(loader: Any) -> LoaderSettings:
     if not _iterates_as_in_torch(loader):
-        _log.warning(
-            "shoal reads the loader's data set itself, so %s.__iter__ does not run. Move any "
-            "processing from there into collate_fn.",
-            type(loader).__name__,
-        )
+        _warn_about_iter(type(loader))
     context, batches = loader.multiprocessing_context, loader.batch_sampler
     found = LoaderSettings(
         dataset=loader.dataset,
@@ -143,7 +166,7 @@ def _unpack(loader: Any) -> LoaderSettings:
         is_loader=True,
         generator=loader.generator,
         prefetch_factor=loader.prefetch_factor or 2,
-        persistent_workers=loader.persistent_workers,
+        persistent_loader=loader if loader.persistent_workers else None,
         worker_init_fn=loader.worker_init_fn,
         multiprocessing_context=context and context.get_start_method(),
     )
@@ -188,57 +211,177 @@ class _ConvertItem:
 
 @dataclass(frozen=True)
 class SampledEpoch:
-    """A sampler's output. ``boundaries`` has each batch's offset and the total, for a batch sampler."""
+    """A sampler's output.
+
+    Attributes:
+        indices: an array of objects if the data set takes keys other than integers.
+        boundaries: each batch's offset and the total, for a batch sampler.
+        generator: the loader's generator as it was before it gave the epoch's base seed.
+    """
 
     epoch: int
     indices: Indices
     boundaries: list[int] | None
     checksum: int
+    generator: torch.Generator | None
 
 
 def unshard(sampler: Any) -> Any:
-    """Undo a ``DistributedSampler``'s split and padding, since shoal splits each step itself."""
-    if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:
-        whole: Any = copy.copy(sampler)
+    """Undo a sampler's split between ranks, since shoal splits each step itself."""
+    if _count_ranks(sampler) > 1:
+        if not _has_standard_length(sampler):
+            return _SizedRanks(sampler) if isinstance(sampler, Sized) else _AllRanks(sampler)
+        whole: Any = copy.copy(sampler)  # as one rank, it needs no padding
         whole.num_replicas, whole.rank = 1, 0
         whole.num_samples = whole.total_size = len(whole.dataset)
         return whole
-    if isinstance(inner := getattr(sampler, "sampler", None), DistributedSampler):
+    if _count_ranks(inner := getattr(sampler, "sampler", None)) > 1:
         whole = copy.copy(sampler)
         whole.sampler = unshard(inner)
         return whole
     return sampler
 
 
-def run_sampler(settings: LoaderSettings, *, seed: int, epoch: int, missed: int) -> SampledEpoch:
+def _count_ranks(sampler: Any) -> int:
+    ranks = getattr(sampler, "num_replicas", getattr(sampler, "world_size", 1))
+    return ranks if isinstance(ranks, int) and "rank" in getattr(sampler, "__dict__", ()) else 1
+
+
+def _has_standard_length(sampler: Any) -> bool:
+    """Whether this is a ``DistributedSampler`` whose ranks together draw one index per sample."""
+    if not isinstance(sampler, DistributedSampler) or not hasattr(sampler, "dataset"):
+        return False
+    dataset: Any = sampler.dataset
+    plain = DistributedSampler(dataset, sampler.num_replicas, 0, drop_last=sampler.drop_last)
+    return (len(sampler), sampler.total_size) == (len(plain), plain.total_size)
+
+
+class _AllRanks:
+    """Runs a sampler as each of its ranks, and takes their indices in turn."""
+
+    def __init__(self, sampler: Any) -> None:
+        self.sampler = sampler
+
+    @property
+    def generator(self) -> Any:
+        return getattr(self.sampler, "generator", None)
+
+    def __iter__(self) -> Iterator[Any]:
+        ranks = [self._copy_as(rank) for rank in range(_count_ranks(self.sampler))]
+        ranks[self.sampler.rank] = self.sampler  # so that its state advances once
+        start, drawn = GlobalRandomState(), []
+        for sampler in ranks:
+            start.restore()
+            drawn.append(list(sampler))
+        if len(drawn[0]) > 1 and len({extend_checksum(each, 0) for each in drawn}) == 1:
+            raise UsageError(
+                f"The sampler {type(self.sampler).__name__} fixed its share when it was created, so shoal "
+                "cannot get the other ranks' indices. Create it as rank 0 of 1: shoal splits each step."
+            )
+        return (index for turn in zip_longest(*drawn) for index in turn if index is not None)
+
+    def _copy_as(self, rank: int) -> Any:
+        other = copy.copy(self.sampler)
+        other.rank = rank
+        for name, value in vars(self.sampler).items():
+            if isinstance(value, _GENERATORS):
+                setattr(other, name, copy.deepcopy(value))
+        return other
+
+
+class _SizedRanks(_AllRanks):
+    def __len__(self) -> int:
+        return sum(len(self._copy_as(rank)) for rank in range(_count_ranks(self.sampler)))
+
+
+def draw_base_seed(settings: LoaderSettings, epoch: int) -> torch.Generator | None:
+    """Advance the loader's generator as a DataLoader's new iterator does. Return a copy from before."""
+    if settings.generator is None or (epoch and settings.persistent_workers):
+        return None
+    before = torch.Generator(settings.generator.device).set_state(settings.generator.get_state())
+    torch.empty((), dtype=torch.int64).random_(generator=settings.generator)
+    return before
+
+
+def set_epoch(target: Any, epoch: int, *, overrides: bool = False) -> None:
+    """Call ``target.set_epoch(epoch)``, unless the script has set a number of its own.
+
+    Args:
+        overrides: call it in any case, as shoal 0.2 did, to finish an epoch that it began.
+    """
+    found = getattr(target, "epoch", getattr(target, "_epoch", 0))
+    last = getattr(target, "_shoal_epoch", -1)
+    # Some samplers count their passes on from the number that they were given.
+    if overrides or not isinstance(found, int) or found <= 0 or found in (epoch, last, last + 1):
+        target.set_epoch(epoch)
+        with suppress(AttributeError):
+            target._shoal_epoch = epoch
+
+
+def _epoch_setters(sampler: Any) -> list[Any]:
+    inner = getattr(sampler, "sampler", None)
+    nested = inner.sampler if isinstance(inner, _AllRanks) else None
+    return [each for each in (sampler, inner, nested) if hasattr(each, "set_epoch")]
+
+
+def may_remember_epochs(settings: LoaderSettings) -> bool:
+    """Whether the sampler may keep state from one epoch to the next."""
+    sampler = settings.epoch_sampler()
+    is_known = _epoch_setters(sampler) or _iterates_as_in_torch(sampler)
+    return not is_known or getattr(sampler, "generator", None) is not None
+
+
+def shares_random_state(one: LoaderSettings, other: LoaderSettings) -> bool:
+    """Whether two loaders have a sampler or a generator in common."""
+
+    def parts(settings: LoaderSettings) -> set[int]:
+        samplers = [settings.sampler, getattr(settings.sampler, "sampler", None)]
+        values = [value for each in samplers for value in getattr(each, "__dict__", {}).values()]
+        found = [*samplers, settings.generator, *(v for v in values if isinstance(v, _GENERATORS))]
+        return {id(part) for part in found if part is not None}
+
+    return bool(parts(one) & parts(other))
+
+
+def continues_order(settings: LoaderSettings, *, seed: int, checksum: int) -> bool:
+    """Whether a copy of the sampler gives the order that the run had in its first epoch."""
+    try:
+        shared = {id(settings.dataset): settings.dataset}
+        sampler, generator = copy.deepcopy((settings.sampler, settings.generator), shared)
+    except Exception:  # nothing speaks against it
+        return True
+    copied = replace(settings, sampler=sampler, generator=generator)
+    return run_sampler(copied, seed=seed, epoch=0, missed=0).checksum == checksum
+
+
+def run_sampler(
+    settings: LoaderSettings, *, seed: int, epoch: int, missed: int, overrides_epoch: bool = False
+) -> SampledEpoch:
     """Run the sampler for one epoch, with the global generators seeded from ``seed`` and ``epoch``.
 
-    A sampler that may keep state from pass to pass first repeats the ``missed`` epochs before this one.
+    It first repeats the ``missed`` epochs before this one.
     """
-    sampler = unshard(settings.sampler)
-    setters = [s for s in (sampler, getattr(sampler, "sampler", None)) if hasattr(s, "set_epoch")]
-    if (setters or _iterates_as_in_torch(sampler)) and getattr(sampler, "generator", None) is None:
-        missed = 0
+    sampler = settings.epoch_sampler()
+    setters = _epoch_setters(sampler)
     drawn: list[Any] = []
+    generator = None
     for each in range(epoch - missed, epoch + 1):
         with SampleRandomness(seed, each) as randomness:
             randomness.at(MAX_SAMPLES)
             for setter in setters:
-                operator.methodcaller("set_epoch", each)(setter)
-            if settings.generator is not None and not (each and settings.persistent_workers):
-                # DataLoader draws a base seed first, and the sampler may share its generator.
-                torch.empty((), dtype=torch.int64).random_(generator=settings.generator)
+                set_epoch(setter, each, overrides=overrides_epoch)
+            # DataLoader draws a base seed first, and the sampler may share its generator.
+            generator = draw_base_seed(settings, each)
             drawn = [list(b) for b in sampler] if settings.samples_batches else list(sampler)
     boundaries = None
     if settings.samples_batches:
         boundaries = [0, *accumulate(len(batch) for batch in drawn if batch)]
         drawn = list(chain.from_iterable(drawn))
+    checksum = zlib.crc32(repr(boundaries).encode())
     try:
         indices = np.fromiter(map(operator.index, drawn), np.int64, len(drawn))
-    except TypeError as error:
-        raise UsageError(
-            f"The sampler must yield integer indices, got {drawn[0]!r}. Pass a sampler of batches as "
-            "batch_sampler=, and look up other keys inside the data set."
-        ) from error
-    checksum = zlib.crc32(indices.tobytes(), zlib.crc32(repr(boundaries).encode()))
-    return SampledEpoch(epoch, indices, boundaries, checksum)
+        checksum = zlib.crc32(indices.tobytes(), checksum)
+    except TypeError:
+        indices: Any = np.fromiter(drawn, object, len(drawn))
+        checksum = extend_checksum(drawn, checksum)
+    return SampledEpoch(epoch, indices, boundaries, checksum, generator)

@@ -16,6 +16,9 @@ from types import TracebackType
 import numpy as np
 import torch
 
+LOADER_STREAM = 2**33
+"""The stream of :func:`sample_seed` that seeds loader processes."""
+
 _reading: ContextVar[SampleRandomness | None] = ContextVar("shoal_reading", default=None)
 
 

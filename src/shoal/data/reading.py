@@ -10,10 +10,11 @@ import pickle
 import signal
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
+from torch.utils.data import get_worker_info
 
 from shoal._support.processes import die_with_parent, internet_sockets, release_descriptors
 from shoal.data.allocator import Span
@@ -27,12 +28,14 @@ _WINDOW = 4096
 NOTHING: Span = (0, 0)
 
 
-class IndexRequest(NamedTuple):
-    """The samples that a sampler has put at ``offset`` of an epoch."""
+@dataclass(frozen=True)
+class IndexRequest:
+    """The samples that a sampler has put at offsets ``start`` to ``stop`` of an epoch."""
 
     epoch: int
-    offset: int
-    indices: tuple[int, ...]
+    start: int
+    stop: int
+    indices: Indices = field(compare=False)
 
 
 Request = Span | IndexRequest
@@ -63,13 +66,12 @@ class SpanReader:
     def read(self, span: Request) -> object:
         """Return the collated batch. Dataset errors propagate, annotated with the sample index."""
         if isinstance(span, IndexRequest):
-            samples = np.array(span.indices, dtype=np.int64)
             return self._source.batch(
-                samples,
+                span.indices,
                 seed=self._seed,
                 epoch=span.epoch,
                 restores=self._restores,
-                offset=span.offset,
+                offset=span.start,
             )
         start, stop = span
         epoch, offset = divmod(start, self._n)
@@ -106,13 +108,21 @@ class _Window:
         return self.first + len(self.samples)
 
 
-class RemoteReader:
+class DatasetProxy:
+    """Stands between a DataLoader and the user's ``dataset``, which ``get_worker_info`` shows."""
+
+    def __init__(self, dataset: Any) -> None:
+        self.dataset = dataset
+
+
+class RemoteReader(DatasetProxy):
     """Wraps a :class:`SpanReader` as the dataset of a DataLoader, yielding (span, batch).
 
     Errors are returned as values, so that one in a discarded prefetched batch does no harm.
     """
 
-    def __init__(self, reader: SpanReader) -> None:
+    def __init__(self, reader: SpanReader, dataset: object) -> None:
+        super().__init__(dataset)
         self._reader = reader
 
     def __getitem__(self, span: Request) -> tuple[Request, object]:
@@ -185,5 +195,9 @@ class LoaderProcessSetup:
         if self.inherits:
             # Open copies would hide from peers that this worker has disconnected or died.
             release_descriptors(internet_sockets())
+        info: Any = get_worker_info()
+        if info is not None and isinstance(info.dataset, DatasetProxy):
+            # The loader keeps its own reference to the proxy. The info is a frozen object.
+            object.__setattr__(info, "dataset", info.dataset.dataset)
         if self.user is not None:
             self.user(number)

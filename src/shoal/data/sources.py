@@ -8,13 +8,21 @@ that draws no random numbers.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias, cast
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, TensorDataset
+from torch.utils.data import (
+    ConcatDataset,
+    DataLoader,
+    Dataset,
+    IterableDataset,
+    Subset,
+    TensorDataset,
+)
 from torch.utils.data import default_collate as _collate  # pyright: ignore
 
 from shoal.data.order import Indices
@@ -84,6 +92,33 @@ def source_of(dataset: object, collate: Collate | None = None) -> IndexedSource:
     return source
 
 
+@dataclass(frozen=True)
+class Members:
+    """To a DataLoader, a container's members are samples and never columns."""
+
+    container: Any
+
+    def __len__(self) -> int:
+        return len(self.container)
+
+    def __getitem__(self, index: int) -> object:
+        return self.container[index]
+
+
+def unwrap_members(dataset: object) -> object:
+    """Return the dataset as the user passed it."""
+    return dataset.container if isinstance(dataset, Members) else dataset
+
+
+def runs_user_code(dataset: object) -> bool:
+    """Whether reading a sample does more than look it up in a sequence or in columns."""
+    if type(dataset) is Subset:
+        return runs_user_code(cast("Subset[object]", dataset).dataset)
+    if type(dataset) is ConcatDataset:
+        return any(map(runs_user_code, cast("ConcatDataset[object]", dataset).datasets))
+    return type(unwrap_members(dataset)) not in (list, tuple, range) and not _columns_of(dataset)
+
+
 class _Samples:
     in_memory = False
 
@@ -98,10 +133,11 @@ class _Samples:
     def batch(
         self, samples: Indices, *, seed: int, epoch: int, restores: bool, offset: int | None = None
     ) -> object:
-        indices = cast("list[int]", samples.tolist())
+        indices: list[Any] = samples.tolist()
         keys = indices if offset is None else range(offset, offset + len(indices))
         with SampleRandomness(seed, epoch, restores=restores) as randomness:
-            if self._reads_batches:
+            # With batch_size=None, a sampler of batches passes each list to __getitem__.
+            if self._reads_batches and not isinstance(indices[0], list):
                 randomness.at(keys[-1])
                 try:
                     read = cast("Any", self._dataset).__getitems__(indices)

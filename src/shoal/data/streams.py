@@ -5,6 +5,9 @@ does not depend on the number of workers. A running CRC shows whether two reader
 
 A new reader continues from a *bookmark*: an offset, the CRC up to it, and a slightly earlier state of the
 stream if it follows torchdata's ``state_dict`` protocol. Without a state, it replays the epoch.
+
+A pass may depend on the passes before it, through a counter, a generator or a position that the stream
+keeps. The bookmark therefore lists those, and a new reader repeats them.
 """
 
 # The user's data sets, samplers and samples are untyped.
@@ -14,45 +17,100 @@ from __future__ import annotations
 
 import copy
 import importlib.util
+import inspect
 import logging
 import pickle
+import time
 import zlib
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import chain
 from typing import Any
 
-import numpy as np
 import torch
 from torch.utils._pytree import tree_map_only
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from shoal._support.tensors import byte_view
 from shoal.data.draws import loader_process_options, start_loader
-from shoal.data.loaders import LoaderSettings
+from shoal.data.loaders import LoaderSettings, set_epoch
 from shoal.data.randomness import GlobalRandomState, SampleRandomness, sample_seed
+from shoal.data.reading import DatasetProxy
+from shoal.data.samples import CHECKSUM_VERSION, copy_sample, extend_checksum
 from shoal.errors import UsageError
 
 _log = logging.getLogger(__name__)
 
 STATE_EVERY_SAMPLES = 256
+REPEAT_SECONDS = 5.0
+"""How long a new reader repeats earlier passes in full. It then repeats only their first steps."""
 StreamPosition = dict[str, Any]
+
+
+class Stream:
+    """The user's stream, with the loader processes that outlive a pass."""
+
+    def __init__(self, settings: LoaderSettings) -> None:
+        self.settings = settings
+        self._persistent_loader: Any = None
+
+    @property
+    def is_iterator(self) -> bool:
+        """Whether a new pass continues where the last one stopped, as with a generator."""
+        data = self.settings.dataset
+        return isinstance(data, Iterator) and not isinstance(data, IterableDataset)
+
+    @property
+    def may_remember_passes(self) -> bool:
+        """Whether a pass can depend on earlier ones in a way that neither an epoch nor a state shows."""
+        settings = self.settings
+        if hasattr(settings.dataset, "set_epoch"):
+            return False
+        # Such a stream gets new processes for each pass, which could not otherwise load a state.
+        is_restarted = not settings.persistent_workers or _is_stateful(settings.dataset)
+        return not (settings.num_workers and is_restarted)
+
+    def start_pass(self, *, seed: int, epoch: int, version: int) -> Any:
+        """Return the iterable of a new pass. ``seed`` is for new loader processes."""
+        settings, data = self.settings, self.settings.dataset
+        if hasattr(data, "set_epoch"):
+            counts_from_one = any(c.__module__.startswith("litdata.") for c in type(data).__mro__)
+            set_epoch(data, epoch + counts_from_one, overrides=version == 1)
+        if not settings.num_workers:
+            return data
+        if not self.may_remember_passes:
+            return _make_loader(settings, seed, is_persistent=False)
+        if self._persistent_loader is None:
+            self._persistent_loader = _make_loader(settings, seed, is_persistent=True)
+        return self._persistent_loader
+
+    def close(self) -> None:
+        loader, self._persistent_loader = self._persistent_loader, None
+        _stop_processes(getattr(loader, "_iterator", None))
+
+
+def _stop_processes(iterator: Any) -> None:
+    getattr(iterator, "_shutdown_workers", lambda: None)()
 
 
 class StreamPass:
     """One iteration over a stream, optionally from a ``state``. ``seed`` is for loader processes."""
 
     def __init__(
-        self, settings: LoaderSettings, *, seed: int, epoch: int, state: Any = None
+        self,
+        stream: Stream,
+        *,
+        seed: int,
+        epoch: int,
+        version: int = CHECKSUM_VERSION,
+        state: Any = None,
     ) -> None:
-        stream = settings.dataset
-        if hasattr(stream, "set_epoch"):
-            stream.set_epoch(epoch)
-        self._is_remote = bool(settings.num_workers)
-        self._stream = _make_loader(settings, seed) if self._is_remote else stream
+        self._is_remote = bool(stream.settings.num_workers)
+        self._stream = stream.start_pass(seed=seed, epoch=epoch, version=version)
         state = copy.deepcopy(state or {})
         if "stream" in state:
             self._stream.load_state_dict(state["stream"])
-        self._iterator: Any = start_loader(self._stream) if self._is_remote else iter(stream)
+        self._iterator: Any = (start_loader if self._is_remote else iter)(self._stream)
         if "iterator" in state:
             self._iterator.load_state_dict(state["iterator"])
 
@@ -62,7 +120,8 @@ class StreamPass:
             item = next(self._iterator)
         except StopIteration:
             return []
-        return pickle.loads(item) if self._is_remote else [item]
+        # The stream may fill the same buffer again before this sample is trained.
+        return pickle.loads(item) if self._is_remote else [copy_sample(item)]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the states of the stream and its iterator, where they have one."""
@@ -73,14 +132,36 @@ class StreamPass:
         return {k: copy.deepcopy(v.state_dict()) for k, v in parts.items() if _is_stateful(v)}
 
     def close(self) -> None:
-        getattr(self._iterator, "_shutdown_workers", lambda: None)()
+        if self._is_remote and not self._stream.persistent_workers:
+            _stop_processes(self._iterator)
 
 
 def _is_stateful(value: Any) -> bool:
-    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+    """Whether it follows torchdata's protocol. The ``state_dict`` of litdata needs arguments."""
+    if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
+        return False
+    try:
+        inspect.signature(value.state_dict).bind()
+    except TypeError:
+        return False
+    except ValueError:  # a compiled method may have no signature
+        pass
+    return True
 
 
-def _make_loader(settings: LoaderSettings, seed: int) -> Any:
+class _PersistentStream(DatasetProxy, IterableDataset[Any]):
+    """Seeds each later pass, so that its draws do not depend on how far the last one was read."""
+
+    passes = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        if self.passes and (info := get_worker_info()):
+            SampleRandomness(info.seed % 2**64, self.passes).at(0)
+        self.passes += 1
+        return iter(self.dataset)
+
+
+def _make_loader(settings: LoaderSettings, seed: int, *, is_persistent: bool) -> Any:
     if not isinstance(settings.dataset, IterableDataset):
         raise UsageError(
             "Loader processes need an IterableDataset. Subclass it, or remove num_workers."
@@ -89,7 +170,8 @@ def _make_loader(settings: LoaderSettings, seed: int) -> Any:
     if _is_stateful(settings.dataset) and importlib.util.find_spec("torchdata"):
         make = importlib.import_module("torchdata.stateful_dataloader").StatefulDataLoader
     return make(
-        settings.dataset,
+        _PersistentStream(settings.dataset) if is_persistent else settings.dataset,
+        persistent_workers=is_persistent,
         batch_size=settings.batch_size or 1,
         num_workers=settings.num_workers,
         prefetch_factor=settings.prefetch_factor,
@@ -109,13 +191,15 @@ class StreamWindow:
 
     def __init__(
         self,
-        settings: LoaderSettings,
+        stream: Stream,
         *,
         seed: int,
         epoch: int,
+        version: int,
         saved: StreamPosition | None = None,
     ) -> None:
         self.epoch = epoch
+        self._version = version
         self.start: int = saved["offset"] if saved else 0
         self._samples: list[Any] = []
         self._checksums: list[int] = [saved["checksum"] if saved else 0]
@@ -126,7 +210,7 @@ class StreamWindow:
             self._randomness.at(0)
             state = saved and saved["state"]
             self._pass = StreamPass(
-                settings, seed=sample_seed(seed, epoch, 0), epoch=epoch, state=state
+                stream, seed=sample_seed(seed, epoch, 0), epoch=epoch, version=version, state=state
             )
             if saved:
                 self._randomness.at(self.start)
@@ -159,7 +243,8 @@ class StreamWindow:
         self._has_ended = not samples
         for sample in samples:
             self._samples.append(sample)
-            self._checksums.append(_checksum(sample, zlib.crc32(b";", self._checksums[-1])))
+            crc = zlib.crc32(b";", self._checksums[-1])
+            self._checksums.append(extend_checksum(sample, crc, self._version))
         if (before - 1) // STATE_EVERY_SAMPLES != (self.stop - 1) // STATE_EVERY_SAMPLES:
             # Seeding here lets a reader that starts from this state draw the same numbers.
             self._randomness.at(self.stop)
@@ -169,9 +254,8 @@ class StreamWindow:
                 )
 
     def take(self, start: int, stop: int) -> list[Any]:
-        """Return samples. Containers are copied, since collating may edit them and a step may be retried."""
-        samples = self._samples[start - self.start : stop - self.start]
-        return [copy.copy(s) if isinstance(s, Mapping | list) else s for s in samples]
+        """Return the samples at these offsets. A step that is retried takes the same objects again."""
+        return self._samples[start - self.start : stop - self.start]
 
     def checksum(self, offset: int) -> int:
         """Return the CRC of the epoch's samples before ``offset``."""
@@ -190,30 +274,86 @@ class StreamWindow:
             "epoch": self.epoch,
             "offset": self.start,
             "checksum": self._checksums[0],
+            "version": self._version,
             "saved": saved,
             "read_to": self.stop + self._has_ended,
+            "has_ended": self._has_ended,
         }
 
     def reaches(self, bookmark: StreamPosition) -> bool:
         """Advance to the bookmark, and return whether the samples on the way were the same."""
         own = self.advance(bookmark["offset"])
-        return all(own[key] == bookmark[key] for key in ("offset", "checksum"))
+        keys = ("offset", "checksum") if self._version else ("offset",)
+        return all(own[key] == bookmark[key] for key in keys)
 
     def close(self) -> None:
         self._pass.close()
 
 
-def open_window(settings: LoaderSettings, bookmark: StreamPosition, *, seed: int) -> StreamWindow:
+def first_bookmark(epoch: int) -> StreamPosition:
+    """Return the bookmark at the start of an epoch."""
+    return {"epoch": epoch, "offset": 0, "checksum": 0, "version": CHECKSUM_VERSION, "saved": None}
+
+
+def _checksum_version(stream: Stream, bookmark: StreamPosition) -> int:
+    return 0 if stream.settings.worker_data == "unchecked" else bookmark.get("version", 1)
+
+
+def repeat_passes(stream: Stream, passes: list[StreamPosition], *, seed: int) -> None:
+    """Leave the stream as earlier passes have left it on the workers that trained them.
+
+    Args:
+        passes: for each, the bookmark after its first step, with the ``read_to`` of its last.
+    """
+    if stream.is_iterator and any(each["has_ended"] for each in passes):
+        return  # nothing would be left of it, so the script makes a new one for each epoch
+    deadline = time.monotonic() + REPEAT_SECONDS
+    repeats_itself = len(passes) > 1 and len({each["checksum"] for each in passes}) == 1
+    for each in passes:
+        version = _checksum_version(stream, each)
+        window = StreamWindow(stream, seed=seed, epoch=each["epoch"], version=version)
+        try:
+            head = window.take(0, window.extend(each["offset"])) if stream.is_iterator else []
+            if not window.reaches(each):
+                if each is not passes[0]:
+                    _log.warning(
+                        "Cannot repeat the stream's pass of epoch %d. If its order depends on earlier "
+                        "passes, derive it from the epoch in a set_epoch method instead.",
+                        each["epoch"],
+                    )
+                    return
+                # The script has changed or replaced the stream for this epoch. Undo the attempt.
+                if stream.is_iterator:
+                    rest = chain(head, stream.settings.dataset)
+                    stream.settings = replace(stream.settings, dataset=rest)
+                stream.close()
+                return
+            while window.start < window.extend(min(each["read_to"], window.start + 64)):
+                window.advance(window.stop)
+                if time.monotonic() > deadline and not stream.is_iterator:
+                    break
+        finally:
+            window.close()
+        if time.monotonic() > deadline and repeats_itself and not stream.is_iterator:
+            return
+
+
+def open_window(source: Stream, bookmark: StreamPosition, *, seed: int) -> StreamWindow:
     """Open a stream at a bookmark, or raise UsageError if it now has other samples before that."""
-    stream, epoch = settings.dataset, bookmark["epoch"]
+    stream, epoch = source.settings.dataset, bookmark["epoch"]
+    options: dict[str, Any] = {
+        "seed": seed,
+        "epoch": epoch,
+        "version": _checksum_version(source, bookmark),
+    }
     initial = None
-    if bookmark["saved"]:
+    if bookmark["saved"] and options["version"]:  # only checksums show that a state is exact
         if _is_stateful(stream):
             # A Hugging Face stream reports its last iteration's state, and restarts with an empty one.
             is_hugging_face = type(stream).__module__.startswith("datasets.")
             initial = {} if is_hugging_face else copy.deepcopy(stream.state_dict())
         try:
-            window = StreamWindow(settings, seed=seed, epoch=epoch, saved=bookmark["saved"])
+            window = StreamWindow(source, **options, saved=bookmark["saved"])
             if window.reaches(bookmark):
                 return window
             window.close()
@@ -227,7 +367,7 @@ def open_window(settings: LoaderSettings, bookmark: StreamPosition, *, seed: int
         )
         if initial is not None:
             stream.load_state_dict(initial)
-    window = StreamWindow(settings, seed=seed, epoch=epoch)
+    window = StreamWindow(source, **options)
     if not window.reaches(bookmark):
         window.close()
         if initial is not None:
@@ -235,30 +375,7 @@ def open_window(settings: LoaderSettings, bookmark: StreamPosition, *, seed: int
         raise UsageError(
             f"The stream's first {bookmark['offset']:,} samples in epoch {epoch} differ from those that "
             "the run has trained. Use the run's files, seed and num_workers. For a stream that cannot "
-            "repeat its samples, pass replayable=False."
+            "repeat its samples, pass replayable=False. If only their augmentation differs, pass "
+            'worker_data="unchecked".'
         )
     return window
-
-
-def _checksum(value: Any, crc: int) -> int:
-    """Extend a CRC by a sample's numbers and text. Objects of other types add nothing."""
-    if isinstance(value, torch.Tensor):
-        flat = value.detach().to_dense().cpu()
-        return zlib.crc32(byte_view(flat).numpy().data, crc)
-    if isinstance(value, int | float):
-        value = repr(value)
-    if isinstance(value, str):
-        value = value.encode(errors="replace")
-    if isinstance(value, bytes):
-        return zlib.crc32(value, crc)
-    if isinstance(value, Mapping):
-        # Keys may come in hash order. WebDataset's "__url__" and the like hold local paths.
-        value = [value[key] for key in sorted(value, key=str) if not str(key).startswith("__")]
-    if isinstance(value, list | tuple):
-        if set(map(type, value)) <= {int, float}:
-            return zlib.crc32(pickle.dumps(list(value), protocol=4), crc)
-        for member in value:
-            crc = _checksum(member, crc)
-    elif hasattr(value, "__array_interface__") and not (array := np.asarray(value)).dtype.hasobject:
-        return zlib.crc32(array.tobytes(), crc)
-    return crc

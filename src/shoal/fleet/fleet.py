@@ -6,7 +6,7 @@ import atexit
 import math
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -15,18 +15,21 @@ from torch import Tensor, nn
 
 from shoal._support.processes import set_exit_code
 from shoal.control.overrides import RunOverrides
-from shoal.data.loaders import parse_loader
+from shoal.data.loaders import WorkerData, parse_loader
+from shoal.distributed.single import SingleWorld
 from shoal.errors import ShoalError, UsageError
 from shoal.fleet.arguments import check_count, reject_unknown
 from shoal.fleet.batch_policy import BatchPolicy
 from shoal.fleet.evaluation import Evaluator, gather_values, reduce_values
+from shoal.fleet.fingerprint import DataCheck
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.metrics import warn_about_local_metrics
 from shoal.fleet.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
 from shoal.fleet.replica import Stateful
 from shoal.fleet.rounds.output_model import Which, check_which
 from shoal.fleet.rounds.score import LossSum, ProbeScorer
-from shoal.fleet.source import BatchSource
+from shoal.fleet.shard_source import ShardSource
+from shoal.fleet.source import BatchSource, EpochBatches
 from shoal.fleet.strategies.base import SyncStrategy
 from shoal.fleet.trackers import ExperimentTrackers, to_scalars
 from shoal.fleet.training_step import StepState, TrainingStep
@@ -53,6 +56,8 @@ class Fleet:
         self._model, self._rounds = self._session.executor.model, strategy.rule_driver
         self._world = self._session.world
         self._reader: EpochReader | None = None
+        is_private = isinstance(self._world, SingleWorld) and self._session.checkpoints is None
+        self._data_check = DataCheck(self._progress, is_needed=not is_private)
         # The micro-batch that `batches` has yielded, until `step` is called for it.
         self._batch_index: int | None = None
         self._closed = False
@@ -156,12 +161,15 @@ class Fleet:
         num_workers: int = 0,
         collate: Collate | None = None,
         **options: Any,
-    ) -> Iterator[Any]:
+    ) -> EpochBatches:
         """Yield this worker's micro-batches of the current epoch, on the fleet's device.
 
         Together the workers train each sample once per epoch, in an order that depends only on the seed
         and the epoch. Call :meth:`backward` and :meth:`step` for every batch. ``break`` makes this worker
         leave the run; :meth:`stop` ends the run. The arguments are those of :meth:`source`.
+
+        ``len()`` of the result is what ``len(loader)`` is under DDP: the batches per worker in a whole
+        epoch, rounded up, for the present workers. After a join or a resume, fewer may be left.
 
         Raises:
             UsageError: called twice in one epoch, or after :meth:`epochs` has ended.
@@ -174,9 +182,9 @@ class Fleet:
             collate=collate,
             **options,
         )
-        return self._batches(source)
+        return EpochBatches(self._batches(source), lambda: source.count_batches(self.workers))
 
-    def _batches(self, source: BatchSource) -> Iterator[Any]:
+    def _batches(self, source: BatchSource) -> Generator[Any]:
         if self._batch_index is not None:
             raise UsageError(
                 "fleet.batches() was called twice in one epoch. Finish the first loop."
@@ -314,13 +322,15 @@ class Fleet:
         drop_last: bool | None = None,
         limit_steps: int | None = None,
         replayable: bool = True,
+        worker_data: WorkerData = "same",
         **unknown: Any,
     ) -> BatchSource:
         """Describe the training data for :meth:`begin_step`. One source serves all epochs.
 
         Args:
             dataset: tensors, a map-style data set, a stream, or a ``DataLoader``, which supplies its
-                sampler and the defaults of the other arguments. It must be the same on all workers.
+                sampler and the defaults of the other arguments. An object that wraps a ``DataLoader``
+                also works, if it yields one batch for each of the loader's.
             local_batch: samples per worker per step. If it exceeds a loader's ``batch_size``, that
                 becomes the micro-batch.
             micro_batch: samples per forward pass, at most ``local_batch`` (the default). A smaller value
@@ -334,6 +344,10 @@ class Fleet:
             replayable: whether a stream yields the same samples on every worker and after a restart. Each
                 worker then reads all of it and trains its share. If False, each worker trains whatever its
                 own stream yields, an aborted step's samples are lost, and the loop needs a step limit.
+            worker_data: ``"same"`` checks that all workers, and a resumed run, have the same data, and
+                splits it between them. ``"unchecked"`` splits it too, but lets its values differ. With
+                ``"shard"``, each worker trains all of its own data, as under DDP; for a stream that
+                means ``replayable=False``.
         """
         reject_unknown("fleet.batches", unknown)
         settings = parse_loader(
@@ -343,24 +357,32 @@ class Fleet:
             shuffle=shuffle,
             drop_last=drop_last,
             replayable=replayable,
+            worker_data=worker_data,
         )
         reader = self._reader
         if reader is None or not reader.settings.matches(settings):
             if not settings.is_stream:
                 is_cuda = self._session.device.type == "cuda"
                 reader = DatasetReader(settings, self._progress, pin_memory=is_cuda)
-            elif replayable:
+            elif settings.replayable:
                 reader = StreamReader(settings, self._progress, busy=self.long_operation)
             else:
                 reader = LiveStreamReader(settings, self._progress)
             if self._reader is not None:
-                reader.next_epoch = self._reader.next_epoch
-                self._reader.close()
+                reader.follow(self._reader)
             self._reader = reader
         if (most := self._overrides.epoch_steps) is not None:
             limit_steps = most if limit_steps is None else min(limit_steps, most)
-        sizes = {"local_batch": local_batch, "micro_batch": micro_batch}
-        return BatchSource(reader, self._policy, **sizes, limit_steps=limit_steps)
+        make = ShardSource if worker_data == "shard" and not settings.is_stream else BatchSource
+        return make(
+            reader,
+            self._policy,
+            self._data_check,
+            can_resize=self._rounds is None,
+            local_batch=local_batch,
+            micro_batch=micro_batch,
+            limit_steps=limit_steps,
+        )
 
     def begin_step(self, source: BatchSource) -> TrainingStep | None:
         """Open the next optimizer step, or return None at the end of the epoch and after a stop.

@@ -124,14 +124,14 @@ class TrainingProgress:
         lineage: hash chain over those commits.
         step: committed optimizer steps.
         cursor: committed samples, counted over all epochs.
-        skipped: positions that were passed over because epochs ended early.
+        skipped: positions that were passed over because epochs ended early or changed their length.
         epoch_start_step: ``step`` at the start of the current epoch.
         data: what a reader needs to continue and verify the epoch's order.
         samples: positions per epoch; None before the first batch.
         seed: key of the data order.
         completed_epochs: epochs whose loop body has ended.
         row: hash chain over training steps, for merging the workers' metrics.
-        fingerprint: of the training set; empty if it has none.
+        fingerprint: of the training set, encoded; empty if it has none.
         sets_differ: whether the training set has changed between epochs.
         workers: members of the last collective.
         stopped: whether ``fleet.stop`` has taken effect. A resume clears it.
@@ -150,7 +150,7 @@ class TrainingProgress:
     seed: int = 0
     completed_epochs: int = 0
     row: str = ""
-    fingerprint: list[float] = field(default_factory=list[float])
+    fingerprint: str = ""
     sets_differ: bool = False
     workers: int = 0
     stopped: StopPoint = StopPoint.NONE
@@ -176,6 +176,12 @@ class TrainingProgress:
         """Skip to the next epoch boundary, unless the cursor is at one."""
         self.skipped += -self.position % (self.samples or 1)
         self.epoch_start_step = self.step
+
+    def resize_epochs(self, samples: int) -> None:
+        """Set the positions per epoch, at an epoch boundary. The epoch's number stays."""
+        if self.samples not in (None, samples):
+            self.skipped = self.epoch * samples - self.cursor
+        self.samples = samples
 
     def commit(self, *, token: str, cursor: int | None = None) -> None:
         """Count one collective. With ``cursor``, also count one optimizer step."""
@@ -204,7 +210,7 @@ class TrainingProgress:
             "seed": self.seed,
             "bodies": self.completed_epochs,
             "row": self.row,
-            "mark": list(self.fingerprint),
+            "fingerprint": self.fingerprint,
             "sets_differ": self.sets_differ,
             "workers": self.workers,
             "stopped": int(self.stopped),
@@ -230,7 +236,7 @@ class TrainingProgress:
         # Format 1 treats every trained epoch as complete.
         self.completed_epochs = self.epoch if values["format"] == 1 else int(values["bodies"])
         self.row = str(values["row"])
-        self.fingerprint = [float(value) for value in values["mark"]]
+        self.fingerprint = str(values.get("fingerprint", ""))
         self.sets_differ = bool(values.get("sets_differ", False))
         self.workers = int(values.get("workers", 0))
         self.stopped = StopPoint(values.get("stopped", 0))

@@ -18,18 +18,30 @@ from shoal.data.draws import Draws, Upcoming
 from shoal.data.loaders import (
     LoaderSettings,
     SampledEpoch,
+    continues_order,
+    draw_base_seed,
     is_permutation,
+    may_remember_epochs,
     parse_loader,
     run_sampler,
-    unshard,
+    shares_random_state,
 )
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.randomness import SampleRandomness, sample_seed
 from shoal.data.reading import IndexRequest, Request
-from shoal.data.sources import Collate, source_of
-from shoal.data.streams import StreamPass, StreamPosition, StreamWindow, open_window
+from shoal.data.samples import copy_sample
+from shoal.data.sources import Collate, runs_user_code, source_of
+from shoal.data.streams import (
+    Stream,
+    StreamPass,
+    StreamPosition,
+    StreamWindow,
+    first_bookmark,
+    open_window,
+    repeat_passes,
+)
 from shoal.errors import UsageError
-from shoal.fleet.fingerprint import fingerprint_dataset, fingerprints_match
+from shoal.fleet.fingerprint import Fingerprint, fingerprint_dataset
 from shoal.fleet.progress import TrainingProgress
 from shoal.transfer.serialization import copy_to_host
 
@@ -65,12 +77,30 @@ class EpochReader(ABC):
     def available(self, stop: int) -> int:
         """Return ``stop``, or the epoch's length if that is less."""
 
-    @abstractmethod
-    def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
-        """Return the batch at these offsets. May reseed the global random generators."""
+    def fetch(self, start: int, stop: int, upcoming: Upcoming, *, restores: bool = False) -> Any:
+        """Return the batch at these offsets. Unless it ``restores`` them, this reseeds the generators."""
+        batch, progress = self._read(start, stop, upcoming), self.progress
+        if self.settings.wrapper is None:
+            return batch
+        with SampleRandomness(progress.seed, progress.epoch, restores=restores) as randomness:
+            randomness.at(2 * MAX_SAMPLES + start)
+            return self.settings.wrapper.apply(batch, progress.epoch)
 
-    def check_identity(self, *, resumed: bool) -> None:  # noqa: B027 - optional hook
-        """Check that this is the data that the run was trained on."""
+    @abstractmethod
+    def _read(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+        """Return the collated samples at these offsets."""
+
+    def follow(self, previous: EpochReader) -> None:
+        """Take over from the reader of the data that the script passed in earlier epochs."""
+        self.next_epoch = previous.next_epoch
+        previous.close()
+
+    def refresh(self) -> None:  # noqa: B027 - optional hook
+        """Take in what the script has changed in the data since the last epoch."""
+
+    def fingerprint(self) -> Fingerprint | None:
+        """Summarize the data, unless checksums of what is read cover it."""
+        return None
 
     def release(self, offset: int) -> None:  # noqa: B027 - optional hook
         """Note that no worker will need the samples before ``offset`` again."""
@@ -92,30 +122,85 @@ class DatasetReader(EpochReader):
         restores: bool = False,
     ) -> None:
         super().__init__(settings, progress)
-        self._dataset, collate = settings.indexable(), settings.collate
-        self._fingerprint: list[float] | None = None
+        self._dataset = settings.indexable()
+        self._pin_memory = pin_memory
+        self._restores = restores
         self._sampled: SampledEpoch | None = None
         self._epoch = -1
+        self._is_comparable = True
+        self.draws = self._open()
+        self.size = self._count_positions()
+
+    def _open(self) -> Draws:
+        settings = self.settings
         try:
-            is_gathered = settings.is_loader and source_of(self._dataset, collate).in_memory
-            self.draws = Draws(
+            self._is_gathered = source_of(self._dataset, settings.collate).in_memory
+            return Draws(
                 self._dataset,
-                seed=progress.seed,
+                seed=self.progress.seed,
                 shuffled=settings.shuffle,
-                num_workers=0 if is_gathered else settings.num_workers,
-                collate=collate,
+                num_workers=0 if self._is_gathered and settings.is_loader else settings.num_workers,
+                collate=settings.collate,
                 prefetch=settings.prefetch_factor,
-                pin_memory=pin_memory,
-                restores=restores,
+                pin_memory=self._pin_memory,
+                restores=self._restores,
                 worker_init=settings.worker_init_fn,
                 multiprocessing_context=settings.multiprocessing_context,
             )
         except TypeError as error:
             raise UsageError(str(error)) from error
+
+    def _count_positions(self) -> int:
+        settings = self.settings
         if settings.sampler is None:
-            self.size = self.draws.n
-        elif isinstance(settings.sampler, Sized) and not settings.samples_batches:
-            self.size = len(unshard(settings.sampler)) or MAX_SAMPLES
+            return self.draws.n
+        if isinstance(settings.sampler, Sized) and not settings.samples_batches:
+            return len(settings.epoch_sampler()) or MAX_SAMPLES
+        return MAX_SAMPLES
+
+    def follow(self, previous: EpochReader) -> None:
+        super().follow(previous)
+        settings, progress = self.settings, self.progress
+        if settings.sampler is None and settings.generator is None:
+            return
+        if not shares_random_state(settings, previous.settings):
+            # A worker that joins before the epoch's first step must know that too.
+            progress.data = {**progress.data, "since": progress.epoch}
+
+    def _count_missed(self, epoch: int) -> int:
+        """Count the epochs in which the run used this sampler or generator, and this worker did not."""
+        settings, progress, last = self.settings, self.progress, self.progress.data
+        since = last.get("since", 0)
+        missed = max(0, epoch - max(since, self.next_epoch))
+        if settings.sampler is not None and not may_remember_epochs(settings):
+            return 0
+        if missed == 1 and not self.next_epoch and last.get("epoch") == since:
+            # The run stopped after one epoch with a sampler. The script may make a new one for each.
+            is_new = since or (
+                settings.sampler is not None
+                and not continues_order(settings, seed=progress.seed, checksum=last["checksum"])
+            )
+            if is_new:
+                progress.data = {**last, "since": epoch}
+                return 0
+        return missed
+
+    def refresh(self) -> None:
+        if self._epoch in (-1, self.progress.epoch):
+            return
+        # A source holds on to columns and a Subset's indices, which the script may have replaced.
+        is_held = not runs_user_code(self._dataset) and not self.settings.persistent_workers
+        if is_held or self._is_gathered or len(source_of(self._dataset, list)) != self.draws.n:
+            self.draws.close()
+            self.draws = self._open()
+        self.size = self._count_positions()
+
+    def fingerprint(self) -> Fingerprint:
+        if self.settings.worker_data == "unchecked":
+            return Fingerprint(length=self.draws.n, is_computed=True)
+        found = fingerprint_dataset(self._dataset, reads_samples=self._is_comparable)
+        self._is_comparable = bool(found.samples)
+        return found
 
     @property
     def length(self) -> int:
@@ -130,7 +215,7 @@ class DatasetReader(EpochReader):
         sampled = self._enter_epoch()
         return min(stop, len(sampled.indices) if sampled else self.size)
 
-    def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+    def _read(self, start: int, stop: int, upcoming: Upcoming) -> Any:
         try:
             self.draws.check_length()
         except UsageError as error:
@@ -140,66 +225,56 @@ class DatasetReader(EpochReader):
         def request(start: int, stop: int) -> Request:
             if sampled is None:
                 return first + start, first + stop
-            return IndexRequest(sampled.epoch, start, tuple(sampled.indices[start:stop].tolist()))
+            return IndexRequest(sampled.epoch, start, stop, sampled.indices[start:stop])
 
         return self.draws.read(request(start, stop), lambda: (request(*s) for s in upcoming()))
 
     def _enter_epoch(self) -> SampledEpoch | None:
         settings, progress, epoch = self.settings, self.progress, self.progress.epoch
         if epoch != self._epoch:
-            if not settings.persistent_workers:
-                self.draws.restart()
+            generator = None
             if settings.sampler is not None:
                 self._sampled = self._sample(epoch)
+                generator = self._sampled.generator
+            elif settings.generator is not None:
+                for each in range(epoch - self._count_missed(epoch), epoch + 1):
+                    generator = draw_base_seed(settings, each)
+            if settings.persistent_workers and self._epoch >= 0:
+                self.draws.rewind()
+            else:
+                self.draws.restart(generator)
             self._epoch, self.next_epoch = epoch, epoch + 1
             checksum = self._sampled.checksum if self._sampled else int(not settings.shuffle)
             self.checksum = str(epoch), checksum
-        own = {"epoch": epoch, "checksum": self.checksum[1]}
-        if progress.data != own:
-            if progress.offset and progress.data.get("epoch") == epoch:
+        last, checksum = progress.data, self.checksum[1]
+        if (last.get("epoch"), last.get("checksum")) != (epoch, checksum):
+            if progress.offset and last.get("epoch") == epoch and settings.worker_data != "shard":
                 raise UsageError(
                     f"The sampler's order for epoch {epoch} differs from the one that the run has "
                     "partly trained, so samples would be skipped or repeated. Use the run's sampler "
                     "and seed, or a new run directory."
                 )
-            progress.data = own
+            progress.data = {"epoch": epoch, "checksum": checksum, "since": last.get("since", 0)}
         return self._sampled
 
     def _sample(self, epoch: int) -> SampledEpoch:
-        missed = max(0, epoch - self.next_epoch)
-        sampled = run_sampler(self.settings, seed=self.progress.seed, epoch=epoch, missed=missed)
+        missed = self._count_missed(epoch)
+        last, seed = self.progress.data, self.progress.seed
+        is_from_0_2 = last.get("epoch") == epoch and "since" not in last
+        sampled = run_sampler(
+            self.settings, seed=seed, epoch=epoch, missed=missed, overrides_epoch=is_from_0_2
+        )
         if self.size not in (len(sampled.indices), MAX_SAMPLES):
             raise UsageError(
                 f"The sampler yielded {len(sampled.indices):,} indices in epoch {epoch}, but its length "
                 f"was {self.size:,}. If the number varies, remove its __len__ method."
             )
-        return sampled
-
-    def check_identity(self, *, resumed: bool) -> None:
-        progress, num_workers = self.progress, self.settings.num_workers
-        # Samples may depend on the epoch, but loader processes keep the data set that they forked.
-        is_reforked = not self.settings.persistent_workers and self._epoch != progress.epoch
-        if self._fingerprint is None or not num_workers or is_reforked:
-            self._fingerprint = fingerprint_dataset(self._dataset, num_workers)
-        fingerprint = self._fingerprint
-        if resumed and not (progress.fingerprint and fingerprint):
-            _log.warning(
-                "The data set cannot be compared with the one that this run started with. Make sure "
-                "that it is the same."
+        if self._is_gathered and sampled.indices.dtype.hasobject:
+            raise UsageError(
+                f"The sampler must yield integer indices for tensors, got {sampled.indices[0]!r}. Pass a "
+                "sampler of batches as batch_sampler=."
             )
-        elif not fingerprints_match(progress.fingerprint, fingerprint):
-            if resumed and (not progress.sets_differ or progress.offset):
-                raise UsageError(
-                    f"The data set has other values than before the resume at step {progress.step}, so "
-                    "samples would be skipped or repeated. Pass the same training set, or use a new "
-                    "run directory."
-                )
-            if resumed:
-                _log.warning(
-                    "The data set changed at the resume, as it did between earlier epochs."
-                )
-            progress.sets_differ = True
-        progress.fingerprint = fingerprint
+        return sampled
 
     def close(self) -> None:
         self.draws.close()
@@ -217,8 +292,18 @@ class StreamReader(EpochReader):
     ) -> None:
         super().__init__(settings, progress)
         self._busy = busy
+        self._stream = Stream(settings)
         self._window: StreamWindow | None = None
         self._saves_state = True
+        self._new_in_epoch = -1
+
+    def follow(self, previous: EpochReader) -> None:
+        super().follow(previous)
+        old, new = previous.settings, self.settings
+        if old.dataset is not new.dataset or old.persistent_loader is not new.persistent_loader:
+            self._new_in_epoch = self.progress.epoch
+            # Tell a worker that joins before the epoch's first step.
+            self.progress.data = {**self.progress.data, "is_new": True}
 
     @property
     def length(self) -> int | None:
@@ -242,15 +327,31 @@ class StreamReader(EpochReader):
         progress, window = self.progress, self._window
         bookmark: StreamPosition = progress.data
         if bookmark.get("epoch") != progress.epoch or "offset" not in bookmark:
-            bookmark = {"epoch": progress.epoch, "offset": 0, "checksum": 0, "saved": None}
+            bookmark = first_bookmark(progress.epoch)
         if window and window.epoch == progress.epoch and window.reaches(bookmark):
             return window
+        if not self.next_epoch and progress.data.get("is_new"):
+            self._new_in_epoch = progress.epoch
         with self._busy():
             self._repeat_last_epoch_end()
-            self.close()
-            self._window = open_window(self.settings, bookmark, seed=progress.seed)
+            self._close_window()
+            missed = [each for each in self._earlier_passes() if each["epoch"] >= self.next_epoch]
+            if missed and not progress.data.get("saved"):
+                repeat_passes(self._stream, missed, seed=progress.seed)
+            self._window = open_window(self._stream, bookmark, seed=progress.seed)
         self.next_epoch = progress.epoch + 1
         return self._window
+
+    def _earlier_passes(self) -> list[StreamPosition]:
+        """List the passes that the run has made over this stream object before the current epoch."""
+        last = self.progress.data
+        if last.get("epoch") == self.progress.epoch:
+            return last.get("earlier", [])
+        # After one new stream, expect a new one in every epoch.
+        if last.get("is_new") or "head" not in last or not self._stream.may_remember_passes:
+            return []
+        end = {"read_to": last["read_to"], "has_ended": last["has_ended"]}
+        return [*last["earlier"], {**last["head"], **end}]
 
     def _repeat_last_epoch_end(self) -> None:
         """Leave a stateful stream as the last epoch left it, since the next pass may continue from there."""
@@ -259,23 +360,32 @@ class StreamReader(EpochReader):
         if restarts_each_epoch or not last.get("saved") or last["epoch"] != progress.epoch - 1:
             return
         if self.next_epoch < progress.epoch:
-            self.close()
+            self._close_window()
             # The script may pass another stream in each epoch.
             with suppress(UsageError):
-                self._window = open_window(settings, last, seed=progress.seed)
+                self._window = open_window(self._stream, last, seed=progress.seed)
         if self._window is not None:
             self._window.extend(last["read_to"])
 
-    def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+    def _read(self, start: int, stop: int, upcoming: Upcoming) -> Any:
         assert self._window is not None, "planning the step has read its samples"
+        samples, collate = self._window.take(start, stop), self.settings.collate
+        if collate is not None:  # it or the loop may edit the samples, and the step may be retried
+            samples = list(map(copy_sample, samples))
         with SampleRandomness(
             self.progress.seed, self.progress.epoch, restores=False
         ) as randomness:
             randomness.at(MAX_SAMPLES + start)
-            return (self.settings.collate or default_collate)(self._window.take(start, stop))
+            return (collate or default_collate)(samples)
 
     def release(self, offset: int) -> None:
-        bookmark = self._seek().advance(offset)
+        bookmark, last = self._seek().advance(offset), self.progress.data
+        if last.get("epoch") == bookmark["epoch"] and last.get("offset") and "head" in last:
+            bookmark |= {key: last[key] for key in ("head", "earlier", "is_new")}
+        else:
+            head = {key: bookmark[key] for key in ("epoch", "offset", "checksum", "version")}
+            is_new = self._new_in_epoch == bookmark["epoch"]
+            bookmark |= {"head": head, "earlier": self._earlier_passes(), "is_new": is_new}
         if self._saves_state and bookmark["saved"] is not self.progress.data.get("saved"):
             try:
                 copy_to_host(bookmark["saved"], "stream")
@@ -285,6 +395,10 @@ class StreamReader(EpochReader):
         self.progress.data = bookmark if self._saves_state else {**bookmark, "saved": None}
 
     def close(self) -> None:
+        self._close_window()
+        self._stream.close()
+
+    def _close_window(self) -> None:
         window, self._window = self._window, None
         if window is not None:
             window.close()
@@ -295,6 +409,7 @@ class LiveStreamReader(EpochReader):
 
     def __init__(self, settings: LoaderSettings, progress: TrainingProgress) -> None:
         super().__init__(settings, progress)
+        self._stream = Stream(settings)
         self._pass: StreamPass | None = None
         self._passes = 0
         self._samples: deque[Any] = deque()
@@ -302,7 +417,7 @@ class LiveStreamReader(EpochReader):
     def available(self, stop: int) -> int:
         return stop
 
-    def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+    def _read(self, start: int, stop: int, upcoming: Upcoming) -> Any:
         seed, epoch = self.progress.seed, self.progress.epoch
         with SampleRandomness(seed, epoch, restores=False) as randomness:
             randomness.at(start)
@@ -313,8 +428,9 @@ class LiveStreamReader(EpochReader):
             return (self.settings.collate or default_collate)(batch)
 
     def _restart(self, seed: int) -> list[Any]:
-        self.close()
-        self._pass = StreamPass(self.settings, seed=seed, epoch=self._passes)
+        if self._pass is not None:
+            self._pass.close()
+        self._pass = StreamPass(self._stream, seed=seed, epoch=self._passes)
         self._passes += 1
         if samples := self._pass.read():
             return samples
@@ -326,6 +442,7 @@ class LiveStreamReader(EpochReader):
     def close(self) -> None:
         if self._pass is not None:
             self._pass.close()
+        self._stream.close()
 
 
 class EvaluationReader:
@@ -343,7 +460,8 @@ class EvaluationReader:
         if settings.is_stream:
             with SampleRandomness(0, 0) as randomness:
                 randomness.at(0)
-                settings = replace(settings, dataset=list(settings.dataset), is_loader=True)
+                samples = list(map(copy_sample, settings.dataset))
+            settings = replace(settings, dataset=samples, is_loader=True)
         elif is_permutation(settings.sampler, settings.dataset):
             settings = replace(settings, sampler=None)
         self._reader = DatasetReader(settings, TrainingProgress(), pin_memory=False, restores=True)
@@ -359,7 +477,7 @@ class EvaluationReader:
     def fetch(self, start: int, stop: int) -> Any:
         if self._boundaries:
             start, stop = self._boundaries[start], self._boundaries[stop]
-        batch, self.rows = self._reader.fetch(start, stop, list), stop - start
+        batch, self.rows = self._reader.fetch(start, stop, list, restores=True), stop - start
         if self._reader.settings.is_prebatched and not self._boundaries:
             tensors = (
                 leaf for leaf in tree_leaves(batch) if isinstance(leaf, Tensor) and leaf.dim()

@@ -7,32 +7,39 @@ remaining positions; see :attr:`TrainingProgress.position`.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Callable, Generator, Iterable, Iterator, Sized
 from dataclasses import replace
 from itertools import islice, pairwise
 from typing import Any
 
 from shoal.data.allocator import Span
 from shoal.data.draws import Upcoming
-from shoal.data.loaders import LoaderSettings, unshard
+from shoal.data.loaders import LoaderSettings
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.segment import GroupSegment
 from shoal.distributed.base import Membership
 from shoal.errors import UsageError
 from shoal.fleet.arguments import check_batch_sizes, check_count
 from shoal.fleet.batch_policy import BatchPolicy, count_full_batches
+from shoal.fleet.fingerprint import DataCheck, Fingerprint
 from shoal.fleet.readers import DatasetReader, EpochReader
 from shoal.fleet.step.plan import Batching, StepPlan
 
 
 class BatchSource:
-    """Training data, addressed by position. :meth:`shoal.Fleet.source` makes one."""
+    """Training data, addressed by position. :meth:`shoal.Fleet.source` makes one.
+
+    Args:
+        can_resize: whether epochs may differ in length, which sample leases do not allow.
+    """
 
     def __init__(
         self,
         reader: EpochReader,
         policy: BatchPolicy,
+        check: DataCheck,
         *,
+        can_resize: bool,
         local_batch: int | None,
         micro_batch: int | None,
         limit_steps: int | None,
@@ -47,6 +54,8 @@ class BatchSource:
         self._multiple = (settings.batch_size or local) if settings.drop_last else 1
         self._drops_last = settings.drop_last
         self._segment_start = 0
+        self.check = check
+        self._can_resize = can_resize
 
     @property
     def length(self) -> int | None:
@@ -57,22 +66,56 @@ class BatchSource:
     @property
     def ends_early(self) -> bool:
         """Whether an epoch can end before its last position."""
-        return bool(self.limit_steps or self._drops_last or self.reader.size == MAX_SAMPLES)
+        is_resized = self._can_resize and self._progress.skipped
+        is_unsized = self.reader.size == MAX_SAMPLES
+        return bool(self.limit_steps or self._drops_last or is_unsized or is_resized)
+
+    def start_epoch(self) -> None:
+        """Take in what the script has changed in the data. Does not communicate."""
+        size = self.reader.size
+        self.reader.refresh()
+        if self.reader.size != size:
+            self.batching = replace(self.batching, samples=self.reader.size)
+        self.check.start_epoch(self._fingerprint)
+
+    def _fingerprint(self) -> Fingerprint | None:
+        return self.reader.fingerprint()
 
     def bind(self, *, resumed: bool) -> None:
         """Check that this is the data that the run was trained on, and record its identity."""
         progress, size = self._progress, self.batching.samples
-        if progress.samples not in (None, size):
+        # At a resume, only the fingerprint tells a data set that has grown from another one.
+        is_free = self._can_resize and not progress.offset and (progress.fingerprint or not resumed)
+        is_free = is_free and progress.step and MAX_SAMPLES not in (size, progress.samples)
+        if progress.samples not in (None, size) and not is_free:
             now, then = (
                 "an unknown number of" if n == MAX_SAMPLES else f"{n:,}"
                 for n in (size, progress.samples)
             )
             raise UsageError(
                 f"The data set has {now} samples, but this run started with {then} samples. Pass the "
-                "same training set, or use a new run directory."
+                "same training set, or use a new run directory. The length may differ between epochs "
+                "only under all-reduce."
             )
-        progress.samples = size
-        self.reader.check_identity(resumed=resumed)
+        self.check.verify(self._fingerprint, resumed=resumed)
+        progress.resize_epochs(size)
+
+    def count_batches(self, workers: int) -> int | None:
+        """Count the first worker's micro-batches in a whole epoch, if the data has a length."""
+        settings, batching = self.reader.settings, self.batching
+        if settings.samples_batches:
+            sampler = settings.epoch_sampler()
+            total = len(sampler) if isinstance(sampler, Sized) else None
+        else:
+            length = self.reader.length if settings.replayable else None
+            total = length and -(-self._trim(length, workers) // batching.micro_batch)
+        per_step = batching.count_micro_batches(workers)
+        if self.limit_steps and (total is not None or not settings.replayable):
+            total = min(total or MAX_SAMPLES, self.limit_steps * per_step)
+        if total is None:
+            return None
+        steps, rest = divmod(total, per_step)
+        return steps * -(-per_step // workers) + -(-rest // workers)
 
     def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
         """Return the batch at positions ``start`` to ``stop``. ``upcoming`` guides prefetching."""
@@ -204,6 +247,8 @@ class BatchSource:
             self.steps_left <= 1 or self.is_exhausted(workers, after=size)
         )
         checksum = self.reader.checksum[1] + is_last
+        if progress.skipped:  # every worker must have seen the same change of length
+            checksum += self.batching.samples
         if not (progress.skipped or checksum):
             return plan
         start = progress.cursor
@@ -228,12 +273,37 @@ class BatchSource:
             yield from plan.micro_batches
 
 
+class EpochBatches(Iterator[Any]):
+    """One worker's micro-batches of an epoch. :meth:`shoal.Fleet.batches` returns it."""
+
+    def __init__(self, batches: Generator[Any], count: Callable[[], int | None]) -> None:
+        self._batches = batches
+        self._count = count
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._batches
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._batches, name)  # close(), send() and throw()
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __len__(self) -> int:
+        if (count := self._count()) is None:
+            raise TypeError("fleet.batches() has no len(), because its stream or sampler has none.")
+        return count
+
+
 def _resolve_batch_sizes(
     settings: LoaderSettings, local_batch: int | None, micro_batch: int | None
 ) -> tuple[int, int]:
     size = settings.batch_size
     if size is None and local_batch is None and settings.samples_batches:
-        sampler = unshard(settings.sampler)
+        sampler = settings.epoch_sampler()
         if not isinstance(sampler, Sized):
             raise UsageError(
                 "The batch sampler has no length. Pass its usual size as local_batch=."

@@ -11,7 +11,8 @@ CHECKSUM_SLOTS = 2 * _DIGITS
 DATA_MISMATCH = (
     "The sampler or stream differs between workers at step {step}, so samples would be skipped or "
     "repeated. Give it the same seed and files on every worker, and do not split it by rank: shoal does "
-    "that. For a stream that cannot repeat its samples, pass replayable=False."
+    "that. For a stream that cannot repeat its samples, pass replayable=False. If only their "
+    'augmentation differs, pass worker_data="unchecked".'
 )
 
 

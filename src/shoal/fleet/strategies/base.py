@@ -77,6 +77,7 @@ class SyncStrategy(ABC):
     def set_source(self, source: BatchSource) -> None:
         """Select the next epoch's data. Does not communicate."""
         self.session.source = source
+        source.start_epoch()
 
     @abstractmethod
     def start_epoch(self) -> None:
