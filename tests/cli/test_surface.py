@@ -12,10 +12,12 @@ from shoal.cli import application, main
 SURFACE = """
 advise: STUDY --deadline --budget --price --local-batch --step-seconds --run --link --parameters
   --recipe --curve --goal --study --trials --report/--no-report --probe --probe-samples --json
+check: TRAIN.PY [ARGS]... --steps --json
 doctor: [RUN] --json
 recipes: [NAME] --variant --json
 report: RUN --json
 reproduce batch-size: --quick --long --out --json --strict --long-searches
+reproduce cifar10: --data --out --json --strict --only
 reproduce dynamic: --quick --long --out --json --strict --seed-base --long-cells --processes
 reproduce leader: --quick --long --out --json --strict --long-cells --processes --only
 reproduce loop: --out --json --strict --seed-base --processes
@@ -25,11 +27,13 @@ run: TRAIN.PY [ARGS]... --workers --groups --group-by --rebalance --run-dir --re
   --script --checkpoint-every --join --token-file --bind --advertise --port --coordinator-port --max-restarts
   --hang-seconds --gather-seconds --drain-seconds --patience --join-timeout --timeout --notice-file
   --report/--no-report --json --data --smoke --advice --lease-seconds --ray --ray-resource
+  --global-batch --lr-factor --seed --max-steps --module/-m
 simulate: RECIPE --out --json
 study compare: STUDY... --out --goal --study --trials --train-samples --json
 study curve: STUDY --goal --study --trials --split-by --train-samples --out --noise-scale --json
 study export: STUDY DIR --csv --json
 study import: ARCHIVE DIR --processes --json --column --run-pattern
+  --runs --drop-column --step-scale --epoch-samples
 study plan: STUDY --processes --full --json --pilot-seconds
 study recenter: STUDY --out --widen --name --json
 study run: STUDY --out --processes --device --full --confirm --open --json --ray --ray-resource

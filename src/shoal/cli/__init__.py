@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 SUBCOMMANDS = (
     "run",
+    "check",
     "resize",
     "recipes",
     "study",

@@ -23,9 +23,8 @@ class RunOverrides:
         seed: the seed of ``shoal.init``, and the start seed.
         max_steps: the run's length, in place of its epochs, steps or samples. ``schedule=`` spans it.
         epoch_steps: end each epoch after at most this many steps, as ``limit_steps`` does.
-        stop_step: stop this launch after that step, as a preemption does. The workers checkpoint and
-            exit inside the training loop, and schedules keep their length. Several workers may need a
-            few more steps to leave.
+        stop_step: preempt this launch after that step. The workers leave, usually one step later, by a
+            checkpoint and an exit inside the training loop. Schedules keep their length.
         is_trial: ignore the script's ``run_dir`` and ``log_with``, which belong to its real run.
     """
 

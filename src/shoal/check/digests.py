@@ -1,0 +1,157 @@
+"""Reduce batches and training state to a few numbers that runs can be compared by."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import hashlib
+import random
+from collections.abc import Iterator, Mapping
+from numbers import Real
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+from shoal.data.randomness import GlobalRandomState
+from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.combined import split
+from shoal.fleet.weights import unwrap_compiled
+
+_FOLD_WIDTH = 4093
+_PROJECTIONS = 3
+_REPEATED_READS = 12
+
+
+def leaves(value: Any, name: str = "", depth: int = 8) -> Iterator[tuple[str, Any]]:
+    """Yield the named leaves of nested mappings, sequences, dataclasses and plain objects."""
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    elif isinstance(value, list | tuple):
+        value = dict(enumerate(value))
+    elif _is_record(value):
+        value = vars(value)
+    if not isinstance(value, Mapping):
+        yield name, value
+    elif depth:
+        for key, item in value.items():
+            yield from leaves(item, f"{name}.{key}" if name else str(key), depth - 1)
+
+
+def _is_record(value: object) -> bool:
+    is_leaf = isinstance(value, Tensor | Real | str | PurePath) or hasattr(value, "tobytes")
+    return hasattr(value, "__dict__") and not (
+        is_leaf or isinstance(value, Mapping) or callable(value)
+    )
+
+
+def digest_batch(batch: Any) -> str:
+    """Hash a batch's tensors, arrays, numbers, strings and paths."""
+    digest = hashlib.blake2b(digest_size=8)
+    for _, leaf in sorted(leaves(batch), key=lambda pair: pair[0]):
+        if isinstance(leaf, Tensor):
+            dense = _dense(leaf).cpu().reshape(-1).clone(memory_format=torch.contiguous_format)
+            digest.update(dense.view(torch.uint8).numpy().tobytes())
+        elif isinstance(leaf, np.ndarray) and not leaf.dtype.hasobject:
+            digest.update(leaf.tobytes())
+        elif isinstance(leaf, Real | str | bytes | PurePath):
+            digest.update(repr(leaf).encode())
+        elif hasattr(leaf, "tobytes") and not isinstance(leaf, np.ndarray):  # a PIL image
+            digest.update(leaf.tobytes())
+    return digest.hexdigest()
+
+
+def _dense(tensor: Tensor) -> Tensor:
+    tensor = tensor.detach()
+    if tensor.is_nested:
+        return torch.cat([part.reshape(-1) for part in tensor.unbind()])
+    if tensor.is_quantized or hasattr(tensor, "__tensor_flatten__"):
+        return tensor.dequantize()
+    return tensor.as_subclass(Tensor).to_dense().resolve_conj()
+
+
+@functools.cache
+def _directions(rows: int, columns: int) -> Tensor:
+    generator = torch.Generator().manual_seed(0)
+    return torch.randn(rows, columns, generator=generator, dtype=torch.float32, device="cpu")
+
+
+def sketch(value: Tensor | Real) -> dict[str, Any]:
+    """Return a value's ``type``, and as ``numbers`` its norm and some random projections.
+
+    The projections of two tensors differ by about the norm of their difference. Unlike a hash, they
+    can therefore be compared with a tolerance.
+    """
+    if not isinstance(value, Tensor):
+        return {"type": "number", "numbers": [abs(float(value)), float(value)]}
+    dense = _dense(value)
+    flat = (torch.view_as_real(dense) if dense.is_complex() else dense).reshape(-1).float()
+    flat = flat.nan_to_num(1.0, 2.0, 3.0).clamp_(-1e12, 1e12)  # masks hold infinities
+    rows = nn.functional.pad(flat, (0, -len(flat) % _FOLD_WIDTH)).view(-1, _FOLD_WIDTH)
+    with torch.autocast(rows.device.type, enabled=False):
+        folded = _directions(1, len(rows)).to(rows.device).sign() @ rows
+        projections = folded @ _directions(_FOLD_WIDTH, _PROJECTIONS).to(rows.device)
+    kind = f"{str(value.dtype).removeprefix('torch.')} {list(value.shape)}"
+    return {"type": kind, "numbers": [float(flat.norm()), *projections[0].tolist()]}
+
+
+def sketch_buffers(model: nn.Module) -> dict[str, Any]:
+    """Sketch the buffers other than running statistics, which shoal averages over micro-batches."""
+    return {
+        f"buffer {name}": sketch(buffer)
+        for prefix, module in unwrap_compiled(model).named_modules()
+        if not hasattr(module, "track_running_stats")
+        for name, buffer in module.named_buffers(prefix, recurse=False)
+    }
+
+
+def sketch_state(session: WorkerSession) -> dict[str, Any]:
+    """Sketch every tensor and number of the model, the optimizer and the registered objects."""
+    model = unwrap_compiled(session.executor.model)
+    names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
+    optimizers = split(session.executor.optimizer)
+    registered = session.replica.user_state()
+    registered.pop("trainer", None)  # an adapter's logs, timers and paths
+    parts = {
+        "parameter": {name: parameter for parameter, name in names.items()},
+        "buffer": dict(model.named_buffers()),
+        "optimizer state": {
+            names[p]: state for one in optimizers for p, state in one.state.items() if p in names
+        },
+        "registered state": registered,
+    }
+    return {
+        f"{kind} {name}": sketch(leaf)
+        for kind, part in parts.items()
+        for name, leaf in leaves(part)
+        if isinstance(leaf, Tensor | Real)
+    }
+
+
+def _digest_and_reseed(sample: Any) -> str:
+    random.seed(0)
+    np.random.seed(0)
+    torch.default_generator.manual_seed(0)
+    return digest_batch(sample)
+
+
+def has_own_randomness(dataset: Any, num_workers: int, worker_init_fn: Any) -> bool:
+    """Return whether reading one sample gives different values from equal global generators."""
+    state = GlobalRandomState()
+    loader = DataLoader(
+        dataset,
+        batch_size=None,
+        sampler=[0] * _REPEATED_READS,
+        collate_fn=_digest_and_reseed,
+        num_workers=min(1, num_workers),
+        worker_init_fn=worker_init_fn,
+    )
+    try:
+        return len(set(list(loader)[1:])) > 1
+    except Exception:  # its sampler may yield other keys than integers
+        return False
+    finally:
+        state.restore()

@@ -1,0 +1,170 @@
+"""Record the files that a script changes, and undo the changes afterwards.
+
+Before a process first changes a path, it stores what was there: ``KEY.json`` names the path and its
+kind, and ``KEY`` is the copy of a file or link. The JSON file is written last, so a worker that dies
+in between has changed nothing. Workers share the directory and take turns through a lock.
+
+Python's audit events show all changes made through Python. Writers in native code are seen only if
+they are listed in ``_NATIVE_WRITERS``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import hashlib
+import json
+import os
+import shutil
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from shoal.launcher.worker_main import after_import
+
+# Module, function, and the position and keyword of its path.
+_NATIVE_WRITERS = (
+    ("torch", "save", 1, "f"),
+    ("torch.jit", "save", 1, "f"),
+    ("safetensors.torch", "serialize_file", 1, "filename"),
+    ("safetensors.numpy", "serialize_file", 1, "filename"),
+    ("cv2", "imwrite", 0, "filename"),
+)
+# Audit events that add or remove a directory entry, and the positions of its path and dir_fd.
+_ENTRY_EVENTS = {
+    "os.remove": (0, 1),
+    "os.rmdir": (0, 1),
+    "os.mkdir": (0, 2),
+    "os.symlink": (1, 2),
+    "os.link": (1, 3),
+}
+_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+_CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME", "TMPDIR")
+
+
+class FileChangeRecorder:
+    """Keeps the originals of what this process changes. Caches and devices are left alone.
+
+    Args:
+        originals: the directory for :func:`undo_changes`.
+        scratch: a directory whose changes need no undoing.
+        on_write: called once for each file that the process writes.
+    """
+
+    def __init__(self, originals: Path, scratch: Path, on_write: Callable[[Path], object]) -> None:
+        self._originals = originals
+        self._scratch = scratch.resolve()
+        self._on_write = on_write
+        caches = [Path.home() / ".cache", *filter(None, map(os.environ.get, _CACHE_VARIABLES))]
+        self._ignored = [Path(path).resolve() for path in ("/dev", "/proc", "/sys", *caches)]
+        self._written: set[Path] = set()
+        self._thread = threading.local()
+
+    def install(self) -> None:
+        """Record for the rest of the process's life."""
+        sys.addaudithook(self._audit)
+        for module, *function in _NATIVE_WRITERS:
+            after_import(module, functools.partial(self._wrap, *function))
+
+    def _wrap(self, name: str, position: int, keyword: str, module: Any) -> None:
+        if (write := getattr(module, name, None)) is None:
+            return
+
+        @functools.wraps(write)
+        def recorded(*arguments: Any, **options: Any) -> Any:
+            path = arguments[position] if position < len(arguments) else options.get(keyword)
+            self._audit("open", (path, "w", os.O_WRONLY))
+            return write(*arguments, **options)
+
+        setattr(module, name, recorded)
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open":
+            is_write = bool(arguments[2] & _WRITE_FLAGS)
+        else:
+            is_write = event in ("os.truncate", "sqlite3.connect")
+        is_change = is_write or event == "os.rename" or event in _ENTRY_EVENTS
+        if not is_change or getattr(self._thread, "is_recording", False):
+            return
+        self._thread.is_recording = True
+        try:
+            if event == "os.rename":
+                source = _entry(arguments[0], arguments[2])
+                target = _entry(arguments[1], arguments[3])
+                is_tree = source.is_dir() and not source.is_symlink()
+                for path in (source, *(source.rglob("*") if is_tree else ())):
+                    self._keep(path)
+                    self._keep(target / path.relative_to(source), is_write=not path.is_dir())
+            elif event in _ENTRY_EVENTS:
+                self._keep(_entry(*(arguments[i] for i in _ENTRY_EVENTS[event])))
+            elif isinstance(arguments[0], str | bytes | os.PathLike):
+                self._keep(Path(os.path.realpath(os.fsdecode(arguments[0]))), is_write=True)
+        finally:
+            self._thread.is_recording = False
+
+    def _keep(self, path: Path, *, is_write: bool = False) -> None:
+        if "__pycache__" in path.parts or any(map(path.is_relative_to, self._ignored)):
+            return
+        if is_write and path not in self._written:
+            self._written.add(path)
+            self._on_write(path)
+        if path.is_relative_to(self._scratch):
+            return
+        copy = self._originals / hashlib.sha256(os.fsencode(path)).hexdigest()
+        with (self._originals / "lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if copy.with_suffix(".json").exists():
+                return
+            if (kind := _kind(path)) in ("file", "link"):
+                copy.unlink(missing_ok=True)
+                shutil.copy2(path, copy, follow_symlinks=False)
+            draft = copy.with_suffix(".draft")
+            draft.write_text(json.dumps({"path": str(path), "kind": kind}))
+            draft.rename(copy.with_suffix(".json"))
+
+
+def undo_changes(originals: Path) -> None:
+    """Put back what the recorders have kept. Call it after their processes have ended.
+
+    A new directory stays if it holds files that no recorder saw.
+
+    Raises:
+        OSError: a file cannot be restored. ``originals`` then still holds it.
+    """
+    entries = {file: json.loads(file.read_text()) for file in originals.glob("*.json")}
+    kept = sorted((Path(entry["path"]), entry["kind"], file) for file, entry in entries.items())
+    for path, kind, _ in reversed(kept):  # a directory's content first
+        now = _kind(path)
+        if now == "directory" and kind != now:
+            with contextlib.suppress(OSError):
+                path.rmdir()
+        elif now == "link" or (now == "file" and kind != now):
+            path.unlink()
+    for path, kind, file in kept:
+        copy = file.with_suffix("")
+        if kind == "directory":
+            path.mkdir(exist_ok=True)
+        elif kind == "link" or (kind == "file" and _version(path) != _version(copy)):
+            shutil.copy2(copy, path, follow_symlinks=False)
+        file.unlink()
+        copy.unlink(missing_ok=True)
+
+
+def _entry(path: Any, dir_fd: int | None) -> Path:
+    """Return a directory entry's absolute path, without following it if it is a link."""
+    base = "" if dir_fd is None or dir_fd < 0 else f"/proc/self/fd/{dir_fd}"
+    full = Path(base, os.fsdecode(path))
+    return Path(os.path.realpath(full.parent), full.name)
+
+
+def _kind(path: Path) -> str:
+    tests = {"link": os.path.islink, "directory": os.path.isdir, "file": os.path.isfile}
+    other = "special" if os.path.lexists(path) else "absent"
+    return next((kind for kind, test in tests.items() if test(path)), other)
+
+
+def _version(path: Path) -> tuple[int, int] | None:
+    return (path.stat().st_size, path.stat().st_mtime_ns) if path.exists() else None

@@ -1,0 +1,168 @@
+"""Choose the steps that ``shoal check`` runs, and run the script through one scenario."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import math
+import signal
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from pathlib import Path
+
+from shoal._support.journal import read
+from shoal.check.comparison import ERROR, Difference
+from shoal.check.file_changes import undo_changes
+from shoal.check.trace import Instructions, Row, read_trace
+from shoal.errors import ShoalError
+from shoal.launcher.config import LaunchConfig
+from shoal.launcher.node import run_node
+from shoal.launcher.processes import STOP_SIGNALS
+from shoal.launcher.restart_policy import INTERRUPTED
+
+# An epoch of more than WHOLE_EPOCH_STEPS is cut to CUT_EPOCH_STEPS.
+WHOLE_EPOCH_STEPS = 16
+CUT_EPOCH_STEPS = 8
+MIN_STEPS = 20
+MAX_RULE_STEPS = 200
+
+
+class CheckInterrupted(ShoalError):
+    exit_code = INTERRUPTED
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckPlan:
+    """The length and batch that all scenarios share. None keeps the script's value."""
+
+    steps: int
+    global_batch: int | None
+    epoch_steps: int | None
+    total_samples: int | None
+
+
+def count_run_steps(setup: Row) -> float:
+    """Return the steps of the real run on two workers, or infinity if they are not known."""
+    batch = setup["global_batch"]
+    per_epoch = math.ceil(setup["epoch_samples"] / batch) if setup["epoch_samples"] else math.inf
+    return min(
+        (setup["max_epochs"] or math.inf) * min(per_epoch, setup["limit_steps"] or math.inf),
+        setup["max_steps"] or math.inf,
+        (setup["max_samples"] or math.inf) / batch,
+    )
+
+
+def plan_check(setup: Row, steps: int | None) -> CheckPlan:
+    """Plan at least ``steps`` steps, and by default two short epochs and the start of a third."""
+    if setup["sync_rule"]:
+        # These rules divide whole epochs in advance, and let workers join only at a sync point.
+        rounds = min(MAX_RULE_STEPS, 4 * (setup["sync_every"] or 0))
+        length = steps or max(MIN_STEPS, rounds)
+        return CheckPlan(steps=length, global_batch=None, epoch_steps=None, total_samples=None)
+    # Addition is commutative, so two micro-batches give one and two workers the same bits.
+    batch = 2 * setup["micro_batch"]
+    samples = setup["epoch_samples"]
+    per_epoch = math.ceil(samples / batch) if samples else math.inf
+    per_epoch = min(per_epoch, setup["limit_steps"] or math.inf)
+    cut = None
+    has_boundary = setup["max_epochs"] != 1 and (setup["max_epochs"] or not setup["is_stream"])
+    if has_boundary and per_epoch > max(WHOLE_EPOCH_STEPS, (steps or 0) // 2):
+        cut = max(CUT_EPOCH_STEPS if samples else WHOLE_EPOCH_STEPS, (steps or 0) // 2 - 2)
+        per_epoch = cut
+    total = count_run_steps(setup) * setup["global_batch"]
+    return CheckPlan(
+        steps=steps or max(MIN_STEPS, int(2 * per_epoch + 4) if has_boundary else 0),
+        global_batch=batch,
+        epoch_steps=cut,
+        total_samples=int(total) if cut and total < math.inf else None,
+    )
+
+
+def choose_fault_steps(reference: Sequence[Row]) -> tuple[int, int]:
+    """Return the last step of an epoch, and a step inside an epoch, if possible the second one."""
+    last = reference[-1]["step"]
+    ends = [a["step"] for a, b in pairwise(reference) if a.get("epoch") != b.get("epoch")]
+    inside = [step for step in range(2, last - 3) if step not in ends]
+    middle = next((step for step in inside if ends and step > ends[0]), max(1, last // 3))
+    return ends[:2][-1] if ends else max(1, 2 * last // 3), middle
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The trace and the events of a scenario, and the launcher's last words."""
+
+    rows: list[Row]
+    events: list[Row]
+    message: str
+
+    def of_kind(self, kind: str) -> list[Row]:
+        return [row for row in (*self.rows, *self.events) if row["kind"] == kind]
+
+    @property
+    def steps(self) -> list[Row]:
+        return [row for row in self.rows if row["kind"] == "step"]
+
+    @property
+    def last_step(self) -> int:
+        return max((row["step"] for row in self.steps), default=0)
+
+    def find_error(self, *, is_kill_planned: bool = False) -> Difference | None:
+        """Return the first failure before the end of training, even if the run recovered from it."""
+        errors = [row for row in self.rows if row["kind"] == "error"]
+        failures = [(row["worker"], row["text"]) for row in errors if not row["after_training"]]
+        failures += [
+            (row["worker"], f"a checkpoint could not be written: {row.get('error')}")
+            for row in self.of_kind("checkpoint_failed")
+        ]
+        failures += [
+            (row["worker"], f"{row['worker']} ended with {row['signal']} ({row['reason']})")
+            for row in self.of_kind("worker_exited")
+            if row["reason"] in ("crash", "killed", "hang")
+            and "signal" in row
+            and not (is_kill_planned and row["worker"] == "w0")
+        ]
+        if not failures:
+            return None
+        worker, text = failures[0]
+        own = [row["step"] for row in self.steps if row["worker"] == worker]
+        step = 1 + max(own, default=self.last_step)
+        return Difference(step=step, quantity=ERROR, worker=worker, detail=text or self.message)
+
+
+def run_scenario(
+    config: LaunchConfig, instructions: Instructions, stop_steps: Sequence[int | None]
+) -> Outcome:
+    """Launch the script once per stop step, resuming each time. Then undo its changes to files."""
+    directory = config.run_dir.parent
+    instructions.write(directory)
+    journal = config.run_dir / "events.jsonl"
+    errors = io.StringIO()
+    events: list[Row] = []
+    try:
+        for index, stop_step in enumerate(stop_steps):
+            overrides = replace(config.overrides, stop_step=stop_step)
+            with (directory / "launcher.log").open("a") as log, contextlib.redirect_stderr(errors):
+                run_node(replace(config, resume=index > 0, overrides=overrides), log)
+            events = read(journal) if journal.exists() else []
+            kinds = [row["kind"] for row in events]
+            if "drain" in kinds:
+                raise CheckInterrupted("The check was interrupted.")
+            if kinds.count("stop_step") <= index:  # the script has ended or failed
+                break
+    finally:
+        _undo_without_interruption(directory.parent / "originals")
+    return Outcome(read_trace(directory), events, errors.getvalue().strip())
+
+
+def _undo_without_interruption(originals: Path) -> None:
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    try:
+        undo_changes(originals)
+    except OSError as error:
+        raise ShoalError(
+            f"Could not restore a file that the script changed: {error}. The originals are in "
+            f"{originals}, each with a JSON file that names its path."
+        ) from error
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)

@@ -1,0 +1,307 @@
+"""Run the scenarios of ``shoal check`` in order, and reach a verdict."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from shoal._support.cpu import available_cpus
+from shoal.check import comparison, hazards
+from shoal.check.comparison import ERROR, LOSS, LR, SAMPLES, STATE, Difference
+from shoal.check.hazards import Hazard
+from shoal.check.scenarios import Outcome, choose_fault_steps, plan_check, run_scenario
+from shoal.check.trace import Instructions, Row
+from shoal.control.overrides import RunOverrides
+from shoal.errors import UsageError
+from shoal.launcher import rundir
+from shoal.launcher.config import LaunchConfig
+
+WORKER_SCRIPT = Path(__file__).with_name("worker_script.py")
+SURVEY_STEPS = 7
+EXIT_CODES = {"same": 0, "different": 1, "failed": 1, "inconclusive": 3}
+
+_OWN_RANDOMNESS = (
+    "The data set returns different values for one index, whatever the state of the global "
+    "generators, so samples, losses and weights could not be compared. For the check, turn the "
+    "augmentation off, or draw it from the global generator of torch, NumPy or random."
+)
+_NOT_REPEATABLE = (
+    "Two identical runs on one worker differ too, so the script uses randomness that the start seed "
+    "does not fix, such as np.random.default_rng() without a seed, the time or the process id."
+)
+
+
+@dataclass
+class CheckReport:
+    """The result of a check. The command's ``--json`` prints these fields.
+
+    Attributes:
+        verdict: a key of ``EXIT_CODES``. ``failed`` means that the script fails on one worker.
+        compared: the quantities that were compared in every scenario.
+        scenarios: those that were run.
+        scenario: the one that has the ``difference``.
+        logs: the scenarios' directory, which is kept unless the verdict is ``same``.
+    """
+
+    verdict: str = "same"
+    steps: int = 0
+    epochs: int = 0
+    global_batch: int | None = None
+    compared: list[str] = field(default_factory=list[str])
+    scenarios: list[str] = field(default_factory=list[str])
+    scenario: str | None = None
+    difference: Difference | None = None
+    warnings: list[Hazard] = field(default_factory=list[Hazard])
+    logs: str | None = None
+
+
+def check_script(
+    script: Path, arguments: Sequence[str], *, steps: int | None, announce: Callable[[str], object]
+) -> CheckReport:
+    """Check a training script. Main thread only.
+
+    Args:
+        steps: how many steps to compare, or None to choose them from the script's epochs.
+        announce: receives a line before each scenario.
+
+    Raises:
+        UsageError: the script is missing, is running, or never trains with shoal.
+    """
+    config = LaunchConfig(train_script=script, arguments=tuple(arguments), run_dir=Path())
+    for run_dir in rundir.RUNS.glob(f"{script.stem}-*"):
+        if Path(f"/proc/{rundir.read_control(run_dir).get('pid')}").exists():
+            raise UsageError(
+                f"{run_dir} is running, and the check would write to the same files for a while. "
+                "Wait for it, or check a copy of the project in another directory."
+            )
+    scratch = Path(tempfile.mkdtemp(prefix="shoal-check-")).resolve()
+    for name in ("originals", "tmp"):
+        (scratch / name).mkdir()
+    check = _ScriptCheck(replace(config, runner=WORKER_SCRIPT), scratch, announce)
+    try:
+        with _worker_variables(scratch):
+            check.run(steps)
+        if check.report.verdict != "same":
+            check.report.logs = str(scratch)
+    finally:
+        if check.report.logs is None and not any(scratch.glob("originals/*.json")):
+            shutil.rmtree(scratch, ignore_errors=True)
+    return check.report
+
+
+@contextlib.contextmanager
+def _worker_variables(scratch: Path) -> Iterator[None]:
+    saved = dict(os.environ)
+    # The number of threads changes sums, so it must not follow the number of workers.
+    os.environ.setdefault("OMP_NUM_THREADS", str(max(1, available_cpus() // 2)))
+    os.environ.update(TMPDIR=str(scratch / "tmp"), WANDB_MODE="disabled")
+    try:
+        yield
+    finally:
+        os.environ.clear()
+        os.environ.update(saved)
+
+
+class _ScriptCheck:
+    def __init__(self, config: LaunchConfig, scratch: Path, announce: Callable[[str], object]):
+        self.report = CheckReport()
+        self._config = replace(config, overrides=RunOverrides(is_trial=True), max_restarts=0)
+        self._scratch = scratch
+        self._announce = announce
+        self._instructions = Instructions()
+        self._setup: Row = {}
+        self._reference: list[Row] = []
+        self._repeat: list[Row] | None = None
+        self._has_own_randomness = False
+        # Quantities and state entries that cannot be compared at all, or across worker counts.
+        self._skipped: set[str] = set()
+        self._skipped_across_workers: set[str] = set()
+
+    def run(self, steps: int | None) -> None:
+        report = self.report
+        survey = self._launch("survey", 2, [SURVEY_STEPS], is_survey=True)
+        if not (setups := survey.of_kind("setup")):
+            if error := survey.find_error():
+                self._conclude("failed", error)
+                return
+            raise UsageError(
+                f"{self._config.train_script} ended without training through shoal. Call "
+                "shoal.init(model, optimizer), and train with fleet.batches, backward and step."
+            )
+        self._setup = setups[0]
+        self._has_own_randomness = bool(survey.of_kind("own_randomness"))
+        plan = plan_check(self._setup, steps)
+        self._instructions = Instructions(total_samples=plan.total_samples)
+        overrides = RunOverrides(
+            is_trial=True, global_batch=plan.global_batch, epoch_steps=plan.epoch_steps
+        )
+        self._config = replace(self._config, overrides=overrides)
+
+        reference = self._launch("one worker", 1, [plan.steps])
+        error = reference.find_error()
+        if error or not reference.steps:
+            nothing = Difference(step=1, quantity=ERROR, detail="no step was committed")
+            self._conclude("failed", error or nothing)
+            return
+        self._reference = [row for row in reference.steps if row["step"] <= plan.steps]
+        report.steps = self._reference[-1]["step"]
+        report.epochs = len({row["epoch"] for row in self._reference})
+        report.global_batch = plan.global_batch
+        first_worker = [row for row in survey.steps if row["worker"] == "w0"]
+        self._warn(*hazards.find_unfinished_schedules(self._setup, first_worker, self._reference))
+        self._skip_expected_differences()
+        self._run_scenarios()
+        skipped = self._skipped | self._skipped_across_workers
+        report.compared = [name for name in (SAMPLES, LR, LOSS, STATE) if name not in skipped]
+
+    def _run_scenarios(self) -> None:
+        last = self.report.steps
+        boundary, middle = choose_fault_steps(self._reference)
+
+        two = self._launch("two workers", 2, [None], finish_step=last)
+        self._warn(*hazards.find_worker_hazards(two))
+        if not self._agrees(two, two.find_error(), None):
+            return
+
+        # A worker announces its leave in one more step.
+        stops = sorted({max(1, step - 1) for step in (middle, boundary) if step < last})
+        resumed = self._launch("stop and resume", 1, [*stops, last])
+        error = resumed.find_error()
+        numbers = [row["step"] for row in resumed.steps]
+        if error is None and len(set(numbers)) < len(numbers) and not self._setup["sync_rule"]:
+            detail = "the resumed run repeated earlier steps"
+            error = Difference(step=stops[0] + 1, quantity=ERROR, detail=detail)
+        if not self._agrees(resumed, error, min(stops, default=last) + 2):
+            return
+
+        kill = min(2, middle)
+        joined = self._launch("kill and join", 2, [last], kill_step=kill, join_step=middle)
+        joins = [row["step"] for row in joined.steps if row["worker"] not in ("w0", "w1")]
+        error = joined.find_error(is_kill_planned=True)
+        if self._agrees(joined, error, min(joins, default=None)) and not joins:
+            text = f"No worker joined within {last} steps, so joins are not checked. Raise --steps."
+            self._warn(Hazard("note", text))
+
+    def _launch(
+        self, name: str, workers: int, stop_steps: Sequence[int | None], **instructions: object
+    ) -> Outcome:
+        self._announce(name)
+        self.report.scenarios.append(name)
+        directory = self._scratch / f"{len(self.report.scenarios)}-{name.replace(' ', '-')}"
+        config = replace(
+            self._config,
+            run_dir=directory / "run",
+            start=workers,
+            max_restarts=int("kill_step" in instructions),
+        )
+        try:
+            return run_scenario(config, replace(self._instructions, **instructions), stop_steps)
+        finally:
+            shutil.rmtree(config.run_dir / "checkpoints", ignore_errors=True)
+
+    def _warn(self, *found: Hazard) -> None:
+        self.report.warnings = list(dict.fromkeys([*self.report.warnings, *found]))
+
+    def _conclude(self, verdict: str, difference: Difference, scenario: str | None = None) -> None:
+        self.report.verdict = verdict
+        self.report.scenario = scenario or self.report.scenarios[-1]
+        self.report.difference = difference
+
+    def _skip(self, names: set[str], reason: str, *, is_inconclusive: bool = False) -> None:
+        self._skipped |= names
+        self._warn(Hazard("note", reason))
+        if is_inconclusive:
+            self.report.verdict = "inconclusive"
+
+    def _skip_expected_differences(self) -> None:
+        if rule := self._setup["sync_rule"]:
+            self._skip(
+                {LR, LOSS, STATE},
+                f"Under {rule} the weights depend on the workers by design. To compare them, check "
+                "the script with the default sync rule too.",
+            )
+        if not self._setup["has_fixed_order"]:
+            self._skip(
+                {SAMPLES, LOSS, STATE},
+                'With replayable=False or shards="fixed", the samples depend on the workers by design.',
+            )
+        changed = {name for row in self._reference for name in row.get("changed_buffers", ())}
+        self._skipped_across_workers |= changed
+
+    def _agrees(self, outcome: Outcome, error: Difference | None, restart_step: int | None) -> bool:
+        """Compare the latest scenario with the reference, and conclude if it differs.
+
+        Args:
+            restart_step: the first step of a worker that joined or resumed.
+        """
+        scenario = self.report.scenarios[-1]
+        has_peers = any(row["workers"] > 1 for row in outcome.steps)
+        while difference := comparison.find_difference(
+            self._reference,
+            outcome.steps,
+            self._skipped | (self._skipped_across_workers if has_peers else set()),
+        ):
+            if error is not None and error.step <= difference.step:
+                break
+            if not self._is_excused(difference, has_peers=has_peers):
+                after_restart = restart_step is not None and difference.step >= restart_step
+                cause = comparison.likely_cause(difference, after_restart=after_restart)
+                if self._repeat_differs(difference):
+                    cause = _NOT_REPEATABLE
+                self._conclude("different", replace(difference, cause=cause), scenario)
+                return False
+        is_short = outcome.last_step < self.report.steps and not self._setup["sync_rule"]
+        if error is None and is_short:
+            error = Difference(
+                step=outcome.last_step + 1,
+                quantity=ERROR,
+                detail=outcome.message
+                or f"training ended, instead of after step {self.report.steps}",
+            )
+        if error is not None:
+            self._conclude("different", error, scenario)
+        return error is None
+
+    def _is_excused(self, difference: Difference, *, has_peers: bool) -> bool:
+        """If a difference is no fault of the script, stop comparing what it affects and return True."""
+        if difference.quantity == SAMPLES and self._has_own_randomness:
+            self._skip({SAMPLES, LOSS, STATE}, _OWN_RANDOMNESS, is_inconclusive=True)
+            return True
+        if difference.quantity not in (LOSS, STATE):
+            return False
+        is_registered = difference.name.startswith("registered")
+        reasons = sorted(self._skipped_across_workers - {LOSS, STATE})
+        if self._setup["batch_norm"] == "sync":
+            reasons = ['batch_norm="sync"']
+        if has_peers and reasons and not is_registered:
+            self._skipped_across_workers |= {LOSS, STATE}
+            text = (
+                f"The forward pass depends on the number of workers through {reasons[0]}, as it does "
+                "under DDP. Losses and state were compared only through a resume."
+            )
+            self._warn(Hazard("note", text))
+            return True
+        if not self._repeat_differs(difference):
+            return False
+        if is_registered:
+            text = f"The {difference.name} differs between identical runs, and was not compared."
+            self._skip({difference.name}, text)
+        else:
+            text = f"{_NOT_REPEATABLE} Losses and state could not be compared. Give it a seed."
+            self._skip({LOSS, STATE}, text, is_inconclusive=True)
+        return True
+
+    def _repeat_differs(self, difference: Difference) -> bool:
+        """Return whether the reference shows such a difference when it is merely run again."""
+        if self._repeat is None:
+            self._repeat = self._launch("one worker again", 1, [self.report.steps]).steps
+        return any(
+            (other.quantity, other.name) == (difference.quantity, difference.name)
+            and other.step <= difference.step
+            for other in comparison.list_differences(self._reference, self._repeat, self._skipped)
+        )

@@ -1,0 +1,63 @@
+"""The files through which ``shoal check`` instructs its workers and learns what they did.
+
+A scenario's directory holds ``instructions.json``, the run directory ``run``, and one journal per worker
+in ``trace``. A row's ``kind`` is ``setup``, ``step``, ``joining``, ``file``, ``guard``, ``note``,
+``own_randomness``, ``error`` or ``exit``.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from shoal._support.journal import encode, read
+
+Row = dict[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Instructions:
+    """What the workers of a scenario do besides training. Steps are counted from 1.
+
+    Attributes:
+        is_survey: also find out whether the data set has its own randomness.
+        kill_step: w0 is killed in this step.
+        join_step: before this step, the survivor waits for the replacement.
+        finish_step: call ``fleet.stop()`` after this step, so that the rest of the script runs.
+        total_samples: the real run's length, which schedules keep although epochs are cut short.
+    """
+
+    is_survey: bool = False
+    kill_step: int | None = None
+    join_step: int | None = None
+    finish_step: int | None = None
+    total_samples: int | None = None
+
+    def write(self, directory: Path) -> None:
+        (directory / "trace").mkdir(parents=True, exist_ok=True)
+        (directory / "instructions.json").write_text(json.dumps(asdict(self)))
+
+
+class TraceWriter:
+    """A worker's journal. Every row is one write, so threads and loader processes can share it."""
+
+    def __init__(self) -> None:
+        self.worker = os.environ["SHOAL_WORKER"]
+        self.directory = Path(os.environ["SHOAL_RUN_DIR"]).parent
+        text = (self.directory / "instructions.json").read_text()
+        self.instructions = Instructions(**json.loads(text))
+        self.has_started = False
+        self.is_training_over: Callable[[], bool] = lambda: False
+        self._file = (self.directory / "trace" / f"{self.worker}.jsonl").open("ab", buffering=0)
+
+    def write(self, kind: str, **fields: Any) -> None:
+        self._file.write(encode({"kind": kind, "worker": self.worker, **fields}).encode() + b"\n")
+
+
+def read_trace(directory: Path, worker: str = "*") -> list[Row]:
+    """Return the rows of a scenario's workers, one worker after the other."""
+    return [row for path in sorted(directory.glob(f"trace/{worker}.jsonl")) for row in read(path)]

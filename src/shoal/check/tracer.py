@@ -1,0 +1,201 @@
+"""Record every step of a worker's fleet, and carry out the scenario's kill and join."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+from shoal.check import digests
+from shoal.check.trace import Row, TraceWriter, read_trace
+from shoal.fleet.fleet import Fleet
+from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.source import BatchSource
+from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.step.schedulers import find_schedulers
+from shoal.fleet.training_step import TrainingStep
+
+_REPLACEMENT = "w2"
+_REPLACEMENT_SECONDS = 600.0
+# A joiner connects while the others train, so the survivor pauses before these steps.
+_JOIN_PAUSES_SECONDS = (1.0, 0.5, 1.0, 2.0, 4.0, 8.0)
+
+
+class FleetTracer:
+    """Traces the first fleet that trains in this process, through the step API that all loops use."""
+
+    def __init__(self, trace: TraceWriter) -> None:
+        self._trace = trace
+        self._instructions = trace.instructions
+        self._fleet: Fleet | None = None
+        self._schedulers: list[Any] = []
+        self._pauses = iter(_JOIN_PAUSES_SECONDS)
+        # What this worker saw of the open step. It is written only if the step is committed.
+        self._attempt: Row = {}
+
+    def install(self) -> None:
+        begin_step = Fleet.begin_step
+        begin_collective = WorkerSession.begin
+        micro_batches: Any = TrainingStep.micro_batches
+
+        def traced_step(fleet: Fleet, source: BatchSource) -> TrainingStep | None:
+            if self._fleet is None:
+                self._attach(fleet, source)
+            if self._trace.is_training_over() or (fleet is self._fleet and self._has_ended_loop):
+                if begin_step(fleet, source) is None:
+                    return None
+                self._trace.write(
+                    "note", text="The script's later training loops were not checked."
+                )
+                os._exit(0)
+            if fleet is not self._fleet:
+                return begin_step(fleet, source)
+            self._attempt = {}
+            self._await_replacement(fleet)
+            if (step := begin_step(fleet, source)) is not None:
+                self._open(fleet)
+            return step
+
+        def traced_collective(session: WorkerSession, *arguments: Any, **options: Any) -> Any:
+            if session.membership is None:
+                self._trace.write("joining")
+            return begin_collective(session, *arguments, **options)
+
+        def traced_batches(step: TrainingStep) -> Iterator[Any]:
+            for batch in micro_batches.fget(step):
+                if self._attempt and self._fleet and step._session is self._fleet._session:
+                    start, stop = step._plan.micro_batches[step._fetched - 1]
+                    self._attempt["samples"][f"{start}:{stop}"] = digests.digest_batch(batch)
+                yield batch
+
+        patches = (
+            (Fleet, "begin_step", traced_step),
+            (WorkerSession, "begin", traced_collective),
+            (TrainingStep, "micro_batches", property(traced_batches)),
+        )
+        for owner, name, replacement in patches:
+            setattr(owner, name, replacement)
+
+    @property
+    def _has_ended_loop(self) -> bool:
+        """Whether the script trains on although this scenario has stopped it."""
+        assert self._fleet is not None
+        finish = self._instructions.finish_step
+        session = self._fleet._session
+        is_stopping = session.stop_requested or self._fleet.stopped
+        return finish is not None and session.executor.progress.step >= finish and not is_stopping
+
+    def _attach(self, fleet: Fleet, source: BatchSource) -> None:
+        self._fleet = fleet
+        session = fleet._session
+        self._trace.has_started = True
+        self._trace.is_training_over = lambda: session.lifecycle is Lifecycle.FINISHED
+        session.on_step.append(self._commit)
+        if session.device.type == "cuda":
+            os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+            torch.use_deterministic_algorithms(True, warn_only=True)
+            torch.backends.cudnn.benchmark = False
+        batching = source.batching
+        settings = source.reader.settings
+        rule = fleet._rounds.rule if fleet._rounds else None
+        self._trace.write(
+            "setup",
+            micro_batch=batching.micro_batch,
+            global_batch=batching.policy.global_batch(batching.local_batch, 2),
+            epoch_samples=source.length,
+            limit_steps=source.limit_steps,
+            max_epochs=session.max_epochs,
+            max_steps=session.max_steps,
+            max_samples=session.max_samples,
+            schedule_samples=getattr(session._schedule, "total_samples", None),
+            sync_rule=rule and type(rule).__name__,
+            sync_every=getattr(rule, "sync_every", None),
+            has_fixed_order=settings.replayable
+            and "shards='fixed'" not in session.replica.settings["sync"],
+            batch_norm=session.settings["batch_norm"],
+            is_stream=settings.is_stream,
+        )
+        if total := self._instructions.total_samples:
+            session._schedule = session._schedule.resolve(total)
+
+    def _await_replacement(self, fleet: Fleet) -> None:
+        """Slow down until the replacement has joined, since the check's few steps end sooner."""
+        join = self._instructions.join_step
+        is_due = join is not None and fleet._session.executor.progress.step + 1 >= join
+        if not is_due or self._trace.worker != "w1":
+            return
+        deadline = time.monotonic() + _REPLACEMENT_SECONDS
+        with fleet.long_operation():
+            while time.monotonic() < deadline:
+                kinds = {row["kind"] for row in read_trace(self._trace.directory, _REPLACEMENT)}
+                if kinds & {"step", "exit"}:
+                    return
+                if "joining" in kinds:
+                    time.sleep(next(self._pauses, 0.0))
+                    return
+                time.sleep(0.1)
+
+    def _open(self, fleet: Fleet) -> None:
+        session = fleet._session
+        kill = self._instructions.kill_step
+        if kill and self._trace.worker == "w0" and session.executor.progress.step + 1 >= kill:
+            os.kill(os.getpid(), signal.SIGKILL)
+        with fleet.long_operation():
+            is_all_reduce = fleet._rounds is None
+            self._attempt = {
+                "epoch": fleet.epoch,
+                "samples": {},
+                "state": digests.sketch_state(session) if is_all_reduce else {},
+                "schedulers": self._read_schedulers(session),
+            }
+
+    def _read_schedulers(self, session: WorkerSession) -> dict[str, list[int]]:
+        """Return the position and length of each scheduler that has an end."""
+        if session.last_step is None:
+            self._schedulers = find_schedulers(session.executor.rates._handles)
+        return {
+            type(scheduler).__name__: [scheduler.last_epoch, length]
+            for scheduler in self._schedulers
+            if (length := _scheduler_length(scheduler))
+        }
+
+    def _commit(self, step: CommittedStep) -> None:
+        assert self._fleet is not None
+        session = self._fleet._session
+        number = session.executor.progress.step
+        attempt, self._attempt = self._attempt, {}
+        if attempt.get("state"):
+            buffers = digests.sketch_buffers(session.executor.model)
+            attempt["changed_buffers"] = [
+                name for name, now in buffers.items() if attempt["state"].get(name) != now
+            ]
+        rates = [step.lr, *session.executor.rates.unscaled()[1:]]
+        workers = self._fleet.workers
+        self._trace.write("step", step=number, workers=workers, loss=step.loss, lr=rates, **attempt)
+        if self._instructions.is_survey and number == 1 and session.source is not None:
+            data = session.source.reader.settings
+            with self._fleet.long_operation():
+                if not data.is_stream and digests.has_own_randomness(
+                    data.dataset, data.num_workers, data.worker_init_fn
+                ):
+                    self._trace.write("own_randomness")
+        finish = self._instructions.finish_step
+        if finish is not None and number >= finish:
+            self._fleet.stop()
+
+
+def _scheduler_length(scheduler: Any) -> int | None:
+    if milestones := getattr(scheduler, "_milestones", None):  # SequentialLR
+        last = _scheduler_length(scheduler._schedulers[-1])
+        return last and milestones[-1] + last
+    if not hasattr(scheduler, "last_epoch"):
+        return None
+    # transformers binds the length to a function.
+    functions = getattr(scheduler, "lr_lambdas", None) or [None]
+    values = vars(scheduler) | getattr(functions[0], "keywords", {})
+    names = ("T_max", "total_steps", "total_iters", "num_training_steps")
+    return next((int(values[name]) for name in names if values.get(name)), None)

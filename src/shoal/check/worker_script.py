@@ -1,0 +1,104 @@
+"""What a worker of ``shoal check`` runs: ``worker_script.py train.py [arguments]``.
+
+It installs the recorders and then runs the script. It does not import torch, because the script may
+first set variables that torch reads.
+"""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import ipaddress
+import os
+import sys
+import traceback
+from typing import Any
+
+from shoal.check.file_changes import FileChangeRecorder
+from shoal.check.trace import TraceWriter
+from shoal.errors import ShoalError
+from shoal.launcher.worker_main import RESUMABLE, after_import, run_as_main
+
+# These libraries work without a process group, by themselves or through an adapter.
+_KNOWN_LIBRARIES = frozenset(
+    {"torch", "shoal", "transformers", "accelerate", "peft", "datasets", "torchmetrics"}
+    | {"lightning", "lightning_fabric", "pytorch_lightning", "lightning_utilities"}
+)
+
+
+def watch_guards(trace: TraceWriter, distributed: Any) -> None:
+    """Record the places where ``torch.distributed.is_initialized()`` returns False."""
+    is_initialized = distributed.is_initialized
+    places: set[str] = set()
+
+    @functools.wraps(is_initialized)
+    def watched() -> bool:
+        if is_initialized():
+            return True
+        caller = sys._getframe(1)
+        place = f"{caller.f_code.co_filename}:{caller.f_lineno}"
+        package = caller.f_globals.get("__name__", "").partition(".")[0]
+        # Before training, such a guard usually precedes the call that creates the group.
+        if trace.has_started and package not in _KNOWN_LIBRARIES and place not in places:
+            places.add(place)
+            trace.write("guard", place=place)
+        return False
+
+    distributed.is_initialized = watched
+
+
+def exit_before_uploads(trace: TraceWriter, event: str, arguments: tuple[Any, ...]) -> None:
+    """End the process if it may be about to publish its barely trained model, which has no undo."""
+    if event == "socket.connect":
+        is_risky = isinstance(arguments[1], tuple) and not _is_loopback(arguments[1][0])
+    else:
+        is_risky = event in ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn")
+    if is_risky and trace.is_training_over():
+        action = "open a connection" if event == "socket.connect" else "start a program"
+        trace.write("note", text=f"The script was ended after training, when it tried to {action}.")
+        os._exit(0)
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def _trace_fleets(trace: TraceWriter, _: object) -> None:
+    from shoal.check.tracer import FleetTracer
+
+    FleetTracer(trace).install()
+
+
+def main() -> None:
+    trace = TraceWriter()
+    scratch = trace.directory.parent
+    recorder = FileChangeRecorder(
+        scratch / "originals", scratch, lambda path: trace.write("file", path=str(path))
+    )
+    recorder.install()
+    sys.addaudithook(functools.partial(exit_before_uploads, trace))
+    after_import("torch.distributed", functools.partial(watch_guards, trace))
+    after_import("shoal.fleet.fleet", functools.partial(_trace_fleets, trace))
+    atexit.register(trace.write, "exit")
+    del sys.argv[0]
+    sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))
+    try:
+        run_as_main(sys.argv[0])
+    except SystemExit as stop:
+        if stop.code not in (None, 0, RESUMABLE):
+            trace.write("error", text="", after_training=trace.is_training_over())
+        raise
+    except Exception as error:
+        text = str(error)
+        if not isinstance(error, ShoalError):
+            frame = traceback.extract_tb(error.__traceback__)[-1]
+            text = f"{type(error).__name__}: {error} ({frame.filename}:{frame.lineno})"
+        trace.write("error", text=text, after_training=trace.is_training_over())
+        raise
+
+
+if __name__ == "__main__":
+    main()

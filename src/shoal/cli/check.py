@@ -1,0 +1,71 @@
+"""``shoal check``: test whether a script's result depends on its workers, a join or a resume."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+if TYPE_CHECKING:
+    from shoal.check.script_check import CheckReport
+
+
+def check(
+    train_script: Annotated[Path, typer.Argument(metavar="TRAIN.PY", help="A training script.")],
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")
+    ] = None,
+    steps: Annotated[
+        int | None,
+        typer.Option(min=4, metavar="N", help="Steps to compare. By default, about two epochs."),
+    ] = None,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print one JSON document and send progress to stderr.")
+    ] = False,
+) -> None:
+    """Run a script's first steps on one worker, on two, through a resume and through a kill and a join.
+
+    Compares samples, learning rates, losses and state. Exits with 1 on a difference, and with 3 if the
+    script's randomness prevents the comparison.
+    """
+    from shoal.check.script_check import EXIT_CODES, check_script
+
+    def announce(scenario: str) -> None:
+        if scenario == "survey":
+            typer.echo(
+                f"{train_script} will run several times, for a few steps each. Files that it writes are "
+                "restored after each run. Uploads and other effects during training are not undone.",
+                err=as_json,
+            )
+        typer.echo(f"  running: {scenario}", err=as_json)
+
+    report = check_script(train_script, arguments or (), steps=steps, announce=announce)
+    typer.echo(json.dumps(dataclasses.asdict(report), indent=2) if as_json else _describe(report))
+    raise typer.Exit(EXIT_CODES[report.verdict])
+
+
+def _describe(report: CheckReport) -> str:
+    lines = [
+        f"{'Note' if hazard.kind == 'note' else 'Warning'}: {hazard.text}"
+        for hazard in report.warnings
+    ]
+    if difference := report.difference:
+        place = f"{report.scenario}, step {difference.step}"
+        lines.append(f"{report.verdict.upper()} ({place}): {difference.detail}")
+        lines += [f"Likely cause: {difference.cause}"] if difference.cause else []
+    else:
+        batch = f" at a global batch of {report.global_batch}" if report.global_batch else ""
+        lines.append(
+            f"{report.verdict.upper()}: {report.steps} steps in {report.epochs} epoch(s){batch} agree "
+            f"in every run. Compared: {', '.join(report.compared) or 'only that training continues'}."
+        )
+    lines += [f"Logs: {report.logs}"] if report.logs else []
+    return "\n".join(lines)
+
+
+def register(app: typer.Typer) -> None:
+    # Options after the script's name belong to the script.
+    app.command("check", context_settings={"allow_interspersed_args": False})(check)

@@ -1,0 +1,139 @@
+"""``shoal check`` on a script with known faults, with forked workers."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from shoal.cli import main
+from tests.launcher.supervised import until
+
+pytestmark = pytest.mark.processes
+
+SCRIPT = Path(__file__).with_name("script.py")
+EXAMPLES = Path(__file__).parents[2] / "examples"
+RESULTS = ("model.pt", "model.safetensors", "log.txt", "real_run/events.jsonl")
+
+
+@pytest.fixture
+def project(tmp_path):
+    """A directory with the results of a real run, which must be the same after the test."""
+    directory = tmp_path / "project"
+    (directory / "real_run").mkdir(parents=True)
+    for name in RESULTS:
+        (directory / name).write_text(name)
+    yield directory
+    files = [path for path in directory.rglob("*") if path.is_file()]
+    found = {str(path.relative_to(directory)): path.read_bytes() for path in files}
+    assert found == {name: name.encode() for name in RESULTS}
+
+
+def start(project, *arguments):
+    command = [sys.executable, "-m", "shoal.testing.forked", "check", "--json", *arguments]
+    return subprocess.Popen(command, cwd=project, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+
+
+def check(project, *arguments):
+    process = start(project, *arguments)
+    out, err = process.communicate()
+    assert b"will run several times" in err.splitlines()[0], err
+    report = json.loads(out)
+    if report["logs"]:
+        shutil.rmtree(report["logs"])
+    return process.returncode, report
+
+
+def test_a_correct_script_passes_with_its_warnings(project):
+    code, report = check(project, SCRIPT, "long_epochs", "guard", "all_save", "upload", "timer")
+    assert (code, report["verdict"]) == (0, "same"), report
+    assert (report["steps"], report["epochs"], report["global_batch"]) == (20, 3, 8)
+    assert report["compared"] == ["samples", "learning rate", "loss", "state"]
+    schedule, shared, guard, upload, timer = report["warnings"]
+    assert (
+        "planned for 3,000 steps, but on two workers it will take about 1,500" in schedule["text"]
+    )
+    assert f"Both workers wrote {project / 'model.pt'}. " in shared["text"]
+    assert f"{SCRIPT}:" in guard["text"]
+    assert "start a program" in upload["text"]
+    assert "timer.now" in timer["text"]
+
+
+@pytest.mark.parametrize(
+    ("fault", "scenario", "step", "quantity", "words"),
+    [
+        ("split_per_process", "two workers", 1, "samples", "start seed"),
+        ("average_on_primary", "two workers", 2, "state", "registered object"),
+        ("unregistered_counter", "stop and resume", 8, "loss", "fleet.register"),
+        ("crash", "one worker", 1, "error", "KeyError: 'label'"),
+    ],
+)
+def test_the_first_difference_is_reported(project, fault, scenario, step, quantity, words):
+    code, report = check(project, SCRIPT, fault)
+    found = report["difference"]
+    assert (code, report["scenario"], found["quantity"]) == (1, scenario, quantity), report
+    assert found["step"] == step
+    assert words in found["cause"] + found["detail"]
+
+
+def test_a_joiner_that_fails_is_reported_although_the_run_recovers(project):
+    code, report = check(project, SCRIPT, "joiner_lacks_file")
+    assert (code, report["scenario"]) == (1, "kill and join"), report
+    assert "no such file" in report["difference"]["detail"]
+
+
+@pytest.mark.parametrize(
+    ("fault", "code", "compared"),
+    [("own_generator", 3, ["learning rate"]), ("spectral_norm", 0, ["samples", "learning rate"])],
+)
+def test_what_cannot_be_compared_is_no_difference(project, fault, code, compared):
+    found, report = check(project, SCRIPT, fault)
+    assert (found, report["compared"], report["difference"]) == (code, compared, None)
+
+
+def test_an_interrupted_check_restores_the_files(project):
+    process = start(project, "--steps", "100000", SCRIPT, "long_epochs")
+    until(lambda: (project / "log.txt").read_text() != "log.txt", "the script's write", 300)
+    process.send_signal(signal.SIGINT)
+    process.communicate()
+    assert process.returncode == 130
+
+
+def test_a_running_script_is_refused(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "runs" / "script-1").mkdir(parents=True)
+    (tmp_path / "runs" / "script-1" / "control.json").write_text(json.dumps({"pid": os.getpid()}))
+    assert main(["check", str(SCRIPT)]) == 2
+    assert "runs/script-1 is running" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("source", "code", "words"),
+    [("pass", 2, "without training through shoal"), ("raise SystemExit('no data')", 1, "no data")],
+)
+def test_a_script_that_does_not_train(tmp_path, capsys, source, code, words):
+    (tmp_path / "train.py").write_text(source)
+    assert main(["check", str(tmp_path / "train.py")]) == code
+    assert words in "".join(capsys.readouterr())
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    "command",
+    [
+        "demo_leader_worker.py",
+        "fashion_mnist.py",
+        "gpt_stream.py",
+        "lightning_digits.py",
+        "timm_classifier.py --max-samples 4000",
+        "transformers_lora.py --model tiny",
+    ],
+)
+def test_the_examples_pass(project, command):
+    name, *arguments = command.split()
+    code, report = check(project, EXAMPLES / name, *arguments)
+    assert (code, report["verdict"]) == (0, "same"), report
