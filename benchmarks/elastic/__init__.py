@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from benchmarks.elastic.check import check_rows
 from benchmarks.elastic.large import MODELS, checkpoint_rows, large_model_rows
 from benchmarks.elastic.membership import coordinator_rows, kill_and_join_rows, leave_rows
 from benchmarks.elastic.scale import scale_rows, start_rows
@@ -32,6 +33,7 @@ GROUPS = (
     "takeover",
     "scale",
     "start",
+    "check",
     "order",
 )
 
@@ -116,6 +118,8 @@ def run(groups: Sequence[str] = GROUPS, *, quick: bool = False) -> list[dict[str
             results += start_rows(out, workers=8 if quick else 64)
         if "takeover" in groups:
             results += takeover_rows(out, times=1 if quick else 3)
+        if "check" in groups:
+            results += check_rows(out, times=1 if quick else 3)
         rows += [row.as_dict() for row in results]
     if "order" in groups:
         rows += order_rows()
