@@ -3,16 +3,6 @@
 #   - an image with shoal and train.py,
 #   - a ReadWriteMany PersistentVolumeClaim named shoal-runs,
 #   - kubectl create secret generic shoal --from-literal=token=$(openssl rand -hex 16)
-apiVersion: v1
-kind: Service
-metadata:
-  name: shoal
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true
-  selector:
-    batch.kubernetes.io/job-name: shoal
----
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -35,7 +25,6 @@ spec:
         onExitCodes: { operator: In, values: [2] }
   template:
     spec:
-      subdomain: shoal
       restartPolicy: Never
       enableServiceLinks: false
       terminationGracePeriodSeconds: 90 # above --drain-seconds
@@ -46,15 +35,12 @@ spec:
             - sh
             - -c
             - |
-              if [ "$JOB_COMPLETION_INDEX" != 0 ]; then
-                role="--join shoal-0.shoal:7000"
-              elif [ -s "$RUN_DIR/events.jsonl" ]; then
-                role=--resume
-              fi
+              # The first pod creates the run. After that, any pod can join it or resume it.
+              until [ "$JOB_COMPLETION_INDEX" = 0 ] || [ -s "$RUN_DIR/events.jsonl" ]; do sleep 1; done
               # A launcher that leaves a continuing run exits with 0, but an evicted pod must be replaced.
               trap 'kill $!; wait $!; exit 75' TERM
-              shoal run $role --bind "$POD_IP" --port 7000 --run-dir "$RUN_DIR" \
-                --gather-seconds 600 --workers 4 train.py &
+              shoal run --auto-resume --sigterm-is-notice --bind "$POD_IP" --run-dir "$RUN_DIR" \
+                --workers 4 train.py &
               wait $!
           env:
             - name: RUN_DIR

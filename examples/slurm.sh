@@ -21,7 +21,8 @@ export FIRST=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
 ADDRESS=$(getent ahostsv4 "$FIRST" | cut -d " " -f 1 | grep -v -m 1 '^127\.')
 export ADDRESS=${ADDRESS:-$(hostname -I | cut -d " " -f 1)}
 export SHOAL_TOKEN=$(head -c 16 /dev/urandom | od -An -tx1 | tr -d " \n")
-export RESUME=$([ -s "$RUN_DIR/events.jsonl" ] && echo --resume)
+# A preemption also signals this shell. If it ended, Slurm would kill the workers before they checkpoint.
+trap : TERM
 
 checkpoints() { find "$RUN_DIR/checkpoints" -regex '.*/step-[0-9]+' 2>/dev/null | sort; }
 ends() { cat "$RUN_DIR/events.jsonl" 2>/dev/null | grep -E '"kind": ?"end"'; }
@@ -30,7 +31,7 @@ checkpoints_before=$(checkpoints) ends_before=$(ends)
 # In Slurm 22.05 to 23.02, srun does not inherit --cpus-per-task.
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c '
     if [ "$SLURMD_NODENAME" = "$FIRST" ]; then
-        role=(--bind "$ADDRESS" --port "$PORT" $RESUME)
+        role=(--bind "$ADDRESS" --port "$PORT" --auto-resume)
     else
         role=(--join "$ADDRESS:$PORT")
     fi

@@ -27,7 +27,7 @@ run: TRAIN.PY [ARGS]... --workers --groups --group-by --rebalance --run-dir --re
   --script --checkpoint-every --join --token-file --bind --advertise --port --coordinator-port --max-restarts
   --hang-seconds --gather-seconds --drain-seconds --patience --join-timeout --timeout --notice-file
   --report/--no-report --json --data --smoke --advice --lease-seconds --ray --ray-resource
-  --global-batch --lr-factor --seed --max-steps --module/-m
+  --global-batch --lr-factor --seed --max-steps --module/-m --auto-resume --notice-command --sigterm-is-notice
 simulate: RECIPE --out --json
 study compare: STUDY... --out --goal --study --trials --train-samples --json
 study curve: STUDY --goal --study --trials --split-by --train-samples --out --noise-scale --json

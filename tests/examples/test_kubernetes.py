@@ -10,21 +10,19 @@ import yaml
 from tests.examples.test_slurm import parse_run_options
 
 MANIFEST = Path(__file__).parents[2] / "examples" / "kubernetes.yaml"
-SERVICE, JOB = yaml.safe_load_all(MANIFEST.read_text())
+JOB = yaml.safe_load(MANIFEST.read_text())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("document", [SERVICE, JOB], ids=["service", "job"])
-def test_manifest_matches_the_schema(document):
-    kubernetes_validate.validate(document, "1.33", strict=True)
-    misspelled = {**document, "spec": {**document["spec"], "paralelism": 1}}
+def test_manifest_matches_the_schema():
+    kubernetes_validate.validate(JOB, "1.33", strict=True)
+    misspelled = {**JOB, "spec": {**JOB["spec"], "paralelism": 1}}
     with pytest.raises(kubernetes_validate.ValidationError):
         kubernetes_validate.validate(misspelled, "1.33", strict=True)
 
 
-@pytest.mark.parametrize("index", [0, 1])
-@pytest.mark.parametrize("has_run", [False, True])
-def test_first_pod_starts_or_resumes_and_the_others_join(tmp_path, index, has_run):
+@pytest.mark.parametrize(("index", "has_run"), [(0, False), (0, True), (1, True)])
+def test_any_pod_continues_the_run(tmp_path, index, has_run):
     (tmp_path / "shoal").write_text('#!/bin/sh\nshift; echo "$@"\n')
     (tmp_path / "shoal").chmod(0o755)
     if has_run:
@@ -38,10 +36,7 @@ def test_first_pod_starts_or_resumes_and_the_others_join(tmp_path, index, has_ru
     }
     line = subprocess.check_output(pod["containers"][0]["command"], env=environment, text=True)
     options = parse_run_options(line.split())
-    assert pod["subdomain"] == SERVICE["metadata"]["name"]
-    first = f"{JOB['metadata']['name']}-0.{pod['subdomain']}:{options['port']}"
-    assert options["join"] == (first if index else None)
-    assert options["resume"] == (has_run and index == 0)
+    assert options["auto_resume"] and options["sigterm_is_notice"]
     assert options["drain_seconds"] < pod["terminationGracePeriodSeconds"]
 
 
@@ -54,5 +49,5 @@ def test_pod_exit_code(tmp_path, program, code):
     (tmp_path / "shoal").write_text(f"#!/bin/sh\n{program}\n")
     (tmp_path / "shoal").chmod(0o755)
     command = JOB["spec"]["template"]["spec"]["containers"][0]["command"]
-    environment = {"PATH": f"{tmp_path}:/usr/bin:/bin", "JOB_COMPLETION_INDEX": "1"}
+    environment = {"PATH": f"{tmp_path}:/usr/bin:/bin", "JOB_COMPLETION_INDEX": "0"}
     assert subprocess.run(command, env=environment).returncode == code

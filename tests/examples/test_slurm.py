@@ -63,7 +63,7 @@ def test_all_nodes_run_one_fleet(submit, tmp_path):
     assert status == 0 and verb == "run"
     assert secret == other_secret and len(secret) == 32
     one, two = parse_run_options(first), parse_run_options(second)
-    assert (one["port"], one["join"], one["resume"]) == (20017, None, False)
+    assert (one["port"], one["join"], one["auto_resume"]) == (20017, None, True)
     assert two["join"] == "10.1.0.7:20017"
     assert one["bind"] == "10.1.0.7"
     assert {"--no-kill", "--cpus-per-task=4"} <= set(
@@ -89,8 +89,7 @@ def test_first_node_does_not_bind_loopback(submit):
 def test_stopped_job_is_requeued_only_after_progress(submit, tmp_path):
     assert submit(75, CHECKPOINT="step-000000000005")[0] == 75
     assert (tmp_path / "requeued").read_text() == "requeue 17\n"
-    status, (first, second) = submit(75, CHECKPOINT="step-000000000009.part")
-    assert parse_run_options(first[2:])["resume"] and "--resume" not in second
+    status, _ = submit(75, CHECKPOINT="step-000000000009.part")
     assert status == 75 and (tmp_path / "requeued").read_text() == "requeue 17\n"
 
 

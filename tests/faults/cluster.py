@@ -68,6 +68,11 @@ class Cluster:
         self.run_dirs[machine] = run_dir
         return self._launch(machine, ["--run-dir", str(run_dir), *options, *self._script])
 
+    def start_anywhere(self, machine, *options):
+        """Start a machine with the one command that all machines can have."""
+        options = (*self._options, "--auto-resume", "--bind", self._address(machine), *options)
+        return self._launch(machine, ["--run-dir", str(self.run_dir), *options, *self._script])
+
     def resume_as_advised(self, machine):
         """Run the command that a machine printed after it lost the supervisor."""
         program, verb, *arguments = shlex.split(self.launchers[machine].log.splitlines()[-1])

@@ -1,8 +1,8 @@
-"""Script changes and preemption notices."""
+"""Changes to the training script."""
 
 import os
 
-from shoal.launcher.file_watchers import PreemptionNoticeFile, ScriptChangeWatcher
+from shoal.launcher.file_watchers import ScriptChangeWatcher
 
 
 def test_each_script_change_is_reported_once(tmp_path):
@@ -25,17 +25,3 @@ def test_each_script_change_is_reported_once(tmp_path):
     script.write_text("one")
     assert "restored" in watch.poll(8.0)["text"]
     assert watch.poll(10.0) is None
-
-
-def test_each_notice_is_reported_once(tmp_path):
-    path = tmp_path / "notice"
-    notice = PreemptionNoticeFile(path)
-    assert notice.poll() is None
-    path.write_text("w1 w2\n")
-    assert notice.poll() == ["w1", "w2"]
-    assert notice.poll() is None
-    path.unlink()
-    (tmp_path / "next").write_text("")
-    (tmp_path / "next").rename(path)
-    assert notice.poll() == []
-    assert PreemptionNoticeFile(None).poll() is None

@@ -423,14 +423,18 @@ def test_worker_with_another_token_is_refused(run):
 
 
 def test_busy_port_or_directory_is_rejected(run, tmp_path):
+    from shoal.launcher.notices import PreemptionNotices
     from shoal.launcher.supervisor import Supervisor
 
     one = run(TRAIN)
     one.until_at_work("w0")
     free = tmp_path / "other"
+    notices = PreemptionNotices(None, None, print)
     with pytest.raises(UsageError, match="in use by another supervisor"):
         Supervisor(
-            LaunchConfig(train_script=tmp_path / "train.py", run_dir=one.run_dir), io.StringIO()
+            LaunchConfig(train_script=tmp_path / "train.py", run_dir=one.run_dir),
+            io.StringIO(),
+            notices=notices,
         )
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -441,6 +445,7 @@ def test_busy_port_or_directory_is_rejected(run, tmp_path):
                         train_script=tmp_path / "train.py", run_dir=free, **{option: port}
                     ),
                     io.StringIO(),
+                    notices=notices,
                 )
             assert not free.exists()
     # The rejected launches did not affect the run.

@@ -11,12 +11,23 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TextIO
 
 import typer
+from typer.core import TyperCommand
 
 from shoal._support.console import LiveDisplay
 from shoal.errors import UsageError
 
 if TYPE_CHECKING:
     from shoal.launcher.config import LaunchConfig
+
+
+_HELP_TOPICS = {
+    "Run directory": "run_dir resume auto_resume checkpoint_every report",
+    "Several machines": "join token_file bind advertise port coordinator_port ray ray_resource",
+    "Groups": "groups group_by rebalance",
+    "Preemption": "notice_file notice_command sigterm_is_notice drain_seconds lease_seconds",
+    "Failures": "max_restarts hang_seconds gather_seconds patience join_timeout timeout script",
+    "Training settings": "global_batch lr_factor seed max_steps advice data smoke",
+}
 
 
 def _option(text: str, metavar: str | None = None, **more: Any) -> Any:
@@ -114,9 +125,23 @@ LeaseSeconds = Annotated[
 NoticeFile = Annotated[
     Path | None,
     _option(
-        "Preemption notice: stop this machine's workers gracefully when this file appears.",
+        "Creating this file is a preemption notice: this machine leaves, and the others continue.",
         "FILE",
         envvar="SHOAL_NOTICE_FILE",
+    ),
+]
+NoticeCommand = Annotated[
+    str | None,
+    _option("Run this every second. Its exit code 0 is a preemption notice.", "COMMAND"),
+]
+SigtermIsNotice = Annotated[
+    bool,
+    typer.Option("--sigterm-is-notice", help="Treat SIGTERM as a preemption notice, not a stop."),
+]
+AutoResume = Annotated[
+    bool,
+    typer.Option(
+        "--auto-resume", help="Start the run in --run-dir, or resume or join it if it exists."
     ),
 ]
 Data = Annotated[Path | None, _option("For a recipe: the data set's directory.", "DIR")]
@@ -196,6 +221,9 @@ def run(
     seed: Seed = None,
     max_steps: MaxSteps = None,
     is_module: IsModule = False,
+    auto_resume: AutoResume = False,
+    notice_command: NoticeCommand = None,
+    sigterm_is_notice: SigtermIsNotice = False,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
@@ -244,6 +272,9 @@ def run(
         checkpoint_seconds=checkpoint_every,
         lease_seconds=lease_seconds,
         notice_file=notice_file,
+        notice_command=notice_command,
+        sigterm_is_notice=sigterm_is_notice,
+        auto_resume=auto_resume,
         overrides=overrides,
     )
     if advice is not None:
@@ -281,6 +312,10 @@ def _build_config(
         )
     start, minimum, maximum = parse_workers(workers)
     fields["events"] = scripts.load(script) if script is not None else ()
+    if fields["auto_resume"]:
+        if fields["run_dir"] is None:
+            raise UsageError("--auto-resume needs --run-dir, which says what run to continue.")
+        fields["resume"] = rundir.contains_run(fields["run_dir"])
     if fields["run_dir"] is None:
         find = rundir.latest_dir if fields["resume"] else rundir.default_dir
         fields["run_dir"] = find(Path(f"{module}.py") if module else fields["train_script"])
@@ -347,6 +382,17 @@ def _write_report(stream: TextIO, run_dir: Path) -> None:
     LiveDisplay(stream).print(f"Could not write report.html: {reason}")
 
 
+class _RunCommand(TyperCommand):
+    """Lists the options by topic in ``--help``. The others stay under "Options"."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        for parameter in self.params:
+            for topic, names in _HELP_TOPICS.items():
+                if parameter.name in names.split():
+                    vars(parameter)["rich_help_panel"] = topic
+        super().format_help(ctx, formatter)
+
+
 def register(app: typer.Typer) -> None:
     # Options after the script's name belong to the script.
-    app.command("run", context_settings={"allow_interspersed_args": False})(run)
+    app.command("run", cls=_RunCommand, context_settings={"allow_interspersed_args": False})(run)

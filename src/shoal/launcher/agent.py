@@ -22,8 +22,9 @@ from shoal.errors import UsageError
 from shoal.launcher import grouping, rundir
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.display import event_line
-from shoal.launcher.file_watchers import PreemptionNoticeFile, ScriptChangeWatcher
+from shoal.launcher.file_watchers import ScriptChangeWatcher
 from shoal.launcher.lease import FileHeartbeat, LeaseObserver
+from shoal.launcher.notices import PreemptionNotices
 from shoal.launcher.processes import ProcessManager, SignalQueue, last_traceback
 from shoal.launcher.restart_policy import FAILURE, INTERRUPTED, RESUMABLE, SUCCESS, USER_ERROR
 from shoal.launcher.worker_group import LocalWorkerGroup
@@ -98,6 +99,7 @@ class NodeAgent:
         token: str,
         stream: TextIO,
         *,
+        notices: PreemptionNotices,
         previous: NodeAgent | None = None,
     ) -> None:
         self._address, self._group = address, config.machine_group
@@ -144,11 +146,13 @@ class NodeAgent:
         )
         self._processes = self._workers.processes
         self._cancelled: set[str] = set()  # terminated before they connected
-        self._notice = PreemptionNoticeFile(config.notice_file)
+        self._notices = notices
         self._script = ScriptChangeWatcher(config.train_script)
         self._restarts_left = config.max_restarts
         self._kill_at: float | None = None
-        self._stopping = self._is_lost = False
+        self._stopping = False  # this machine or the whole run
+        self._is_leaving = False  # this machine
+        self._is_lost = False
         self._unreported: dict[str, int] = {}
         self._polled_at = self._answered_at = time.monotonic()
         self._warned_at = 0.0
@@ -177,7 +181,7 @@ class NodeAgent:
         """Run until all local workers have exited.
 
         Returns:
-            The exit code, or None if the supervisor was lost and this machine can take over.
+            The exit code, or None if the run needs a new supervisor and this machine can be it.
         """
         heartbeat = self._lease and FileHeartbeat.for_agent(self._lease, self.observer.seconds)
         try:
@@ -189,6 +193,7 @@ class NodeAgent:
                 self._watch_script()
                 self._reap()
                 self._signals.wait(TICK_SECONDS)
+            needs_supervisor = self._needs_supervisor()  # before the lease can expire
         finally:
             self._process_manager.close()
             self._client.close()
@@ -196,7 +201,7 @@ class NodeAgent:
             self._signals.close()
             if heartbeat is not None:
                 heartbeat.close()
-        if self._is_lost and self._lease is not None and not self._stopping:
+        if needs_supervisor:
             return None
         if self._is_lost or RESUMABLE in self._unreported.values():
             self._code = max(self._code, RESUMABLE)
@@ -205,6 +210,13 @@ class NodeAgent:
         if self._message:
             self._print(self._message)
         return self._code
+
+    def _needs_supervisor(self) -> bool:
+        """Return whether the run continues under a new supervisor, with this machine."""
+        if self._lease is None or self._is_leaving:
+            return False
+        self.observer.poll()
+        return self.observer.is_handed_over or (self._is_lost and not self._stopping)
 
     @property
     def _awaits_supervisor(self) -> bool:
@@ -301,9 +313,10 @@ class NodeAgent:
 
     def _handle_signals(self) -> None:
         now = time.monotonic()
-        names = self._notice.poll()
+        names = self._notices.poll()
         stops = self._signals.drain()
-        if (stops or names == []) and not self._stopping:
+        self._is_leaving = self._is_leaving or bool(stops) or names == []
+        if self._is_leaving and not self._stopping:
             self._stopping = True
             self._kill_at = now + self._config.drain_seconds
             self._request_leave(list(self._processes))

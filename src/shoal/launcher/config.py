@@ -79,6 +79,7 @@ class LaunchConfig:
     Attributes:
         start: Initial number of local workers.
         groups: Number of groups, or None. When grouping by size, it must divide the full fleet.
+        auto_resume: Join the run if it is active. ``resume`` says whether it exists.
         events: The parsed ``--script``.
         timeouts: The parsed ``--timeout`` options.
         restart_window_seconds: The window in which ``max_restarts`` applies.
@@ -99,6 +100,7 @@ class LaunchConfig:
     group_by: str = SIZE
     rebalance: str = NEVER
     resume: bool = False
+    auto_resume: bool = False
     events: tuple[ScriptedEvent, ...] = ()
     bind: str = "127.0.0.1"
     advertise: str = ""
@@ -117,6 +119,8 @@ class LaunchConfig:
     takeover: bool = False
     machine_group: int | None = None
     notice_file: Path | None = None
+    notice_command: str | None = None
+    sigterm_is_notice: bool = False
     python: str = sys.executable
     # A script that workers run instead, with ``train_script`` (a recipe) as its first argument.
     runner: Path | None = None

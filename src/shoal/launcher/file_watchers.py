@@ -1,4 +1,4 @@
-"""Poll for preemption notices and for edits to the training script."""
+"""Poll for edits to the training script."""
 
 from __future__ import annotations
 
@@ -7,32 +7,6 @@ from pathlib import Path
 
 POLL_SECONDS = 1.0
 _Stamp = tuple[int, int, int]
-
-
-class PreemptionNoticeFile:
-    """A file whose creation or modification asks workers to leave.
-
-    It lists worker names (``w1 w2``), or is empty to address all workers on this machine.
-    """
-
-    def __init__(self, path: Path | None) -> None:
-        self._path = path
-        self._seen: tuple[int, int] | None = None
-
-    def poll(self) -> list[str] | None:
-        """Return the names in a new notice, or None if there is no new notice."""
-        if self._path is None:
-            return None
-        try:
-            status = self._path.stat()
-            stamp = (status.st_mtime_ns, status.st_ino)
-            if stamp == self._seen:
-                return None
-            names = self._path.read_text(errors="replace").split()
-        except OSError:
-            return None
-        self._seen = stamp
-        return names
 
 
 class ScriptChangeWatcher:

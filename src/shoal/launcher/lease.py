@@ -7,6 +7,11 @@ time that on their own monotonic clocks.
 
 A launcher takes over by renaming the directory to a new ID. The file system lets only one rename
 succeed, and the processes of the earlier launch find their ID gone and stop writing.
+
+A supervisor with a preemption notice *hands over*: it marks the lease, stops the run as usual, and
+removes its file. A marked lease expires as soon as the agents have removed theirs too. If the
+supervisor dies at any point in between, its file stops changing and the lease expires as above. The
+mark contains the ID, so it does not apply to the renamed lease.
 """
 
 from __future__ import annotations
@@ -26,6 +31,7 @@ from shoal.errors import ShoalError
 _PREFIX = ".lease-"
 _SUPERVISOR = "supervisor"
 _SHARED = "shared"  # exists once a second launcher has used the directory
+_AGENT = "agent-"
 _RENEWALS_PER_LEASE = 10
 
 
@@ -60,7 +66,7 @@ class FileHeartbeat:
     def for_agent(cls, lease: Path, lease_seconds: float) -> FileHeartbeat:
         """Delay any takeover until :meth:`close`, or until this process stops running."""
         _touch(lease / _SHARED)
-        return cls(lease / f"agent-{secrets.token_hex(8)}", lease_seconds)
+        return cls(lease / f"{_AGENT}{secrets.token_hex(8)}", lease_seconds)
 
     def close(self) -> None:
         self._stopped.set()
@@ -100,6 +106,16 @@ class RunLease:
         if not self.is_held:
             raise LeaseLost("Another machine has taken over the run.")
 
+    def hand_over(self) -> bool:
+        """Ask the node agents to take over once this launch ends. Return False if there are none."""
+        try:
+            if not any(self.path.glob(f"{_AGENT}*")):
+                return False
+            _hand_over_mark(self.path).touch()
+        except OSError:
+            return False
+        return True
+
     def abandon(self) -> None:
         """Let the lease expire, so that another launcher takes over."""
         self._heartbeat.close()
@@ -117,6 +133,7 @@ class LeaseObserver:
         is_renewed: The supervisor has renewed the lease since the poll before.
         is_supervisor_lost: It has not done so for ``seconds``.
         is_expired: Nor has any node agent.
+        is_handed_over: The supervisor has asked the other launchers to take over.
     """
 
     def __init__(
@@ -124,31 +141,47 @@ class LeaseObserver:
     ) -> None:
         self._run_dir, self.seconds, self._clock = run_dir, seconds, clock
         self.lease: Path | None = None
-        self.is_renewed = self.is_supervisor_lost = self.is_expired = False
+        self._reset()
         # For each file: its modification time, and when that value was first read.
         self._seen: dict[Path, tuple[int | None, float]] = {}
+
+    def _reset(self) -> None:
+        self.is_renewed = False
+        self.is_supervisor_lost = False
+        self.is_expired = False
+        self.is_handed_over = False
 
     def poll(self) -> None:
         # Reading the clock on both sides keeps a pause of this process from expiring the lease.
         started = self._clock()
-        self.is_renewed = self.is_supervisor_lost = self.is_expired = False
+        self._reset()
         self.lease = find_lease(self._run_dir)
         if self.lease is None:
             return
         supervisor = self.lease / _SUPERVISOR
         try:
-            stamps = {path: _read_stamp(path) for path in (supervisor, *self.lease.iterdir())}
+            paths = list(self.lease.iterdir())
+            agents = [path for path in paths if path.name.startswith(_AGENT)]
+            stamps = {path: _read_stamp(path) for path in (supervisor, *agents)}
         except OSError:
             return
-        now, before = self._clock(), self._seen
+        self.is_handed_over = _hand_over_mark(self.lease) in paths
+        now = self._clock()
+        before = self._seen
         self._seen = {
             path: before[path] if path in before and before[path][0] == stamp else (stamp, now)
             for path, stamp in stamps.items()
         }
         stale = {path for path, (_, at) in self._seen.items() if started - at >= self.seconds}
+        if self.is_handed_over and stamps[supervisor] is None:
+            stale.add(supervisor)
         self.is_renewed = supervisor in before and before[supervisor][0] != stamps[supervisor]
         self.is_supervisor_lost = supervisor in stale
         self.is_expired = len(stale) == len(stamps)
+
+
+def _hand_over_mark(lease: Path) -> Path:
+    return lease / f"hand-over{lease.name}"
 
 
 def _touch(path: Path) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import platform
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -19,7 +20,8 @@ from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.agent import NodeAgent
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.lease import LeaseLost, LeaseObserver, RunLease, has_standbys
+from shoal.launcher.lease import LeaseLost, LeaseObserver, RunLease, find_lease, has_standbys
+from shoal.launcher.notices import PreemptionNotices
 from shoal.launcher.processes import SignalQueue
 from shoal.launcher.restart_policy import RESUMABLE
 from shoal.launcher.supervisor import Supervisor
@@ -51,34 +53,74 @@ def run_node(
     """
     if join is None:
         config = config.with_stored_fields()
-    node, result = _Node(config, stream, on_finish), None
-    if join is not None:
-        result = node.run_agent(NodeAgent(config, *join, stream))
-    elif config.resume and has_standbys(config.run_dir):
-        node.print(f"Waiting for the lease on {config.run_dir}, which other machines may hold.")
-    else:
-        result = node.supervise(Supervisor(config, stream, on_finish))
-    while result is None:
-        result = node.recover()
-    return result
+    with watch_notices(config, stream) as notices:
+        node = _Node(config, stream, on_finish, notices)
+        result = None
+        if join is not None:
+            result = node.run_agent(NodeAgent(config, *join, stream, notices=notices))
+        elif config.resume and _may_be_held(config):
+            node.print(f"Waiting for the lease on {config.run_dir}, which other machines may hold.")
+        else:
+            result = node.start()
+        while result is None:
+            result = node.recover()
+        return result
+
+
+def watch_notices(config: LaunchConfig, stream: TextIO) -> contextlib.closing[PreemptionNotices]:
+    print_line = LiveDisplay(stream).print
+    return contextlib.closing(
+        PreemptionNotices(config.notice_file, config.notice_command, print_line)
+    )
+
+
+def _may_be_held(config: LaunchConfig) -> bool:
+    """Return whether only the lease can tell if the run is active.
+
+    The lock file tells that at once, but only about launchers on this machine. A network file system
+    may keep a dead machine's lock, or hide a live one's.
+    """
+    if find_lease(config.run_dir) is None:
+        return False
+    is_elsewhere = rundir.read_control(config.run_dir).get("node") != platform.node()
+    return is_elsewhere or has_standbys(config.run_dir)
 
 
 class _Node:
     """Runs one role at a time. A result of None means that the run needs or has a new supervisor."""
 
     def __init__(
-        self, config: LaunchConfig, stream: TextIO, on_finish: Callable[[Path], None] | None
+        self,
+        config: LaunchConfig,
+        stream: TextIO,
+        on_finish: Callable[[Path], None] | None,
+        notices: PreemptionNotices,
     ) -> None:
-        self._config, self._stream, self._on_finish = config, stream, on_finish
+        self._config = config
+        self._stream = stream
+        self._on_finish = on_finish
+        self._notices = notices
         self.print = LiveDisplay(stream).print
         # The holder's setting decides how often it renews the lease.
-        held = rundir.read_control(config.run_dir).get("lease_seconds")
+        control = rundir.read_control(config.run_dir)
+        held = control.get("lease_seconds")
+        self._known_lease = control.get("lease")
         seconds = held if isinstance(held, int | float) else config.lease_seconds
         self._observer = LeaseObserver(config.run_dir, seconds)
         self._earlier_summary_ns = None
         with contextlib.suppress(OSError):
             self._earlier_summary_ns = (config.run_dir / "summary.json").stat().st_mtime_ns
         self._agent: NodeAgent | None = None
+
+    def start(self) -> NodeResult | None:
+        """Supervise a run that seems to have no supervisor."""
+        try:
+            supervisor = self._create_supervisor()
+        except rundir.RunInUse:
+            if not self._config.auto_resume:
+                raise
+            return None
+        return self.supervise(supervisor)
 
     def supervise(self, supervisor: Supervisor) -> NodeResult | None:
         try:
@@ -107,19 +149,29 @@ class _Node:
             if self._observer.lease is None:
                 if config.takeover:
                     return self._read_result()
-                return self.supervise(Supervisor(config, self._stream, self._on_finish))
+                return self.start()
             if self._observer.is_expired:
                 with contextlib.suppress(LeaseLost):
                     return self.supervise(self._take_over())
                 continue
+            if self._observer.is_handed_over:
+                continue  # the old supervisor is still stopping
             control = rundir.read_control(config.run_dir)
             if control.get("lease") != self._observer.lease.name:
                 continue  # the new supervisor is still starting
-            if not (config.takeover or control.get("takeover")):
-                raise rundir.in_use_error(config.run_dir)
+            self._known_lease = control["lease"]
+            if not (config.takeover or config.auto_resume or control.get("takeover")):
+                raise rundir.RunInUse(config.run_dir)
             try:
                 address, token = rundir.find_control(str(config.run_dir))
-                agent = NodeAgent(config, address, token, self._stream, previous=self._agent)
+                agent = NodeAgent(
+                    config,
+                    address,
+                    token,
+                    self._stream,
+                    notices=self._notices,
+                    previous=self._agent,
+                )
             except UsageError as error:
                 if reason != str(error):
                     self.print(f"Cannot join yet: {error}")
@@ -135,21 +187,30 @@ class _Node:
         with contextlib.closing(SignalQueue()) as signals:
             while time.monotonic() < deadline:
                 signals.wait(POLL_SECONDS)
-                if signals.drain():
+                if signals.drain() or self._notices.poll() == []:
                     raise ResumableStop("Stopped while waiting for a supervisor.")
                 observer.poll()
                 # A listing can miss a lease that is being renamed, but control.json outlasts that.
-                has_ended = observer.lease is None and not rundir.read_control(self._config.run_dir)
-                if observer.is_renewed or observer.is_expired or has_ended:
+                control = rundir.read_control(self._config.run_dir)
+                has_ended = observer.lease is None and not control
+                # A launcher that has just taken over is alive, so its first renewal is not awaited.
+                has_successor = control.get("lease") not in (None, self._known_lease)
+                if observer.is_renewed or observer.is_expired or has_ended or has_successor:
                     return True
         return False
+
+    def _create_supervisor(self, lease: RunLease | None = None) -> Supervisor:
+        return Supervisor(
+            self._config, self._stream, self._on_finish, notices=self._notices, lease=lease
+        )
 
     def _take_over(self) -> Supervisor:
         config = self._config
         lease = RunLease(config.run_dir, config.lease_seconds, self._observer.lease)
-        self.print("The lease has expired. This machine takes over as the supervisor.")
+        reason = "was handed over" if self._observer.is_handed_over else "has expired"
+        self.print(f"The lease {reason}. This machine takes over as the supervisor.")
         try:
-            return Supervisor(config, self._stream, self._on_finish, lease=lease)
+            return self._create_supervisor(lease)
         except (UsageError, OSError) as error:
             lease.abandon()
             if not config.takeover:

@@ -48,6 +48,12 @@ def latest_dir(train_script: Path, runs: Path = RUNS) -> Path:
     return max(found)[1]
 
 
+def contains_run(run_dir: Path) -> bool:
+    with contextlib.suppress(OSError):
+        return (run_dir / "events.jsonl").stat().st_size > 0
+    return False
+
+
 def check_writable(directory: Path, option: str = "--run-dir") -> None:
     """Raise a ``UsageError`` naming ``option`` unless ``directory`` can be created and written.
 
@@ -76,6 +82,24 @@ def check_writable(directory: Path, option: str = "--run-dir") -> None:
         ) from None
 
 
+def check_renames(run_dir: Path) -> None:
+    """Raise a ``UsageError`` unless directories can be renamed, which publishes a checkpoint."""
+    before = run_dir / f".probe.{secrets.token_hex(8)}"
+    after = before.with_name(f"{before.name}.renamed")
+    try:
+        before.mkdir()
+        os.replace(before, after)
+    except OSError as error:
+        raise UsageError(
+            f"--run-dir {run_dir} cannot rename directories ({error.strerror}), so no checkpoint "
+            "could be written. If it is a mounted bucket, pass the bucket's URL instead."
+        ) from None
+    finally:
+        for path in (before, after):
+            with contextlib.suppress(OSError):
+                path.rmdir()
+
+
 def missing_directories(directory: Path) -> list[Path]:
     """Return the directory and those of its parents that do not exist, innermost first."""
     return [path for path in (directory, *directory.parents) if not path.exists()]
@@ -90,11 +114,14 @@ def remove_created(created: Sequence[Path]) -> None:
             parent.rmdir()
 
 
-def in_use_error(run_dir: Path) -> UsageError:
-    return UsageError(
-        f"{run_dir} is in use by another supervisor. Wait for it, resize its fleet with "
-        f"`shoal resize {run_dir} N`, or choose another --run-dir."
-    )
+class RunInUse(UsageError):
+    """Another supervisor holds the run directory."""
+
+    def __init__(self, run_dir: Path | str) -> None:
+        super().__init__(
+            f"{run_dir} is in use by another supervisor. Wait for it, resize its fleet with "
+            f"`shoal resize {run_dir} N`, or choose another --run-dir."
+        )
 
 
 class RunLock:
@@ -112,7 +139,7 @@ class RunLock:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(self._fd)
-            raise in_use_error(run_dir) from None
+            raise RunInUse(run_dir) from None
         except OSError as error:
             # Some NFS and Lustre mounts have no locks. A running supervisor leaves control.json.
             if not force and (run_dir / CONTROL_FILE).exists():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import platform
 import signal
 import sys
 import time
@@ -21,8 +22,9 @@ from shoal.launcher.coordinator import LighthouseSet, check_port
 from shoal.launcher.display import RunStatusTracker
 from shoal.launcher.event_player import EventScriptPlayer
 from shoal.launcher.exit_handler import ExitHandler, RunShutdown
-from shoal.launcher.file_watchers import PreemptionNoticeFile, ScriptChangeWatcher
+from shoal.launcher.file_watchers import ScriptChangeWatcher
 from shoal.launcher.lease import RunLease, find_lease, has_standbys
+from shoal.launcher.notices import PreemptionNotices
 from shoal.launcher.outputs import RunOutputs
 from shoal.launcher.processes import ProcessManager, SignalQueue
 from shoal.launcher.registry import WorkerRegistry, get_number
@@ -70,6 +72,7 @@ class RunResources:
                 undo.callback(rundir.remove_created, self.created)
                 undo.callback(lock.release)
             self._lock = lock
+            rundir.check_renames(run_dir)
             self.lease = lease or RunLease(run_dir, config.lease_seconds, find_lease(run_dir))
             if lease is None:
                 undo.callback(self.lease.release)
@@ -87,6 +90,7 @@ class RunResources:
                 lease=self.lease.path.name,
                 lease_seconds=config.lease_seconds,
                 takeover=config.takeover,
+                node=platform.node(),
             )
             undo.pop_all()
         self._run_dir, self._awaits_takeover = run_dir, False
@@ -98,6 +102,15 @@ class RunResources:
     def allow_takeover(self) -> None:
         """After an error, let the lease expire as after a kill. Releasing it would end the run."""
         self._awaits_takeover = has_standbys(self._run_dir)
+
+    def hand_over(self) -> bool:
+        """Leave the run to another launcher when this launch ends, if there is one."""
+        self._awaits_takeover = self.lease.hand_over()
+        return self._awaits_takeover
+
+    def cancel_hand_over(self) -> None:
+        """Release the lease after all, because the run has failed or finished while it was stopping."""
+        self._awaits_takeover = False
 
     def abandon(self) -> None:
         """Release everything and remove the directories created for a run that failed to start."""
@@ -142,6 +155,7 @@ class Supervisor:
         stream: TextIO,
         on_finish: Callable[[Path], None] | None = None,
         *,
+        notices: PreemptionNotices,
         lease: RunLease | None = None,
         workers: Callable[[RunResources, RunOutputs], WorkerGroup] | None = None,
     ) -> None:
@@ -204,7 +218,8 @@ class Supervisor:
             self._coordinators.kill,
             self._outputs.record,
         )
-        self._notice = PreemptionNoticeFile(config.notice_file)
+        self._notices = notices
+        self._is_handing_over = False
         self._script = ScriptChangeWatcher(config.train_script)
         self._progress = RunStatusTracker(config.groups)
         self._finish_logged = False
@@ -259,6 +274,9 @@ class Supervisor:
             self._handle_remote_exits()
             self._log_early_finish()
             self._exits.on_last_exit()
+            if self._is_handing_over and self._shutdown.exit_code != RESUMABLE:
+                self._is_handing_over = False
+                self._resources.cancel_hand_over()
         except Exception:
             self._resources.allow_takeover()
             raise
@@ -309,7 +327,9 @@ class Supervisor:
                 if (total := get_number(m.row, "total_samples", 0))
             ]
             self._outputs.finish(code, int(max(reports)[1]) if reports else None)
-            if self._on_finish is not None:
+            if self._is_handing_over:
+                self._outputs.print("Another machine takes over and continues it.")
+            elif self._on_finish is not None:
                 self._on_finish(self.config.run_dir)
         if self._shutdown.message:
             with contextlib.suppress(OSError):
@@ -320,21 +340,25 @@ class Supervisor:
         for signum in self._signals.drain():
             if self._shutdown.exit_code is None and not self.registry.stopping:
                 self._outputs.record("drain", signal=signal.Signals(signum).name)
-                self._stop()
+                self._stop(hand_over=signum == signal.SIGTERM and self.config.sigterm_is_notice)
             elif signum == signal.SIGINT:
                 self._shutdown.interrupt()
 
     def _handle_notice(self) -> None:
-        names = self._notice.poll()
+        names = self._notices.poll()
         if names is None or self.registry.stopping:
             return
         self._outputs.record("notice", names=names)
         if not names:
-            self._stop()
+            self._stop(hand_over=True)
         for name in names:
             self.registry.request_leave(name)
 
-    def _stop(self) -> None:
+    def _stop(self, *, hand_over: bool = False) -> None:
+        # The agents must know of a hand-over before their workers exit.
+        if hand_over and not self.registry.finished and self._resources.hand_over():
+            self._is_handing_over = True
+            self._outputs.record("hand_over")
         self._exits.stop(RESUMABLE, self.config.drain_seconds)
 
     def _handle_events(self) -> None:

@@ -20,7 +20,7 @@ from shoal.control.failover import LEASE_VARIABLE
 from shoal.errors import UsageError
 from shoal.launcher import grouping, rundir
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.node import NodeResult
+from shoal.launcher.node import NodeResult, watch_notices
 from shoal.launcher.outputs import RunOutputs
 from shoal.launcher.ray.actor import PACKAGE
 from shoal.launcher.ray.cluster import connect, parse_resources
@@ -49,7 +49,10 @@ def run_on_ray(
             config = replace(config, bind=ray.util.get_node_ip_address())
         config = replace(config, train_script=cluster.locate(config.train_script))
         files = [config.train_script] if config.train_script.is_file() else []
-        with contextlib.closing(ActorPool(cluster, request, files)) as pool:
+        with (
+            contextlib.closing(ActorPool(cluster, request, files)) as pool,
+            watch_notices(config, stream) as notices,
+        ):
             pool.gather(config.start, config.gather_seconds)
             if cluster.ships_code:
                 LiveDisplay(stream).print(
@@ -57,7 +60,7 @@ def run_on_ray(
                     "relative paths are not kept."
                 )
             workers = partial(RayWorkerGroup, config, pool, max(1, int(request["CPU"])))
-            supervisor = Supervisor(config, stream, on_finish, workers=workers)
+            supervisor = Supervisor(config, stream, on_finish, notices=notices, workers=workers)
             code = supervisor.run()
     path, summary = supervisor.summary
     return NodeResult(code, summary, path)

@@ -1,0 +1,58 @@
+"""A supervisor with a preemption notice passes the run to another machine."""
+
+import contextlib
+import signal
+
+import pytest
+
+from tests.faults.cluster import Cluster, send
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+# Neither an expired lease nor a periodic checkpoint can save these runs.
+OPTIONS = ("--lease-seconds=3600", "--checkpoint-every=3600")
+
+
+@pytest.fixture
+def create(tmp_path):
+    with contextlib.ExitStack() as stack:
+
+        def create(mode, *options):
+            cluster = Cluster(tmp_path, mode, *options, epochs=5)
+            stack.callback(cluster.herd.close)
+            return cluster
+
+        yield create
+
+
+@pytest.mark.parametrize("mode", ["all-reduce", "local-sgd"])
+def test_each_supervisor_in_turn_hands_over(create, tmp_path, mode):
+    cluster = create(mode, *OPTIONS, "--notice-file", str(tmp_path / "notice"))
+    cluster.start(0)
+    for machine in (1, 2):
+        cluster.start(machine, "--sigterm-is-notice")
+    cluster.until_training(0, 1, 2)
+    (tmp_path / "notice").touch()
+    assert cluster.launchers[0].wait() == 75
+    cluster.until(lambda: cluster.events("takeover"), "the hand-over")
+    cluster.until_training(1, 2)
+    second = cluster.supervisor
+    send([cluster.launchers[second].pid], signal.SIGTERM)
+    assert cluster.launchers[second].wait() == 75
+    assert cluster.finish(3 - second) == [0]
+    assert len(cluster.events("hand_over")) == 2
+    assert cluster.miscounted() == (0, 0)
+    assert not list(cluster.run_dir.glob(".lease-*"))
+
+
+def test_one_command_starts_joins_and_resumes(create, tmp_path):
+    cluster = create("all-reduce", "--lease-seconds=2")
+    cluster.start_anywhere(0)
+    cluster.until_training(0)
+    cluster.start_anywhere(1)
+    cluster.until_training(0, 1)
+    send([cluster.launchers[0].pid], signal.SIGTERM)
+    assert [cluster.launchers[machine].wait() for machine in (0, 1)] == [75, 75]
+    cluster.start_anywhere(1)
+    assert cluster.finish(1) == [0]
+    assert cluster.events("resume")[0]["step"] > 0
+    assert cluster.miscounted() == (0, 0)

@@ -1,0 +1,50 @@
+"""Preemption notices from a file and from a command."""
+
+import contextlib
+import os
+
+from shoal.launcher.notices import PreemptionNotices
+from tests.launcher.supervised import until
+
+
+def test_each_notice_is_reported_once(tmp_path):
+    path = tmp_path / "notice"
+    notices = PreemptionNotices(path, None, print)
+    assert notices.poll() is None
+    path.write_text("w1 w2\n")
+    assert notices.poll() == ["w1", "w2"]
+    assert notices.poll() is None
+    (tmp_path / "draft").touch()
+    (tmp_path / "draft").rename(path)
+    assert notices.poll() == []
+    assert PreemptionNotices(None, None, print).poll() is None
+
+
+def test_a_file_from_an_earlier_preemption_counts_only_when_it_is_touched_again(tmp_path):
+    path = tmp_path / "notice"
+    path.touch()
+    os.utime(path, (0, 0))
+    printed = []
+    notices = PreemptionNotices(path, None, printed.append)
+    assert notices.poll() is None
+    assert "older than this launch" in printed[0]
+    path.touch()
+    assert notices.poll() == []
+
+
+def test_a_command_gives_notice_by_succeeding(tmp_path):
+    asked = tmp_path / "asked"
+    command = f"test -e {asked} || ! touch {asked}"  # fails the first time
+    printed = []
+    with contextlib.closing(PreemptionNotices(None, command, printed.append)) as notices:
+        until(lambda: notices.poll() == [], "the notice")
+        assert notices.poll() is None
+    assert asked.exists() and not printed
+
+
+def test_a_command_that_cannot_run_is_reported():
+    printed = []
+    with contextlib.closing(PreemptionNotices(None, "no-such-program", printed.append)) as notices:
+        until(lambda: printed, "the warning")
+        assert notices.poll() is None
+    assert "no-such-program" in printed[0]
