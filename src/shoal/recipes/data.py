@@ -11,6 +11,7 @@ import gzip
 import io
 import logging
 import math
+import shlex
 from collections.abc import Callable
 from contextlib import redirect_stdout
 from functools import partial
@@ -29,6 +30,7 @@ from shoal.recipes.files import (
     check_file,
     check_holdout,
     check_labels,
+    enter_folder,
     find_files,
     name_splits,
     reading,
@@ -69,11 +71,16 @@ def _compose(*steps: Any, statistics: Any = _IMAGENET_STATISTICS) -> Any:
     return v2.Compose([*steps, v2.ToImage(), to_float, *normalize, v2.ToPureTensor()])
 
 
-def read_mnist(root: Path, holdout: int = 5000) -> Splits:
-    """Read MNIST or Fashion-MNIST into tensors. torchvision cannot read them compressed."""
+def _read_idx(folder: str, root: Path, holdout: int = 5000) -> Splits:
+    """Read MNIST or Fashion-MNIST into tensors. torchvision cannot read them compressed.
+
+    Args:
+        folder: Where torchvision downloads this data set. The two have the same file names.
+    """
+    root = enter_folder(root, f"{folder}/raw", "raw")
 
     def read(name: str) -> tuple[Path, Tensor]:
-        path = find_files(root, name, f"{name}.gz", f"raw/{name}")[0]
+        path = find_files(root, name, f"{name}.gz", name.replace("-idx", ".idx"))[0]
         with reading(path):
             raw = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
             shape = np.frombuffer(raw, ">u4", raw[3], offset=4)
@@ -98,6 +105,9 @@ def read_mnist(root: Path, holdout: int = 5000) -> Splits:
     return 10, name_splits((x[:n], y[:n]), (x[n:], y[n:]), read_split("t10k"), holdout)
 
 
+read_mnist = partial(_read_idx, "MNIST")
+
+
 def _read_labeled(transform: Any, index: int, record: Any) -> tuple[Tensor, Any]:
     image, label = record
     return transform(_open_image(image, index)), label
@@ -111,22 +121,76 @@ def _imagenet_transform(split: str, size: int) -> Any:
 
 
 def read_imagenet(root: Path, image_size: int = 224, classes: int = 1000) -> Splits:
-    """Read ``train`` and ``val`` directories that have one subdirectory per class."""
+    """Read ``train`` and ``val`` directories that have one subdirectory per class.
+
+    ``val`` may be flat, as downloaded, if the development kit or Kaggle's solution file is present.
+    """
+    root = enter_folder(root, "ILSVRC/Data/CLS-LOC", "Data/CLS-LOC")
     splits, names = {}, []
     for split in ("train", "val"):
-        with reading(path := find_files(root, split)[0]):
-            folder = require("torchvision.datasets").ImageFolder(path)
-        names = names or folder.classes
-        if odd := sorted(set(names) ^ set(folder.classes)):
-            raise UsageError(f"{root}: the class {odd[0]} must be in both train and val.")
+        _check_imagenet_extracted(root, split)
+        path = find_files(root, split)[0]
+        if split == "val" and (flat := sorted(path.glob("*.JPEG"))) and not any(path.glob("*/")):
+            records = _label_flat_val(root, flat, names)
+        else:
+            with reading(path):
+                folder = require("torchvision.datasets").ImageFolder(path)
+            names, records = names or folder.classes, folder.samples
+            if odd := sorted(set(names) ^ set(folder.classes)):
+                raise UsageError(f"{root}: the class {odd[0]} must be in both train and val.")
         if len(names) > classes:
             raise UsageError(
                 f"{path} has more than {classes} classes. Set workload_parameters.classes={len(names)}."
             )
-        splits[split] = LazyDataset(
-            folder.samples, _read_labeled, _imagenet_transform(split, image_size)
-        )
+        splits[split] = LazyDataset(records, _read_labeled, _imagenet_transform(split, image_size))
     return classes, splits
+
+
+def _check_imagenet_extracted(root: Path, split: str) -> None:
+    """ImageNet's archives contain no directories, and that of ``train`` holds an archive per class."""
+    folder, archive = root / split, root / f"ILSVRC2012_img_{split}.tar"
+    commands = []
+    if archive.is_file() and not folder.exists():
+        commands.append(f"mkdir {split} && tar -xf {archive.name} -C {split}")
+    if (commands and split == "train") or any(
+        not packed.with_suffix("").is_dir() for packed in folder.glob("*.tar")
+    ):
+        commands.append(
+            f'for f in {split}/*.tar; do mkdir -p "${{f%.tar}}" && tar -xf "$f" -C "${{f%.tar}}"; done'
+        )
+    if commands:
+        command = " && ".join([f"cd {shlex.quote(str(root))}", *commands])
+        raise UsageError(
+            f"ImageNet's {split} images are still packed. Extract them with `{command}`."
+        )
+
+
+def _label_flat_val(root: Path, images: list[Path], names: list[str]) -> list[tuple[str, int]]:
+    kit = root / "ILSVRC2012_devkit_t12/data"
+    # Kaggle puts its solution file three levels above the images.
+    solutions = [folder / "LOC_val_solution.csv" for folder in (root, *root.resolve().parents[:3])]
+    if source := next(filter(Path.is_file, solutions), None):
+        with reading(source), source.open(newline="") as file:
+            labels = {r["ImageId"]: r["PredictionString"].split()[0] for r in csv.DictReader(file)}
+    elif (source := kit).is_dir():
+        with reading(kit):
+            synsets = require("scipy.io").loadmat(kit / "meta.mat", squeeze_me=True)["synsets"]
+            wnids = {int(synset[0]): str(synset[1]) for synset in synsets}
+            truth = (kit / "ILSVRC2012_validation_ground_truth.txt").read_text().split()
+            labels = {f"ILSVRC2012_val_{n:08}": wnids[int(id)] for n, id in enumerate(truth, 1)}
+    else:
+        raise UsageError(
+            f"The images in {root / 'val'} have no labels. Extract ILSVRC2012_devkit_t12.tar.gz in "
+            f"{root}, put Kaggle's LOC_val_solution.csv there, or move each image to val/CLASS/."
+        )
+    numbers = {name: number for number, name in enumerate(names)}
+    for image in images:
+        if labels.get(image.stem) not in numbers:
+            raise UsageError(
+                f"{source} gives {image} the class {labels.get(image.stem)}, which is not in "
+                f"{root / 'train'}. Add that class, or remove the image."
+            )
+    return [(str(image), numbers[labels[image.stem]]) for image in images]
 
 
 def read_open_images(root: Path, image_size: int = 224) -> Splits:
@@ -168,6 +232,7 @@ def _read_multilabel(
 
 def read_coco(root: Path) -> Splits:
     """Read COCO 2017. Training leaves out crowds and images without a box."""
+    root = enter_folder(root, "coco", "coco2017")
     v2 = require("torchvision.transforms.v2")
     augment = [
         v2.RandomPhotometricDistort(),
@@ -219,16 +284,16 @@ def _read_boxes(transform: Any, split: str, index: int, record: Any) -> Any:
 
 
 def read_ade20k(root: Path, image_size: int = 480) -> Splits:
-    """Read the scene parsing benchmark, ADEChallengeData2016. Validation uses a center crop."""
+    """Read the scene parsing benchmark, ADEChallengeData2016. Validation uses whole images."""
+    root = enter_folder(root, "ADEChallengeData2016")
     v2, size = require("torchvision.transforms.v2"), image_size
     augment = [
         v2.RandomResize(size // 2, 2 * size),
         v2.RandomCrop(size, pad_if_needed=True),
         v2.RandomHorizontalFlip(),
     ]
-    center = [v2.Resize(size), v2.CenterCrop(size)]
     splits = {}
-    for split, name, steps in (("train", "training", augment), ("val", "validation", center)):
+    for split, name, steps in (("train", "training", augment), ("val", "validation", [])):
         records = [
             (image, check_file(root / "annotations" / name / f"{image.stem}.png", index))
             for index, image in enumerate(find_files(root, f"images/{name}/*.jpg"))
@@ -250,13 +315,18 @@ def _read_mask(transform: Any, index: int, record: Any) -> tuple[Tensor, Tensor]
 
 
 def _read_text(
+    folders: tuple[str, ...],
     patterns: tuple[str, str],
     root: Path,
     sequence_length: int = 64,
     tokenizer: str | None = None,
     cache_dir: str | None = None,
 ) -> Splits:
-    """Read one sample per line. Tokens are UTF-8 bytes, unless ``tokenizer`` names a tokenizer.json."""
+    """Read lines of text. Tokens are UTF-8 bytes, unless ``tokenizer`` names a tokenizer.json.
+
+    A training epoch takes one random window of each line. Validation covers all the text.
+    """
+    root = enter_folder(root, *folders)
     library = require("datasets")
     with reading(tokenizer):
         encoder = require("tokenizers").Tokenizer.from_file(tokenizer) if tokenizer else None
@@ -280,7 +350,12 @@ def _read_text(
                     )
             parts.append(part)
         rows = library.concatenate_datasets(parts)
-        splits[split] = LazyDataset(rows, _read_tokens, encoder, boundary, sequence_length, split)
+        options = encoder, boundary, sequence_length
+        splits[split] = (
+            LazyDataset(rows, _read_random_window, *options)
+            if split == "train"
+            else _AllWindows(rows, *options)
+        )
     return boundary + 1, splits
 
 
@@ -288,25 +363,62 @@ def _encode(encoder: Any, text: str) -> list[int]:
     return encoder.encode(text, add_special_tokens=False).ids if encoder else list(text.encode())
 
 
-def _read_tokens(encoder: Any, boundary: int, length: int, split: str, _: int, row: Any) -> Tensor:
-    """Return at most ``length + 1`` tokens: a random window in training, and otherwise the first."""
-    ids = [boundary, *_encode(encoder, row["text"] or ""), boundary]
-    start = int(torch.randint(max(1, len(ids) - length), ())) if split == "train" else 0
+def _tokenize(encoder: Any, boundary: int, row: Any) -> list[int]:
+    return [boundary, *_encode(encoder, row["text"] or ""), boundary]
+
+
+def _read_random_window(encoder: Any, boundary: int, length: int, _: int, row: Any) -> Tensor:
+    """Return at most ``length + 1`` tokens of a line."""
+    ids = _tokenize(encoder, boundary, row)
+    start = int(torch.randint(max(1, len(ids) - length), ()))
     return torch.tensor(ids[start : start + length + 1])
 
 
+class _AllWindows:
+    """Cuts lines into windows that overlap by one token, so that each token is predicted once."""
+
+    def __init__(self, rows: Any, encoder: Any, boundary: int, length: int) -> None:
+        self._rows = rows
+        self._tokenize = partial(_tokenize, encoder, boundary)
+        self._length = length
+        counts = [
+            size // length + 1
+            for batch in rows.iter(1024)
+            for size in _count_tokens(encoder, [text or "" for text in batch["text"]])
+        ]
+        self._starts = np.cumsum([0, *counts])
+
+    def __len__(self) -> int:
+        return int(self._starts[-1])
+
+    def __getitem__(self, index: int) -> Tensor:
+        index = range(len(self))[index]
+        line = int(self._starts.searchsorted(index, "right")) - 1
+        start = int(index - self._starts[line]) * self._length
+        return torch.tensor(self._tokenize(self._rows[line])[start : start + self._length + 1])
+
+
+def _count_tokens(encoder: Any, texts: list[str]) -> list[int]:
+    return [len(_encode(encoder, text) if encoder else text.encode()) for text in texts]
+
+
+_LM1B_FOLDERS = tuple(
+    f"1-billion-word-language-modeling-benchmark{end}" for end in ("-r13output", "")
+)
 _LM1B_FILES = (
     "training-monolingual.tokenized.shuffled/news.en-*",
     "heldout-monolingual.tokenized.shuffled/news.en.heldout-*",
 )
 READERS: dict[str, Callable[..., Splits]] = {
     "mnist": read_mnist,
-    "fashion_mnist": read_mnist,
+    "fashion_mnist": partial(_read_idx, "FashionMNIST"),
     "cifar10": read_cifar10,
     "imagenet": read_imagenet,
     "open_images": read_open_images,
     "coco": read_coco,
     "ade20k": read_ade20k,
-    "lm1b": partial(_read_text, _LM1B_FILES),
-    "common_crawl": partial(_read_text, ("c4-train.*.json*", "c4-validation.*.json*")),
+    "lm1b": partial(_read_text, _LM1B_FOLDERS, _LM1B_FILES),
+    "common_crawl": partial(
+        _read_text, ("en", "c4/en"), ("c4-train.*.json*", "c4-validation.*.json*")
+    ),
 }

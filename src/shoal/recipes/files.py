@@ -46,13 +46,13 @@ def find_files(root: Path, *patterns: str) -> list[Path]:
 
 def _suggest_remedy(root: Path, patterns: tuple[str, ...]) -> str:
     if root.is_file():
-        return suggest_extraction([root]) or "Pass the data set's directory, not a file."
+        return _suggest_extraction([root]) or "Pass the data set's directory, not a file."
     # A folder further down is only suggested: it may hold another data set with the same layout.
     for prefix in ("*", "*/*"):
         for folder in sorted(root.glob(f"{prefix}/")):
             if any(next(folder.glob(pattern), None) for pattern in patterns):
                 return f"If {folder} holds this data set, pass that directory."
-    if command := suggest_extraction(sorted(root.glob("*"))):
+    if command := _suggest_extraction(sorted(root.glob("*"))):
         return command
     if next(root.glob("*.parquet"), None) or next(root.glob("*/*.parquet"), None):
         return (
@@ -62,8 +62,7 @@ def _suggest_remedy(root: Path, patterns: tuple[str, ...]) -> str:
     return "Check the data directory."
 
 
-def suggest_extraction(paths: list[Path]) -> str | None:
-    """Give the commands that extract the archives among ``paths``, if there are any."""
+def _suggest_extraction(paths: list[Path]) -> str | None:
     commands = [
         shlex.join(
             ["unzip", "-n", str(path), "-d", str(path.parent)]
@@ -76,7 +75,8 @@ def suggest_extraction(paths: list[Path]) -> str | None:
     if not commands:
         return None
     more = ", and likewise the other archives" if len(commands) > 3 else ""
-    return f"Extract it with `{' && '.join(commands[:3])}`{more}. Then pass {paths[0].parent}."
+    command = " && ".join(commands[:3])
+    return f"If it is still packed, extract it with `{command}`{more}. Then pass {paths[0].parent}."
 
 
 def check_file(path: Path, index: int) -> Path:

@@ -21,6 +21,7 @@ from shoal.errors import UsageError
 from shoal.recipes.data import IGNORED, READERS
 from shoal.recipes.libraries import require
 from shoal.recipes.models import MODELS
+from shoal.workloads.batches import stack_pairs
 from shoal.workloads.metrics import SetMetric, WeightedMean
 from shoal.workloads.study_ghost_norm import ghost_batch_norm
 from shoal.workloads.study_workload import Workload, classification_error, cross_entropy
@@ -70,6 +71,7 @@ def build_workload(
         micro_batch=micro_batch,
         **splits,
         **describe_task(classes),
+        **({"collate": _collate_scenes, "forward": _segment} if dataset == "ade20k" else {}),
     )
 
 
@@ -142,11 +144,8 @@ def _multilabel_loss(output: Tensor, target: Tensor) -> Tensor:
 
 
 def _multilabel(classes: int) -> dict[str, Any]:
-    # Pooled over all labels and binned, so that the state does not grow with the data.
-    precision = require("torchmetrics.classification").BinaryAveragePrecision(thresholds=200)
-    error = SetMetric(
-        precision, lambda output, target: (output.sigmoid(), target.long()), _complement
-    )
+    precision = require("shoal.recipes.average_precision").PooledAveragePrecision()
+    error = SetMetric(precision, lambda output, target: (output, target.long()), _complement)
     return {"metrics": {"average_precision_error": error}}
 
 
@@ -187,17 +186,34 @@ def _segmentation_loss(
     return main + aux_weight * auxiliary
 
 
+def _predict_pixels(output: dict[str, Tensor], target: Tensor) -> tuple[Tensor, Tensor]:
+    return output["out"].argmax(1), target
+
+
+def _collate_scenes(samples: list[Any]) -> Any:
+    """Stack crops. Whole images of different sizes stay in lists, since padding would change scores."""
+    is_uniform = len({image.shape for image, _ in samples}) == 1
+    return stack_pairs(samples) if is_uniform else _collate_lists(samples)
+
+
+def _segment(model: nn.Module, batch: Any) -> tuple[dict[str, Tensor], Tensor]:
+    """For lists, return all pixels as one row: logits [1, classes, pixels] and targets [1, pixels]."""
+    images, masks = batch
+    if isinstance(images, Tensor):
+        return model(images), masks
+    outputs = [model(image[None]) for image in images]
+    heads = {head: torch.cat([out[head].flatten(2) for out in outputs], 2) for head in outputs[0]}
+    return heads, torch.cat([mask.flatten() for mask in masks])[None]
+
+
 def _segmentation(classes: int) -> dict[str, Any]:
     library = require("torchmetrics.classification")
-    scores = {
-        "pixel_error": library.MulticlassAccuracy(classes, average="micro", ignore_index=IGNORED),
-        "miou_error": library.MulticlassJaccardIndex(classes, ignore_index=IGNORED),
-    }
+    accuracy = library.MulticlassAccuracy(classes, average="micro", ignore_index=IGNORED)
+    # As in ADE20K's development kit, a class that never occurs counts with an IoU of 0.
+    ious = library.MulticlassJaccardIndex(classes, average="none", ignore_index=IGNORED)
     metrics = {
-        name: SetMetric(
-            score, lambda output, target: (output["out"].argmax(1), target), _complement
-        )
-        for name, score in scores.items()
+        "pixel_error": SetMetric(accuracy, _predict_pixels, _complement),
+        "miou_error": SetMetric(ious, _predict_pixels, lambda each: 1 - each.mean()),
     }
     return {"loss_weight": _count_labeled, "metrics": metrics}
 
