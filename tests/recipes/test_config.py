@@ -53,7 +53,16 @@ def test_listing_marks_every_value_without_importing_torch():
     rows = json.loads(subprocess.check_output([sys.executable, "-c", code]))["recipes"]
     assert [row["name"] for row in rows] == list(read_catalog())
     for row in rows:
-        assert {entry["source"] for entry in row["settings"].values()} == {"published", "ours"}
+        assert {entry["source"] for entry in row["settings"].values()} - {"reported"} == {
+            "published",
+            "ours",
+        }
+
+
+def test_values_name_their_source():
+    cnn7, resnet50 = (read_catalog()[n].describe() for n in ("cnn7-cifar10", "resnet50-imagenet"))
+    assert cnn7["optimizer.lr"] == cnn7["rule.pull"] == {"value": 0.1, "source": "published"}
+    assert resnet50["batch_norm"] == {"value": "sync", "source": "reported"}
 
 
 def test_a_variant_can_be_shown(capsys):

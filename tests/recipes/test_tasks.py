@@ -1,18 +1,24 @@
 """Built-in recipes, trained on generated data."""
 
+import json
 import math
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 import torch
+from PIL import Image
+from safetensors.torch import load_file
 
 import shoal.recipes
 from shoal.cli import main
 from shoal.recipes import tasks
 from shoal.recipes.config import parse_command, read_catalog
+from shoal.recipes.models import MODELS
 from shoal.recipes.smoke_data import write_smoke_data
-from shoal.recipes.training import open_workload, train
+from shoal.recipes.training import SMOKE_EVALUATION_SAMPLES, open_workload, train
+from shoal.recipes.upgrade import match_checkpoint
 from shoal.testing.threads import ThreadScript, run_workers
 from shoal.workloads.metrics import MetricAccumulator
 
@@ -51,7 +57,10 @@ def test_replicas_stay_equal_through_a_resize(command):
             ThreadScript(joins={1: 2}),
             timeout_seconds=110,
         )
-        assert scores[0] == scores[1] == pytest.approx(workload.evaluate(models[0]), rel=1e-3)
+        expected = workload.evaluate(
+            models[0], rows=workload.spread_rows("val", SMOKE_EVALUATION_SAMPLES)
+        )
+        assert scores[0] == scores[1] == pytest.approx(expected, rel=1e-3)
     torch.testing.assert_close(*(model.state_dict() for model in models), rtol=0, atol=0)
 
 
@@ -134,7 +143,7 @@ def test_metrics_match_values_computed_by_hand():
     pixels = {"out": torch.eye(3)[[0, 0, 1, 2]].T[None]}
     assert score(tasks._segmentation(3), pixels, t([[0, 1, 1, -1]])) == {
         "pixel_error": 1 / 3,
-        "miou_error": 0.5,
+        "miou_error": 2 / 3,  # The absent class counts, as in the benchmark.
     }
     truth = {"boxes": t([[0.0, 0, 100, 100]]), "labels": t([1])}
     found = truth | {"boxes": t([[0.0, 0, 100, 62]]), "scores": t([0.9])}  # 3 of 10 IoU thresholds
@@ -146,6 +155,96 @@ def test_metrics_match_values_computed_by_hand():
         "cross_entropy_error": math.log(4),
         "perplexity": 4,
     }
+
+
+def test_average_precision_is_exact_for_small_probabilities():
+    from torchmetrics.functional.classification import binary_average_precision
+
+    random = torch.Generator().manual_seed(0)
+    target = (torch.rand(16, 19_995, generator=random) < 9 / 19_995).long()
+    logits = 1.5 * torch.randn(target.shape, generator=random) - 11 + 5 * target
+    accumulator = MetricAccumulator(tasks._multilabel(19_995)["metrics"])
+    for pair in zip(logits.split(4), target.split(4), strict=True):
+        accumulator.update(*pair)
+    exact = float(binary_average_precision(logits.sigmoid(), target))
+    assert 1 - accumulator.compute()["average_precision_error"] == pytest.approx(exact, abs=1e-3)
+
+
+def test_segmentation_scores_every_pixel_of_images_of_any_size(tmp_path):
+    data = write_smoke_data("ade20k", tmp_path) | {"image_size": 16, "train_samples": 2}
+    for path in tmp_path.glob("*/validation/*2.*"):
+        Image.open(path).resize((24, 56), Image.Resampling.NEAREST).save(path)
+    workload = shoal.recipes.workload("fcn-ade20k", **data)
+    model, val = workload.build(0).eval(), workload.dataset("val")
+    assert [val[i][1].shape for i in range(2)] == [(40, 48), (56, 24)]
+    with torch.no_grad():
+        pairs = [(model(x[None])["out"][0].argmax(0), y) for x, y in (val[0], val[1])]
+    right, labeled = sum((p == y).sum() for p, y in pairs), sum((y >= 0).sum() for _, y in pairs)
+    assert workload.evaluate(model)["pixel_error"] == pytest.approx(float(1 - right / labeled))
+
+
+def test_channels_last_changes_no_result(tmp_path):
+    workload = shoal.recipes.workload("cnn7-cifar10", **write_smoke_data("cifar10", tmp_path))
+    model, plain = workload.build(0).eval(), MODELS["cnn7"](10).eval()
+    plain.load_state_dict(model.state_dict())
+    ((x, _),) = workload.batches("val")
+    layouts = []
+    model[0].register_forward_pre_hook(lambda _, inputs: layouts.append(inputs[0].stride(1)))
+    torch.testing.assert_close(model(x), plain(x))
+    assert layouts == [1]
+
+
+@pytest.mark.parametrize(
+    ("has_bf16", "options", "dtype"),
+    [
+        (True, "", torch.bfloat16),
+        (False, "", torch.float32),
+        (True, "--set precision=fp32", torch.float32),
+    ],
+)
+def test_bf16_follows_the_processor_and_only_in_training(has_bf16, options, dtype, monkeypatch):
+    monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: has_bf16)
+    recipe, seen = smoke_recipe(f"resnet8-cifar10 {options}"), set()
+    with open_workload(recipe) as workload:
+        model = workload.build(0)
+        model[0].register_forward_hook(lambda m, _, out: seen.add((m.training, out.dtype)))
+        train(recipe, workload, model, device="cpu")
+    assert seen == {(True, dtype), (False, torch.float32)}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("workers", "variant"),
+    [(2, []), (2, ["easgd"]), pytest.param(8, ["four-groups"], marks=pytest.mark.nightly)],
+)
+def test_the_saved_model_is_the_scored_one(workers, variant, tmp_path):
+    data = write_smoke_data("cifar10", tmp_path) | {"width": 4, "holdout": 0}
+    values = ["epochs=2", "local_batch=4", "rule.sync_every=4", "workload_parameters.width=4"]
+    command = (
+        f"-m shoal.testing.forked run --no-report --workers {workers} --run-dir run cnn7-cifar10"
+    )
+    options = [
+        "--data=.",
+        "--set=workload_parameters.verify=false",
+        *(f"--set={v}" for v in values),
+    ]
+    options += [f"--variant={name}" for name in variant]
+    subprocess.run([sys.executable, *command.split(), *options], cwd=tmp_path, check=True)
+    scored = json.loads((tmp_path / "run/summary.json").read_text())["evaluations"]
+    workload = shoal.recipes.workload("cnn7-cifar10", **data)
+    model = workload.build(1)
+    model.load_state_dict(load_file(tmp_path / "run/model.safetensors"))
+    assert len(scored) == 2
+    assert workload.evaluate(model) == pytest.approx(scored[-1]["scores"], abs=1e-6)
+
+
+@pytest.mark.parametrize("variant", ["", "--variant linear-head"])
+def test_vgg16_resumes_with_the_head_of_its_checkpoint(variant, tmp_path):
+    first = smoke_recipe(f"vgg16-cifar10 {variant} --set max_steps=1")
+    with open_workload(first) as workload:
+        train(replace(first, is_smoke=False), workload, workload.build(0), run_dir=tmp_path)
+    resumed = match_checkpoint(smoke_recipe("vgg16-cifar10"), tmp_path)
+    assert resumed.settings["workload_parameters"] == first.settings["workload_parameters"]
 
 
 def test_detection_fingerprint_is_reproducible(tmp_path):

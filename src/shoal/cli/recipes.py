@@ -17,7 +17,7 @@ def recipes(
     variant: Annotated[list[str] | None, typer.Option(help="Apply this variant.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """List the built-in recipes, or show a recipe's values, each marked published or ours."""
+    """List the built-in recipes, or show a recipe's values, each marked published, reported or ours."""
     from shoal.recipes.config import load_recipe, read_catalog
 
     if variant and not name:

@@ -32,7 +32,7 @@ class Recipe:
 
     Attributes:
         settings: The keys of a recipe file.
-        sources: Maps each dotted key to "published", "ours" or "user".
+        sources: Maps each dotted key to "published", "reported", "ours" or "user".
         base: The directory that a workload file is relative to.
     """
 
@@ -88,7 +88,7 @@ def _flatten(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 
 def _apply_entry(recipe: Recipe, entry: Mapping[str, Any]) -> Recipe:
-    for source in ("published", "ours"):
+    for source in ("published", "reported", "ours"):
         recipe = recipe.override(entry.get(source, {}), source)
     variants = {**recipe.variants, **entry.get("variants", {})}
     return replace(recipe, variants=variants, paper=entry.get("paper", recipe.paper))

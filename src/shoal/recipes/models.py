@@ -120,11 +120,14 @@ def vgg11(classes: int, dropout: float = 0.5) -> nn.Module:
     return require("torchvision.models").vgg11(num_classes=classes, dropout=dropout)
 
 
-def vgg16(classes: int) -> nn.Module:
-    """VGG-16 with BatchNorm and one linear layer, for 32x32 images."""
+def vgg16(classes: int, hidden_layers: int = 2, dropout: float = 0.5) -> nn.Module:
+    """VGG-16 with BatchNorm for 32x32 images, with the head of Teng et al.'s code."""
     vgg = require("torchvision.models.vgg")
     features = vgg.make_layers(vgg.cfgs["D"], batch_norm=True)
-    return nn.Sequential(features, nn.Flatten(), nn.Linear(512, classes))
+    net = nn.Sequential(features, nn.Flatten())
+    for _ in range(hidden_layers):
+        net.extend([_dropout(dropout), nn.Linear(512, 512), nn.ReLU()])
+    return net.append(nn.Linear(512, classes))
 
 
 def ssd(classes: int, weights_backbone: str | None = None) -> nn.Module:

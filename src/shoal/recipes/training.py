@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -113,7 +114,7 @@ def train(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) 
 
     with create_fleet(recipe, workload, model.train(), **options) as fleet:
         clip = settings["optimizer"].get("clip")
-        run = partial(train_batches, fleet, workload, model, clip, cpu_bf16=_uses_cpu_bf16(recipe))
+        run = partial(train_batches, fleet, workload, model, clip, cpu_bf16=uses_cpu_bf16(recipe))
         scores = None
         if steps := SMOKE_STEPS if recipe.is_smoke else settings.get("max_steps"):
             batches = fleet.steps(data, max_steps=steps, **loading)
@@ -121,12 +122,19 @@ def train(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) 
                 batches = _PredictedProgress(fleet, factor).watch(batches)
             run(validate_periodically(batches))
         else:
-            for _ in fleet.epochs(settings["epochs"]):
+            for epoch in fleet.epochs(settings["epochs"]):
                 run(validate_periodically(fleet.batches(data, **loading)))
-                scores = report("val")
+                # Replicas that differ have their final output model only after the loop.
+                is_deferred = "rule" in settings and epoch + 1 == settings["epochs"]
+                scores = None if is_deferred else report("val")
         scores = scores or report("val")
         if workload.test is not None:
             report("test")
+        run_dir = options.get("run_dir") or os.environ.get("SHOAL_RUN_DIR")
+        if (
+            run_dir and "evaluate_model" in settings
+        ):  # The fleet has saved the rule's default model.
+            fleet.save(Path(run_dir, "model.safetensors"), which=settings["evaluate_model"])
         return scores
 
 
@@ -164,10 +172,11 @@ class _PredictedProgress:
             self._fleet.stop()
 
 
-def _uses_cpu_bf16(recipe: Recipe) -> bool:
-    """Each worker decides for its own processor, since emulated bf16 is slower than float32.
+def uses_cpu_bf16(recipe: Recipe) -> bool:
+    """Return whether this worker trains in bf16, which is slower than float32 if it is emulated.
 
-    That is why this is not the fleet's ``precision``, on which all workers must agree.
+    The answer depends on the processor, so this is not the fleet's ``precision``, on which all
+    workers must agree.
     """
     is_wanted = recipe.settings.get("cpu_bf16", False) and "precision" not in recipe.settings
     return is_wanted and getattr(torch.cpu, "_is_avx512_bf16_supported", bool)()
