@@ -412,6 +412,19 @@ def test_a_wrapper_around_a_loader_changes_each_batch(iterate):
         assert fleet.predict(wrapped, lambda _, ids: ids).tolist() == expected[0]
 
 
+@pytest.mark.slow
+def test_fabrics_loader_keeps_its_order_through_a_resume(tmp_path):
+    fabric = pytest.importorskip("lightning.fabric").Fabric(accelerator="cpu")
+
+    def script():
+        loader = DataLoader(range(8), 4, sampler=DistributedSampler(range(8), 1, 0))
+        return kept(fabric.setup_dataloaders(loader))
+
+    init = {"run_dir": tmp_path, "resume": True}
+    seen = trained(script(), 3, init=init) | trained(script(), 7, init=init)
+    assert seen == plain(script(), 7)
+
+
 @pytest.mark.parametrize(
     "iterate",
     [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Iterator, Sized
 from typing import Any, cast
 
@@ -20,7 +21,13 @@ class _Feed:
         self._loader = loader
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
+        value = getattr(self._loader, name)
+        if name in ("sampler", "batch_sampler"):
+            # Fabric's wrapper calls set_epoch with its own count, which a joiner starts at 0.
+            value = copy.copy(value)
+            if "sampler" in getattr(value, "__dict__", ()):
+                value.sampler = copy.copy(value.sampler)
+        return value
 
     def __len__(self) -> int:
         return len(self._loader)

@@ -113,9 +113,12 @@ def fingerprint_dataset(dataset: Any, *, reads_samples: bool = True) -> Fingerpr
             timeout_seconds=_TIMEOUT_SECONDS,
         )
         return replace(found, samples=json.loads(answer or "{}"))
-    if source.in_memory:
-        return replace(found, samples=_summarize_columns(source))
-    return replace(found, samples=_summarize_samples(dataset, found.length, 1))
+    try:
+        if source.in_memory:
+            return replace(found, samples=_summarize_columns(source))
+        return replace(found, samples=_summarize_samples(dataset, found.length, 1))
+    except Exception:  # a sample of an unusual type must not stop the training
+        return replace(found, samples={})
 
 
 def compare_workers(fingerprints: Mapping[str, str]) -> None:
