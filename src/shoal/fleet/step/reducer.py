@@ -7,12 +7,16 @@ step's header travels at the end of the last bucket. A worker without samples se
 Sparse gradients, and those of parameters that were just unfrozen, have no place in a bucket. The
 header tells every worker about them, and they are summed afterwards. The bucket layout changes only
 when a step commits and is part of the replicated state, so it is the same on all workers.
+
+``p.grad`` is a view of its bucket. Plain PyTorch allocates new gradients in each step, so a script or an
+optimizer may keep one. Reference counts show that before the next step overwrites the bucket.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -37,9 +41,15 @@ _SPARE_SLOTS = 64
 
 @dataclass
 class GradientBucket:
-    """A flat tensor whose first ``size`` elements hold the gradients of parameters ``indices``."""
+    """A flat tensor whose first ``size`` elements hold the gradients of parameters ``indices``.
+
+    Attributes:
+        exposed: The same memory under a storage object of its own, which only the gradients' views
+            use. A collective that still refers to ``flat`` therefore does not count as a user.
+    """
 
     flat: Tensor
+    exposed: Tensor
     size: int
     indices: list[int]
 
@@ -73,6 +83,7 @@ class GradientReducer:
         self._bucket_bytes = bucket_bytes
         self._all_reduce = all_reduce
         self._collecting = self._sending = False
+        self._publishes_copies = False
         self._hooks: list[RemovableHandle] = []
         self.layout: BucketLayout = {}
         self.reset_layout()
@@ -110,7 +121,8 @@ class GradientReducer:
         """
         for parameter in self.parameters:
             parameter.grad = None
-        if self.layout is not self._built_layout or header_slots > self._header_capacity:
+        is_outdated = self.layout is not self._built_layout or header_slots > self._header_capacity
+        if is_outdated or not self._detach_kept_gradients():
             self._build(header_slots + _SPARE_SLOTS)
         if header_slots != self._header_slots:
             self._header_slots = header_slots
@@ -128,6 +140,28 @@ class GradientReducer:
         self.usage = [0] * len(self.parameters)
         self.unbucketed: dict[int, Tensor] = {}
         self._uncopied: dict[int, Tensor] | None = None
+
+    def _detach_kept_gradients(self) -> bool:
+        """Move the gradients that the script still holds out of the buckets, if that is possible."""
+        if (counts := self._count_references()) == self._own_references:
+            return True
+        for i, count, own in zip(list(self._views), counts, self._own_references, strict=False):
+            if count > own:
+                replacement = self._views[i].clone()
+                with suppress(RuntimeError):  # it is in an autograd graph
+                    torch.utils.swap_tensors(self._views[i], replacement)
+                    self._views[i] = replacement
+                del replacement
+        if self._count_references() == self._own_references:
+            return True
+        # A derived tensor, such as p.grad.detach(), keeps its whole bucket. Let that happen once.
+        self._publishes_copies = True
+        return False
+
+    def _count_references(self) -> list[int]:
+        """Count the references to each view, and then the tensors on each bucket's memory."""
+        tensors = map(torch._C._storage_Use_Count, self._storages)
+        return [*map(sys.getrefcount, self._views.values()), *tensors]
 
     def skip_copy(self) -> None:
         """Leave the gradients in ``p.grad``, in a step with one backward pass and no peers.
@@ -234,6 +268,8 @@ class GradientReducer:
                     view.add_(self.unbucketed[i])
                 if parameter.stride() != self._built_layout[i]:
                     parameter.grad = match_strides(view, parameter)
+                elif self._publishes_copies:
+                    parameter.grad = view.clone()
                 elif parameter.grad is not view:
                     parameter.grad = view
         for i, gradient in self.unbucketed.items():
@@ -293,14 +329,15 @@ class GradientReducer:
             size = sum(self.parameters[i].numel() for i in indices)
             has_header = indices is groups[-1] and dtype == torch.float32
             flat = torch.empty(size + has_header * header_capacity, dtype=dtype, device=self.device)
-            self.buckets.append(GradientBucket(flat, size, indices))
+            exposed = flat.new_empty(0).set_(flat.untyped_storage()[: flat.nbytes])
+            self.buckets.append(GradientBucket(flat, exposed, size, indices))
             if has_header:
                 self._header_bucket, self._header_storage = self.buckets[-1], flat[size:]
             offset = 0
             for i in indices:
                 parameter = self.parameters[i]
                 # Fused optimizers assume that a gradient has its parameter's strides.
-                self._views[i] = flat.as_strided(parameter.shape, self.layout[i], offset)
+                self._views[i] = exposed.as_strided(parameter.shape, self.layout[i], offset)
                 offset += parameter.numel()
                 # A hook survives freezing, but cannot be registered on a frozen parameter.
                 requires_grad = parameter.requires_grad
@@ -308,6 +345,8 @@ class GradientReducer:
                 hook = partial(self._on_gradient, i, number, indices is groups[-1])
                 self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))
                 parameter.requires_grad_(requires_grad)
+        self._storages = [bucket.exposed.untyped_storage()._cdata for bucket in self.buckets]
+        self._own_references = self._count_references()
 
     def _partition(self) -> list[list[int]]:
         # As in DDP, a bucket closes after it reaches the limit. Closing it before the parameter
@@ -412,7 +451,8 @@ class GradientReducer:
         )
 
     def _versions(self) -> list[int]:
-        return [t._version for t in (*(b.flat for b in self.buckets), *self.unbucketed.values())]
+        tensors = (*(bucket.exposed for bucket in self.buckets), *self.unbucketed.values())
+        return [tensor._version for tensor in tensors]
 
     def _check_unmodified(self) -> None:
         # A gradient set to None is harmless: the step's sum is still here.
