@@ -1,7 +1,20 @@
 """Raw access to tensors."""
 
+from typing import TypeGuard
+
 import torch
 from torch import Tensor
+
+
+def is_dense(value: object) -> TypeGuard[Tensor]:
+    """Whether ``value`` is a tensor whose elements :func:`byte_view` can read."""
+    return (
+        isinstance(value, Tensor)
+        and value.layout == torch.strided
+        and not (value.is_quantized or value.is_meta or value.is_nested)
+        and not hasattr(value, "__tensor_flatten__")
+        and not torch.nn.parameter.is_lazy(value)
+    )
 
 
 def byte_view(tensor: Tensor) -> Tensor:

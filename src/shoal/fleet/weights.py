@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -13,8 +13,10 @@ import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor, nn
+from torch.nn.utils import prune
 
 from shoal._support.fs import atomic_path
+from shoal._support.tensors import byte_view, is_dense
 from shoal.control.failover import check_lease
 
 logger = logging.getLogger(__name__)
@@ -50,6 +52,66 @@ def load_model_state(
     own = getattr(model.state_dict(), "_metadata", {})
     restored._metadata = {name: {**own[name], **(metadata or {}).get(name, {})} for name in own}
     model.load_state_dict(restored)
+    for _, module, method in _find_pruned(model):
+        method(module, ())  # recomputes the masked tensor, as a forward pass would
+
+
+def name_parameters(model: nn.Module) -> dict[Tensor, str]:
+    """Name each parameter, without the suffix that pruning adds."""
+    pruned = {f"{key}_orig": key for key in list_pruned(model)}
+    return {p: pruned.get(name, name) for name, p in unwrap_compiled(model).named_parameters()}
+
+
+def list_pruned(model: nn.Module) -> list[str]:
+    """Name the parameters that ``torch.nn.utils.prune`` masks."""
+    return [key for key, _, _ in _find_pruned(unwrap_compiled(model))]
+
+
+def _find_pruned(model: nn.Module) -> list[tuple[str, nn.Module, prune.BasePruningMethod]]:
+    return [
+        (f"{prefix}.{hook._tensor_name}".lstrip("."), module, hook)
+        for prefix, module in model.named_modules()
+        for hook in getattr(module, "_forward_pre_hooks", {}).values()
+        if isinstance(hook, prune.BasePruningMethod)
+    ]
+
+
+def match_pruning(model: nn.Module, keys: Container[str], *, keep: Container[str] = ()) -> None:
+    """Add and remove pruning masks until the model fits a state dict with these ``keys``.
+
+    Args:
+        keep: Parameters whose masks are not removed.
+    """
+    for key, module, method in _find_pruned(model):
+        if key in keys and key not in keep:
+            prune.remove(module, method._tensor_name)
+    for prefix, module in model.named_modules():
+        for name, _ in list(module.named_parameters(recurse=False, remove_duplicate=False)):
+            key = f"{prefix}.{name}".lstrip(".")
+            if key not in keys and f"{key}_orig" in keys and f"{key}_mask" in keys:
+                prune.identity(module, name)
+
+
+def list_nonpersistent(model: nn.Module) -> dict[str, Tensor]:
+    """Return the dense buffers that ``state_dict`` leaves out."""
+    return {
+        f"{prefix}.{name}".lstrip("."): buffer
+        for prefix, module in model.named_modules()
+        for name, buffer in module._buffers.items()
+        if name in module._non_persistent_buffers_set and is_dense(buffer)
+    }
+
+
+def load_nonpersistent(model: nn.Module, buffers: Mapping[str, Tensor]) -> None:
+    """Load a peer's :func:`list_nonpersistent`. A buffer of another size is a cache, and is kept."""
+    for name, own in list_nonpersistent(model).items():
+        value = buffers.get(name)
+        if value is None or (value.shape, value.dtype) != (own.shape, own.dtype):
+            continue
+        value = value.to(own.device)
+        if not torch.equal(byte_view(own), byte_view(value)):
+            # The elements of an expanded view share memory, so it cannot be written in place.
+            own.data = value.clone() if 0 in own.stride() else own.data.copy_(value)
 
 
 class WeightOverlay:

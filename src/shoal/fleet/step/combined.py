@@ -18,6 +18,16 @@ def unwrap_optimizer(optimizer: Any) -> Any:
     return optimizer
 
 
+def list_wrapped(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
+    """Return the optimizers, and then those that they wrap, as Lookahead and Fabric do."""
+    found = list(optimizers)
+    for outer in found:  # grows during the loop
+        for value in vars(outer).values():
+            if isinstance(value, Optimizer) and value not in found:
+                found.append(value)
+    return found
+
+
 def combine(optimizers: Sequence[Optimizer]) -> Optimizer:
     return optimizers[0] if len(optimizers) == 1 else cast(Optimizer, CombinedOptimizer(optimizers))
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -10,9 +12,14 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import UsageError
-from shoal.fleet.step.combined import split
+from shoal.fleet.step.combined import list_wrapped, split
 from shoal.fleet.step.device import match_strides
+from shoal.fleet.step.packing import StatePacker, is_plain
 from shoal.fleet.step.rates import LearningRates
+
+_NAMES = "parameter_names"
+_OWN_LAYOUT = "own_layout"
+"""Holds a state dict that does not have torch's layout."""
 
 
 class ManagedOptimizer:
@@ -20,6 +27,7 @@ class ManagedOptimizer:
 
     Attributes:
         initial_groups: The number of parameter groups at ``shoal.init``.
+        names: The name of each parameter. While it is empty, a state is matched by position.
     """
 
     def __init__(
@@ -27,16 +35,24 @@ class ManagedOptimizer:
     ) -> None:
         self._optimizer, self._parameters = optimizer, parameters
         self._indices: dict[Tensor, int] = {p: i for i, p in enumerate(parameters)}
+        self.names: dict[Tensor, str] = {}
         self.initial_groups = len(optimizer.param_groups)
         self._checked_groups = self.initial_groups
         self.rates = LearningRates(optimizer)
         self._stepping = self._needs_strides = False
         self._parts = split(optimizer)
         self._add_param_group = [part.add_param_group for part in self._parts]
+        self._layers = list_wrapped(self._parts)
+        self._packer = StatePacker(self._layers, parameters)
         self._hooks = []
+        for layer in self._layers:
+            # A wrapper that skips Optimizer.__init__ has no hooks of its own.
+            if "_optimizer_step_pre_hooks" in vars(layer):
+                self._hooks.append(layer.register_step_pre_hook(self._reject_direct_step))
+            if _has_load_hooks(layer):
+                hook = layer.register_load_state_dict_post_hook(self.rates.ignore_reload)
+                self._hooks.append(hook)
         for i, part in enumerate(self._parts):
-            self._hooks.append(part.register_step_pre_hook(self._reject_direct_step))
-            self._hooks.append(part.register_load_state_dict_post_hook(self.rates.ignore_reload))
             vars(part)["add_param_group"] = partial(self._add_param_group_once, i)
 
     @property
@@ -84,36 +100,108 @@ class ManagedOptimizer:
         return [[self._indices[p] for p in group["params"]] for group in groups]
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the optimizer's state dict, with sparse buffers split into dense tensors."""
-        saved = self._optimizer.state_dict()
-        return {**saved, "state": _pack_sparse(saved["state"])}
+        """Return the optimizer's state dict in torch's layout, packed, with its parameters' names.
 
-    def load_state_dict(self, saved: Mapping[str, Any], missing: Sequence[Sequence[int]]) -> None:
+        Raises:
+            UsageError: It holds something that cannot be stored.
+        """
+        saved = self._standard_state_dict()
+        groups = [self._pack_settings(group) for group in saved["param_groups"]]
+        try:
+            packed = self._packer.pack({**saved, "param_groups": None})
+        except RecursionError:
+            raise UsageError(
+                "The optimizer's state refers to itself, so shoal cannot store it. Leave that "
+                "reference out in the optimizer's state_dict()."
+            ) from None
+        return packed | {"param_groups": groups, _NAMES: self._group_names()}
+
+    def state_by_name(self) -> dict[str, Any]:
+        """Return :meth:`state_dict` in a form that does not depend on the order of the parameters."""
+        saved = self.state_dict()
+        state, names = saved.pop("state"), saved.pop(_NAMES)
+        for group, group_names in zip(saved["param_groups"], names, strict=False):
+            group.pop("param_names", None)
+            for name, number in zip(group_names, group.pop("params"), strict=False):
+                state[name] = state.pop(number, {})
+        return state | saved
+
+    def _standard_state_dict(self) -> dict[str, Any]:
+        saved = self._optimizer.state_dict()
+        if isinstance(saved, Mapping) and {"state", "param_groups"} <= saved.keys():
+            return saved
+        groups = torch.optim.Optimizer.state_dict(self._layers[-1])["param_groups"]
+        return {"state": {}, "param_groups": groups, _OWN_LAYOUT: saved}
+
+    def _pack_settings(self, group: Mapping[str, Any]) -> dict[str, Any]:
+        """Leave out settings such as functions, which stay as the script built them."""
+        packed = {}
+        for key, value in group.items():
+            with suppress(UsageError, RecursionError):
+                packed[key] = self._packer.pack(value)
+        return packed
+
+    def _group_names(self) -> list[list[str]]:
+        self._check_new_groups()
+        groups = self._optimizer.param_groups if self.names else ()
+        return [[self.names[p] for p in group["params"]] for group in groups]
+
+    def load_state_dict(
+        self,
+        saved: Mapping[str, Any],
+        missing: Sequence[Sequence[int]],
+        *,
+        keep_dtypes: bool = True,
+    ) -> None:
         """Load a state, after adding the groups with the parameter indices ``missing``.
 
         Groups that this worker has added and the state does not have yet are kept.
+
+        Args:
+            keep_dtypes: If False, tensors take their parameter's dtype, as in torch.
         """
-        optimizer, count = self._optimizer, len(saved["param_groups"])
+        optimizer = self._optimizer
+        state = self._packer.unpack(dict(saved))
+        groups, names = state["param_groups"], state.pop(_NAMES, [])
         for indices in missing:
             number = len(optimizer.param_groups)
-            group = saved["param_groups"][number]
             parameters: list[Any] = [self._parameters[i] for i in indices]
-            if "param_names" in group:
-                parameters = list(zip(group["param_names"], parameters, strict=True))
-            owner = saved["owners"][number] if len(self._parts) > 1 else 0
-            self._add_param_group[owner]({**group, "params": parameters})
-        groups = list(saved["param_groups"])
-        if len(self.base_lrs) > count:
-            groups += optimizer.state_dict()["param_groups"][count:]
-        held = [part.param_groups for part in self._parts]
-        state = _unpack_sparse(saved["state"])
-        optimizer.load_state_dict({**saved, "state": state, "param_groups": groups})
-        # Loading replaces the groups, but the script may write to ones that it already holds.
-        for part, originals in zip(self._parts, held, strict=True):
-            for original, loaded in zip(originals, part.param_groups, strict=True):
-                original.update(loaded)
-            part.param_groups = originals
+            if "param_names" in groups[number]:
+                parameters = list(zip(groups[number]["param_names"], parameters, strict=True))
+            owner = state["owners"][number] if len(self._parts) > 1 else 0
+            self._add_param_group[owner]({**groups[number], "params": parameters})
+        if _OWN_LAYOUT in state and names != self._group_names()[: len(names)]:
+            raise UsageError(
+                "The optimizer holds its parameters in another order than in the run's state, whose "
+                "layout shoal cannot reorder. Build it from a list, such as model.parameters()."
+            )
+        self._match_by_name(groups, names)
+        for group, own in zip(groups, optimizer.param_groups, strict=False):
+            group |= {k: v for k, v in own.items() if k not in group and not is_plain(v)}
+            if "param_names" in own:
+                group["param_names"] = own["param_names"]
+        if len(self.base_lrs) > len(groups):
+            groups += self._standard_state_dict()["param_groups"][len(groups) :]
+        with ExitStack() as stack:
+            for layer in self._layers:
+                stack.enter_context(_loading(layer, keep_dtypes=keep_dtypes))
+            optimizer.load_state_dict(state.get(_OWN_LAYOUT, state))
         self._needs_strides = True
+
+    def _match_by_name(self, groups: list[dict[str, Any]], names: list[list[str]]) -> None:
+        """Reorder the saved parameter numbers, which torch pairs with its parameters by position."""
+        numbers = {
+            name: number
+            for group, group_names in zip(groups, names, strict=False)
+            for name, number in zip(group_names, group["params"], strict=False)
+        }
+        for group, own in zip(groups[: len(names)], self._group_names(), strict=False):
+            if unknown := [name for name in own if name not in numbers]:
+                raise UsageError(
+                    f"The optimizer holds {unknown[0]} here, but not in the run's state. Give it the "
+                    "same parameters as in the run, or start a new run directory."
+                )
+            group["params"] = [numbers[name] for name in own]
 
     def close(self) -> None:
         """Remove everything that was installed on the optimizer."""
@@ -149,22 +237,58 @@ class ManagedOptimizer:
             )
 
 
-def _pack_sparse(value: Any) -> Any:
-    if isinstance(value, Tensor) and value.is_sparse:
-        # Coalescing would change the rounding of later steps.
-        parts = [value._indices(), value._values(), list(value.shape), value.is_coalesced()]
-        return {"sparse_coo": parts}
-    if isinstance(value, dict):
-        return {key: _pack_sparse(item) for key, item in value.items()}
-    return value
+def _has_load_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    return "_optimizer_load_state_dict_post_hooks" in vars(optimizer)
 
 
-def _unpack_sparse(value: Any) -> Any:
-    if not isinstance(value, dict):
-        return value
-    if "sparse_coo" in value:
-        indices, values, shape, is_coalesced = value["sparse_coo"]
-        return torch.sparse_coo_tensor(
-            indices, values, shape, is_coalesced=is_coalesced, check_invariants=True
-        )
-    return {key: _unpack_sparse(item) for key, item in value.items()}
+@contextmanager
+def _loading(optimizer: torch.optim.Optimizer, *, keep_dtypes: bool) -> Iterator[None]:
+    """Make a ``load_state_dict`` in this context free the old state first, and load exact values.
+
+    Loading replaces the groups and the state, but the script or a wrapper may hold the old objects.
+    So those objects receive the loaded values and stay in place.
+    """
+    attributes, saved = vars(optimizer), {}
+    groups, state = attributes.get("param_groups"), attributes.get("state")
+
+    def free_state(_: object, state_dict: dict[str, Any]) -> None:
+        for group, own in zip(state_dict["param_groups"], optimizer.param_groups, strict=False):
+            for number, parameter in zip(group["params"], own["params"], strict=False):
+                if number in state_dict["state"]:
+                    saved[parameter] = state_dict["state"][number]
+        optimizer.state.clear()
+
+    def undo_casts(_: object) -> None:
+        for parameter, values in saved.items():
+            if keep_dtypes and parameter in optimizer.state:
+                optimizer.state[parameter] = _undo_cast(optimizer.state[parameter], values)
+
+    with ExitStack() as hooks:
+        if _has_load_hooks(optimizer):
+            hooks.enter_context(optimizer.register_load_state_dict_pre_hook(free_state))
+            hooks.enter_context(
+                optimizer.register_load_state_dict_post_hook(undo_casts, prepend=True)
+            )
+        yield
+    if groups is not None:
+        for original, loaded in zip(groups, optimizer.param_groups, strict=True):
+            original.update(loaded)
+        attributes["param_groups"] = groups
+    if state is not None and optimizer.state is not state:
+        state.clear()
+        state.update(optimizer.state)
+        attributes["state"] = state
+
+
+def _undo_cast(loaded: Any, saved: Any) -> Any:
+    """Undo what torch does to a state: it casts every tensor, and rebuilds every iterable."""
+    if isinstance(saved, Tensor) and isinstance(loaded, Tensor):
+        return loaded if loaded.dtype == saved.dtype else saved.to(loaded.device)
+    if type(saved) is not type(loaded):  # the optimizer has converted it
+        return loaded
+    if isinstance(saved, dict):
+        return {k: _undo_cast(v, saved[k]) if k in saved else v for k, v in loaded.items()}
+    if isinstance(saved, list | tuple | deque) and len(saved) == len(loaded):
+        items = list(map(_undo_cast, loaded, saved))
+        return deque(items, saved.maxlen) if isinstance(saved, deque) else type(saved)(items)
+    return saved if isinstance(saved, str) else loaded

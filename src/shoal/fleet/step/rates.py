@@ -21,6 +21,8 @@ from weakref import WeakValueDictionary
 from torch import Tensor
 from torch.optim import Optimizer
 
+from shoal.fleet.step.combined import list_wrapped
+from shoal.fleet.step.packing import is_plain
 from shoal.fleet.step.schedulers import (
     SchedulerClock,
     SchedulerState,
@@ -72,7 +74,7 @@ class LearningRates:
         self, handles: Sequence[Optimizer], schedulers: Sequence[Any] | None, reference_batch: int
     ) -> None:
         """Set the optimizers and wrappers that the script holds, and the schedulers that shoal steps."""
-        self._handles = handles
+        self._handles = list_wrapped(handles)
         if schedulers is not None:
             self._hand_over()
         if schedulers:
@@ -260,13 +262,13 @@ class LearningRates:
                 {
                     key: copy.deepcopy(v)
                     for key, v in group.items()
-                    if key not in ("params", "param_names")
+                    if key not in ("params", "param_names") and is_plain(v)
                 }
                 for group in self._optimizer.param_groups
             ],
             "schedulers": {name: SchedulerState(s).state_dict() for name, s in schedulers.items()},
             "scheduled_groups": {
-                name: [indices[id(group)] for group in s.optimizer.param_groups]
+                name: [indices[id(g)] for g in s.optimizer.param_groups if id(g) in indices]
                 for name, s in schedulers.items()
             },
             "clock": self.clock and self.clock.state_dict(),
