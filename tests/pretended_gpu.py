@@ -200,6 +200,7 @@ def pretended_gpu() -> Iterator[SimulatedGpu]:
         "current_device": lambda: 0,
         "set_device": lambda _: None,
         "manual_seed": lambda _: None,
+        "initial_seed": lambda: 0,
         "get_rng_state": lambda *_: torch.zeros(16, dtype=torch.uint8),
         "set_rng_state": lambda *_: None,
         "current_stream": lambda *_: _stream,

@@ -96,9 +96,14 @@ def test_numpy_and_random_draws_resume(tmp_path, draw):
     def loss(model, batch):
         return F.cross_entropy(model(batch[0] * draw()), batch[1])
 
-    train(loss=loss, run_dir=tmp_path, until=5)
-    resumed, next_draw = train(loss=loss, run_dir=tmp_path, resume=True), draw()
-    assert same_bits(resumed.model, train(loss=loss).model)
+    def run(**options):
+        np.random.seed(0)
+        random.seed(0)
+        return train(loss=loss, **options)
+
+    run(run_dir=tmp_path, until=5)
+    resumed, next_draw = run(run_dir=tmp_path, resume=True), draw()
+    assert same_bits(resumed.model, run().model)
     assert next_draw == draw()
 
 

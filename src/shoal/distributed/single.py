@@ -81,6 +81,11 @@ class SingleWorld:
     def request_leave(self) -> None:
         self._leaving = True
 
+    def rejoin(self) -> None:
+        """Undo a leave, so that the process can train again."""
+        self._leaving = False
+        self._left = False
+
     def take_changes(self) -> list[Change]:
         return []
 

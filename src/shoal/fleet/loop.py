@@ -9,19 +9,16 @@ from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from shoal.data.randomness import sample_seed
+from shoal.distributed.single import SingleWorld
 from shoal.errors import ShoalError, UsageError
+from shoal.fleet.generators import GlobalGenerators
 from shoal.fleet.progress import StopPoint
 from shoal.fleet.session import Lifecycle
 from shoal.fleet.source import BatchSource
 from shoal.fleet.strategies.base import SyncStrategy
-from shoal.fleet.training_step import (
-    EPOCH_END_STREAM,
-    StepState,
-    TrainingStep,
-    seed_numpy_and_random,
-)
+from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.fleet.weights import write_final_weights
+from shoal.transfer.serialization import copy_to_host
 
 _log = logging.getLogger(__name__)
 
@@ -31,6 +28,7 @@ class TrainingLoop:
 
     Attributes:
         step: the step that the user's loop holds.
+        restarts: counts :meth:`restart`. A generator from before one must not act when it is closed.
         write_error: why the disk did not take the final model, unless the launcher was told.
     """
 
@@ -43,31 +41,58 @@ class TrainingLoop:
         # Set by a `break`, until the script shows that no exception caused it.
         self._results_pending = False
         self._state_at_leave: dict[str, Any] | None = None
-        self._state_at_join: tuple[str, dict[str, Any]] | None = None
+        self._generators = GlobalGenerators(self.session.progress, self.session.device)
+        # The step and the state before code at the top of an epoch that runs a second time.
+        self._before_repeat: tuple[int, dict[str, Any]] | None = None
+        self._has_body = False
+        self._is_checkpointed = False
+        self._objects_at_stop: dict[str, Any] = {}
+        self._is_checked = False
+        self.session.on_step.append(self._check_storable)
+        self.restarts = 0
         self._has_warned = False
         self.write_error = ""
 
-    def epochs(self, total: float) -> Generator[int]:
-        """Yield the epochs below ``total`` that are not complete, then finish the run."""
-        session, progress, replica = self.session, self.session.progress, self.session.replica
-        if session.lifecycle is Lifecycle.FINISHED:  # a second loop continues the run
-            session.lifecycle, progress.stopped = Lifecycle.ACTIVE, StopPoint.NONE
-            replica.overlay.remove()
+    def epochs(self, total: float, *, has_body: bool = True) -> Generator[int]:
+        """Yield the epochs below ``total`` that are not complete, then finish the run.
+
+        Args:
+            has_body: whether the script has code around each epoch's batches.
+        """
+        session, progress = self.session, self.session.progress
+        if session.lifecycle is Lifecycle.FINISHED:
+            session.start_loop()
         if not self._is_member(total):
+            self._warn_about_break()
             return
+        restarts, earlier_limits = self.restarts, progress.limits
+        self._has_body = has_body
+        self._generators.start_loop()
         if not self._join_loop(total):
+            self._generators.end_loop()
             return
+        if session.last_step is not None and progress.completed_epochs >= total:
+            _log.warning(
+                "The run has already trained %d epochs, so this loop trains nothing. fleet.epochs() "
+                "takes the total of the whole run: pass a larger number to continue.",
+                progress.completed_epochs,
+            )
         session.pending_error = ""
         self._forget_epoch()
         epoch = progress.completed_epochs
+        # A loop with other limits is another part of the script, whose code has not run yet.
+        may_repeat = has_body and (session.last_step is None or earlier_limits == progress.limits)
         while self._is_member(total) and progress.completed_epochs < total and not progress.stopped:
             epoch = session.epochs.enter()
-            if session.last_step is None and (progress.offset or replica.expected_kind == "train"):
-                self._state_at_join = progress.lineage, replica.user_state()
+            if may_repeat:
+                self._prepare_to_undo(epoch)
+            may_repeat = has_body and session.last_step is None
+            self._generators.start_epoch(epoch)
             try:
                 yield epoch
             except GeneratorExit:
-                self._break_epochs(total)
+                if restarts == self.restarts:
+                    self._break_epochs(total)
                 raise
             if session.pending_error:
                 session.raise_pending_error()
@@ -80,6 +105,54 @@ class TrainingLoop:
             self._warn_about_break()
         self._finish()
         session.epochs.end()
+        self._generators.end_loop()
+
+    def _prepare_to_undo(self, epoch: int) -> None:
+        """Copy the state if it already includes what the top of this epoch's body is about to do."""
+        session, progress, replica = self.session, self.session.progress, self.session.replica
+        has_trained = progress.offset or progress.epoch > epoch
+        if has_trained or replica.begun_epoch == epoch or replica.expected_kind == "train":
+            with session.recorder.busy():
+                self._before_repeat = progress.step, replica.save_script_state()
+            if session.last_step is not None:  # a loaded state has arranged that already
+                self._rates.hold(epoch)
+
+    def restart(self) -> bool:
+        """Prepare a new loop after Ctrl-C, an error or ``break``, and return whether there was one.
+
+        Only a worker without peers can do that. The samples of an open step are drawn again.
+        """
+        session = self.session
+        is_open = session.in_collective or self._in_epoch or session.epochs.current is not None
+        is_running = session.lifecycle in (Lifecycle.ACTIVE, Lifecycle.FINISHED)
+        if not isinstance(session.world, SingleWorld) or (is_running and not is_open):
+            return False
+        if self.step is not None:
+            self.step.abort()
+        self.restarts += 1
+        self._forget_epoch()
+        self._results_pending = False
+        self._state_at_leave = self._before_repeat = None
+        session.epochs.current = None
+        session.stop_requested = False
+        session.pending_error = ""
+        session.world.rejoin()
+        session.exit_collective()
+        session.start_loop()
+        return True
+
+    def _check_storable(self, _: object) -> None:
+        """Report a state that cannot be stored after the first step, rather than when it is needed."""
+        session = self.session
+        if self._is_checked or (session.checkpoints is None and session.is_alone):
+            return
+        self._is_checked = True
+        try:
+            session.replica.check_storable()
+        except UsageError as error:
+            if session.checkpoints is not None:
+                raise
+            _log.warning("%s Until then, a step with an idle worker fails.", error)
 
     def _join_loop(self, total: float) -> bool:
         """Join the fleet. Return False if the peers are already in a later loop of the script."""
@@ -115,9 +188,10 @@ class TrainingLoop:
             self._update_rates(plan.global_batch)
             session.report("compute", plan)
             if plan.micro_batches:
-                self.step, session.in_step = TrainingStep(strategy, plan), True
+                self.step, session.in_step = TrainingStep(strategy, plan, self._generators), True
                 self._rates.place = "in_step"
                 return self.step
+            self._generators.start_update()
             strategy.run_idle_step()
             strategy.end_step(checkpoint=True)
         self._end_epoch()
@@ -128,10 +202,10 @@ class TrainingLoop:
         if not self._is_member(math.inf):
             self._warn_about_break()
             return False
-        held, self._state_at_join = self._state_at_join, None
-        if held is not None and held[0] == session.progress.lineage:
-            # The loaded state already included what the top of the epoch's body does.
-            session.replica.load_user_state(held[1])
+        self._undo_repeat()
+        if session.epochs.current is not None:
+            session.replica.begun_epoch = session.epochs.current
+        self._generators.start_batches(in_body=session.epochs.current is not None)
         self.strategy.set_source(source)
         if not session.epochs.start_batches() or session.progress.stopped:
             # The epoch was trained before a resume. All workers know that without communicating.
@@ -145,6 +219,12 @@ class TrainingLoop:
         self._in_epoch = True
         return True
 
+    def _undo_repeat(self) -> None:
+        held, self._before_repeat = self._before_repeat, None
+        if held is not None and held[0] == self.session.progress.step:
+            with self.session.recorder.busy():
+                self.session.replica.restore_script_state(held[1])
+
     def _end_epoch(self) -> None:
         session, progress = self.session, self.session.progress
         self._in_epoch = False
@@ -153,12 +233,28 @@ class TrainingLoop:
         if session.checkpoints is not None:
             self._rates.search()
         self._rates.end_batches(session.epochs.current)
-        # Draws between epochs must not depend on the last micro-batch that this worker had.
-        seed_numpy_and_random(sample_seed(progress.seed, progress.epoch, 0, EPOCH_END_STREAM))
+        self._generators.end_batches()
+        if progress.stopped is StopPoint.IN_EPOCH and progress.epoch == session.epochs.current:
+            self._checkpoint_stopped_epoch()
         session.recorder.phase("user")
         has_own_loop = session.epochs.current is None
         if progress.stopped and has_own_loop and session.lifecycle is Lifecycle.ACTIVE:
             self._finish()
+
+    def _checkpoint_stopped_epoch(self) -> None:
+        """Write the final checkpoint before the rest of the body, which a resume runs again.
+
+        A sync rule's final checkpoint has to follow its final exchange. It gets the registered
+        objects as they are now.
+        """
+        session, strategy = self.session, self.strategy
+        if not self._has_body or session.checkpoints is None or not strategy.is_writer:
+            return
+        if strategy.rule_driver is None:
+            session.write_checkpoint(wait=True)
+            self._is_checkpointed = session.checkpoints.newest_step() == session.progress.step
+        else:
+            self._objects_at_stop = copy_to_host(session.replica.user_state())
 
     def _update_rates(self, global_batch: int = 0) -> None:
         progress = self.session.progress
@@ -218,7 +314,9 @@ class TrainingLoop:
         if step is not None and step.state is StepState.FAILED:
             # Some gradient buckets may be in flight, and the peers must not wait for the rest.
             session.lifecycle = Lifecycle.LEFT
-            if not session.is_alone:
+            if session.is_alone:
+                session.executor.abort_locally()
+            else:
                 strategy.disconnect()
         self._forget_epoch()
         if step is None or session.in_collective or session.has_left or session.pending_error:
@@ -293,7 +391,13 @@ class TrainingLoop:
                 recorder.event(
                     {"kind": "finish", "step": progress.step, "samples": progress.cursor}
                 )
-            session.write_checkpoint(wait=True, state=state)
+            if self._objects_at_stop:
+                state = state or session.replica.snapshot(share_frozen=True)
+                state["extra"] |= self._objects_at_stop
+            if not self._is_checkpointed:
+                session.write_checkpoint(wait=True, state=state)
+        self._is_checkpointed = False
+        self._objects_at_stop = {}
         is_launched = "SHOAL_CONTROL" in os.environ
         outcome: dict[str, object] = {"kind": "loop_end"}
         if is_primary and strategy.is_run_over and recorder.run_dir is not None:

@@ -23,7 +23,16 @@ from shoal.fleet.step.combined import split
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.loss_scale import LossScale
 from shoal.fleet.step.schedulers import SchedulerState, is_scheduler, unwrap_scheduler
-from shoal.fleet.weights import WeightOverlay, load_model_state, unwrap_compiled
+from shoal.fleet.weights import (
+    WeightOverlay,
+    list_nonpersistent,
+    list_pruned,
+    load_model_state,
+    load_nonpersistent,
+    match_pruning,
+    name_parameters,
+    unwrap_compiled,
+)
 from shoal.scaling.base import optimizer_kind
 from shoal.transfer.serialization import copy_to_host
 
@@ -55,7 +64,12 @@ class CheckpointSource(Protocol):
 
 
 class Replica:
-    """Implements :class:`shoal.distributed.base.StateHolder` over a model and its optimizer."""
+    """Implements :class:`shoal.distributed.base.StateHolder` over a model and its optimizer.
+
+    Attributes:
+        begun_epoch: The latest epoch whose loop body has reached its batches. The state includes
+            what the code at the top of that body does.
+    """
 
     def __init__(
         self,
@@ -69,6 +83,7 @@ class Replica:
         self.progress = progress
         self.evaluation = evaluation
         self.resumed_from = -1
+        self.begun_epoch = -1
         self._fleet_resumed_at = -1
         self._checkpoints = checkpoints
         self.settings: dict[str, Any] = {}
@@ -81,10 +96,13 @@ class Replica:
         self._announced_kind = ""
         self._healed_for: tuple[str, str] = ("", "")
         self._model = unwrap_compiled(executor.model)
+        executor.managed_optimizer.names = name_parameters(self._model)
         # Where replicas differ, shows the output model in the user's module after training.
         self.overlay = WeightOverlay(self._model)
         self._initially_trainable = self._trainable()
         self._initially_nonfinite: list[str] = []
+        self._initially_pruned = list_pruned(self._model)
+        self._has_trainable_of_run = True
         self._is_training = False
         self._staging: StagingBuffers | None = None
         # State that arrived before the training loop began, and the model's version counters then.
@@ -183,7 +201,7 @@ class Replica:
         A GPU may have no room for a copy, and the threads that write or send it do not use streams.
 
         Args:
-            share_frozen: refer to large frozen parameters instead of copying them.
+            share_frozen: for a checkpoint: refer to large frozen parameters instead of copying them.
         """
         rule, state = self.executor.rule, self.executor.rule_state
         extra = {name: obj.state_dict() for name, obj in self._registered.items()}
@@ -203,6 +221,10 @@ class Replica:
             "model_metadata": _plain_metadata(model),
             "buffers": [name for name, _ in self._model.named_buffers(remove_duplicate=False)],
             "reshaped_buffers": self.executor.buffers.reshaped(),
+            # Checkpoints leave these out, as state_dict does.
+            "nonpersistent": {} if share_frozen else list_nonpersistent(self._model),
+            "begun_epoch": self.begun_epoch,
+            "initially_pruned": self._initially_pruned,
             "initially_nonfinite": self._initially_nonfinite,
             "initially_trainable": self._initially_trainable,
             "trainable": self._trainable(),
@@ -245,8 +267,53 @@ class Replica:
         }
 
     def user_state(self) -> dict[str, Any]:
-        """Copy the state of the objects that the script has registered."""
-        return copy_to_host({name: obj.state_dict() for name, obj in self._user_objects().items()})
+        """Return the state of the objects that the script has registered, without a copy."""
+        return {name: obj.state_dict() for name, obj in self._user_objects().items()}
+
+    def check_storable(self) -> None:
+        """Find out now, without a copy, whether :meth:`snapshot` will fail later.
+
+        Raises:
+            UsageError: The state holds something that cannot be stored.
+        """
+        model = self._model.state_dict()
+        optimizer = self.executor.managed_optimizer.state_dict()
+        state = {"model": model, "optimizer": optimizer, "registered": self.user_state()}
+        copy_to_host(state, copy=lambda tensor: tensor)
+        if names := [name for name, v in model.items() if hasattr(v, "__tensor_flatten__")]:
+            logger.warning(
+                "The model's %s is a %s, which shoal cannot put in a checkpoint or send to a joiner. "
+                "Use plain tensors, or save the model yourself.",
+                names[0],
+                type(model[names[0]]).__name__,
+            )
+
+    def save_script_state(self) -> dict[str, Any]:
+        """Copy all that the script can change, except the rates, which rewind themselves."""
+        model = self._model.state_dict()
+        state = {
+            "model": model,
+            "nonpersistent": list_nonpersistent(self._model),
+            "optimizer": self.executor.managed_optimizer.state_dict(),
+            "extra": self.user_state(),
+            "trainable": self._trainable() if self._has_trainable_of_run else None,
+        }
+        return copy_to_host(state)
+
+    def restore_script_state(self, state: Mapping[str, Any]) -> None:
+        """Undo the script's changes since :meth:`save_script_state`."""
+        match_pruning(self._model, state["model"])
+        self._reshape_buffers(state)
+        load_model_state(self._model, self._model.state_dict() | state["model"])
+        load_nonpersistent(self._model, state["nonpersistent"])
+        managed = self.executor.managed_optimizer
+        current = managed.state_dict()
+        groups = {key: current[key] for key in ("param_groups", "owners") if key in current}
+        del current
+        managed.load_state_dict(state["optimizer"] | groups, [])
+        if state["trainable"] is not None:
+            self._set_trainable(state["trainable"])
+        self.load_user_state(state["extra"])
 
     def load_user_state(self, state: Mapping[str, Any]) -> None:
         for name, obj in self._user_objects().items():
@@ -272,13 +339,13 @@ class Replica:
         settings = {key: optimizer[key] for key in ("param_groups", "owners") if key in optimizer}
         state = {
             "rates": rates,
-            "extra": {name: obj.state_dict() for name, obj in self._user_objects().items()},
+            "extra": self.user_state(),
             "trainable": self._trainable(),
             "optimizer_kind": _describe_optimizer(self.executor.optimizer),
             "optimizer": optimizer if with_weights else settings,
             "added_groups": managed.added_groups(),
             "base_lrs": self.executor.base_lrs,
-            "parameters": list(self._model.parameters()) if with_weights else [],
+            "parameters": self.executor.reducer.parameters if with_weights else [],
         }
         return copy_to_host(state)
 
@@ -289,7 +356,8 @@ class Replica:
         managed.load_state_dict(optimizer, self._find_missing_groups(state))
         managed.base_lrs[: len(state["base_lrs"])] = state["base_lrs"]
         self._set_trainable(state["trainable"])
-        for parameter, value in zip(self._model.parameters(), state["parameters"], strict=False):
+        parameters = self.executor.reducer.parameters
+        for parameter, value in zip(parameters, state["parameters"], strict=False):
             parameter.copy_(value)
         self.load_user_state(state["extra"])
         managed.rates.load_state_dict(state["rates"], state["base_lrs"])
@@ -311,6 +379,7 @@ class Replica:
         self.executor.rates.undo_setup()
         self._resume_trainable(state)
         if versions != self._model_versions():
+            match_pruning(self._model, state["model"])
             load_model_state(self._model, state["model"], state.get("model_metadata"))
             logger.warning(
                 "Ignored the weights that the script set before training, because the run continues "
@@ -329,18 +398,31 @@ class Replica:
         state: Any = tree
         executor, progress = self.executor, self.progress
         self._check_run(state)
+        # Masks that only the resumed script adds are a different model, and are reported below.
+        added = {*self._initially_pruned} - {*state.get("initially_pruned", ())}
+        match_pruning(self._model, state["model"], keep=added)
         self._reshape_buffers(state)
         self._check_model(state["model"])
         if from_peer:
             _check_same_settings(self.settings, state["settings"])
         missing_groups = self._find_missing_groups(state)
         load_model_state(self._model, state["model"], state.get("model_metadata"))
+        if from_peer:
+            load_nonpersistent(self._model, state["nonpersistent"])
         known_groups = len(executor.base_lrs)
+        # A script that resumes in another dtype needs its optimizer's state in that dtype.
+        keep_dtypes = all(
+            getattr(state["model"].get(name), "dtype", p.dtype) == p.dtype
+            for name, p in self._model.named_parameters()
+        )
         try:
-            executor.managed_optimizer.load_state_dict(state["optimizer"], missing_groups)
+            executor.managed_optimizer.load_state_dict(
+                state["optimizer"], missing_groups, keep_dtypes=keep_dtypes
+            )
         except (ValueError, KeyError) as error:
             raise UsageError(f"The optimizer cannot load the run's state: {error}") from error
         progress.load_state_dict(state["progress"])
+        self.begun_epoch = state.get("begun_epoch", -1)
         self._adopt_base_lrs(state["base_lrs"], known_groups, from_peer=from_peer)
         if from_peer:
             executor.reducer.layout = {i: tuple(s) for i, s in state["bucket_layout"].items()}
@@ -430,11 +512,14 @@ class Replica:
     def _resume_trainable(self, state: Mapping[str, Any]) -> None:
         """Restore what the run froze or unfroze, unless the script now starts with another choice."""
         self._initially_trainable = self._trainable()
-        if self._initially_trainable == state.get("initially_trainable"):
+        self._has_trainable_of_run = self._initially_trainable == state.get("initially_trainable")
+        if self._has_trainable_of_run:
             self._set_trainable(state["trainable"])
 
     def _model_versions(self) -> list[int]:
-        return [parameter._version for parameter in self._model.parameters()]
+        """Return numbers that change when a parameter is written or a pruning mask is replaced."""
+        masks = [self._model.get_buffer(f"{name}_mask") for name in list_pruned(self._model)]
+        return [p._version for p in self.executor.reducer.parameters] + list(map(id, masks))
 
 
 def _check_unchanged(what: str, own: object, saved: object) -> None:

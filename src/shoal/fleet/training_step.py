@@ -4,28 +4,19 @@ from __future__ import annotations
 
 import enum
 import math
-import random
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from shoal.data.randomness import GlobalRandomState, sample_seed
+from shoal.data.randomness import GlobalRandomState
 from shoal.errors import UsageError
+from shoal.fleet.generators import GlobalGenerators
 from shoal.fleet.step.device import to_device
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import SyncStrategy
-
-# Streams of `sample_seed`, above those that data sets use.
-MICRO_BATCH_STREAM, EPOCH_END_STREAM = 2**32, 2**32 + 1
-
-
-def seed_numpy_and_random(seed: int) -> None:
-    np.random.seed(seed >> 32)  # torch takes the low half, and uses the same algorithm
-    random.seed(seed)
 
 
 class StepState(enum.Enum):
@@ -47,7 +38,10 @@ class TrainingStep:
     ``len(step)`` is the number of micro-batches, at least 1. It can differ between workers.
     """
 
-    def __init__(self, strategy: SyncStrategy, plan: StepPlan) -> None:
+    def __init__(
+        self, strategy: SyncStrategy, plan: StepPlan, generators: GlobalGenerators
+    ) -> None:
+        self._generators = generators
         self._strategy, self._session, self._plan = strategy, strategy.session, plan
         self._fetched = 0
         self.backward_calls = 0
@@ -105,14 +99,8 @@ class TrainingStep:
             yield batch
 
     def _seed(self, index: int) -> None:
-        progress, device = self._session.progress, self._session.device
         position = self._strategy.global_position(self._plan.micro_batches[index][0])
-        seed = sample_seed(progress.seed, progress.epoch, position, MICRO_BATCH_STREAM)
-        # torch.manual_seed also queues a call for every accelerator, at 100 times the cost.
-        torch.default_generator.manual_seed(seed)
-        if device.type != "cpu":
-            torch.get_device_module(device).manual_seed(seed)
-        seed_numpy_and_random(seed)
+        self._generators.start_micro_batch(position)
 
     def backward(
         self, loss: Tensor, *, weight: float | Tensor | None = None, reduction: str = "mean"
@@ -144,7 +132,9 @@ class TrainingStep:
         )
         self.state = StepState.REDUCED if is_last else StepState.ACCUMULATING
         self.backward_calls += 1
-        if self.backward_calls < self._fetched:
+        if is_last:
+            self._generators.start_update()
+        elif self.backward_calls < self._fetched:
             self._seed(self.backward_calls)
 
     def skip(self) -> None:

@@ -8,9 +8,9 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-import torch
 from torch import Tensor
 
+from shoal.data.randomness import GlobalRandomState
 from shoal.distributed.base import Change, Position, StateHolder
 
 
@@ -74,13 +74,13 @@ class Meeting:
 
     def wait(self, ready: Callable[[], bool], what: str) -> None:
         """Yield to other workers until ``ready`` returns true."""
-        state = torch.get_rng_state()
+        state = GlobalRandomState()
         while not ready():
             self._check()
             if not self.turn.wait(timeout=max(0.0, self.deadline - time.monotonic())):
                 self.abort(TimeoutError(f"Timed out: {what}."))
         self._check()
-        torch.set_rng_state(state)
+        state.restore()
 
     def abort(self, error: BaseException) -> None:
         """Stop all workers, keeping the first error."""

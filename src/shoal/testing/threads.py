@@ -1,8 +1,8 @@
 """Run a fleet's workers as threads, with scripted failures and no sockets.
 
 Each thread runs an ordinary training loop with its own :class:`ThreadWorld`, through the same fleet
-code as a real worker. Only one thread runs at a time, and each keeps its own state of torch's
-global generator, so results are deterministic.
+code as a real worker. Only one thread runs at a time, and each keeps its own state of the
+global generators, so results are deterministic.
 
 Example:
     >>> import torch, shoal
@@ -30,6 +30,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
+from shoal.data.randomness import GlobalRandomState
 from shoal.distributed.base import Change, Membership, StateHolder
 from shoal.errors import ExchangeFailed
 from shoal.testing.meeting import Meeting, Mismatch, Over, ThreadScript
@@ -85,12 +86,12 @@ def run_workers(
         threading.Thread(target=run_worker, args=(n,), name=f"shoal-worker-{n}", daemon=True)
         for n in range(workers)
     ]
-    state = torch.get_rng_state()
+    state = GlobalRandomState()
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(timeout=max(0.1, meeting.deadline + 5.0 - time.monotonic()))
-    torch.set_rng_state(state)
+    state.restore()
     if meeting.error is not None:
         raise meeting.error
     if any(thread.is_alive() for thread in threads):

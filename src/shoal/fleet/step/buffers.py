@@ -11,7 +11,7 @@ Other buffers, such as counters and codebooks, have no meaningful mean. As in DD
 rank 0's values, but only of the buffers that some worker changed. Rank 0 has samples in every step.
 Its share depends on the number of workers, so ``deterministic=True`` does not cover these buffers.
 Changes made between steps, to either kind, also count as rank 0 made them. Buffers registered with
-``persistent=False`` are left alone.
+``persistent=False`` are copied only with a peer's whole state, at a start, join or catch-up.
 
 Deviates: a plain loop that accumulates gradients updates running statistics once per micro-batch.
 """
@@ -146,7 +146,7 @@ class RunningStatistics:
 
     def broadcast_base(self, all_reduce: AllReduceCall, *, is_source: bool) -> None:
         """Adopt the values that rank 0 started the step with."""
-        _broadcast([self._values.base, self._counts.base], all_reduce, is_source=is_source)
+        broadcast_tensors([self._values.base, self._counts.base], all_reduce, is_source=is_source)
 
     def commit(self, slots: Tensor | None, exact_update: Tensor | None = None) -> None:
         """Apply the summed header ``slots``, or with None keep what the forward pass computed."""
@@ -251,7 +251,7 @@ class ModelBuffers:
         """Adopt rank 0's values of the buffers whose summed header flag is set."""
         if indices := [i for i, count in enumerate(changed) if count]:
             current = self._current()
-            _broadcast([current[i] for i in indices], all_reduce, is_source=is_source)
+            broadcast_tensors([current[i] for i in indices], all_reduce, is_source=is_source)
             for i in indices:
                 self._base[i].copy_(current[i])
             self._edited.clear()
@@ -310,7 +310,9 @@ def _copy_changed(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> list[
     return changed
 
 
-def _broadcast(tensors: Sequence[Tensor], all_reduce: AllReduceCall, *, is_source: bool) -> None:
+def broadcast_tensors(
+    tensors: Sequence[Tensor], all_reduce: AllReduceCall, *, is_source: bool
+) -> None:
     """Broadcast bit for bit, as an integer sum to which the other workers contribute zeros."""
     sizes = [tensor.nbytes for tensor in tensors]
     words = torch.zeros(-(-sum(sizes) // 8), dtype=torch.int64, device=tensors[0].device)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from shoal.distributed.base import Membership
-from shoal.errors import ExchangeFailed
+from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet import consistency
 from shoal.fleet.progress import GatherMessage, MessageKind, StopPoint
+from shoal.fleet.replica_check import ReplicaCheck
 from shoal.fleet.session import Collective, WorkerSession
-from shoal.fleet.step.checksum import checksums_agree
+from shoal.fleet.step.checksum import checksums_agree, encode_checksum
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import SyncStrategy
 
@@ -31,6 +32,7 @@ class AllReduceStrategy(SyncStrategy):
         self._epoch = 0
         self._is_stale = False
         self._checksums_differ = self._asked_to_stop = False
+        self._check = ReplicaCheck(session)
         session.on_state_loaded.append(self._state_loaded)
 
     def _state_loaded(self) -> None:
@@ -57,7 +59,8 @@ class AllReduceStrategy(SyncStrategy):
             if not self.progress.catch_up_due:
                 break
             kind = MessageKind.STALE if self._is_stale else MessageKind.READY
-            own = GatherMessage(kind, payload=b"compare" if self._checksums_differ else b"")
+            is_compared = self._checksums_differ and not self._is_stale
+            own = GatherMessage(kind, payload=self._check.summarize() if is_compared else b"")
             try:
                 messages, flags = consistency.gather_messages(session, [own])
                 if any(m.kind in (MessageKind.CHUNK, MessageKind.VALUE) for m in messages):
@@ -68,7 +71,7 @@ class AllReduceStrategy(SyncStrategy):
                         session, stale, replica.snapshot, replica.restore
                     )
                     if any(m.payload for m in messages):
-                        consistency.compare_replicas(session)
+                        self._check.compare([m.payload for m in messages])
                     self.progress.catch_up_due = self._is_stale = self._checksums_differ = False
             except ExchangeFailed:
                 flags = None
@@ -131,8 +134,8 @@ class AllReduceStrategy(SyncStrategy):
         if not session.is_alone:
             # A planned leave waits for the catch-up: this may be the only worker with samples.
             self.progress.catch_up_due = executor.defers_world_flags = plan.has_idle_workers
-            if consistency.is_checksum_step(self.progress.step):
-                executor.signals[_CHECKSUM:] = consistency.checksum_signals(executor.model)
+            if self._check.is_due(plan):
+                executor.signals[_CHECKSUM:] = encode_checksum(self._check.checksum())
 
     def upcoming(self, plan: StepPlan, index: int) -> Iterable[tuple[int, int]]:
         return self.source.upcoming(plan, index)
@@ -162,6 +165,8 @@ class AllReduceStrategy(SyncStrategy):
             self.progress.stopped = max(p for i, p in enumerate(_STOP_POINTS) if summed[i])
             # Count a commit. A worker that missed the signal is then behind, and healing stops it.
             self.progress.commit(token=membership.token)
+            if self.progress.stopped is StopPoint.IN_EPOCH:
+                self._check.end_batches()
 
     def run_idle_step(self) -> None:
         self.session.enter_collective()
@@ -186,6 +191,8 @@ class AllReduceStrategy(SyncStrategy):
     def end_step(self, *, checkpoint: bool) -> None:
         self._catch_up()
         session = self.session
+        if self.is_epoch_over and not session.is_alone:
+            self._check.end_batches()
         if checkpoint and session.is_checkpoint_due:
             if not self.is_writer:
                 session.replica.release_staging()
@@ -254,5 +261,21 @@ class AllReduceStrategy(SyncStrategy):
             is_past = (
                 self.session.replica.expected_kind == "evaluate"
             )  # healed by peers that went on
-            if self.session.is_alone or is_past or self._barrier():
+            if self.session.is_alone or is_past or self._final_barrier():
                 return
+
+    def _final_barrier(self) -> bool:
+        """Meet and compare the replicas. Return False if that needs another collective."""
+        session = self.session
+        own = self._check.final_message(with_summary=self._checksums_differ)
+        try:
+            messages, flags = consistency.gather_messages(session, [own])
+            self._checksums_differ = not self._check.compare_final(messages)
+        except ExchangeFailed:
+            flags = None
+        except UsageError:
+            if self.is_writer:
+                session.write_checkpoint(wait=True)
+            raise
+        session.end_collective(flags)
+        return flags is not None and (session.world.left or not self._checksums_differ)
