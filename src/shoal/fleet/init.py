@@ -23,6 +23,7 @@ from shoal.fleet import default_group
 from shoal.fleet.advice import AdviceRecorder, resolve_advice
 from shoal.fleet.arguments import (
     as_list,
+    check_count,
     check_model,
     check_optimizers,
     check_scaling,
@@ -40,6 +41,7 @@ from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.run_overrides import ScaledSchedule, StopAtStep
+from shoal.fleet.scheduler_length import ScheduleLengthCheck, StretchedClock
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.combined import combine
 from shoal.fleet.step.device import check_precision, move_to_device, warm_up
@@ -62,6 +64,7 @@ def init(
     shards: str = "shared",
     schedule: Schedule | Callable[[int], float] | None = None,
     scheduler: LRScheduler | Sequence[LRScheduler] | Literal["manual"] | None = None,
+    scheduler_steps: int | None = None,
     batch_policy: BatchPolicy | str = "proportional",
     precision: str = "fp32",
     device: str | torch.device = "auto",
@@ -100,6 +103,8 @@ def init(
         scheduler: per-step torch schedulers for shoal to step, once per reference batch of samples. Without
             a scaling rule that is the run's first global batch. ``"manual"`` declares that the script
             writes the lr, so ``param_groups`` never shows a scaled one.
+        scheduler_steps: the steps that ``scheduler`` was planned for, such as ``epochs * len(loader)``. shoal
+            spreads them over the whole run instead, for any number of workers.
         batch_policy: how the global batch follows the workers: ``"proportional"``, ``"constant:N"``,
             ``"capped:N"``, ``"advised"`` (with ``scaling=Measured(STUDY)``), or a policy object.
         precision: ``"fp32"``, ``"bf16"`` for autocast, or ``"fp16"`` for autocast with loss scaling.
@@ -141,6 +146,10 @@ def init(
     scaling = check_scaling(scaling if scaling is not None else Unscaled())
     checked_schedule = check_schedule(schedule, scaling, sync, optimizers)
     schedulers = check_schedulers(scheduler, optimizers)
+    if scheduler_steps is not None:
+        scheduler_steps = check_count("scheduler_steps", scheduler_steps)
+        if not schedulers:
+            raise UsageError("Got scheduler_steps= without a scheduler. Also pass scheduler=.")
     sync = check_sync(sync, deterministic=deterministic, batch_norm=batch_norm)
     options = RoundOptions(trigger=trigger, wire=wire, lost=lost, shards=shards)
     overrides = RunOverrides.from_environment()
@@ -201,9 +210,12 @@ def init(
     ).build()
     replica, executor = strategy.session.replica, strategy.session.executor
     reference_batch = 0 if scaling == Unscaled() else scaling.reference_batch
-    executor.rates.configure(
-        list(dict.fromkeys([*optimizers, *given])), schedulers, reference_batch
-    )
+    handles = list(dict.fromkeys([*optimizers, *given]))
+    executor.rates.configure(handles, schedulers, reference_batch)
+    if scheduler_steps is not None and schedulers:
+        executor.rates.clock = StretchedClock(schedulers, scheduler_steps, strategy.session)
+    elif overrides.max_steps is None and not overrides.is_trial:
+        strategy.session.on_step.append(ScheduleLengthCheck(strategy.session, handles))
     executor.prepare_model(batch_norm=batch_norm, precision=precision)
     if strategy.rule_driver is not None:
         executor.on_unfrozen = strategy.rule_driver.add_parameters

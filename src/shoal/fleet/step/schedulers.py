@@ -58,6 +58,12 @@ class SchedulerClock:
         self._counted_samples = self._epoch = 0
         self._positions = self._read_positions()
 
+    def count_per_step(self, scheduler: Any, global_batch: int) -> float | None:
+        """Return how often one optimizer step advances ``scheduler``, or None if the script steps it."""
+        if scheduler not in self._schedulers:
+            return None
+        return 1 if self.counts_steps else global_batch / (self._batch or global_batch)
+
     def seek(self, samples: int, epoch: int, global_batch: int = 0) -> None:
         """Catch up with the run between steps. An epoch's last partial batch counts as a step."""
         self._batch = self._batch or global_batch
