@@ -151,14 +151,19 @@ def gather_values(strategy: SyncStrategy, value: Any) -> list[Any]:
     return [_from_bytes(part) for part in parts]
 
 
-def reduce_values(strategy: SyncStrategy, value: Any, op: str) -> Any:
+def gather_in_step(gather: Callable[[str, bytes], list[bytes]], value: Any) -> list[Any]:
+    """Like :func:`gather_values`, over the ``gather`` of an open step."""
+    return [_from_bytes(part) for part in gather("fleet.gather()", _to_bytes(value))]
+
+
+def reduce_values(gather: Callable[[Any], list[Any]], value: Any, op: str) -> Any:
     """Reduce numbers, tensors or torchmetrics objects over the workers that make this call."""
     if op not in ("sum", "mean", "min", "max"):
         raise UsageError(f'op must be "sum", "mean", "min" or "max", got {op!r}.')
     if not is_torchmetric(value):
-        return _reduce(value, gather_values(strategy, value), op)
+        return _reduce(value, gather(value), op)
     merger = MetricMerger(copy.deepcopy(value))
-    results = merger.merge(gather_values(strategy, merger.state()))
+    results = merger.merge(gather(merger.state()))
     return results if hasattr(value, "items") else results.popitem()[1]
 
 

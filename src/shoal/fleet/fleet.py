@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from numbers import Integral
 from pathlib import Path
 from typing import Any
 
@@ -18,14 +19,15 @@ from shoal.control.overrides import RunOverrides
 from shoal.data.loaders import WorkerData, parse_loader
 from shoal.distributed.single import SingleWorld
 from shoal.errors import ShoalError, UsageError
+from shoal.fleet import default_group
 from shoal.fleet.arguments import check_count, reject_unknown
 from shoal.fleet.batch_policy import BatchPolicy
-from shoal.fleet.evaluation import Evaluator, gather_values, reduce_values
+from shoal.fleet.evaluation import Evaluator, gather_in_step, gather_values, reduce_values
 from shoal.fleet.fingerprint import DataCheck
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.metrics import warn_about_local_metrics
+from shoal.fleet.plain_values import make_stateful
 from shoal.fleet.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
-from shoal.fleet.replica import Stateful
 from shoal.fleet.rounds.output_model import Which, check_which
 from shoal.fleet.rounds.score import LossSum, ProbeScorer
 from shoal.fleet.shard_source import ShardSource
@@ -65,6 +67,7 @@ class Fleet:
         self._earlier_error = getattr(sys, "last_value", None)
         self._session.on_exit = self._close_at_exit
         self.on_membership_change(lambda: warn_about_local_metrics(not self._session.is_alone))
+        self._peers = default_group.attach(self._loop)
         atexit.register(self._close_at_exit)
 
     @property
@@ -131,7 +134,9 @@ class Fleet:
 
     # Training
 
-    def epochs(self, total: int | None, *, max_steps: int | None = None) -> Iterator[int]:
+    def epochs(
+        self, total: int | None, *, max_steps: int | None = None, start: int = 0
+    ) -> Iterator[int]:
         """Yield the remaining epoch numbers. A joining or resumed worker starts at the run's epoch.
 
         An epoch is complete when its loop body ends. A run that was interrupted before that, during an
@@ -143,13 +148,22 @@ class Fleet:
             total: epochs of the whole run, at least 1. Also the default length of the schedule.
                 None sets no limit.
             max_steps: also end the run after this many optimizer steps, as :meth:`steps` does.
+            start: the first epoch, for a script that has loaded a checkpoint of its own. It applies only to
+                a run that has not trained yet. :attr:`step_count`, :attr:`samples_seen` and ``schedule=``
+                cover only the epochs from there on.
         """
+        if not isinstance(start, Integral) or start < 0:
+            raise UsageError(f"start must be an integer of at least 0, got {start!r}.")
         if total is not None and total < 1:
             raise UsageError(f"fleet.epochs() needs at least 1 epoch, got {total}.")
         if self._overrides.max_steps is not None:
             total, max_steps = None, self._overrides.max_steps
         steps = None if max_steps is None else check_count("max_steps", max_steps)
         self._session.set_limits(epochs=total, steps=steps)
+        if start and self._rounds is not None:
+            raise UsageError("start= needs sync=AllReduce(). Continue other runs with --resume.")
+        if self._progress.samples is None:
+            self._progress.completed_epochs = int(start)
         return self._loop.epochs(total or math.inf)
 
     def batches(
@@ -286,7 +300,8 @@ class Fleet:
         if step is None or index is None:
             raise UsageError(
                 f"fleet.{call}() was called without a current batch. Call it once for each batch, inside "
-                "the loop over fleet.batches()."
+                "the loop over fleet.batches(). For optimizers that alternate, see "
+                '"GANs" in the porting guide.'
             )
         if after_backward and step.backward_calls == index:
             raise UsageError(
@@ -497,29 +512,42 @@ class Fleet:
     def gather(self, value: Any) -> list[Any]:
         """Return every worker's ``value``, in rank order, with tensors on the CPU.
 
-        Call it on all workers, between steps. A worker that had no batch in the step does not run the loop
-        body, so it contributes nothing there. With groups, this covers the worker's own group.
+        Call it on all workers, between steps. After :func:`shoal.init_process_group` it also works inside a
+        step. A worker that had no batch in the step does not run the loop body, so it contributes nothing
+        there. With groups, this covers the worker's own group.
 
         Args:
             value: tensors, numbers, strings and None, nested in lists, tuples and dicts.
         """
-        self._check_between_steps("gather")
-        return gather_values(self._strategy, value)
+        self._check_can_gather("gather")
+        return self._gather(value)
 
     def all_reduce(self, value: Any, op: str = "sum") -> Any:
         """Return the ``"sum"``, ``"mean"``, ``"min"`` or ``"max"`` of what :meth:`gather` would return.
 
         ``value`` is not changed. For a torchmetrics object the result is its value over all workers.
         """
-        self._check_between_steps("all_reduce")
-        return reduce_values(self._strategy, value, op)
+        self._check_can_gather("all_reduce")
+        return reduce_values(self._gather, value, op)
 
-    def _check_between_steps(self, call: str) -> None:
+    def _gather(self, value: Any) -> list[Any]:
+        if self._peers.is_in_step:
+            return gather_in_step(self._peers.gather, value)
+        return gather_values(self._strategy, value)
+
+    def _check_can_gather(self, call: str) -> None:
+        if self._session.executor.collectives is None:
+            advice = (
+                " To use other workers' values in a loss, call shoal.init_process_group() first."
+            )
+            self._check_between_steps(call, "" if self._rounds else advice)
+
+    def _check_between_steps(self, call: str, advice: str = "") -> None:
         step = self._loop.step
         if step is not None and step.state is not StepState.ENDED:
             raise UsageError(
                 f"Cannot call fleet.{call}() in the middle of an optimizer step. Call it after the update: "
-                f"`if fleet.step() and fleet.step_count % 100 == 0: fleet.{call}(...)`."
+                f"`if fleet.step() and fleet.step_count % 100 == 0: fleet.{call}(...)`.{advice}"
             )
 
     def _evaluator(
@@ -573,9 +601,20 @@ class Fleet:
 
     # State
 
-    def register(self, name: str, obj: Stateful) -> None:
-        """Include ``obj.state_dict()`` in checkpoints and in the state that other workers receive."""
-        self._replica.register(name, obj)
+    def register(self, name: str, obj: Any) -> Any:
+        """Include an object or a value in checkpoints and in the state that other workers receive.
+
+        Args:
+            obj: has ``state_dict`` and ``load_state_dict``, or is a dict, list, tensor, NumPy array,
+                ``torch.Generator``, namespace or dataclass, which is restored in place. It may also be a
+                number, a string, a tuple or None.
+
+        Returns:
+            ``obj``, or for the last four kinds an object whose ``value`` the script reads and assigns.
+        """
+        kept, stateful = make_stateful(name, obj)
+        self._replica.register(name, stateful)
+        return kept
 
     def save(self, path: str | os.PathLike[str], *, which: Which | None = None) -> None:
         """Atomically write the model as one safetensors file. Only the primary writes.
@@ -614,6 +653,7 @@ class Fleet:
         try:
             self._loop.close(failed=not is_clean)
         finally:
+            default_group.detach(self._loop)
             if self._reader is not None:
                 self._reader.close()
             if session.checkpoints is not None:

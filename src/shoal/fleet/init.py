@@ -19,7 +19,6 @@ from shoal.control.overrides import RunOverrides
 from shoal.distributed.base import World
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError, install_excepthook
-from shoal.fleet import default_group
 from shoal.fleet.advice import AdviceRecorder, resolve_advice
 from shoal.fleet.arguments import (
     as_list,
@@ -233,10 +232,7 @@ def init(
     is_first_group = link is None or link.group == 0
     trackers = ExperimentTrackers(tracker_names, strategy.session, may_purge=is_first_group)
     world.attach(replica)
-    fleet = Fleet(strategy, policy=policy, trackers=trackers)
-    default_group.attach(fleet._loop)
-    executor.on_close = partial(default_group.detach, fleet._loop)
-    return fleet
+    return Fleet(strategy, policy=policy, trackers=trackers)
 
 
 def _checkpoints(

@@ -160,7 +160,7 @@ class TrainingProgress:
     @property
     def epoch(self) -> int:
         """The epoch that the cursor is in."""
-        return self.position // self.samples if self.samples else 0
+        return self.position // self.samples if self.samples else self.completed_epochs
 
     @property
     def position(self) -> int:
@@ -179,7 +179,7 @@ class TrainingProgress:
 
     def resize_epochs(self, samples: int) -> None:
         """Set the positions per epoch, at an epoch boundary. The epoch's number stays."""
-        if self.samples not in (None, samples):
+        if self.samples != samples:
             self.skipped = self.epoch * samples - self.cursor
         self.samples = samples
 

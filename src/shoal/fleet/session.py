@@ -75,7 +75,8 @@ class EpochTracker:
         assert self.current is not None
         if not self._has_batches:
             raise UsageError(
-                "The body of fleet.epochs() drew no batches. Iterate over fleet.batches(...) in it."
+                "The body of fleet.epochs() drew no batches. Iterate over fleet.batches(...) in it. "
+                "To begin at a later epoch, pass start= to fleet.epochs()."
             )
         progress = self._progress
         if not progress.stopped or progress.epoch > self.current:
@@ -325,7 +326,9 @@ class WorkerSession:
             )
         if self.executor.rate is None and self.max_steps is None and not self.source.ends_early:
             length = self.source.length
-            by_epochs = self.max_epochs * length if self.max_epochs and length else None
+            by_epochs = None
+            if self.max_epochs and length:
+                by_epochs = max(1, self.max_epochs * length - self.progress.skipped)
             self._set_total_samples(self.max_samples or by_epochs)
 
     def update_total(self, workers: int) -> None:

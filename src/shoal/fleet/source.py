@@ -135,6 +135,7 @@ class BatchSource:
         settings, size = self.reader.settings, self.reader.size
         unsupported = {
             "limit_steps": self.limit_steps,
+            "fleet.epochs(start=)": self._progress.samples is None and self._progress.epoch,
             "a stream": settings.is_stream,
             "a batch sampler": settings.samples_batches,
             "a sampler without a length": size == MAX_SAMPLES,

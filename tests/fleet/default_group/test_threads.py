@@ -265,3 +265,17 @@ def test_subgroups_and_point_to_point_messages_are_refused():
         dist.new_group([0, 1])
     with pytest.raises(shoal.UsageError, match="Cannot send or receive"):
         dist.isend(X, 1)
+
+
+def test_fleet_gather_works_inside_a_step():
+    def worker(world):
+        model, fleet = start(world)
+        with fleet:
+            for x in fleet.steps(X, local_batch=2, max_steps=1, shuffle=False):
+                seen = torch.cat(fleet.gather(x)), fleet.all_reduce(len(x))
+                fleet.backward(model(x).mean())
+                fleet.step()
+        return seen
+
+    for gathered, count in run_workers(2, worker):
+        assert torch.equal(gathered, X[:4]) and count == 4

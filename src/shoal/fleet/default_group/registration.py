@@ -157,12 +157,13 @@ def _gather_with_torch(gather: Any, group: dist.ProcessGroup, payload: bytes) ->
     return parts
 
 
-def attach(loop: TrainingLoop) -> None:
+def attach(loop: TrainingLoop) -> FleetPeers:
     """Serve the group's calls from a new fleet, now or once the group is installed."""
     fleet = _registration.fleets[threading.get_ident()] = FleetPeers(loop)
     loop.session.on_membership_change.append(partial(_registration.warn_about_early_reads, fleet))
     if _registration.group is not None:
         fleet.enable()
+    return fleet
 
 
 def detach(loop: TrainingLoop) -> None:

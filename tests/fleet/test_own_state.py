@@ -1,0 +1,107 @@
+"""State that a script keeps itself: plain values, and the epoch of its own checkpoint."""
+
+import argparse
+import dataclasses
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+import shoal
+from shoal.sync import AllReduce
+from shoal.testing.threads import ThreadScript, run_workers
+
+
+def start(**options):
+    model = nn.Linear(1, 1)
+    return model, shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), **options)
+
+
+@dataclasses.dataclass
+class Totals:
+    steps: int = 0
+
+
+def count_steps(world=None, stop=None, **options):
+    model, fleet = start(world=world, batch_policy="constant:2", **options)
+    number = fleet.register("number", 0)
+    table, history = {"steps": 0, "best": None}, []
+    tensor, array, generator = torch.zeros(1), np.zeros(1), torch.Generator().manual_seed(0)
+    arguments, totals = argparse.Namespace(steps=0), Totals()
+    for index, value in enumerate([table, history, tensor, array, generator, arguments, totals]):
+        assert fleet.register(str(index), value) is value
+    with fleet:
+        for x in fleet.steps(torch.ones(12, 1), local_batch=1, max_steps=6):
+            fleet.backward(model(x).mean())
+            if fleet.step():
+                number.value += 1
+                table["steps"] += 1
+                history.append(torch.rand((), generator=generator).item())
+                tensor += 1
+                array += 1
+                arguments.steps += 1
+                totals.steps += 1
+                if fleet.step_count == stop:
+                    fleet.stop()
+    counts = [number.value, table["steps"], tensor.item(), array[0], arguments.steps, totals.steps]
+    return counts, history
+
+
+def expected_counts():
+    generator = torch.Generator().manual_seed(0)
+    return [6] * 6, [torch.rand((), generator=generator).item() for _ in range(6)]
+
+
+def test_plain_values_reach_a_joiner():
+    assert run_workers(2, count_steps, ThreadScript(joins={1: 3})) == [expected_counts()] * 2
+
+
+def test_plain_values_survive_a_resume(tmp_path):
+    count_steps(run_dir=tmp_path, stop=2)
+    assert count_steps(run_dir=tmp_path, resume=True) == expected_counts()
+
+
+def test_a_registered_number_whose_result_is_dropped_is_reported(caplog):
+    with start()[1] as fleet:
+        fleet.register("best", float("inf"))
+    assert "fleet.register('best', ...) was never used" in caplog.text
+
+
+DATA = torch.arange(8.0)[:, None]
+
+
+def train_from(world=None, first=2, stop=None, **options):
+    model, fleet = start(world=world, **options)
+    loader, seen = DataLoader(DATA, 2, sampler=DistributedSampler(DATA, 1, 0)), []
+    with fleet:
+        for epoch in fleet.epochs(4, start=first):
+            for x in fleet.batches(loader):
+                assert fleet.epoch == epoch
+                fleet.backward(model(x).mean())
+                if fleet.step():
+                    seen += [(epoch, int(value)) for value in x]
+            if epoch == stop:
+                fleet.stop()
+    return seen
+
+
+def plain_order(epochs):
+    sampler = DistributedSampler(DATA, 1, 0)
+    return [(e, index) for e in epochs for index in (sampler.set_epoch(e), *sampler)[1:]]
+
+
+@pytest.mark.parametrize("sync", [AllReduce()])
+@pytest.mark.parametrize("first", [2, 4])
+def test_start_trains_the_later_epochs_in_their_own_order(first, sync):
+    assert train_from(first=first, sync=sync) == plain_order(range(first, 4))
+
+
+def test_the_runs_epoch_wins_over_start(tmp_path):
+    assert train_from(first=1, run_dir=tmp_path, stop=1) == plain_order([1])
+    assert train_from(first=3, run_dir=tmp_path, resume=True) == plain_order([2, 3])
+    first, joiner = run_workers(
+        2, lambda w: train_from(w, 2 - w.number), ThreadScript(joins={1: 2})
+    )
+    assert joiner and sorted(first + joiner) == sorted(plain_order([2, 3]))
