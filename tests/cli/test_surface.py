@@ -29,6 +29,7 @@ run: TRAIN.PY [ARGS]... --workers --groups --group-by --rebalance --run-dir --re
   --report/--no-report --json --data --smoke --advice --lease-seconds --ray --ray-resource
   --global-batch --lr-factor --seed --max-steps --module/-m --auto-resume --notice-command --sigterm-is-notice
 simulate: RECIPE --out --json
+status: RUN --watch --json
 study compare: STUDY... --out --goal --study --trials --train-samples --json
 study curve: STUDY --goal --study --trials --split-by --train-samples --out --noise-scale --json
 study export: STUDY DIR --csv --json

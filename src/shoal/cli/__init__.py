@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 SUBCOMMANDS = (
     "run",
     "check",
+    "status",
     "resize",
     "recipes",
     "study",

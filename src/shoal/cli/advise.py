@@ -109,6 +109,8 @@ def advise(
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
 
+    study = _download(study, checkpoints=probe)
+    run = run and _download(run, checkpoints=False)
     if probe:
         timing = (local_batch, step_seconds, run, link, parameters)
         if any((deadline, budget, price, curve, goal, name, trials, *timing)):
@@ -174,6 +176,17 @@ def advise(
         doubts = [f"Warning: {warning}" for warning in warnings]
         lines = [advice.headline, *doubts, "", *format_options(advice), "", *advice.notes]
         typer.echo("\n".join([*lines, "", command]))
+
+
+def _download(run: Path, *, checkpoints: bool) -> Path:
+    """Return a local copy of a run that is given by its URL, and any other path unchanged."""
+    from shoal.launcher.bucket.copy import open_run
+    from shoal.launcher.bucket.store import parse_url
+
+    if parse_url(run) is None:
+        return run
+    with open_run(run, checkpoints=checkpoints) as directory:
+        return directory
 
 
 def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) -> None:

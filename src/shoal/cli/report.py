@@ -11,20 +11,21 @@ import typer
 
 def report(
     run: Annotated[
-        Path, typer.Argument(metavar="RUN", help="A run directory or a name under runs/.")
+        Path, typer.Argument(metavar="RUN", help="A run directory or URL, or a name under runs/.")
     ],
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
     """Write a run's self-contained HTML report to RUN/report.html and print its path."""
     from shoal.errors import UsageError
-    from shoal.report.run import find_run, load_run
+    from shoal.launcher.bucket.copy import open_run
+    from shoal.report.run import load_run
     from shoal.report.run_page import write_run_page
     from shoal.report.text import summarize_run
 
     try:
-        run = find_run(run)
-        loaded = load_run(run)
-        path = write_run_page(run, loaded)
+        with open_run(run) as directory:
+            loaded = load_run(directory)
+            path = write_run_page(directory, loaded)
     except UsageError as error:
         typer.echo(f"shoal report: {error}", err=True)
         raise typer.Exit(error.exit_code) from None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -10,7 +11,7 @@ import typer
 
 def resize(
     run: Annotated[
-        str, typer.Argument(metavar="RUN", help="A run directory, or its name in runs/.")
+        str, typer.Argument(metavar="RUN", help="A run directory or URL, or its name in runs/.")
     ],
     workers: Annotated[int, typer.Argument(metavar="N", help="The new number of workers.")],
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
@@ -18,9 +19,11 @@ def resize(
     """Resize a running fleet. When it shrinks, the newest workers leave gracefully."""
     from shoal.control.client import ControlClient, RequestRejected
     from shoal.errors import UsageError
+    from shoal.launcher.bucket.copy import open_run
     from shoal.launcher.rundir import find_control
 
-    address, token = find_control(run)
+    with open_run(Path(run), files=False) as directory:
+        address, token = find_control(str(directory))
     client = ControlClient(address, token)
     try:
         reply = client.call("resize", {"workers": workers})

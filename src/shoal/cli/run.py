@@ -71,7 +71,10 @@ Rebalance = Annotated[
         "never|leave",
     ),
 ]
-RunDir = Annotated[Path | None, _option("Run directory. Defaults to runs/TRAIN-N.", "DIR")]
+RunDir = Annotated[
+    Path | None,
+    _option("Run directory, or an s3://, gs:// or az:// URL. Defaults to runs/TRAIN-N.", "DIR"),
+]
 Resume = Annotated[
     bool, typer.Option("--resume", help="Resume from the run directory's latest checkpoint.")
 ]
@@ -291,6 +294,7 @@ def _build_config(
 ) -> LaunchConfig:
     from shoal.control import event_script as scripts
     from shoal.launcher import rundir
+    from shoal.launcher.bucket.store import parse_url
     from shoal.launcher.config import LaunchConfig, parse_workers
     from shoal.launcher.module_main import find_module_file
     from shoal.recipes.config import WORKER_SCRIPT, is_recipe, parse_command
@@ -312,6 +316,7 @@ def _build_config(
         )
     start, minimum, maximum = parse_workers(workers)
     fields["events"] = scripts.load(script) if script is not None else ()
+    fields["bucket_url"] = parse_url(fields["run_dir"] or "") or ""
     if fields["auto_resume"]:
         if fields["run_dir"] is None:
             raise UsageError("--auto-resume needs --run-dir, which says what run to continue.")
@@ -350,7 +355,13 @@ def _launch(
 
     stream = sys.stderr if as_json else sys.stdout
     on_finish = partial(_write_report, stream) if report else None
-    if ray is None:
+    if config.bucket_url:
+        from shoal.launcher.bucket.node import run_in_bucket
+
+        if ray is not None:
+            raise UsageError("--ray needs a --run-dir that all nodes mount, not a URL.")
+        result = run_in_bucket(config, stream, only_joins=address is not None, on_finish=on_finish)
+    elif ray is None:
         join = None if address is None else (address, read_token(token_file))
         result = run_node(config, stream, join=join, on_finish=on_finish)
     else:

@@ -41,6 +41,9 @@ class RunRecorder:
         self._phase = ""
         self._is_busy = False
         self.seconds_by_phase: dict[str, float] = {}
+        # This worker's time per step without waiting for peers, averaged over about ten steps.
+        self._compute_seconds = 0.0
+        self._counted_seconds = 0.0
 
     def add_changes(self, changes: list[Change]) -> None:
         """Hold membership changes until the next commit, when their cost is known."""
@@ -68,6 +71,7 @@ class RunRecorder:
             status["global_batch"] = plan.global_batch
         if last is not None:
             status |= {"lr": last.lr, "lr_target": last.lr_target, "loss": last.loss}
+            status["compute_seconds"] = self._compute_seconds
         self._status = status
 
     def phase(self, phase: str) -> None:
@@ -150,7 +154,12 @@ class RunRecorder:
             **common,
         }
         self._append(f"metrics/{self._name}.jsonl", row)
-        previous, self._last_commit = self._last_commit, time.monotonic()
+        total = self.seconds_by_phase.get("compute", 0.0)
+        weight = 0.1 if self._compute_seconds else 1.0
+        self._compute_seconds += weight * (total - self._counted_seconds - self._compute_seconds)
+        self._counted_seconds = total
+        previous = self._last_commit
+        self._last_commit = time.monotonic()
         if not self._changes:
             return False
         # The lowest rank that was a member before the changes reports them.

@@ -20,6 +20,7 @@ from shoal.control.failover import SUPERVISOR_LOST_SIGNAL, is_revoked
 from shoal.control.http import listen
 from shoal.errors import UsageError
 from shoal.launcher import grouping, rundir
+from shoal.launcher.bucket.lease import BucketObserver
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.display import event_line
 from shoal.launcher.file_watchers import ScriptChangeWatcher
@@ -85,6 +86,7 @@ class NodeAgent:
     If the supervisor is lost, the workers checkpoint and exit.
 
     Args:
+        observer: Follows the lease of a run in a bucket. The caller holds this machine's claim on it.
         previous: This launcher's last agent, which lost its supervisor.
 
     Raises:
@@ -100,6 +102,7 @@ class NodeAgent:
         stream: TextIO,
         *,
         notices: PreemptionNotices,
+        observer: BucketObserver | None = None,
         previous: NodeAgent | None = None,
     ) -> None:
         self._address, self._group = address, config.machine_group
@@ -110,14 +113,14 @@ class NodeAgent:
             # A shared directory can be recognized only after the supervisor has written to it.
             status = self._await_supervisor(config, token)
             is_shared = rundir.is_shared(config.run_dir, status.get("lease"))
-            if not is_shared:
+            if not is_shared and observer is None:
                 rundir.check_joined(config.run_dir)
             self._forwarder = None if is_shared else MetricsForwarder(self._client, config.run_dir)
             rundir.check_writable(config.run_dir)
             own_address = config.explicit_address
             if own_address:
                 listen(own_address).close()
-            if previous and previous._lease and not is_revoked(previous._lease):
+            if previous and (observer or (previous._lease and not is_revoked(previous._lease))):
                 # The same supervisor has returned, and still counts the earlier workers.
                 for name, code in previous._unreported.items():
                     self._report_exit(name, code)
@@ -127,7 +130,9 @@ class NodeAgent:
         self._settings = cast("dict[str, Any]", reply["settings"])
         lease_seconds = self._settings["lease_seconds"]
         self._lease = config.run_dir.resolve() / str(reply.get("lease")) if is_shared else None
-        self.observer = LeaseObserver(config.run_dir, lease_seconds)
+        self.lease_observer = LeaseObserver(config.run_dir, lease_seconds)
+        self._observer = observer or self.lease_observer
+        self._can_take_over = is_shared or observer is not None
         self._poll_client = ControlClient(self._address, token, lease_seconds / 4)
         # The default, loopback, is unreachable from other machines.
         own_address = own_address or self._client.own_address
@@ -183,7 +188,7 @@ class NodeAgent:
         Returns:
             The exit code, or None if the run needs a new supervisor and this machine can be it.
         """
-        heartbeat = self._lease and FileHeartbeat.for_agent(self._lease, self.observer.seconds)
+        heartbeat = self._lease and FileHeartbeat.for_agent(self._lease, self._observer.seconds)
         try:
             for name, group in self._joined:
                 self._start(name, group)
@@ -205,7 +210,7 @@ class NodeAgent:
             return None
         if self._is_lost or RESUMABLE in self._unreported.values():
             self._code = max(self._code, RESUMABLE)
-        if self._is_lost and self._lease is None:
+        if self._is_lost and not self._can_take_over:
             self._message = self._prepare_resume()
         if self._message:
             self._print(self._message)
@@ -213,17 +218,17 @@ class NodeAgent:
 
     def _needs_supervisor(self) -> bool:
         """Return whether the run continues under a new supervisor, with this machine."""
-        if self._lease is None or self._is_leaving:
+        if not self._can_take_over or self._is_leaving:
             return False
-        self.observer.poll()
-        return self.observer.is_handed_over or (self._is_lost and not self._stopping)
+        self._observer.poll()
+        return self._observer.is_handed_over or (self._is_lost and not self._stopping)
 
     @property
     def _awaits_supervisor(self) -> bool:
         """Whether to outlast the workers, in order to replace them or to take over."""
         if self._is_lost or self._stopping:
             return False
-        return any(self._lease or code != SUCCESS for code in self._unreported.values())
+        return any(self._can_take_over or code != SUCCESS for code in self._unreported.values())
 
     def _prepare_resume(self) -> str:
         """Make this machine's own directory resumable, and say how to resume."""
@@ -343,9 +348,9 @@ class NodeAgent:
     def _poll_supervisor(self, now: float) -> None:
         """Carry out the supervisor's kill orders and detect its loss."""
         if self._is_lost:
-            self.observer.poll()
+            self._observer.poll()
             return
-        if now - self._polled_at < min(POLL_SECONDS, self.observer.seconds / 10):
+        if now - self._polled_at < min(POLL_SECONDS, self._observer.seconds / 10):
             return
         self._polled_at = now
         try:
@@ -370,17 +375,17 @@ class NodeAgent:
 
     def _handle_silence(self, now: float) -> None:
         silent_seconds = now - self._answered_at
-        if self._lease is None:
-            limit = UNSHARED_LEASES * self.observer.seconds
+        if not self._can_take_over:
+            limit = UNSHARED_LEASES * self._observer.seconds
             self._is_lost = silent_seconds > limit
-            if silent_seconds > self.observer.seconds and self._warned_at < self._answered_at:
+            if silent_seconds > self._observer.seconds and self._warned_at < self._answered_at:
                 self._warned_at = now
                 self._print(f"No reply from the supervisor. Waiting up to {limit:g} s in total.")
         else:
-            self.observer.poll()
+            self._observer.poll()
             # A supervisor that renews its lease is alive behind a partition, which may heal.
             is_cut_off = silent_seconds > self._settings["patience_seconds"]
-            self._is_lost = self.observer.is_supervisor_lost or is_cut_off
+            self._is_lost = self._observer.is_supervisor_lost or is_cut_off
         if self._is_lost:
             self._print(f"Lost the supervisor at {self._address}. The workers checkpoint and exit.")
             seconds = max(self._config.drain_seconds, self._settings["drain_seconds"])

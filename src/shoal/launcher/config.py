@@ -77,6 +77,7 @@ class LaunchConfig:
     """The settings of one launch. Most fields match an option in ``shoal run --help``.
 
     Attributes:
+        bucket_url: Where the run is stored, if ``run_dir`` is only this machine's working copy.
         start: Initial number of local workers.
         groups: Number of groups, or None. When grouping by size, it must divide the full fleet.
         auto_resume: Join the run if it is active. ``resume`` says whether it exists.
@@ -93,6 +94,7 @@ class LaunchConfig:
     train_script: Path
     arguments: tuple[str, ...] = ()
     run_dir: Path
+    bucket_url: str = ""
     start: int = 1
     minimum: int = 1
     maximum: int = NO_LIMIT

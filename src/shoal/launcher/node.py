@@ -136,7 +136,9 @@ class _Node:
         code = agent.run()
         if code is not None:
             return NodeResult(code, agent.summary)
-        self._agent, self._config, self._observer = agent, agent.takeover_config, agent.observer
+        self._agent = agent
+        self._config = agent.takeover_config
+        self._observer = agent.lease_observer
         return None
 
     def recover(self) -> NodeResult | None:

@@ -124,9 +124,8 @@ class RunOutputs:
         """Close the journals and write the summary. ``total_samples`` is the planned total."""
         self.record("end", exit_code=exit_code, total_samples=total_samples)
         if exit_code == RESUMABLE:
-            self.print(
-                f"The run stopped early. Continue it with --resume --run-dir {self._run_dir}"
-            )
+            where = self._config.bucket_url or self._run_dir
+            self.print(f"The run stopped early. Continue it with --resume --run-dir {where}")
         for journal in (self._journal, *self._metrics.values()):
             journal.close()
         self._write_summary(exit_code)

@@ -15,9 +15,11 @@ from shoal._support.fs import atomic_write, write_json
 from shoal._support.journal import read
 from shoal.control.failover import LOCK_FILE
 from shoal.errors import UsageError
+from shoal.launcher.bucket.store import parse_url
 
 RUNS = Path("runs")
 CONTROL_FILE = "control.json"
+UPLOADS_FILE = "uploads.json"
 
 TOKEN_VARIABLE = "SHOAL_TOKEN"
 MIN_TOKEN_LENGTH = 16
@@ -59,6 +61,10 @@ def check_writable(directory: Path, option: str = "--run-dir") -> None:
 
     The check leaves nothing behind.
     """
+    if parse_url(directory):
+        raise UsageError(
+            f"{option} takes a directory. Only the --run-dir of `shoal run` can be a URL."
+        )
     created: list[Path] = []
     probe = directory / f".probe.{os.getpid()}"
     try:

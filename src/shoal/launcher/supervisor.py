@@ -219,9 +219,10 @@ class Supervisor:
             self._outputs.record,
         )
         self._notices = notices
-        self._is_handing_over = False
+        self.is_handing_over = False
         self._script = ScriptChangeWatcher(config.train_script)
         self._progress = RunStatusTracker(config.groups)
+        self._last_status = self._progress.update([], 0.0)
         self._finish_logged = False
         self._terminated: set[str] = set()
         self._below_minimum_since: float | None = None
@@ -274,8 +275,8 @@ class Supervisor:
             self._handle_remote_exits()
             self._log_early_finish()
             self._exits.on_last_exit()
-            if self._is_handing_over and self._shutdown.exit_code != RESUMABLE:
-                self._is_handing_over = False
+            if self.is_handing_over and self._shutdown.exit_code != RESUMABLE:
+                self.is_handing_over = False
                 self._resources.cancel_hand_over()
         except Exception:
             self._resources.allow_takeover()
@@ -305,7 +306,8 @@ class Supervisor:
         self._check_minimum(now)
         alive = self.registry.alive()
         leading = next((m.name for m in alive if m.name in self._workers), None)
-        self._outputs.show(self._progress.update(alive, now), leading)
+        self._last_status = self._progress.update(alive, now)
+        self._outputs.show(self._last_status, leading)
         ending = self.registry.stopping or self.registry.finished or self._count_missing() <= 0
         return not alive and not self._exits.pending_restarts(now) and ending
 
@@ -327,7 +329,7 @@ class Supervisor:
                 if (total := get_number(m.row, "total_samples", 0))
             ]
             self._outputs.finish(code, int(max(reports)[1]) if reports else None)
-            if self._is_handing_over:
+            if self.is_handing_over:
                 self._outputs.print("Another machine takes over and continues it.")
             elif self._on_finish is not None:
                 self._on_finish(self.config.run_dir)
@@ -357,7 +359,7 @@ class Supervisor:
     def _stop(self, *, hand_over: bool = False) -> None:
         # The agents must know of a hand-over before their workers exit.
         if hand_over and not self.registry.finished and self._resources.hand_over():
-            self._is_handing_over = True
+            self.is_handing_over = True
             self._outputs.record("hand_over")
         self._exits.stop(RESUMABLE, self.config.drain_seconds)
 
@@ -544,6 +546,14 @@ class Supervisor:
         return {
             "run_dir": str(self.config.run_dir),
             "pid": os.getpid(),
+            "node": platform.node(),
+            "progress": {
+                "step": self._last_status.step,
+                "samples": self._last_status.samples,
+                "total_samples": self._last_status.total_samples,
+                "samples_per_second": self._last_status.rate,
+                "remaining_seconds": self._last_status.eta_seconds,
+            },
             "workers": len(self.registry.active()),
             "stopping": self.registry.stopping,
             "step": max((get_number(m.row, "step", 0) for m in alive), default=0),

@@ -1,0 +1,44 @@
+"""``shoal status RUN``: show a run's workers, progress and last checkpoint."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+WATCH_SECONDS = 2.0
+
+
+def status(
+    run: Annotated[
+        Path, typer.Argument(metavar="RUN", help="A run directory or URL, or a name under runs/.")
+    ],
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Repeat every 2 s until the run ends.")
+    ] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print one JSON document per line.")
+    ] = False,
+) -> None:
+    """Show a run's workers by machine, its progress, its goodput and its last durable checkpoint."""
+    from rich.console import Console
+
+    from shoal.launcher.bucket.copy import open_run
+    from shoal.launcher.status import format_status, read_status
+
+    while True:
+        with open_run(run) as directory:
+            found = read_status(directory)
+        if watch and not as_json:
+            Console().clear()
+        typer.echo(json.dumps(found) if as_json else format_status(found))
+        if not watch or found["state"] in ("finished", "stopped", "failed"):
+            return
+        time.sleep(WATCH_SECONDS)
+
+
+def register(app: typer.Typer) -> None:
+    app.command("status")(status)

@@ -1,0 +1,64 @@
+"""Let commands that read a run directory take a bucket's URL."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import sys
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from shoal._support.fs import write_json
+from shoal.errors import UsageError
+from shoal.launcher import rundir
+from shoal.launcher.bucket import mirror
+from shoal.launcher.bucket.lease import read_lease
+from shoal.launcher.bucket.store import Bucket, BucketError, parse_url
+
+
+def name_directory(url: str) -> str:
+    return url.replace("://", "-").replace("/", "-")
+
+
+@contextlib.contextmanager
+def open_run(run: Path, *, files: bool = True, checkpoints: bool = False) -> Iterator[Path]:
+    """Yield the directory of a run that is given by its path, its name under ``runs/`` or its URL.
+
+    A URL is downloaded to ``runs/.copies/``. Within the block, that copy has the supervisor's address.
+
+    Args:
+        files: Download the journals and settings.
+        checkpoints: Download the newest checkpoint.
+    """
+    url = parse_url(run)
+    if url is None:
+        named = rundir.RUNS / run
+        yield named if not run.is_dir() and named.is_dir() else run
+        return
+    bucket = Bucket(url)
+    directory = rundir.RUNS / ".copies" / name_directory(url)
+    shutil.rmtree(directory, ignore_errors=True)  # the URL may hold another run by now
+    try:
+        objects = bucket.list()
+        lease = read_lease(bucket)
+        if lease is None and "events.jsonl" not in objects:
+            raise UsageError(f"{url} contains no run. Pass the URL that was its --run-dir.")
+        if files:
+            mirror.download_files(bucket, objects, directory)
+        if checkpoints:
+            mirror.download_checkpoints(bucket, objects, directory, partial(print, file=sys.stderr))
+    except BucketError as error:
+        raise UsageError(f"Cannot read {url}: {error}.") from None
+    manifests = [keys[-1] for keys in mirror.list_manifests(objects).values()]
+    newest = max(manifests, key=lambda key: objects[key].time, default=None)
+    checkpoint = newest and {"step": mirror.parse_step(newest), "time": objects[newest].time}
+    error = lease[0].upload_error if lease else ""
+    write_json(directory / rundir.UPLOADS_FILE, {"error": error, "checkpoint": checkpoint})
+    if lease and lease[0].address and (lease[0].exit_code is None or lease[0].is_handed_over):
+        host, _, port = lease[0].address.rpartition(":")
+        rundir.write_control(directory, host, int(port), lease[0].token, [])
+    try:
+        yield directory
+    finally:
+        rundir.remove_control(directory)

@@ -1,0 +1,169 @@
+"""The objects under one URL, through obstore."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import secrets
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from shoal.errors import UsageError
+
+SCHEMES = ("s3", "gs", "az")
+_SECRET_VARIABLE = re.compile(r"KEY|SECRET|TOKEN|PASSWORD|CREDENTIAL")
+
+
+class BucketError(OSError):
+    """A request failed. The message contains no credentials."""
+
+
+class WriteConflict(BucketError):
+    """A conditional write found another version of the object."""
+
+
+@dataclass(frozen=True)
+class StoredObject:
+    """``version`` identifies the content for a conditional write. ``time`` is by the store's clock."""
+
+    size_bytes: int
+    time: float
+    version: dict[str, Any]
+
+
+def parse_url(path: Path | str) -> str | None:
+    """Return the bucket URL that a command's argument names, or None if it is a local path."""
+    # A Path has only one slash after the scheme.
+    match = re.fullmatch(r"([a-z][a-z0-9]+):/+(.*)", str(path))
+    if match is None:
+        return None
+    if match[1] not in SCHEMES or not re.fullmatch(r"[\w.-]+(/[^/]+)+/?", match[2]):
+        raise UsageError(
+            f"Expected a directory, or s3://, gs:// or az:// with a bucket and a path in it, got a "
+            f"{match[1]}:// URL. An example is s3://my-bucket/runs/first."
+        )
+    return f"{match[1]}://{match[2].rstrip('/')}"
+
+
+class Bucket:
+    """Keys are relative to ``url``. Credentials come from obstore's environment variables.
+
+    Requests raise :class:`BucketError` promptly, and the callers retry.
+    """
+
+    def __init__(self, url: str) -> None:
+        try:
+            from obstore.store import from_url
+        except ImportError:
+            raise UsageError(f"{url} needs obstore. Run `pip install 'shoal[bucket]'`.") from None
+        self.url = url
+        # Client options replace those from the environment.
+        allow_http = os.environ.get("AWS_ALLOW_HTTP", "false")
+        prompt: Any = {"allow_http": allow_http, "connect_timeout": "5s", "timeout": "10s"}
+        # A large file has no time limit as long as its bytes keep arriving.
+        bulk = prompt | {"timeout": "1d", "read_timeout": "60s"}
+        retries: Any = {"max_retries": 1, "retry_timeout": timedelta(seconds=5)}
+        try:
+            with _translating_errors():
+                self._bulk: Any = from_url(url, client_options=bulk, retry_config=retries)
+                self._prompt: Any = from_url(url, client_options=prompt, retry_config=retries)
+        except BucketError as error:
+            raise UsageError(f"Cannot open {url}: {error}") from None
+
+    def check(self) -> None:
+        """Raise ``UsageError`` unless the bucket can be written, and honors conditional writes."""
+        key = f"probes/{secrets.token_hex(8)}"
+        try:
+            first = self.replace(key, b"1", None)
+            try:
+                self.replace(key, b"2", first)
+                for outdated in (None, first):
+                    with contextlib.suppress(WriteConflict):
+                        self.replace(key, b"3", outdated)
+                        raise BucketError("the store ignores conditional writes")
+            finally:
+                self.delete(key)
+        except BucketError as error:
+            raise UsageError(
+                f"Cannot use {self.url}: {error}. Check that the bucket exists, that your keys may "
+                "read, write, list and delete in it, and that the store has conditional writes."
+            ) from None
+
+    def list(self, prefix: str | None = None) -> dict[str, StoredObject]:
+        with _translating_errors():
+            found = self._prompt.list(prefix).collect()
+        return {meta["path"]: _describe(meta) for meta in found}
+
+    def read(self, key: str) -> tuple[bytes, StoredObject] | None:
+        """Return a small object, or None if it does not exist."""
+        with contextlib.suppress(FileNotFoundError), _translating_errors():
+            result = self._prompt.get(key)
+            stored = _describe(result.meta)
+            return bytes(result.bytes()), stored
+        return None
+
+    def download(self, key: str) -> Iterator[bytes]:
+        """Yield an object's bytes. Raises ``FileNotFoundError`` if it does not exist."""
+        with _translating_errors():
+            for chunk in self._bulk.get(key).stream():
+                yield bytes(chunk)
+
+    def upload(self, key: str, content: bytes | BinaryIO) -> None:
+        """Write an object atomically."""
+        with _translating_errors():
+            self._bulk.put(key, content, chunk_size=16 << 20, max_concurrency=4)
+
+    def replace(self, key: str, content: bytes, version: dict[str, Any] | None) -> dict[str, Any]:
+        """Write a small object if it has this version, or is absent for None. Return the new version."""
+        with _translating_errors():
+            return _read_version(self._prompt.put(key, content, mode=version or "create"))
+
+    def write(self, key: str, content: bytes) -> None:
+        """Write a small object."""
+        with _translating_errors():
+            self._prompt.put(key, content)
+
+    def delete(self, key: str) -> None:
+        with contextlib.suppress(FileNotFoundError), _translating_errors():
+            self._prompt.delete(key)
+
+
+class _MissingObject(BucketError, FileNotFoundError):
+    pass
+
+
+def _read_version(meta: Any) -> dict[str, Any]:
+    return {name: meta[name] for name in ("e_tag", "version") if meta[name] is not None}
+
+
+def _describe(meta: Any) -> StoredObject:
+    return StoredObject(meta["size"], meta["last_modified"].timestamp(), _read_version(meta))
+
+
+@contextlib.contextmanager
+def _translating_errors() -> Iterator[None]:
+    from obstore import exceptions
+
+    try:
+        yield
+    except (exceptions.AlreadyExistsError, exceptions.PreconditionError) as error:
+        raise WriteConflict(_summarize(error)) from None
+    except FileNotFoundError as error:
+        raise _MissingObject(_summarize(error)) from None
+    except (exceptions.BaseError, NotImplementedError, OSError) as error:
+        raise BucketError(_summarize(error)) from None
+
+
+def _summarize(error: Exception) -> str:
+    """Shorten an error. S3's replies can quote the key's ID and the signed request."""
+    text = str(error)
+    code = re.search(r"<Code>(\w+)</Code>", text)
+    text = code[1] if code else re.sub(r"\?\S+", "", re.split(r"[\n<]", text)[0])
+    for name, value in os.environ.items():
+        if _SECRET_VARIABLE.search(name) and len(value) >= 8:
+            text = text.replace(value, f"${name}")
+    return text.strip(" .:")

@@ -1,0 +1,135 @@
+"""Describe a run for ``shoal status``, from its supervisor if it is active and from its files."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import statistics
+import time
+from pathlib import Path
+from typing import Any
+
+from shoal._support.format import format_duration
+from shoal._support.journal import read
+from shoal.control.client import ControlClient, RequestRejected
+from shoal.errors import UsageError
+from shoal.launcher import rundir
+from shoal.launcher.restart_policy import RESUMABLE, SUCCESS
+from shoal.launcher.summary import build_summary
+
+STRAGGLER_FACTOR = 1.5
+"""A straggler computes for this many times as long as the median of the other workers."""
+
+
+def read_status(run_dir: Path) -> dict[str, Any]:
+    """Return the run's status as JSON data. A value that is not known yet is None."""
+    if not rundir.contains_run(run_dir) and not rundir.read_control(run_dir):
+        raise UsageError(f"{run_dir} contains no run. Pass a path such as runs/train-1.")
+    live = _ask_supervisor(run_dir)
+    summary = build_summary(run_dir, RESUMABLE)
+    status: dict[str, Any] = {
+        "state": _describe_state(run_dir, live),
+        "step": summary["steps"],
+        "samples": summary["samples_used"],
+        "total_samples": summary["samples_expected"],
+        "samples_per_second": None,
+        "remaining_seconds": None,
+        "goodput": summary.get("goodput"),
+        **_read_checkpoint(run_dir),
+        "workers": [],
+    }
+    if live is not None:
+        status |= {key: value for key, value in live.get("progress", {}).items() if value}
+        status["workers"] = _list_workers(live)
+    return status
+
+
+def _ask_supervisor(run_dir: Path) -> dict[str, Any] | None:
+    with contextlib.suppress(UsageError, OSError, RequestRejected):
+        client = ControlClient(*rundir.find_control(str(run_dir)))
+        with contextlib.closing(client):
+            return client.call("status")
+    return None
+
+
+def _describe_state(run_dir: Path, live: dict[str, Any] | None) -> str:
+    if live is not None:
+        return "stopping" if live["stopping"] else "running"
+    events = read(run_dir / "events.jsonl") if rundir.contains_run(run_dir) else []
+    kinds = ("start", "end", "finish")
+    last = next((event for event in reversed(events) if event.get("kind") in kinds), {})
+    if rundir.read_control(run_dir) or last.get("kind") not in ("end", "finish"):
+        return "unreachable"
+    states: dict[object, str] = {SUCCESS: "finished", RESUMABLE: "stopped"}
+    return states.get(last.get("exit_code", SUCCESS), "failed")
+
+
+def _list_workers(live: dict[str, Any]) -> list[dict[str, Any]]:
+    workers = [
+        {
+            "name": member["name"],
+            "machine": member["host"] or live.get("node", ""),
+            "phase": member.get("phase", "starting"),
+            "step": member.get("step"),
+            "compute_seconds": member.get("compute_seconds"),
+        }
+        for member in live["members"]
+        if member["code"] is None
+    ]
+    for worker in workers:
+        others = [w["compute_seconds"] for w in workers if w is not worker and w["compute_seconds"]]
+        limit = STRAGGLER_FACTOR * statistics.median(others) if others else float("inf")
+        worker["is_straggler"] = (worker["compute_seconds"] or 0.0) > limit
+    return sorted(workers, key=lambda worker: worker["machine"])
+
+
+def _read_checkpoint(run_dir: Path) -> dict[str, Any]:
+    """Describe the newest checkpoint that would survive the loss of a machine."""
+    try:
+        uploads = json.loads((run_dir / rundir.UPLOADS_FILE).read_text())
+    except FileNotFoundError:
+        uploads = {"error": "", "checkpoint": None}
+        paths = sorted(
+            run_dir.glob("checkpoints/**/step-*/manifest.json"), key=lambda p: p.parent.name
+        )
+        with contextlib.suppress(IndexError, FileNotFoundError):
+            step = int(paths[-1].parent.name.removeprefix("step-"))
+            uploads["checkpoint"] = {"step": step, "time": paths[-1].stat().st_mtime}
+    checkpoint = uploads["checkpoint"]
+    return {
+        "checkpoint_step": checkpoint and checkpoint["step"],
+        "checkpoint_age_seconds": checkpoint and max(0.0, time.time() - checkpoint["time"]),
+        "upload_error": uploads["error"] or None,
+    }
+
+
+def format_status(status: dict[str, Any]) -> str:
+    parts = [status["state"], f"step {status['step']:,.0f}"]
+    total = f" of {status['total_samples']:,.0f}" if status["total_samples"] else ""
+    parts.append(f"{status['samples']:,.0f}{total} samples")
+    if status["samples_per_second"]:
+        parts.append(f"{status['samples_per_second']:,.0f} samples/s")
+    if status["remaining_seconds"] is not None:
+        parts.append(f"{format_duration(status['remaining_seconds'])} left")
+    if status["goodput"] is not None:
+        parts.append(f"goodput {status['goodput']:.0%}")
+    lines = [" · ".join(parts)]
+    if status["state"] == "unreachable":
+        lines.append("No supervisor answers. It was lost, or another machine is taking over.")
+    if status["checkpoint_step"] is None:
+        lines.append("No durable checkpoint yet.")
+    else:
+        age = format_duration(status["checkpoint_age_seconds"])
+        lines.append(f"Last durable checkpoint: step {status['checkpoint_step']:,}, {age} ago.")
+    if status["upload_error"]:
+        lines.append(f"Uploads fail and are retried: {status['upload_error']}")
+    machine = None
+    for worker in status["workers"]:
+        if worker["machine"] != machine:
+            machine = worker["machine"]
+            lines.append(machine)
+        line = f"  {worker['name']:<6}{worker['phase']:<10}"
+        if seconds := worker["compute_seconds"]:
+            line += f"step {worker['step']:<8,.0f}{1000 * seconds:>9,.1f} ms of compute per step"
+        lines.append(line.rstrip() + "  straggler" * worker["is_straggler"])
+    return "\n".join(lines)

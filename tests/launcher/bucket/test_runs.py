@@ -1,0 +1,142 @@
+"""Whole runs on machines that share only a bucket."""
+
+import json
+import os
+import signal
+
+import pytest
+
+from shoal.cli import main
+from shoal.launcher.bucket.lease import read_lease
+from shoal.launcher.bucket.store import Bucket
+from tests.faults.cluster import Cluster, launch, send
+from tests.launcher.bucket.server import KEY_ID, SECRET
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+
+
+def launch_on_empty_disk(disk, environment, *arguments):
+    disk.mkdir(parents=True)
+    os.chdir(disk)
+    os.environ.update(environment)
+    launch(*arguments)
+
+
+class BucketCluster(Cluster):
+    """Every start is a new machine with an empty disk, and all have the same command."""
+
+    def __init__(self, directory, mode, *options, url, environment, epochs):
+        options = ("--lease-seconds=3", "--sigterm-is-notice", *options)
+        super().__init__(directory, mode, *options, epochs=epochs)
+        self.run_dir = url
+        self.bucket = Bucket(url)
+        self._environment = environment
+
+    def _launch(self, machine, arguments):
+        name = f"machine{machine}-{len(self.herd.children)}"
+        self.launchers[machine] = self.herd.start(
+            *(launch_on_empty_disk, self.disk / name, self._environment),
+            *(name, None, ["run", "--no-report", *arguments]),
+            name=name,
+        )
+
+    def summary(self):
+        return json.loads(self.bucket.read("summary.json")[0])
+
+    def count_checkpoints(self):
+        return sum(key.endswith("manifest.json") for key in self.bucket.list())
+
+
+@pytest.fixture
+def create(tmp_path, s3, url, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    clusters = []
+
+    def create(mode, *options, machines, epochs):
+        cluster = BucketCluster(
+            tmp_path, mode, *options, url=url, environment=s3.environment, epochs=epochs
+        )
+        clusters.append(cluster)
+        for machine in range(machines):
+            cluster.start_anywhere(machine)
+            cluster.until_training(*range(machine + 1))
+        return cluster
+
+    yield create
+    for cluster in clusters:
+        cluster.herd.close()
+
+
+def read_status(run, capsys):
+    assert main(["status", str(run), "--json"]) == 0
+    return json.loads(capsys.readouterr().out)
+
+
+def assert_exactly_once(cluster):
+    summary = cluster.summary()
+    assert cluster.miscounted() == (0, 0)
+    assert summary["samples_used"] == cluster.samples
+    assert summary["samples_repeated"] == summary["samples_missed"] == 0
+    assert "model.safetensors" in cluster.bucket.list()
+
+
+def test_each_machine_is_preempted_in_turn_and_then_all_are_killed(create):
+    cluster = create("all-reduce", "--checkpoint-every=1", machines=3, epochs=20)
+    for machine in range(3):
+        send([cluster.launchers[machine].pid], signal.SIGTERM)
+        # A machine that leaves a continuing run exits with 0, and a supervisor with 75.
+        assert cluster.launchers[machine].wait(90) in ((75,) if machine == 0 else (0, 75))
+        cluster.start_anywhere(machine)
+        cluster.until_training(0, 1, 2)
+    send([pid for machine in range(3) for pid in cluster.pids(machine)], signal.SIGKILL)
+    for machine in range(3):
+        cluster.start_anywhere(machine)
+    cluster.until_training(0, 1, 2)
+    assert cluster.finish(0, 1, 2) == [0, 0, 0]
+    assert_exactly_once(cluster)
+    files = [path for path in cluster.directory.rglob("*") if path.is_file()]
+    assert not any(key.encode() in p.read_bytes() for p in files for key in (KEY_ID, SECRET))
+
+
+def test_survivors_of_a_killed_supervisor_lose_no_step(create):
+    cluster = create("all-reduce", "--checkpoint-every=3600", machines=3, epochs=8)
+    send(cluster.pids(0), signal.SIGKILL)
+    steps = len(cluster.steps())
+    assert cluster.finish(1, 2) == [0, 0]
+    assert_exactly_once(cluster)
+    events = map(json.loads, cluster.bucket.read("events.jsonl")[0].splitlines())
+    (resume,) = (event for event in events if event["kind"] == "resume")
+    assert resume["step"] >= steps / 3
+
+
+def test_training_outlasts_an_outage_and_ends_only_after_its_uploads(create, s3, url, capsys):
+    cluster = create("all-reduce", "--checkpoint-every=1", machines=2, epochs=8)
+    cluster.until(cluster.count_checkpoints, "a checkpoint in the bucket")
+    status = read_status(url, capsys)
+    assert status["state"] == "running" and status["checkpoint_step"] > 0
+    assert [worker["machine"] for worker in status["workers"]] == ["machine0-0", "machine1-1"]
+    assert all(worker["compute_seconds"] > 0 for worker in status["workers"])
+    assert main(["resize", url, "2"]) == 0
+    capsys.readouterr()
+    (local,) = cluster.disk.glob("machine0-0/runs/s3-*")
+    launch_id = read_lease(cluster.bucket)[0].launch
+    with s3.outage():
+        cluster.until(lambda: read_status(local, capsys)["upload_error"], "a failed upload")
+        cluster.until_training(0, 1, steps=16)  # for longer than the lease
+        (cluster.directory / "hurry").touch()
+        cluster.until((local / "summary.json").exists, "the end of training")
+        assert 0 in cluster.alive
+    assert cluster.finish(0, 1) == [0, 0]
+    assert read_lease(cluster.bucket)[0].launch == launch_id
+    assert_exactly_once(cluster)
+    assert read_status(url, capsys)["state"] == "finished"
+    assert main(["report", url]) == 0
+    assert main(["run", "--run-dir", url, __file__]) == 2
+    assert "already contains a run" in capsys.readouterr().err
+
+
+def test_a_run_whose_results_cannot_be_uploaded_is_resumable(create, s3):
+    cluster = create("all-reduce", "--patience=1", machines=1, epochs=1)
+    with s3.outage():
+        assert cluster.finish(0) == [75]
+    assert "uploads failed" in cluster.launchers[0].log

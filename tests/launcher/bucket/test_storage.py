@@ -1,0 +1,174 @@
+"""The lease, uploads and refusals, against a real S3 server."""
+
+import contextlib
+import hashlib
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from shoal.cli import main
+from shoal.errors import UsageError
+from shoal.launcher.bucket import mirror
+from shoal.launcher.bucket.lease import (
+    AgentHeartbeat,
+    BucketLease,
+    BucketObserver,
+    check_holder,
+)
+from shoal.launcher.bucket.store import Bucket, BucketError, WriteConflict, parse_url
+from shoal.launcher.lease import LeaseLost
+from tests.launcher.bucket.server import KEY_ID, SECRET
+
+pytestmark = pytest.mark.slow
+HOUR = 3600.0
+
+
+def write_checkpoint(run_dir, step, **files):
+    path = run_dir / "checkpoints" / f"step-{step:012d}"
+    path.mkdir(parents=True, exist_ok=True)
+    entries = {}
+    for name, content in files.items():
+        (path / name).write_bytes(content)
+        entries[name] = {"bytes": len(content), "sha256": hashlib.sha256(content).hexdigest()}
+    (path / "manifest.json").write_text(json.dumps({"format": 1, "files": entries}))
+
+
+def create_uploader(bucket, directory, check_lease=lambda: None):
+    directory.mkdir(exist_ok=True)
+    uploader = mirror.RunUploader(
+        bucket, directory, {}, check_lease=check_lease, is_wanted=bool, on_error=print
+    )
+    uploader.close()  # the test decides when it uploads
+    return uploader
+
+
+def download(bucket, directory):
+    mirror.download_files(bucket, bucket.list(), directory)
+    mirror.download_checkpoints(bucket, bucket.list(), directory, print)
+    files = (path for path in directory.rglob("*") if path.is_file())
+    return {p.name: p.read_bytes() for p in files if p.name != "manifest.json"}
+
+
+def test_urls_and_directories_are_told_apart():
+    assert parse_url(Path("s3://bucket/runs/first/")) == "s3://bucket/runs/first"
+    assert parse_url("gs://bucket/first") == "gs://bucket/first"
+    assert [parse_url(path) for path in ("runs/s3:/x", "/s3:/x", "12:30")] == [None] * 3
+    for wrong in ("s3://bucket", "r2://bucket/run", "s3://id:secret@bucket/run"):
+        with pytest.raises(UsageError, match="s3://my-bucket") as error:
+            parse_url(wrong)
+        assert "secret" not in str(error.value)
+
+
+@pytest.mark.parametrize("fault", ["secret", "key", "bucket", "unconditional"])
+def test_an_unusable_bucket_is_refused_before_training(url, tmp_path, monkeypatch, capsys, fault):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text("open('trained', 'w')")
+    if fault == "bucket":
+        url = "s3://missing/run"
+    elif fault == "unconditional":
+        monkeypatch.setattr(
+            Bucket, "replace", lambda self, key, data, _: self.write(key, data) or {}
+        )
+    else:
+        name = {"secret": "AWS_SECRET_ACCESS_KEY", "key": "AWS_ACCESS_KEY_ID"}[fault]
+        monkeypatch.setenv(name, "a-wrong-credential")
+    assert main(["run", "--run-dir", url, "train.py"]) == 2
+    error = capsys.readouterr().err
+    assert f"Cannot use {url}" in error and len(error.splitlines()) == 1
+    assert not any(key in error for key in (KEY_ID, SECRET, "a-wrong-credential"))
+    assert os.listdir() == ["train.py"]
+
+
+def test_one_launcher_takes_an_expired_lease_and_the_holder_learns_of_it(url):
+    bucket = Bucket(url)
+    now = 0.0
+    observer = BucketObserver(bucket, HOUR, lambda: now)
+    first = BucketLease(bucket, HOUR, None)
+    lost = []
+    first.on_lost = lambda: lost.append(True)
+    with pytest.raises(WriteConflict):
+        BucketLease(bucket, HOUR, None)
+    with contextlib.closing(AgentHeartbeat(bucket, first.record)) as agent:
+        observer.poll()
+        now += HOUR
+        agent._write()
+        observer.poll()
+        assert observer.is_supervisor_lost and not observer.is_free
+    observer.poll()
+    assert observer.is_free
+    second = BucketLease(bucket, HOUR, observer.stored)
+    with pytest.raises(WriteConflict):
+        BucketLease(bucket, HOUR, observer.stored)
+    first.close(0)
+    assert lost
+    check_holder(bucket, second.record.launch)
+    second.close(None)
+
+
+def test_an_outage_expires_no_lease(s3, url):
+    bucket = Bucket(url)
+    now = 0.0
+    observer = BucketObserver(bucket, HOUR, lambda: now)
+    BucketLease(bucket, HOUR, None).close(None)
+    observer.poll()
+    with s3.outage():
+        now += 2 * HOUR
+        observer.poll()
+        assert observer.error is not None and not observer.is_free
+    observer.poll()
+    assert not observer.is_supervisor_lost
+
+
+def test_a_journal_is_uploaded_in_parts_and_restored_whole(url, tmp_path, monkeypatch):
+    monkeypatch.setattr(mirror, "PART_BYTES", 8)
+    bucket = Bucket(url)
+    uploader = create_uploader(bucket, tmp_path / "run")
+    (tmp_path / "run/control.json").write_text("the token")
+    content = b""
+    for added in (b"12345", b"678", b"9" * 17, b"0"):
+        content += added
+        (tmp_path / "run/events.jsonl").write_bytes(content)
+        assert uploader.flush(0) == ""
+        assert download(bucket, tmp_path / str(len(content))) == {"events.jsonl": content}
+
+
+@pytest.mark.parametrize("step", [1, 2], ids=["same step", "next step"])
+@pytest.mark.parametrize("uploads", [0, 1, 2])
+def test_an_interrupted_upload_leaves_the_earlier_checkpoint(url, tmp_path, step, uploads):
+    bucket = Bucket(url)
+    checks = []
+
+    def die_before_manifest():
+        if checks:
+            raise LeaseLost
+
+    uploader = create_uploader(bucket, tmp_path / "run", die_before_manifest)
+    write_checkpoint(tmp_path / "run", 1, state=b"old", weights=b"old weights")
+    assert uploader.flush(0) == ""
+    write_checkpoint(tmp_path / "run", step, state=b"new", weights=b"new weights")
+    checks.append(True)
+    remaining = iter(range(uploads))
+
+    def upload(key, content):
+        if next(remaining, None) is None:
+            raise BucketError("killed")
+        Bucket.upload(bucket, key, content)
+
+    bucket.upload = upload
+    with contextlib.suppress(LeaseLost):
+        assert uploader.flush(0) == "killed"
+    assert download(bucket, tmp_path / "copy") == {"state": b"old", "weights": b"old weights"}
+
+
+def test_three_checkpoints_are_kept_and_a_damaged_one_is_skipped(url, tmp_path):
+    bucket = Bucket(url)
+    uploader = create_uploader(bucket, tmp_path / "run")
+    for step in range(1, 6):
+        write_checkpoint(tmp_path / "run", step, weights=b"%d" % step, **{"frozen-0": b"same"})
+        assert uploader.flush(0) == ""
+    (keys,) = mirror.list_manifests(bucket.list()).values()
+    assert list(map(mirror.parse_step, keys)) == [3, 4, 5]
+    bucket.write(f"checkpoints/files/{hashlib.sha256(b'5').hexdigest()}", b"x")
+    assert download(bucket, tmp_path / "copy") == {"weights": b"4", "frozen-0": b"same"}
