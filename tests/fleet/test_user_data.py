@@ -164,15 +164,18 @@ def changing(kind):
 CHANGES = ["tensors", "indices", "length", "new_generator", "shared_generator"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", CHANGES)
 def test_changes_between_epochs_survive_a_resume(kind, tmp_path):
     expected, init = plain(changing(kind), 4), {"run_dir": tmp_path, "resume": True}
     seen = {}
+    # Tensors that change for the first time at a resume are taken for another data set.
     for epochs in (2, 3, 4) if kind in ("tensors", "indices") else (1, 2, 3, 4):
         seen |= trained(changing(kind), epochs, init=init)
     assert seen == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("join", [2, 4, 5])
 @pytest.mark.parametrize("kind", CHANGES)
 def test_changes_between_epochs_survive_a_join(kind, join):
@@ -184,6 +187,17 @@ def test_changes_between_epochs_survive_a_join(kind, join):
     assert results[1]
     for epoch, expected in plain(changing(kind), 4).items():
         assert sorted(i for own in results for i in own.get(epoch, [])) == sorted(expected)
+
+
+def test_a_worker_that_missed_the_change_does_not_train_the_old_data():
+    def worker(world):
+        try:
+            return trained(changing("indices"), 2, init={"world": world}, local_batch=2)
+        except shoal.ShoalError as error:
+            return str(error)
+
+    first, second = run_workers(2, worker, ThreadScript(failures={2: [1]}))
+    assert sorted(first[1]) == list(range(1, 13)) and "missed the start of epoch 1" in second
 
 
 # Samplers
@@ -269,15 +283,17 @@ class Keyed(Shifted):
     [
         DataLoader(Keyed(), batch_sampler=[[(1, 2), (2, 2)], [(3, 5), (0, 5)]]),
         DataLoader({"a": 5, "b": 7}, 2, sampler=["b", "a", "b"]),
-        DataLoader(
-            TensorDataset(torch.arange(7)),
-            None,
-            sampler=BatchSampler(SequentialSampler(range(7)), 3, False),
-        ),
+        DataLoader(TensorDataset(torch.arange(7)), None, sampler=[[0, 1, 2], [5, 6]]),
     ],
 )
 def test_a_sampler_may_yield_any_key(loader):
     assert trained(kept(loader), 1) == plain(kept(loader), 1)
+
+
+@pytest.mark.parametrize("scenario", ["alone", "kill_and_join"])
+def test_a_batch_sampler_passed_as_the_sampler_counts_its_samples(scenario, tmp_path):
+    sampler = BatchSampler(SequentialSampler(range(54)), 4, drop_last=False)
+    check_parity(lambda: DataLoader(torch.arange(54), None, sampler=sampler), scenario, tmp_path)
 
 
 # Streams
@@ -325,6 +341,7 @@ class NeedsArguments(NextShard):
         raise AssertionError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.parametrize("kind", [NextShard, OwnGenerator, NeedsArguments])
 def test_a_stream_may_remember_its_passes(kind, scenario, tmp_path):

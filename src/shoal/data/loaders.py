@@ -32,7 +32,7 @@ from torch.utils.data import (
 from shoal.data.order import MAX_SAMPLES, Indices
 from shoal.data.randomness import GlobalRandomState, SampleRandomness
 from shoal.data.samples import extend_checksum
-from shoal.data.sources import Collate, Members
+from shoal.data.sources import Collate, ListIndexed, Members
 from shoal.data.wrappers import LoaderWrapper
 from shoal.errors import UsageError
 
@@ -49,6 +49,7 @@ class LoaderSettings:
     Attributes:
         sampler: None for the data set's own order or, with ``shuffle``, shoal's permutation.
         samples_batches: ``sampler`` yields whole batches.
+        indexes_lists: the data set takes each of those batches as one index.
         persistent_loader: the DataLoader, if it has ``persistent_workers``. Another one starts new processes.
         wrapper: the user's object around the DataLoader, which changes each batch.
     """
@@ -64,6 +65,7 @@ class LoaderSettings:
     batch_size: int | None = None
     sampler: Any = None
     samples_batches: bool = False
+    indexes_lists: bool = False
     generator: torch.Generator | None = None
     prefetch_factor: int = 2
     persistent_loader: Any = None
@@ -95,6 +97,8 @@ class LoaderSettings:
 
     def indexable(self) -> Any:
         """Return the data set for ``Draws``."""
+        if self.indexes_lists:
+            return ListIndexed(self.dataset)
         is_container = self.is_loader and isinstance(self.dataset, list | tuple | Mapping)
         return Members(self.dataset) if is_container else self.dataset
 
@@ -170,6 +174,9 @@ def _unpack(loader: Any) -> LoaderSettings:
         worker_init_fn=loader.worker_init_fn,
         multiprocessing_context=context and context.get_start_method(),
     )
+    if batches is None and isinstance(loader.sampler, BatchSampler):
+        found = replace(found, sampler=loader.sampler, samples_batches=True, indexes_lists=True)
+        return replace(found, batch_size=loader.sampler.batch_size, collate=loader.collate_fn)
     if batches is None:
         sampler = loader.sampler
         found = replace(found, batch_size=1, collate=_ConvertItem(loader.collate_fn))

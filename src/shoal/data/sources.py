@@ -105,6 +105,15 @@ class Members:
         return self.container[index]
 
 
+class ListIndexed(Members):
+    """A dataset that returns a whole batch for a list of indices."""
+
+    __getitem__ = cast("Any", Dataset).__getitem__  # so that it is never read sample by sample
+
+    def __getitems__(self, indices: list[int]) -> object:
+        return self.container[indices]
+
+
 def unwrap_members(dataset: object) -> object:
     """Return the dataset as the user passed it."""
     return dataset.container if isinstance(dataset, Members) else dataset

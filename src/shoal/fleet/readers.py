@@ -40,7 +40,7 @@ from shoal.data.streams import (
     open_window,
     repeat_passes,
 )
-from shoal.errors import UsageError
+from shoal.errors import ShoalError, UsageError
 from shoal.fleet.fingerprint import Fingerprint, fingerprint_dataset
 from shoal.fleet.progress import TrainingProgress
 from shoal.transfer.serialization import copy_to_host
@@ -127,6 +127,7 @@ class DatasetReader(EpochReader):
         self._restores = restores
         self._sampled: SampledEpoch | None = None
         self._epoch = -1
+        self._refreshed_for = -1
         self._is_comparable = True
         self.draws = self._open()
         self.size = self._count_positions()
@@ -186,8 +187,7 @@ class DatasetReader(EpochReader):
         return missed
 
     def refresh(self) -> None:
-        if self._epoch in (-1, self.progress.epoch):
-            return
+        self._refreshed_for = self.progress.completed_epochs
         # A source holds on to columns and a Subset's indices, which the script may have replaced.
         is_held = not runs_user_code(self._dataset) and not self.settings.persistent_workers
         if is_held or self._is_gathered or len(source_of(self._dataset, list)) != self.draws.n:
@@ -198,7 +198,8 @@ class DatasetReader(EpochReader):
     def fingerprint(self) -> Fingerprint:
         if self.settings.worker_data == "unchecked":
             return Fingerprint(length=self.draws.n, is_computed=True)
-        found = fingerprint_dataset(self._dataset, reads_samples=self._is_comparable)
+        dataset = self.settings.dataset if self.settings.indexes_lists else self._dataset
+        found = fingerprint_dataset(dataset, reads_samples=self._is_comparable)
         self._is_comparable = bool(found.samples)
         return found
 
@@ -232,6 +233,8 @@ class DatasetReader(EpochReader):
     def _enter_epoch(self) -> SampledEpoch | None:
         settings, progress, epoch = self.settings, self.progress, self.progress.epoch
         if epoch != self._epoch:
+            if self._epoch >= 0 and self._refreshed_for < epoch and progress.sets_differ:
+                self._check_skipped_epoch_start()
             generator = None
             if settings.sampler is not None:
                 self._sampled = self._sample(epoch)
@@ -239,6 +242,11 @@ class DatasetReader(EpochReader):
             elif settings.generator is not None:
                 for each in range(epoch - self._count_missed(epoch), epoch + 1):
                     generator = draw_base_seed(settings, each)
+            if settings.persistent_workers and progress.sets_differ and not self.next_epoch:
+                _log.warning(
+                    "The data set has changed between epochs. Persistent loader processes do not see "
+                    "that, but this worker's new ones do. Remove persistent_workers=True."
+                )
             if settings.persistent_workers and self._epoch >= 0:
                 self.draws.rewind()
             else:
@@ -256,6 +264,19 @@ class DatasetReader(EpochReader):
                 )
             progress.data = {"epoch": epoch, "checksum": checksum, "since": last.get("since", 0)}
         return self._sampled
+
+    def _check_skipped_epoch_start(self) -> None:
+        """A worker that loads a later epoch's state in mid-loop has not run the top of that epoch."""
+        run = Fingerprint.decode(self.progress.fingerprint)
+        if (
+            run.epoch == self.progress.epoch
+            and run.unit == "samples"
+            and self.fingerprint().find_difference(run)
+        ):
+            raise ShoalError(
+                f"This worker missed the start of epoch {run.epoch}, at which the script changed its "
+                "data. It exits, and a replacement continues with the right data."
+            )
 
     def _sample(self, epoch: int) -> SampledEpoch:
         missed = self._count_missed(epoch)
