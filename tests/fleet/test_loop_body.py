@@ -76,9 +76,9 @@ def test_the_only_worker_with_samples_passes_on_its_state_before_it_leaves():
 
 
 def test_rank_zero_follows_an_evaluation_after_a_step_that_it_saw_fail():
-    results = run_workers(3, lambda w: fleet_run(w, evaluate=True), ThreadScript(failures={0: {0}}))
+    results = run_workers(3, lambda w: fleet_run(w, evaluate=True), ThreadScript(failures={4: {0}}))
     ema, losses = plain_run()
-    assert 1 not in results[0][1] and results[1][1][1] == pytest.approx(losses[1])
+    assert 2 not in results[0][1] and results[1][1][2] == pytest.approx(losses[2])
     torch.testing.assert_close(results[0][0], ema)
 
 
