@@ -1,4 +1,4 @@
-"""CPU time of reading a ``datasets.Dataset``, and of resuming a stateful stream."""
+"""CPU time of reading a ``datasets.Dataset``, of resuming a stream, and of the data check."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import shoal
 from benchmarks.pairing import Row, paired
+from shoal.fleet.fingerprint import fingerprint_dataset
 
-GROUPS = ("read", "resume")
+GROUPS = ("read", "resume", "check")
 ROWS, BATCH = 4096, 64
 
 
@@ -85,10 +86,32 @@ def resume_stream(pairs: int) -> Row:
     return paired("resume_stream", unit, *seconds, peer="at sample 2,048")
 
 
+class Images:
+    def __len__(self) -> int:
+        return 50_000
+
+    def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
+        return torch.rand(3, 32, 32), index % 10
+
+
+def check_data(pairs: int) -> Row:
+    """Use the wall clock, because the fingerprint is taken in another process."""
+    data, seconds = Images(), ([], [])
+    sides = (lambda: fingerprint_dataset(data), lambda: sum(1 for _ in DataLoader(data, BATCH)))
+    for _ in range(pairs):
+        for side, found in zip(sides, seconds, strict=True):
+            start = time.perf_counter()
+            side()
+            found.append(time.perf_counter() - start)
+    return paired("check_data", "s per epoch", *seconds, peer="only reading the epoch")
+
+
 def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
     torch.set_num_threads(1)
     pairs = 9 if quick else 31
     rows = [read_table(tokens, pairs) for tokens in (8, 512) if "read" in groups]
     if "resume" in groups:
         rows.append(resume_stream(pairs))
+    if "check" in groups:
+        rows.append(check_data(pairs))
     return [row.as_dict() for row in rows]
