@@ -13,6 +13,10 @@ from torch.utils.data import DataLoader, Dataset, random_split
 import shoal
 
 faults = set(sys.argv[1:])
+world_size = 1
+if "group" in faults:
+    shoal.init_process_group()
+    world_size = torch.distributed.get_world_size()
 
 
 class Noisy(Dataset):
@@ -44,7 +48,7 @@ loader = DataLoader(random_split(Noisy(count), [0.75, 0.25], generator)[0], 4, s
 model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 1))
 if "spectral_norm" in faults:
     nn.utils.parametrizations.spectral_norm(model[0])
-optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01 * world_size)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 4 * len(loader))
 average = torch.optim.swa_utils.AveragedModel(model)
 schedule = shoal.schedules.cosine(warmup_samples=count // 4)
@@ -57,7 +61,9 @@ for _ in fleet.epochs(4):
     for x, y in fleet.batches(loader):
         loss = nn.functional.mse_loss(model(x), y)
         if "guard" in faults and torch.distributed.is_initialized():
-            loss = loss / torch.distributed.get_world_size()
+            total = loss.detach().clone()
+            torch.distributed.all_reduce(total)
+            loss = loss / total
         fleet.backward(loss / (1 + updates))
         if "crash" in faults:
             raise KeyError("label")

@@ -86,6 +86,7 @@ def test_a_joiner_that_fails_is_reported_although_the_run_recovers(project):
     assert "no such file" in report["difference"]["detail"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("fault", "code", "compared"),
     [("own_generator", 3, ["learning rate"]), ("spectral_norm", 0, ["samples", "learning rate"])],
@@ -93,6 +94,16 @@ def test_a_joiner_that_fails_is_reported_although_the_run_recovers(project):
 def test_what_cannot_be_compared_is_no_difference(project, fault, code, compared):
     found, report = check(project, SCRIPT, fault)
     assert (found, report["compared"], report["difference"]) == (code, compared, None)
+
+
+@pytest.mark.parametrize(
+    ("faults", "compared"),
+    [(["group"], 4), pytest.param(["group", "guard"], 2, marks=pytest.mark.nightly)],
+)
+def test_a_ddp_script_that_scales_its_lr_by_the_world_size_passes(project, faults, compared):
+    code, report = check(project, SCRIPT, *faults)
+    assert (code, len(report["compared"])) == (0, compared), report
+    assert "guard" not in [warning["kind"] for warning in report["warnings"]]
 
 
 def test_an_interrupted_check_restores_the_files(project):

@@ -84,7 +84,8 @@ def find_difference(
 def list_differences(
     reference: Sequence[Row], steps: Sequence[Row], skipped: Collection[str]
 ) -> Iterator[Difference]:
-    expected = {row["step"]: row for row in reference}
+    # Of several workers, the first stands for a step. It is never idle.
+    expected = {row["step"]: row for row in reversed(reference)}
     batches = {span: digest for row in reference for span, digest in row.get("samples", {}).items()}
     for number in sorted({row["step"] for row in steps}):
         rows = [row for row in steps if row["step"] == number]

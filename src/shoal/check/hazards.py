@@ -54,7 +54,8 @@ def find_unfinished_schedules(
                 "schedule",
                 f"{name} is planned for {length:,} steps, but on two workers it will take about "
                 f"{end:,.0f}, so the learning rate will not reach its final value. Plan it for that "
-                "many, or use schedule=shoal.schedules.cosine(), which spans the run.",
+                f"many, or pass it to shoal.init as scheduler= with scheduler_steps={length} in place of "
+                "stepping it.",
             )
 
 

@@ -31,7 +31,7 @@ _OWN_RANDOMNESS = (
     "augmentation off, or draw it from the global generator of torch, NumPy or random."
 )
 _NOT_REPEATABLE = (
-    "Two identical runs on one worker differ too, so the script uses randomness that the start seed "
+    "Two identical runs differ too, so the script uses randomness that the start seed "
     "does not fix, such as np.random.default_rng() without a seed, the time or the process id."
 )
 
@@ -61,19 +61,19 @@ class CheckReport:
 
 
 def check_script(
-    script: Path, arguments: Sequence[str], *, steps: int | None, announce: Callable[[str], object]
+    config: LaunchConfig, *, steps: int | None, announce: Callable[[str], object]
 ) -> CheckReport:
     """Check a training script. Main thread only.
 
     Args:
+        config: gives the command to check.
         steps: how many steps to compare, or None to choose them from the script's epochs.
         announce: receives a line before each scenario.
 
     Raises:
-        UsageError: the script is missing, is running, or never trains with shoal.
+        UsageError: the script is running, or never trains with shoal.
     """
-    config = LaunchConfig(train_script=script, arguments=tuple(arguments), run_dir=Path())
-    for run_dir in rundir.RUNS.glob(f"{script.stem}-*"):
+    for run_dir in rundir.RUNS.glob(f"{config.module or config.train_script.stem}-*"):
         if Path(f"/proc/{rundir.read_control(run_dir).get('pid')}").exists():
             raise UsageError(
                 f"{run_dir} is running, and the check would write to the same files for a while. "
@@ -82,7 +82,11 @@ def check_script(
     scratch = Path(tempfile.mkdtemp(prefix="shoal-check-")).resolve()
     for name in ("originals", "tmp"):
         (scratch / name).mkdir()
-    check = _ScriptCheck(replace(config, runner=WORKER_SCRIPT), scratch, announce)
+    script, *arguments = config.command
+    traced = LaunchConfig(
+        runner=WORKER_SCRIPT, train_script=Path(script), arguments=tuple(arguments), run_dir=scratch
+    )
+    check = _ScriptCheck(traced, scratch, announce)
     try:
         with _worker_variables(scratch):
             check.run(steps)
@@ -92,6 +96,10 @@ def check_script(
         if check.report.logs is None and not any(scratch.glob("originals/*.json")):
             shutil.rmtree(scratch, ignore_errors=True)
     return check.report
+
+
+def _first_worker(steps: Sequence[Row]) -> list[Row]:
+    return [row for row in steps if row["worker"] == "w0"]
 
 
 @contextlib.contextmanager
@@ -117,6 +125,7 @@ class _ScriptCheck:
         self._setup: Row = {}
         self._reference: list[Row] = []
         self._repeat: list[Row] | None = None
+        self._reference_workers = 1
         self._has_own_randomness = False
         # Quantities and state entries that cannot be compared at all, or across worker counts.
         self._skipped: set[str] = set()
@@ -130,7 +139,7 @@ class _ScriptCheck:
                 self._conclude("failed", error)
                 return
             raise UsageError(
-                f"{self._config.train_script} ended without training through shoal. Call "
+                "The script ended without training through shoal. Call "
                 "shoal.init(model, optimizer), and train with fleet.batches, backward and step."
             )
         self._setup = setups[0]
@@ -142,18 +151,22 @@ class _ScriptCheck:
         )
         self._config = replace(self._config, overrides=overrides)
 
-        reference = self._launch("one worker", 1, [plan.steps])
+        # A DDP script derives its lr and schedule from the world size, so all its runs start with two
+        # workers. One of them still trains alone between the kill and the join.
+        self._reference_workers = 2 if self._setup["has_group"] else 1
+        name = "reference on two workers" if self._setup["has_group"] else "one worker"
+        reference = self._launch(name, self._reference_workers, [plan.steps])
         error = reference.find_error()
         if error or not reference.steps:
             nothing = Difference(step=1, quantity=ERROR, detail="no step was committed")
             self._conclude("failed", error or nothing)
             return
         self._reference = [row for row in reference.steps if row["step"] <= plan.steps]
-        report.steps = self._reference[-1]["step"]
-        report.epochs = len({row["epoch"] for row in self._reference})
+        report.steps = max(row["step"] for row in self._reference)
+        report.epochs = len({row["epoch"] for row in _first_worker(self._reference)})
         report.global_batch = plan.global_batch
-        first_worker = [row for row in survey.steps if row["worker"] == "w0"]
-        self._warn(*hazards.find_unfinished_schedules(self._setup, first_worker, self._reference))
+        traces = map(_first_worker, (survey.steps, self._reference))
+        self._warn(*hazards.find_unfinished_schedules(self._setup, *traces))
         self._skip_expected_differences()
         self._run_scenarios()
         skipped = self._skipped | self._skipped_across_workers
@@ -161,7 +174,7 @@ class _ScriptCheck:
 
     def _run_scenarios(self) -> None:
         last = self.report.steps
-        boundary, middle = choose_fault_steps(self._reference)
+        boundary, middle = choose_fault_steps(_first_worker(self._reference))
 
         two = self._launch("two workers", 2, [None], finish_step=last)
         self._warn(*hazards.find_worker_hazards(two))
@@ -170,11 +183,11 @@ class _ScriptCheck:
 
         # A worker announces its leave in one more step.
         stops = sorted({max(1, step - 1) for step in (middle, boundary) if step < last})
-        resumed = self._launch("stop and resume", 1, [*stops, last])
+        resumed = self._launch("stop and resume", self._reference_workers, [*stops, last])
         error = resumed.find_error()
-        numbers = [row["step"] for row in resumed.steps]
-        if error is None and len(set(numbers)) < len(numbers) and not self._setup["sync_rule"]:
-            detail = "the resumed run repeated earlier steps"
+        starts = sum(row["step"] == 1 for row in resumed.steps)
+        if error is None and starts > self._reference_workers and not self._setup["sync_rule"]:
+            detail = "the resumed run started again from the first step"
             error = Difference(step=stops[0] + 1, quantity=ERROR, detail=detail)
         if not self._agrees(resumed, error, min(stops, default=last) + 2):
             return
@@ -228,7 +241,7 @@ class _ScriptCheck:
         if not self._setup["has_fixed_order"]:
             self._skip(
                 {SAMPLES, LOSS, STATE},
-                'With replayable=False or shards="fixed", the samples depend on the workers by design.',
+                'With replayable=False, worker_data= or shards="fixed", the samples depend on the workers.',
             )
         changed = {name for row in self._reference for name in row.get("changed_buffers", ())}
         self._skipped_across_workers |= changed
@@ -240,15 +253,15 @@ class _ScriptCheck:
             restart_step: the first step of a worker that joined or resumed.
         """
         scenario = self.report.scenarios[-1]
-        has_peers = any(row["workers"] > 1 for row in outcome.steps)
+        has_other_size = any(row["workers"] != self._reference_workers for row in outcome.steps)
         while difference := comparison.find_difference(
             self._reference,
             outcome.steps,
-            self._skipped | (self._skipped_across_workers if has_peers else set()),
+            self._skipped | (self._skipped_across_workers if has_other_size else set()),
         ):
             if error is not None and error.step <= difference.step:
                 break
-            if not self._is_excused(difference, has_peers=has_peers):
+            if not self._is_excused(difference, has_other_size=has_other_size):
                 after_restart = restart_step is not None and difference.step >= restart_step
                 cause = comparison.likely_cause(difference, after_restart=after_restart)
                 if self._repeat_differs(difference):
@@ -267,39 +280,44 @@ class _ScriptCheck:
             self._conclude("different", error, scenario)
         return error is None
 
-    def _is_excused(self, difference: Difference, *, has_peers: bool) -> bool:
+    def _is_excused(self, difference: Difference, *, has_other_size: bool) -> bool:
         """If a difference is no fault of the script, stop comparing what it affects and return True."""
         if difference.quantity == SAMPLES and self._has_own_randomness:
             self._skip({SAMPLES, LOSS, STATE}, _OWN_RANDOMNESS, is_inconclusive=True)
             return True
         if difference.quantity not in (LOSS, STATE):
             return False
-        is_registered = difference.name.startswith("registered")
+        if self._repeat_differs(difference):
+            if difference.name.startswith("registered"):  # such as a timer
+                text = (
+                    f"The {difference.name} differs between identical runs, and was not compared."
+                )
+                self._skip({difference.name}, text)
+            else:
+                text = f"{_NOT_REPEATABLE} Losses and state could not be compared. Give it a seed."
+                self._skip({LOSS, STATE}, text, is_inconclusive=True)
+            return True
         reasons = sorted(self._skipped_across_workers - {LOSS, STATE})
         if self._setup["batch_norm"] == "sync":
             reasons = ['batch_norm="sync"']
-        if has_peers and reasons and not is_registered:
-            self._skipped_across_workers |= {LOSS, STATE}
-            text = (
-                f"The forward pass depends on the number of workers through {reasons[0]}, as it does "
-                "under DDP. Losses and state were compared only through a resume."
-            )
-            self._warn(Hazard("note", text))
-            return True
-        if not self._repeat_differs(difference):
+        if any(row.get("has_collectives") for row in self._reference):
+            reasons = ["a torch.distributed collective"]
+        if not (has_other_size and reasons):
             return False
-        if is_registered:
-            text = f"The {difference.name} differs between identical runs, and was not compared."
-            self._skip({difference.name}, text)
-        else:
-            text = f"{_NOT_REPEATABLE} Losses and state could not be compared. Give it a seed."
-            self._skip({LOSS, STATE}, text, is_inconclusive=True)
+        self._skipped_across_workers |= {LOSS, STATE}
+        text = (
+            f"The step depends on the number of workers through {reasons[0]}, as it does under DDP. "
+            "Losses and state were compared only through a resume."
+        )
+        self._warn(Hazard("note", text))
         return True
 
     def _repeat_differs(self, difference: Difference) -> bool:
         """Return whether the reference shows such a difference when it is merely run again."""
         if self._repeat is None:
-            self._repeat = self._launch("one worker again", 1, [self.report.steps]).steps
+            self._repeat = self._launch(
+                "reference again", self._reference_workers, [self.report.steps]
+            ).steps
         return any(
             (other.quantity, other.name) == (difference.quantity, difference.name)
             and other.step <= difference.step

@@ -1,8 +1,8 @@
 """The files through which ``shoal check`` instructs its workers and learns what they did.
 
 A scenario's directory holds ``instructions.json``, the run directory ``run``, and one journal per worker
-in ``trace``. A row's ``kind`` is ``setup``, ``step``, ``joining``, ``file``, ``guard``, ``note``,
-``own_randomness``, ``error`` or ``exit``.
+in ``trace``. A row's ``kind`` is ``setup``, ``step``, ``waiting``, ``joining``, ``file``, ``guard``,
+``note``, ``own_randomness``, ``error`` or ``exit``.
 """
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ import torch
 from shoal.check import digests
 from shoal.check.trace import Row, TraceWriter, read_trace
 from shoal.fleet.fleet import Fleet
+from shoal.fleet.scheduler_length import find_decay_steps
 from shoal.fleet.session import Lifecycle, WorkerSession
 from shoal.fleet.source import BatchSource
 from shoal.fleet.step.executor import CommittedStep
@@ -20,7 +21,8 @@ from shoal.fleet.step.schedulers import find_schedulers
 from shoal.fleet.training_step import TrainingStep
 
 _REPLACEMENT = "w2"
-_REPLACEMENT_SECONDS = 600.0
+_SURVIVOR = "w1"
+_WAIT_SECONDS = 600.0
 # A joiner connects while the others train, so the survivor pauses before these steps.
 _JOIN_PAUSES_SECONDS = (1.0, 0.5, 1.0, 2.0, 4.0, 8.0)
 
@@ -55,14 +57,14 @@ class FleetTracer:
             if fleet is not self._fleet:
                 return begin_step(fleet, source)
             self._attempt = {}
-            self._await_replacement(fleet)
+            self._await_replacement(fleet._session)
             if (step := begin_step(fleet, source)) is not None:
                 self._open(fleet)
             return step
 
         def traced_collective(session: WorkerSession, *arguments: Any, **options: Any) -> Any:
             if session.membership is None:
-                self._trace.write("joining")
+                self._await_survivor(session)
             return begin_collective(session, *arguments, **options)
 
         def traced_batches(step: TrainingStep) -> Iterator[Any]:
@@ -114,7 +116,9 @@ class FleetTracer:
             schedule_samples=getattr(session._schedule, "total_samples", None),
             sync_rule=rule and type(rule).__name__,
             sync_every=getattr(rule, "sync_every", None),
+            has_group=torch.distributed.is_initialized(),
             has_fixed_order=settings.replayable
+            and settings.worker_data == "same"
             and "shards='fixed'" not in session.replica.settings["sync"],
             batch_norm=session.settings["batch_norm"],
             is_stream=settings.is_stream,
@@ -122,21 +126,33 @@ class FleetTracer:
         if total := self._instructions.total_samples:
             session._schedule = session._schedule.resolve(total)
 
-    def _await_replacement(self, fleet: Fleet) -> None:
+    def _await_survivor(self, session: WorkerSession) -> None:
+        """Keep the replacement from joining before the planned step."""
+        join = self._instructions.join_step
+        if join is not None and self._trace.worker == _REPLACEMENT:
+            self._await_row(session, _SURVIVOR, {"waiting", "exit"})
+            self._trace.write("joining")
+
+    def _await_replacement(self, session: WorkerSession) -> None:
         """Slow down until the replacement has joined, since the check's few steps end sooner."""
         join = self._instructions.join_step
-        is_due = join is not None and fleet._session.executor.progress.step + 1 >= join
-        if not is_due or self._trace.worker != "w1":
-            return
-        deadline = time.monotonic() + _REPLACEMENT_SECONDS
-        with fleet.long_operation():
-            while time.monotonic() < deadline:
-                kinds = {row["kind"] for row in read_trace(self._trace.directory, _REPLACEMENT)}
-                if kinds & {"step", "exit"}:
-                    return
-                if "joining" in kinds:
+        is_due = join is not None and session.executor.progress.step + 1 >= join
+        # The survivor must get past the kill, or the replacement is never started.
+        is_due = is_due and session.executor.progress.step >= (self._instructions.kill_step or 0)
+        if is_due and self._trace.worker == _SURVIVOR:
+            self._trace.write("waiting")
+            if not self._await_row(session, _REPLACEMENT, {"joining", "exit"}) & {"step", "exit"}:
+                with session.recorder.busy():
                     time.sleep(next(self._pauses, 0.0))
-                    return
+
+    def _await_row(self, session: WorkerSession, worker: str, wanted: set[str]) -> set[str]:
+        """Wait until a worker has written a row of a wanted kind, and return all its kinds."""
+        deadline = time.monotonic() + _WAIT_SECONDS
+        with session.recorder.busy():
+            while True:
+                kinds = {row["kind"] for row in read_trace(self._trace.directory, worker)}
+                if kinds & wanted or time.monotonic() > deadline:
+                    return kinds
                 time.sleep(0.1)
 
     def _open(self, fleet: Fleet) -> None:
@@ -160,7 +176,7 @@ class FleetTracer:
         return {
             type(scheduler).__name__: [scheduler.last_epoch, length]
             for scheduler in self._schedulers
-            if (length := _scheduler_length(scheduler))
+            if hasattr(scheduler, "last_epoch") and (length := find_decay_steps(scheduler))
         }
 
     def _commit(self, step: CommittedStep) -> None:
@@ -173,6 +189,8 @@ class FleetTracer:
             attempt["changed_buffers"] = [
                 name for name, now in buffers.items() if attempt["state"].get(name) != now
             ]
+        if (collectives := session.executor.collectives) is not None:
+            attempt["has_collectives"] = collectives.was_called
         rates = [step.lr, *session.executor.rates.unscaled()[1:]]
         workers = self._fleet.workers
         self._trace.write("step", step=number, workers=workers, loss=step.loss, lr=rates, **attempt)
@@ -186,16 +204,3 @@ class FleetTracer:
         finish = self._instructions.finish_step
         if finish is not None and number >= finish:
             self._fleet.stop()
-
-
-def _scheduler_length(scheduler: Any) -> int | None:
-    if milestones := getattr(scheduler, "_milestones", None):  # SequentialLR
-        last = _scheduler_length(scheduler._schedulers[-1])
-        return last and milestones[-1] + last
-    if not hasattr(scheduler, "last_epoch"):
-        return None
-    # transformers binds the length to a function.
-    functions = getattr(scheduler, "lr_lambdas", None) or [None]
-    values = vars(scheduler) | getattr(functions[0], "keywords", {})
-    names = ("T_max", "total_steps", "total_iters", "num_training_steps")
-    return next((int(values[name]) for name in names if values.get(name)), None)

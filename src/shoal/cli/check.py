@@ -9,12 +9,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal.cli.run import IsModule, _build_config
+
 if TYPE_CHECKING:
     from shoal.check.script_check import CheckReport
 
 
 def check(
-    train_script: Annotated[Path, typer.Argument(metavar="TRAIN.PY", help="A training script.")],
+    train_script: Annotated[
+        Path, typer.Argument(metavar="TRAIN.PY", help="A training script or a recipe.")
+    ],
     arguments: Annotated[
         list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")
     ] = None,
@@ -25,6 +29,7 @@ def check(
     as_json: Annotated[
         bool, typer.Option("--json", help="Print one JSON document and send progress to stderr.")
     ] = False,
+    is_module: IsModule = False,
 ) -> None:
     """Run a script's first steps on one worker, on two, through a resume and through a kill and a join.
 
@@ -42,7 +47,17 @@ def check(
             )
         typer.echo(f"  running: {scenario}", err=as_json)
 
-    report = check_script(train_script, arguments or (), steps=steps, announce=announce)
+    config = _build_config(
+        "1",
+        None,
+        [],
+        train_script=train_script,
+        arguments=tuple(arguments or ()),
+        module=str(train_script) if is_module else None,
+        run_dir=Path(),
+        auto_resume=False,
+    )
+    report = check_script(config, steps=steps, announce=announce)
     typer.echo(json.dumps(dataclasses.asdict(report), indent=2) if as_json else _describe(report))
     raise typer.Exit(EXIT_CODES[report.verdict])
 
