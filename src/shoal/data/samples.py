@@ -42,6 +42,8 @@ def copy_sample(value: Any) -> Any:
     """
     if type(value) in _SCALARS:
         return value
+    if type(value) is dict:  # the most common sample, at a fraction of the cost below
+        return {key: copy_sample(member) for key, member in value.items()}
     if isinstance(value, torch.Tensor):
         return value.clone()
     if isinstance(value, np.ndarray):
@@ -83,7 +85,7 @@ def extend_checksum(value: Any, crc: int, version: int = CHECKSUM_VERSION) -> in
         value = value.encode(errors="replace")
     if isinstance(value, bytes):
         return zlib.crc32(value, crc)
-    if version > 1 and (attributes := attributes_of(value)) is not None:
+    if version > 1 and type(value) is not dict and (attributes := attributes_of(value)) is not None:
         value = attributes
     if isinstance(value, Mapping):
         # Keys may come in hash order. WebDataset's "__url__" and the like hold local paths.
