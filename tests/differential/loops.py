@@ -110,7 +110,7 @@ def run_shoal_loop(case, world, trained, *, interrupt=None, **options):
                 is_committed = fleet.step()
                 # The peers of a worker that alone sees a step fail commit its samples.
                 if is_committed or (is_last and case.fault == "failed_step"):
-                    trained[step] += indices
+                    trained[step][world.number] = indices
                 if is_committed:
                     script.end_step()
                     if interrupt and fleet.step_count == case.fault_step:
@@ -131,7 +131,7 @@ def train_shoal(case, directory):
         "replace": {"kills": {case.victim: at}, "joins": {workers: at + 2}},
         "failed_step": {"failures": {at: [case.victim]}},
     }.get(case.fault, {})
-    trained = defaultdict(list)
+    trained = defaultdict(dict)
     options = {}
     if case.fault in ("stop", "crash"):
 
@@ -149,7 +149,7 @@ def train_shoal(case, directory):
             ),
         )
         if case.fault == "crash":
-            trained = defaultdict(list, {step: trained[step] for step in range(1, at + 1)})
+            trained = defaultdict(dict, {step: trained[step] for step in range(1, at + 1)})
         options = {"run_dir": directory / case.fault, "resume": True}
         workers = 1 + case.victim
     results = run_workers(
@@ -157,5 +157,5 @@ def train_shoal(case, directory):
         lambda world: run_shoal_loop(case, world, trained, **options),
         ThreadScript(**events),
     )
-    steps = [sorted(trained[step]) for step in sorted(trained)]
+    steps = [sorted(itertools.chain(*trained[step].values())) for step in sorted(trained)]
     return [result for result in results if not isinstance(result, Ended)], steps

@@ -180,8 +180,8 @@ def advise(
 
 def _download(run: Path, *, checkpoints: bool) -> Path:
     """Return a local copy of a run that is given by its URL, and any other path unchanged."""
+    from shoal._support.urls import parse_url
     from shoal.launcher.bucket.copy import open_run
-    from shoal.launcher.bucket.store import parse_url
 
     if parse_url(run) is None:
         return run

@@ -292,9 +292,9 @@ def run(
 def _build_config(
     workers: str, script: Path | None, recipe_options: list[str], **fields: Any
 ) -> LaunchConfig:
+    from shoal._support.urls import parse_url
     from shoal.control import event_script as scripts
     from shoal.launcher import rundir
-    from shoal.launcher.bucket.store import parse_url
     from shoal.launcher.config import LaunchConfig, parse_workers
     from shoal.launcher.module_main import find_module_file
     from shoal.recipes.config import WORKER_SCRIPT, is_recipe, parse_command

@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TextIO, cast
+from typing import Any, Protocol, TextIO, cast
 
 from shoal._support.console import LiveDisplay
 from shoal._support.fs import last_line
@@ -20,7 +20,6 @@ from shoal.control.failover import SUPERVISOR_LOST_SIGNAL, is_revoked
 from shoal.control.http import listen
 from shoal.errors import UsageError
 from shoal.launcher import grouping, rundir
-from shoal.launcher.bucket.lease import BucketObserver
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.display import event_line
 from shoal.launcher.file_watchers import ScriptChangeWatcher
@@ -39,6 +38,16 @@ POLL_SECONDS = 1.0
 # Without a shared directory a partition looks like a lost supervisor, so wait for this many leases.
 UNSHARED_LEASES = 6
 RETRY_SECONDS = 0.5
+
+
+class SupervisorObserver(Protocol):
+    """What an agent learns from the run's lease. See :class:`LeaseObserver`."""
+
+    seconds: float
+    is_supervisor_lost: bool
+    is_handed_over: bool
+
+    def poll(self) -> None: ...
 
 
 class MetricsForwarder:
@@ -102,7 +111,7 @@ class NodeAgent:
         stream: TextIO,
         *,
         notices: PreemptionNotices,
-        observer: BucketObserver | None = None,
+        observer: SupervisorObserver | None = None,
         previous: NodeAgent | None = None,
     ) -> None:
         self._address, self._group = address, config.machine_group

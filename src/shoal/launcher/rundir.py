@@ -13,9 +13,9 @@ from pathlib import Path
 
 from shoal._support.fs import atomic_write, write_json
 from shoal._support.journal import read
+from shoal._support.urls import parse_url
 from shoal.control.failover import LOCK_FILE
 from shoal.errors import UsageError
-from shoal.launcher.bucket.store import parse_url
 
 RUNS = Path("runs")
 CONTROL_FILE = "control.json"

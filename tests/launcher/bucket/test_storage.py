@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from shoal._support.urls import parse_url
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.launcher.bucket import mirror
@@ -17,7 +18,7 @@ from shoal.launcher.bucket.lease import (
     BucketObserver,
     check_holder,
 )
-from shoal.launcher.bucket.store import Bucket, BucketError, WriteConflict, parse_url
+from shoal.launcher.bucket.store import Bucket, BucketError, WriteConflict
 from shoal.launcher.lease import LeaseLost
 from tests.launcher.bucket.server import KEY_ID, SECRET
 

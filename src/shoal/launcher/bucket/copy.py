@@ -10,11 +10,12 @@ from functools import partial
 from pathlib import Path
 
 from shoal._support.fs import write_json
+from shoal._support.urls import parse_url
 from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.bucket import mirror
 from shoal.launcher.bucket.lease import read_lease
-from shoal.launcher.bucket.store import Bucket, BucketError, parse_url
+from shoal.launcher.bucket.store import Bucket, BucketError
 
 
 def name_directory(url: str) -> str:

@@ -9,12 +9,10 @@ import secrets
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta
-from pathlib import Path
 from typing import Any, BinaryIO
 
 from shoal.errors import UsageError
 
-SCHEMES = ("s3", "gs", "az")
 _SECRET_VARIABLE = re.compile(r"KEY|SECRET|TOKEN|PASSWORD|CREDENTIAL")
 
 
@@ -33,20 +31,6 @@ class StoredObject:
     size_bytes: int
     time: float
     version: dict[str, Any]
-
-
-def parse_url(path: Path | str) -> str | None:
-    """Return the bucket URL that a command's argument names, or None if it is a local path."""
-    # A Path has only one slash after the scheme.
-    match = re.fullmatch(r"([a-z][a-z0-9]+):/+(.*)", str(path))
-    if match is None:
-        return None
-    if match[1] not in SCHEMES or not re.fullmatch(r"[\w.-]+(/[^/]+)+/?", match[2]):
-        raise UsageError(
-            f"Expected a directory, or s3://, gs:// or az:// with a bucket and a path in it, got a "
-            f"{match[1]}:// URL. An example is s3://my-bucket/runs/first."
-        )
-    return f"{match[1]}://{match[2].rstrip('/')}"
 
 
 class Bucket:
