@@ -139,6 +139,14 @@ def test_a_growing_fleet_ramps_its_rate_and_normalizes_whole_batches(tmp_path, m
     assert sizes == [16] * 16 * 7 + [32] * 8 * 7
 
 
+def test_a_resumed_run_still_kills_its_first_worker():
+    table = read_experiments()["elastic"]
+    log = [{"kind": "worker_started"}] * 4 + [{"kind": "script", "action": "join", "names": []}]
+    workers, (kill, *others) = training.continue_script(table, log)
+    assert (workers, kill["name"], others) == (4, "w4", table["events"][2:])
+    assert training.continue_script(table, []) == (2, table["events"])
+
+
 @pytest.mark.parametrize(
     ("errors", "rate"),
     [

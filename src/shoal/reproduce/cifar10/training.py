@@ -13,7 +13,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -71,10 +71,9 @@ def train_elastic(experiment: Table, settings: Table, work: Path) -> dict[str, A
     """Run a recipe on real worker processes, with the experiment's script of events."""
     run = work / "run"
     is_resumed = _resume_or_clear(run)
-    # A launch plays its whole script, so a resumed one gets only the events that remain.
-    played = sum(row["kind"] == "script" for row in read(run / "events.jsonl")) if is_resumed else 0
-    past, remaining = experiment["events"][:played], experiment["events"][played:]
-    workers = experiment["workers"] + sum(e.get("join", 0) - e.get("kill", 0) for e in past)
+    workers, remaining = continue_script(
+        experiment, read(run / "events.jsonl") if is_resumed else []
+    )
     command = [sys.executable, "-m", "shoal", "run", f"--workers={workers}", f"--run-dir={run}"]
     command += [*_PATIENT_OPTIONS, *["--resume"] * is_resumed]
     if remaining:
@@ -96,6 +95,22 @@ def train_elastic(experiment: Table, settings: Table, work: Path) -> dict[str, A
         **{key: summary[key] for key in ("samples_used", "samples_repeated", "steps")},
         "restarts_of_survivors": summary["restarts_of_survivors"],
     }
+
+
+def continue_script(experiment: Table, log: Sequence[Table]) -> tuple[int, list[Table]]:
+    """Return the workers to start and the events that remain after those in a run's ``log``.
+
+    A launch plays its whole script, and numbers its workers after those of earlier launches. So
+    "w0" becomes the name of the new launch's first worker.
+    """
+    played = sum(r["kind"] == "script" and bool(r["action"] == "join" or r["names"]) for r in log)
+    first = sum(row["kind"] == "worker_started" for row in log)
+    past, remaining = experiment["events"][:played], experiment["events"][played:]
+    workers = experiment["workers"] + sum(e.get("join", 0) - e.get("kill", 0) for e in past)
+    return workers, [
+        event | {"name": f"w{first + int(event['name'][1:])}"} if "name" in event else event
+        for event in remaining
+    ]
 
 
 def _resume_or_clear(run: Path) -> bool:
