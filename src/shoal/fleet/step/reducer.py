@@ -366,7 +366,8 @@ class GradientReducer:
         if not self._collecting:
             raise UsageError(
                 "loss.backward() was called directly, so its gradient would not be synchronized. "
-                "Call fleet.backward(loss) instead."
+                "Call fleet.backward(loss) instead. For a gradient that is not the update's, use "
+                'torch.autograd.grad; see "SAM" and "GANs" in the porting guide.'
             )
         if in_last_bucket:
             # This bucket waits for the end of backward anyway, and one batched copy is faster.
