@@ -44,12 +44,12 @@ def call_every_collective():
     return results
 
 
-def main(mode, output, probes="all"):
+def main(mode, output):
     is_ported = mode == "shoal"
     if is_ported:
         shoal.init_process_group()
     dist.init_process_group("gloo", world_size=int(os.environ["WORLD_SIZE"]))
-    probe = call_every_collective if probes == "all" else list
+    probe = call_every_collective
     name = [os.getpid()]
     dist.broadcast_object_list(name)
     results = {"setup": probe(), "size": dist.get_world_size(), "name": name[0]}

@@ -5,7 +5,9 @@ import socket
 
 import pytest
 import torch
+import torch.distributed as dist
 
+import shoal
 from shoal.testing import forked
 from shoal.testing.processes import WorkerProcesses
 from tests.fleet.default_group import ddp_script
@@ -22,12 +24,16 @@ def run_rank(rank, *arguments):
     ddp_script.main(*arguments)
 
 
-def run_ranks(directory, mode):
+def run_ranks(directory, function, *arguments):
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
     with WorkerProcesses(directory, {**address, "WORLD_SIZE": "2"}) as herd:
-        for child in [herd.start(run_rank, rank, mode, directory / mode) for rank in range(2)]:
-            child.result(200)
+        children = [herd.start(function, rank, *arguments) for rank in range(2)]
+        return [child.result(200) for child in children]
+
+
+def run_script(directory, mode):
+    run_ranks(directory, run_rank, mode, directory / mode)
     return load(directory, mode)
 
 
@@ -41,7 +47,7 @@ def launch(directory, *arguments):
 
 @pytest.fixture(scope="module")
 def ddp(tmp_path_factory):
-    return run_ranks(tmp_path_factory.mktemp("ddp"), "ddp")
+    return run_script(tmp_path_factory.mktemp("ddp"), "ddp")
 
 
 def assert_equals_ddp(results, ddp):
@@ -57,4 +63,87 @@ def test_shoal_run_equals_ddp(tmp_path, ddp):
 
 
 def test_torchrun_equals_ddp(tmp_path, ddp):
-    assert_equals_ddp(run_ranks(tmp_path, "shoal"), ddp)
+    assert_equals_ddp(run_script(tmp_path, "shoal"), ddp)
+
+
+def train_wrapped(rank, is_wrapped):
+    os.environ["RANK"] = str(rank)
+    dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    model, data = torch.nn.Linear(2, 1), torch.randn(6, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    if is_wrapped:  # The second step has an idle worker, for which DDP would wait forever.
+        model = torch.nn.parallel.DistributedDataParallel(model)
+    with shoal.init(model, optimizer) as fleet:
+        for x in fleet.steps(data, local_batch=2, max_steps=3):
+            fleet.backward(model(x).square().mean())
+            fleet.step()
+    return [parameter.tolist() for parameter in model.parameters()]
+
+
+def test_a_model_that_real_ddp_has_wrapped_trains_as_the_plain_one(tmp_path):
+    assert run_ranks(tmp_path, train_wrapped, True) == run_ranks(tmp_path, train_wrapped, False)
+
+
+REPLACED = """
+import os, sys, torch, shoal, torch.distributed as dist
+shoal.init_process_group()
+first = [os.environ["SHOAL_WORKER"]]
+dist.broadcast_object_list(first)
+start = [first[0], dist.get_rank(), dist.get_world_size()]
+torch.manual_seed(0)
+model, data = torch.nn.Linear(4, 1), torch.randn(64, 4)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
+for x in fleet.steps(data, local_batch=4, max_steps=8, shuffle=False):
+    total = x.abs().sum()
+    dist.all_reduce(total)
+    if os.environ["SHOAL_WORKER"] == "w0" and fleet.step_count == 3:
+        os.kill(os.getpid(), 9)
+    gathered = [torch.empty_like(x) for _ in range(start[2])]
+    dist.all_gather(gathered, x)
+    fleet.backward((model(x).square().mean() + model(torch.cat(gathered)).mean()) / total)
+    fleet.step()
+torch.save([start, dist.get_rank(), model.state_dict()], sys.argv[1] + os.environ["SHOAL_WORKER"])
+"""
+
+
+def test_the_primary_is_killed_between_two_collectives_and_replaced(tmp_path):
+    (tmp_path / "train.py").write_text(REPLACED)
+    code, log = launch(tmp_path, "--workers", "2:2", tmp_path / "train.py", tmp_path / "by-")
+    assert code == 0, log
+    torch.manual_seed(0)
+    model, data = torch.nn.Linear(4, 1), torch.randn(64, 4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for x in data.split(8):
+        ((model(x).square().mean() + model(x).mean()) / x.abs().sum()).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    survivor, replacement = (torch.load(tmp_path / f"by-{name}") for name in ("w1", "w2"))
+    assert (survivor[:2], replacement[:2]) == ([["w0", 1, 2], 0], [["w0", 0, 2], 1])
+    for result in (survivor, replacement):
+        torch.testing.assert_close(result[2], model.state_dict())
+    assert "The rank is now 0, but the script read 1" in (tmp_path / "run/logs/w1.log").read_text()
+
+
+LONE_BARRIER = """
+import sys, torch, shoal, torch.distributed as dist
+shoal.init_process_group()
+def call(place):
+    if place == sys.argv[1] and dist.get_rank() == 0:
+        dist.barrier()
+call("setup")
+model = torch.nn.Linear(4, 1)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
+for x in fleet.steps(torch.ones(64, 4), local_batch=4, max_steps=8):
+    call("step")
+    fleet.backward(model(x).mean())
+    fleet.step()
+    call("between")
+"""
+
+
+@pytest.mark.parametrize("place", ["setup", "step", "between"])
+def test_a_barrier_on_one_rank_ends_the_run_with_its_line(tmp_path, place):
+    (tmp_path / "train.py").write_text(LONE_BARRIER)
+    code, log = launch(tmp_path, "--workers", 2, tmp_path / "train.py", place)
+    assert code == 2 and "train.py:6: barrier() failed" in log, log

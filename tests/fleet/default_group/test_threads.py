@@ -244,7 +244,7 @@ def test_a_size_that_was_read_at_start_up_is_reported(caplog):
 
     with caplog.at_level(logging.WARNING), pytest.raises(shoal.UsageError, match="room for 1 work"):
         run_workers(2, worker)
-    assert "read the world size 1 before training, at " + __file__ in caplog.text
+    assert "size is now 2, but the script read 1 before training, at " + __file__ in caplog.text
 
 
 def test_ddp_becomes_a_plain_wrapper_until_the_group_is_destroyed():

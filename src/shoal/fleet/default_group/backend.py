@@ -181,7 +181,9 @@ class ElasticDefaultGroup(dist.ProcessGroup):
     def broadcast_object(self, name: str, value: object, source: int) -> Any:
         """Return the ``value`` of rank ``source``, or this worker's own if that cannot be had."""
         data = self._broadcast(f"{name}(src={source})", source, lambda: pickle.dumps(value))
-        return pickle.loads(data) if data and self._rank != source else value
+        # A replacement of the source gets the value that its predecessor sent.
+        is_own = not data or (self._rank == source and data == pickle.dumps(value))
+        return value if is_own else pickle.loads(data)
 
     @property
     def _rank(self) -> int:
@@ -191,7 +193,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
         try:
             return self._peers().gather(call, payload)
         except UsageError as error:
-            error.args = (f"{find_caller()}: {error}",)
+            error.args = (f"{find_caller()}: {call} failed. {error}",)
             raise
 
     def _gather(self, name: str, tensor: Tensor) -> list[Tensor]:

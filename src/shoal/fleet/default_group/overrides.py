@@ -41,6 +41,13 @@ class PassThroughDataParallel(DistributedDataParallel):
     __setstate__ = nn.Module.__setstate__
 
 
+def disable_ddp(model: nn.Module) -> None:
+    """Stop a model that was wrapped under torchrun from averaging its gradients a second time."""
+    for module in model.modules():
+        if type(module) is DistributedDataParallel:
+            module.__class__ = PassThroughDataParallel
+
+
 def _wrap_module(wrapper: Any, module: nn.Module, *_args: Any, **_kwargs: Any) -> None:
     if type(wrapper) is not DistributedDataParallel:
         raise UsageError(

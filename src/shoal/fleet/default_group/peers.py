@@ -16,6 +16,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import UsageError
 from shoal.fleet.evaluation import run_rounds
 from shoal.fleet.loop import TrainingLoop
@@ -137,14 +138,26 @@ class FleetPeers:
             )
         self.session.replica.settings["shoal.init_process_group()"] = True
 
+    def warn_about_scope(self) -> None:
+        """Warn if ``torch.distributed`` will not cover all workers of the run."""
+        if isinstance(self.session.world, VirtualWorld):
+            _log.warning(
+                "Virtual workers compute in turn, so torch.distributed sees only one worker."
+            )
+        elif "SHOAL_GROUP" in os.environ:
+            _log.warning(
+                "With --groups, torch.distributed covers this worker's group, and every group has a rank "
+                "0. Write files under `if fleet.is_primary:`."
+            )
+
     def position(self) -> tuple[int, int]:
         membership, step = self.session.membership, self._loop.step
         assert membership is not None
-        if self.session.is_alone:
-            return 0, 1
         rank = membership.ranks[0]
         if self.session.has_left and not self._strategy.is_writer:
-            return max(1, rank), membership.workers  # A survivor has become rank 0.
+            return max(1, rank), max(2, membership.workers)  # Another worker is rank 0.
+        if self.session.is_alone:
+            return 0, 1
         if step is None or self._steps_alone:
             return rank, membership.workers
         # Lower ranks have more micro-batches, so the ranks that have this one start at 0.
@@ -160,7 +173,7 @@ class FleetPeers:
     def gather(self, call: str, payload: bytes) -> list[bytes]:
         session, size = self.session, self.position()[1]
         if session.is_alone:
-            return [payload]
+            return [payload] * size
         if self._strategy.evaluates_locally(None):
             self._check_local_call(call)
             return [payload] * size
@@ -207,7 +220,11 @@ class FleetPeers:
             return [payload] * expected
         message = GatherMessage(MessageKind.VALUE, payload=_label(call, payload))
         labelled = run_rounds(self._strategy, call, lambda _: message)
-        parts = _remove_labels(labelled, self._strategy.membership.names) if labelled else [payload]
+        try:
+            parts = _remove_labels(labelled or [message.payload], self._strategy.membership.names)
+        except UsageError as error:
+            self._strategy.fail(call, error)
+            raise
         if len(parts) < expected:
             warn_about_missing(call, len(parts), expected)
         # Keep sum / get_world_size() a mean.

@@ -17,7 +17,7 @@ from torch._C._distributed_c10d import HashStore
 from shoal.control.setup_client import SetupClient
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import BACKEND, ElasticDefaultGroup
-from shoal.fleet.default_group.overrides import override_torch
+from shoal.fleet.default_group.overrides import disable_ddp, override_torch
 from shoal.fleet.default_group.peers import FleetPeers, Peers, SetupPeers, find_caller
 from shoal.fleet.loop import TrainingLoop
 
@@ -30,14 +30,15 @@ class _Registration:
     Attributes:
         fleets: The open fleet of each thread. Only tests have more than one.
         outside: The peers while no fleet has joined.
-        early_reads: The places where the script read its size before that.
+        early_reads: The rank or world size that the script read before that, by name and place.
     """
 
     def __init__(self) -> None:
         self.group: ElasticDefaultGroup | None = None
         self.fleets: dict[int, FleetPeers] = {}
         self.outside = SetupPeers()
-        self.early_reads: dict[str, int] = {}
+        self.early_reads: dict[tuple[str, str], int] = {}
+        self._reported: set[tuple[str, str]] = set()
         self.undo: list[Callable[[], object]] = []
 
     def peers(self) -> Peers:
@@ -46,22 +47,27 @@ class _Registration:
         return self.outside if fleet is None or fleet.session.membership is None else fleet
 
     def record_read(self, what: str) -> None:
-        if what == "world size" and self.peers() is self.outside:
-            self.early_reads[find_caller()] = self.outside.position()[1]
+        if self.peers() is self.outside:
+            self.early_reads[what, find_caller()] = self.outside.position()[what != "rank"]
 
     def warn_about_early_reads(self, fleet: FleetPeers) -> None:
-        assert fleet.session.membership is not None
-        workers = fleet.session.membership.workers
-        if stale := {place: size for place, size in self.early_reads.items() if size != workers}:
-            self.early_reads = {}
-            _log.warning(
-                "The run now has %d worker(s), but the script read the world size %d before training, "
-                "at %s. Values computed from it keep the old size. To follow the workers, call "
-                "torch.distributed.get_world_size() where the value is used.",
-                workers,
-                max(stale.values()),
-                ", ".join(stale),
-            )
+        membership = fleet.session.membership
+        assert membership is not None
+        if fleet.session.has_left:
+            return
+        now = {"rank": membership.ranks[0], "world size": membership.workers}
+        for (what, place), value in self.early_reads.items():
+            if value != now[what] and (what, place) not in self._reported:
+                self._reported.add((what, place))
+                _log.warning(
+                    "The %s is now %d, but the script read %d before training, at %s. What it computed "
+                    "from that keeps the old value. If it must follow the workers, read it again at "
+                    "each use.",
+                    what,
+                    now[what],
+                    value,
+                    place,
+                )
 
     def remove(self) -> None:
         while self.undo:
@@ -69,6 +75,7 @@ class _Registration:
         self.group = None
         self.outside = SetupPeers()
         self.early_reads = {}
+        self._reported = set()
 
 
 _registration = _Registration()
@@ -141,6 +148,7 @@ def install() -> None:
     group.on_shutdown = state.remove
     for fleet in state.fleets.values():
         fleet.enable()
+        fleet.warn_about_scope()
 
 
 def _create_transport() -> dist.ProcessGroup:
@@ -157,12 +165,19 @@ def _gather_with_torch(gather: Any, group: dist.ProcessGroup, payload: bytes) ->
     return parts
 
 
+def list_early_reads() -> list[tuple[str, str]]:
+    """Return what the script read before training, ``"rank"`` or ``"world size"``, and where."""
+    return list(_registration.early_reads)
+
+
 def attach(loop: TrainingLoop) -> FleetPeers:
     """Serve the group's calls from a new fleet, now or once the group is installed."""
+    disable_ddp(loop.session.executor.model)
     fleet = _registration.fleets[threading.get_ident()] = FleetPeers(loop)
     loop.session.on_membership_change.append(partial(_registration.warn_about_early_reads, fleet))
     if _registration.group is not None:
         fleet.enable()
+        fleet.warn_about_scope()
     return fleet
 
 
@@ -175,6 +190,8 @@ def detach(loop: TrainingLoop) -> None:
         del state.fleets[thread]
         membership = session.membership
         if state.group is None or membership is None or "SHOAL_CONTROL" not in os.environ:
+            continue
+        if session.has_left and session.is_alone:  # The run is past this fleet.
             continue
         is_member = not (session.has_left or session.is_alone)
         gather = SetupClient(membership.token, membership.names).gather if is_member else None
