@@ -143,7 +143,8 @@ def test_break_alone(where: str) -> None:
                     break
             assert fleet.evaluate(classes(), accuracy)["accuracy"] > 0
         assert fleet.step_count == 3 and fleet.is_primary
-        assert list(fleet.epochs(2)) == [] and list(fleet.batches(classes(), local_batch=8)) == []
+        assert list(fleet.batches(classes(), local_batch=8)) == []
+        assert next(fleet.epochs(2)) == 0, "a new loop over the epochs continues the run"
     assert same_bits(model, train(model=classifier(norm=True), until=3).model)
 
 

@@ -39,6 +39,16 @@ from shoal.fleet.weights import write_weights
 from shoal.sync.scoring import check_probe
 
 Collate = Callable[[list[Any]], Any]
+_OPEN_FLEETS: set[Fleet] = set()
+
+
+def close_fleets_of(model: nn.Module) -> None:
+    """Close the fleets that train parameters of ``model``, whose hooks would reject a new fleet's steps."""
+    parameters = set(model.parameters())
+    for fleet in list(_OPEN_FLEETS):
+        reducer = fleet._session.executor.reducer
+        if any(reducer.parameters[i] in parameters for i in reducer.layout):
+            fleet.close()
 
 
 class Fleet:
@@ -63,6 +73,7 @@ class Fleet:
         # The micro-batch that `batches` has yielded, until `step` is called for it.
         self._batch_index: int | None = None
         self._closed = False
+        _OPEN_FLEETS.add(self)
         self._overrides = RunOverrides.from_environment()
         self._earlier_error = getattr(sys, "last_value", None)
         self._session.on_exit = self._close_at_exit
@@ -154,6 +165,7 @@ class Fleet:
         """
         if not isinstance(start, Integral) or start < 0:
             raise UsageError(f"start must be an integer of at least 0, got {start!r}.")
+        self._prepare_loop()
         if total is not None and total < 1:
             raise UsageError(f"fleet.epochs() needs at least 1 epoch, got {total}.")
         if self._overrides.max_steps is not None:
@@ -165,6 +177,20 @@ class Fleet:
         if self._progress.samples is None:
             self._progress.completed_epochs = int(start)
         return self._loop.epochs(total or math.inf)
+
+    def _prepare_loop(self) -> None:
+        """Let a worker without peers run a loop again after Ctrl-C, an error or ``break``."""
+        if self._closed:
+            raise UsageError(
+                "This fleet is closed, by close(), by the end of its `with` block, or by a later "
+                "shoal.init on its model. Train with the fleet that a new shoal.init returns."
+            )
+        self._earlier_error = getattr(sys, "last_value", None)
+        if self._loop.restart():
+            self._batch_index = None
+            if self._reader is not None:  # Ctrl-C also ends loader processes and generators
+                self._reader.close()
+                self._reader = None
 
     def batches(
         self,
@@ -203,6 +229,7 @@ class Fleet:
             raise UsageError(
                 "fleet.batches() was called twice in one epoch. Finish the first loop."
             )
+        restarts = self._loop.restarts
         try:
             while (step := self.begin_step(source)) is not None:
                 for index, batch in enumerate(step.micro_batches):
@@ -218,8 +245,9 @@ class Fleet:
                             f"{advice} before `continue`."
                         )
         except GeneratorExit:
-            self._batch_index = None
-            self._loop.break_epoch()
+            if restarts == self._loop.restarts:
+                self._batch_index = None
+                self._loop.break_epoch()
             raise
 
     def steps(
@@ -237,6 +265,7 @@ class Fleet:
             max_samples: the run ends with the step that reaches this many samples.
             options: as for :meth:`source`.
         """
+        self._prepare_loop()
         if self._overrides.max_steps is not None:
             max_samples, max_steps = None, self._overrides.max_steps
         if max_steps is None and max_samples is None:
@@ -248,7 +277,7 @@ class Fleet:
         return self._steps(self.source(dataset, **options))
 
     def _steps(self, source: BatchSource) -> Iterator[Any]:
-        with closing(self._loop.epochs(math.inf)) as epochs:
+        with closing(self._loop.epochs(math.inf, has_body=False)) as epochs:
             for _ in epochs:
                 yield from self._batches(source)
 
@@ -365,6 +394,9 @@ class Fleet:
                 means ``replayable=False``.
         """
         reject_unknown("fleet.batches", unknown)
+        is_new_cell = getattr(sys, "last_value", None) is not self._earlier_error
+        if is_new_cell and (self._session.has_left or self._session.epochs.current is None):
+            self._prepare_loop()  # a notebook reruns a loop that does not use epochs()
         settings = parse_loader(
             dataset,
             collate=collate,
@@ -644,6 +676,7 @@ class Fleet:
         if self._closed:
             return
         self._closed = True
+        _OPEN_FLEETS.discard(self)
         atexit.unregister(self._close_at_exit)
         warn_about_local_metrics(False)
         session, error = self._session, sys.exception()

@@ -35,7 +35,7 @@ from shoal.fleet.arguments import (
 from shoal.fleet.batch_policy import Advised, BatchPolicy, Constant
 from shoal.fleet.batch_policy import batch_policy as _policy
 from shoal.fleet.checkpoint import Checkpointer
-from shoal.fleet.fleet import Fleet
+from shoal.fleet.fleet import Fleet, close_fleets_of
 from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.recorder import RunRecorder
@@ -80,9 +80,11 @@ def init(
 ) -> Fleet:
     """Make this process a worker: alone, under ``shoal run``, or under torchrun.
 
+    A fleet that is still open on the same model is closed first, as when a notebook cell runs again.
+
     Args:
-        model: moved to ``device``. BatchNorm statistics are averaged over workers. Other persistent
-            buffers follow rank 0.
+        model: moved to ``device``. BatchNorm statistics are averaged over workers. Other buffers
+            follow rank 0.
         optimizer: a torch optimizer over the model's parameters, or a list of them that step together.
             Its lr is tuned for the scaling rule's reference batch. The script or a scheduler may change it.
         scaling: how the learning rate follows the global batch; ``Unscaled()`` by default.
@@ -112,7 +114,7 @@ def init(
         batch_norm: ``"worker"``, ``"ghost:N"`` or ``"sync"``.
         deterministic: sum gradients exactly, so that a constant global batch gives the same bits for any
             number of workers. Sends four times the bytes.
-        seed: determines the data order and the random draws in the training loop.
+        seed: determines the data order and the random draws in forward and backward passes.
         run_dir: receives metrics, events and checkpoints. By default that of ``shoal run``, or none.
         resume: continue from the newest checkpoint in ``run_dir``. ``shoal run`` uses ``--resume``.
         keep_lr: on a resume, keep the run's base learning rate. False takes the optimizer's instead.
@@ -174,6 +176,7 @@ def init(
     if deterministic and device.type == "cuda":
         # torch reads this once, at the first matrix product on a GPU.
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    close_fleets_of(model)
     world = world if world is not None else _world(device, model)
     link = group_link(world)
     if isinstance(policy, Advised) and (link is not None or not isinstance(sync, AllReduce)):

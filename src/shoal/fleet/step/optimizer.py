@@ -15,9 +15,11 @@ from shoal.errors import UsageError
 from shoal.fleet.step.combined import list_wrapped, split
 from shoal.fleet.step.device import match_strides
 from shoal.fleet.step.packing import StatePacker, is_plain
-from shoal.fleet.step.rates import LearningRates
+from shoal.fleet.step.rates import LearningRates, write_rate
 
 _NAMES = "parameter_names"
+_SCALED_RATES = "_shoal_scaled_rates"
+"""Notes on an optimizer which rates still include a closed fleet's schedule, for the next fleet."""
 _OWN_LAYOUT = "own_layout"
 """Holds a state dict that does not have torch's layout."""
 
@@ -38,9 +40,13 @@ class ManagedOptimizer:
         self.names: dict[Tensor, str] = {}
         self.initial_groups = len(optimizer.param_groups)
         self._checked_groups = self.initial_groups
+        self._parts = split(optimizer)
+        for part in self._parts:
+            for group, shown, base in vars(part).pop(_SCALED_RATES, ()):
+                if float(group["lr"]) == shown:
+                    write_rate(group, base)
         self.rates = LearningRates(optimizer)
         self._stepping = self._needs_strides = False
-        self._parts = split(optimizer)
         self._add_param_group = [part.add_param_group for part in self._parts]
         self._layers = list_wrapped(self._parts)
         self._packer = StatePacker(self._layers, parameters)
@@ -209,6 +215,8 @@ class ManagedOptimizer:
             hook.remove()
         for part in self._parts:
             vars(part).pop("add_param_group", None)
+        if scaled := self.rates.list_scaled():
+            vars(self._parts[0])[_SCALED_RATES] = scaled
 
     def _restore_strides(self) -> None:
         """Undo the contiguous layout of a loaded state, once the model's memory format is final."""

@@ -118,9 +118,14 @@ class LearningRates:
         if self.is_user_owned:
             self._show(rates)
 
+    def list_scaled(self) -> list[tuple[dict[str, Any], float, float]]:
+        """Return each group that shows a scaled rate, with that rate and its initial one."""
+        rows = zip(self._optimizer.param_groups, self._shown, self._base, strict=False)
+        return [row for row in rows if not self.is_user_owned and row[1] not in (None, row[2])]
+
     def _show(self, rates: Sequence[float]) -> None:
         for i, group in enumerate(self._optimizer.param_groups):
-            _write(group, rates[i])
+            write_rate(group, rates[i])
             self._shown[i] = _read(group)
 
     def _detect_writes(self) -> None:
@@ -139,7 +144,7 @@ class LearningRates:
             if shown == base:
                 continue
             if not _is_written(group, shown) and "initial_lr" not in group:
-                _write(group, base)
+                write_rate(group, base)
             elif _read(group) != base:
                 logger.warning(
                     "The script set the lr of parameter group %d to %s while it showed the scaled rate "
@@ -311,7 +316,7 @@ def _is_written(group: Mapping[str, Any], shown: float | None) -> bool:
     return lr is not shown and not (isinstance(lr, Tensor) and float(lr) == shown)
 
 
-def _write(group: dict[str, Any], rate: float) -> None:
+def write_rate(group: dict[str, Any], rate: float) -> None:
     if isinstance(lr := group.get("lr"), Tensor):
         lr.fill_(rate)
     elif lr is not None:
