@@ -1,6 +1,7 @@
 """Raw access to tensors."""
 
-from typing import TypeGuard
+from collections.abc import Mapping
+from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor
@@ -22,3 +23,18 @@ def byte_view(tensor: Tensor) -> Tensor:
     flat = tensor.detach().resolve_conj().contiguous().view(-1)
     # A single element counts as contiguous with any stride, but a byte view needs stride 1.
     return flat.as_strided(flat.shape, (1,)).view(torch.uint8)
+
+
+def states_equal(first: Any, second: Any) -> bool:
+    """Whether two states hold the same values, in any containers and on any devices."""
+    if isinstance(first, Tensor) and isinstance(second, Tensor):
+        return first.dtype == second.dtype and torch.equal(first, second.to(first.device))
+    if isinstance(first, Mapping) and isinstance(second, Mapping):
+        return first.keys() == second.keys() and all(
+            states_equal(first[k], second[k]) for k in first
+        )
+    if isinstance(first, list | tuple) and isinstance(second, list | tuple):
+        return len(first) == len(second) and all(map(states_equal, first, second))
+    return (
+        not isinstance(first, Tensor) and not isinstance(second, Tensor) and bool(first == second)
+    )

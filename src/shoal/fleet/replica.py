@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from shoal._support.tensors import states_equal
 from shoal.distributed.base import Position, Tree
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import is_finite
@@ -25,8 +26,11 @@ from shoal.fleet.step.loss_scale import LossScale
 from shoal.fleet.step.schedulers import SchedulerState, is_scheduler, unwrap_scheduler
 from shoal.fleet.weights import (
     WeightOverlay,
+    find_copied_parameter,
+    list_masked,
     list_nonpersistent,
     list_pruned,
+    load_masked,
     load_model_state,
     load_nonpersistent,
     match_pruning,
@@ -223,6 +227,7 @@ class Replica:
             "reshaped_buffers": self.executor.buffers.reshaped(),
             # Checkpoints leave these out, as state_dict does.
             "nonpersistent": {} if share_frozen else list_nonpersistent(self._model),
+            "masked": list_masked(self._model),
             "begun_epoch": self.begun_epoch,
             "initially_pruned": self._initially_pruned,
             "initially_nonfinite": self._initially_nonfinite,
@@ -270,6 +275,11 @@ class Replica:
         """Return the state of the objects that the script has registered, without a copy."""
         return {name: obj.state_dict() for name, obj in self._user_objects().items()}
 
+    def shared_user_state(self) -> dict[str, Any]:
+        """Return :meth:`user_state` without the objects that declare ``differs_by_worker = True``."""
+        objects = self._user_objects().items()
+        return {n: o.state_dict() for n, o in objects if not getattr(o, "differs_by_worker", False)}
+
     def check_storable(self) -> None:
         """Find out now, without a copy, whether :meth:`snapshot` will fail later.
 
@@ -293,6 +303,7 @@ class Replica:
         model = self._model.state_dict()
         state = {
             "model": model,
+            "masked": list_masked(self._model),
             "nonpersistent": list_nonpersistent(self._model),
             "optimizer": self.executor.managed_optimizer.state_dict(),
             "extra": self.user_state(),
@@ -305,6 +316,7 @@ class Replica:
         match_pruning(self._model, state["model"])
         self._reshape_buffers(state)
         load_model_state(self._model, self._model.state_dict() | state["model"])
+        load_masked(self._model, state["masked"])
         load_nonpersistent(self._model, state["nonpersistent"])
         managed = self.executor.managed_optimizer
         current = managed.state_dict()
@@ -316,8 +328,9 @@ class Replica:
         self.load_user_state(state["extra"])
 
     def load_user_state(self, state: Mapping[str, Any]) -> None:
+        """Load the objects whose state differs. Loading twice changes some, as in Megatron."""
         for name, obj in self._user_objects().items():
-            if name in state:
+            if name in state and not states_equal(obj.state_dict(), state[name]):
                 obj.load_state_dict(state[name])
 
     @property
@@ -381,6 +394,7 @@ class Replica:
         if versions != self._model_versions():
             match_pruning(self._model, state["model"])
             load_model_state(self._model, state["model"], state.get("model_metadata"))
+            load_masked(self._model, state.get("masked", {}))
             logger.warning(
                 "Ignored the weights that the script set before training, because the run continues "
                 "from step %d. To change the weights of a run in progress, do so inside the loop.",
@@ -406,7 +420,10 @@ class Replica:
         if from_peer:
             _check_same_settings(self.settings, state["settings"])
         missing_groups = self._find_missing_groups(state)
+        if from_peer and progress.commits < 0 and not state["progress"]["step"]:
+            self._warn_about_copies(state["model"])
         load_model_state(self._model, state["model"], state.get("model_metadata"))
+        load_masked(self._model, state.get("masked", {}))
         if from_peer:
             load_nonpersistent(self._model, state["nonpersistent"])
         known_groups = len(executor.base_lrs)
@@ -455,6 +472,17 @@ class Replica:
         executor.rates.load_state_dict(state.get("rates"), state["base_lrs"])
         if executor.loss_scale is not None and state.get("loss_scale"):
             executor.loss_scale = LossScale(**state["loss_scale"])
+
+    def _warn_about_copies(self, initial: Mapping[str, Any]) -> None:
+        """DDP replaces the weights when it wraps the model, so a later copy has rank 0's there."""
+        registered = tree_leaves(self.user_state())
+        if name := find_copied_parameter(self._model, initial, ignored=registered):
+            logger.warning(
+                "This worker initialized %s differently from rank 0, and the script holds a copy of it, "
+                "as in a target network or an EMA. The copy keeps this worker's values. Pass it to "
+                "fleet.register() before the loop, or build the model from one seed on all workers.",
+                name,
+            )
 
     def _check_run(self, state: Mapping[str, Any]) -> None:
         progress, rule = TrainingProgress(), self.executor.rule

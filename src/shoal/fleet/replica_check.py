@@ -19,7 +19,7 @@ import logging
 import math
 import zlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
@@ -38,11 +38,13 @@ logger = logging.getLogger(__name__)
 
 CHECK_EVERY_STEPS = 256
 _MIN_EPOCH_STEPS = 32
+_SMALL_BYTES = 2**14
 _FINAL = 1  # tells the final barrier from that of a worker that leaves
 # Different processors round an optimizer step differently. That drift is not reported.
 _ROUNDING_TOLERANCE = 1e-5
 
 Kind = Literal["parameter", "frozen parameter", "buffer", "optimizer state", "registered state"]
+Entries = dict[tuple[Kind, str], Any]
 
 
 class EntrySummary(NamedTuple):
@@ -93,7 +95,7 @@ class ReplicaCheck:
 
     def checksum(self) -> int:
         """Return one checksum of the whole replica."""
-        return _combine(self._entries().values())
+        return _combine(self._entries())
 
     def end_batches(self) -> None:
         """Remember the trained parameters before the code that follows an epoch's batches.
@@ -103,9 +105,11 @@ class ReplicaCheck:
         session, progress = self._session, self._session.progress
         is_last = progress.stopped or session.wants_stop or progress.epoch == session.max_epochs
         if is_last or progress.step >= self._trained_step + _MIN_EPOCH_STEPS:
-            parameters = session.executor.reducer.parameters
+            named = self._model.named_parameters()
             self._trained_step = progress.step
-            self._trained_checksum = _combine(p for p in parameters if p.requires_grad)
+            self._trained_checksum = _combine(
+                {("parameter", name): p for name, p in named if p.requires_grad}
+            )
 
     def final_message(self, *, with_summary: bool) -> GatherMessage:
         """Return this worker's argument to :meth:`compare_final`.
@@ -136,7 +140,7 @@ class ReplicaCheck:
     def summarize(self) -> bytes:
         """Return this worker's argument to :meth:`compare`."""
         entries = self._entries()
-        rows = zip(entries.items(), _checksums(entries.values()), strict=True)
+        rows = zip(entries.items(), _checksums(entries), strict=True)
         return json.dumps([[*key, *_summarize(value, crc)] for (key, value), crc in rows]).encode()
 
     @torch.no_grad()
@@ -220,10 +224,10 @@ class ReplicaCheck:
             )
         self._reported.add(subject)
 
-    def _entries(self) -> dict[tuple[Kind, str], Any]:
+    def _entries(self) -> Entries:
         """Return the replica's tensors and plain values, by kind and name."""
         session = self._session
-        entries: dict[tuple[Kind, str], Any] = {}
+        entries: Entries = {}
         for name, parameter in self._model.named_parameters():
             entries["parameter" if parameter.requires_grad else "frozen parameter", name] = (
                 parameter
@@ -233,7 +237,7 @@ class ReplicaCheck:
         with suppress(UsageError):  # reported at the first step
             for name, value in _walk(session.executor.managed_optimizer.state_by_name()):
                 entries["optimizer state", name] = value
-        for name, value in _walk(session.replica.user_state()):
+        for name, value in _walk(session.replica.shared_user_state()):
             entries["registered state", name] = value
         return entries
 
@@ -251,29 +255,31 @@ def _walk(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
         yield path, value
 
 
-def _combine(values: Iterable[Any]) -> int:
-    return zlib.crc32(repr(sorted(_checksums(values))).encode())
+def _combine(entries: Entries) -> int:
+    return zlib.crc32(repr(sorted(_checksums(entries))).encode())
 
 
-def _checksums(values: Iterable[Any]) -> list[int]:
-    """Sum each tensor's bits on its device. Integer sums do not depend on their order."""
-    checksums: list[int] = []
+def _checksums(entries: Entries) -> list[int]:
+    """Sum a large tensor's bits on its device, and take the CRC-32 of anything else.
+
+    A sum is several times as fast, but the same for all masks with equally many ones.
+    """
+    checksums = [0] * len(entries)
     sums: dict[torch.device, dict[int, Tensor]] = defaultdict(dict)
-    for i, value in enumerate(values):
-        checksums.append(0 if isinstance(value, Tensor) else zlib.crc32(repr(value).encode()))
-        if isinstance(value, Tensor) and value.numel():
-            data = byte_view(value)
-            is_aligned = len(data) % 4 == data.storage_offset() % 4 == 0
-            words = data.view(torch.int32) if is_aligned else _pad(data).view(torch.int32)
-            sums[value.device][i] = words.sum(dtype=torch.int32)
+    for i, ((kind, _), value) in enumerate(entries.items()):
+        if not isinstance(value, Tensor):
+            checksums[i] = zlib.crc32(repr(value).encode())
+            continue
+        data = byte_view(value)
+        is_aligned = len(data) % 4 == data.storage_offset() % 4 == 0
+        if kind != "buffer" and len(data) > _SMALL_BYTES and is_aligned:
+            sums[value.device][i] = data.view(torch.int32).sum(dtype=torch.int32)
+        else:
+            checksums[i] = zlib.crc32(data.cpu().numpy().data)
     for by_index in sums.values():  # one transfer for each device
         for i, total in zip(by_index, torch.stack(list(by_index.values())).tolist(), strict=True):
             checksums[i] = total
     return checksums
-
-
-def _pad(data: Tensor) -> Tensor:
-    return torch.cat([data, data.new_zeros(-len(data) % 4)])
 
 
 def _summarize(value: Any, checksum: int) -> EntrySummary:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 from collections import OrderedDict
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -52,8 +53,6 @@ def load_model_state(
     own = getattr(model.state_dict(), "_metadata", {})
     restored._metadata = {name: {**own[name], **(metadata or {}).get(name, {})} for name in own}
     model.load_state_dict(restored)
-    for _, module, method in _find_pruned(model):
-        method(module, ())  # recomputes the masked tensor, as a forward pass would
 
 
 def name_parameters(model: nn.Module) -> dict[Tensor, str]:
@@ -65,6 +64,19 @@ def name_parameters(model: nn.Module) -> dict[Tensor, str]:
 def list_pruned(model: nn.Module) -> list[str]:
     """Name the parameters that ``torch.nn.utils.prune`` masks."""
     return [key for key, _, _ in _find_pruned(unwrap_compiled(model))]
+
+
+def list_masked(model: nn.Module) -> dict[str, Tensor]:
+    """Return the pruned tensors of the last forward pass, which the next pruning ranks."""
+    return {key: getattr(module, hook._tensor_name) for key, module, hook in _find_pruned(model)}
+
+
+def load_masked(model: nn.Module, masked: Mapping[str, Tensor]) -> None:
+    """Load a result of :func:`list_masked`, and compute the tensors that it lacks."""
+    for key, module, hook in _find_pruned(model):
+        hook(module, ())
+        if key in masked:
+            getattr(module, hook._tensor_name).data.copy_(masked[key])
 
 
 def _find_pruned(model: nn.Module) -> list[tuple[str, nn.Module, prune.BasePruningMethod]]:
@@ -112,6 +124,26 @@ def load_nonpersistent(model: nn.Module, buffers: Mapping[str, Tensor]) -> None:
         if not torch.equal(byte_view(own), byte_view(value)):
             # The elements of an expanded view share memory, so it cannot be written in place.
             own.data = value.clone() if 0 in own.stride() else own.data.copy_(value)
+
+
+def find_copied_parameter(
+    model: nn.Module, state: Mapping[str, Any], *, ignored: Iterable[object]
+) -> str | None:
+    """Name a parameter that loading ``state`` will change, and that another parameter equals.
+
+    This walks the heap, but only if a parameter will change.
+    """
+    for name, own in model.named_parameters():
+        if name in state and is_dense(own) and not torch.equal(own.cpu(), state[name]):
+            known = {t.data_ptr() for t in (*model.parameters(), *ignored) if is_dense(t)}
+            copies = (
+                other
+                for other in gc.get_objects()
+                if type(other) is nn.Parameter and is_dense(other) and other.shape == own.shape
+                if other.data_ptr() not in known and torch.equal(other.to(own), own)
+            )
+            return name if any(True for _ in copies) else None
+    return None
 
 
 class WeightOverlay:

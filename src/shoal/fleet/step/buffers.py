@@ -36,6 +36,8 @@ logger = logging.getLogger(__name__)
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 BYTES = ":bytes"
 """The suffix of the name under which a sync rule transfers a buffer's raw bytes."""
+# A buffer's header slot counts changes in the step in units of 1, and edits before it in these units.
+_EDITED = 4096
 
 
 def layers_with_statistics(model: nn.Module) -> list[_NormBase]:
@@ -206,6 +208,7 @@ class ModelBuffers:
         self._edited: set[int] = set()
         self._first_rank: list[Tensor] = []
         self._reshaped: set[int] = set()
+        self._has_warned = False
 
     def as_bytes(self) -> dict[str, Tensor]:
         """Return the raw bytes of each buffer, by name."""
@@ -238,10 +241,10 @@ class ModelBuffers:
         self._current()
         return [self._names[i] for i in sorted(self._reshaped)]
 
-    def changed(self) -> list[bool]:
+    def changed(self) -> list[int]:
         """Return this worker's header flags."""
         return [
-            i in self._edited or not torch.equal(buffer, self._base[i])
+            _EDITED if i in self._edited else not torch.equal(buffer, self._base[i])
             for i, buffer in enumerate(self._current())
         ]
 
@@ -251,7 +254,18 @@ class ModelBuffers:
         """Adopt rank 0's values of the buffers whose summed header flag is set."""
         if indices := [i for i, count in enumerate(changed) if count]:
             current = self._current()
-            broadcast_tensors([current[i] for i in indices], all_reduce, is_source=is_source)
+            started = {i: self._base[i].clone() for i in indices if changed[i] >= _EDITED}
+            tensors = [*(current[i] for i in indices), *started.values()]
+            broadcast_tensors(tensors, all_reduce, is_source=is_source)
+            for i, value in started.items():
+                if not (self._has_warned or torch.equal(as_bytes(value), as_bytes(self._base[i]))):
+                    self._has_warned = True
+                    logger.warning(
+                        "Buffer %s was edited between steps, and not equally on all workers. This "
+                        "worker computed one step with another value than rank 0, whereas DDP copies "
+                        "it before the forward pass. Make the same edit on every worker.",
+                        self._names[i],
+                    )
             for i in indices:
                 self._base[i].copy_(current[i])
             self._edited.clear()

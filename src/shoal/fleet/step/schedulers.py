@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
+from shoal._support.tensors import states_equal
 from shoal.errors import UsageError
 from shoal.fleet.step.plan import StepPlan
 
@@ -121,7 +122,10 @@ class SchedulerState:
         return _to_plain(self._scheduler.state_dict())
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        self._scheduler.load_state_dict(_from_plain(state_dict, self._scheduler.state_dict()))
+        """Load a state that differs. Megatron's schedulers add the loaded steps to their own."""
+        own = self._scheduler.state_dict()
+        if not states_equal(_to_plain(own), state_dict):
+            self._scheduler.load_state_dict(_from_plain(state_dict, own))
 
 
 def _is_data(value: object) -> bool:

@@ -1,0 +1,75 @@
+"""Code that a resume or a join runs a second time takes effect once."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+import shoal
+from tests.fleet.small_fleet import accuracy, classes, classifier
+
+DATA = classes(25)
+
+
+@pytest.mark.parametrize("stop_at", [4, 6])
+@pytest.mark.parametrize("sync", [None, shoal.sync.Leader(sync_every=2)])
+def test_code_around_the_batches_applies_once_through_a_stop_and_a_resume(tmp_path, stop_at, sync):
+    def run(stop_at=None, **options):
+        model, counts = classifier(), nn.Module()
+        counts.register_buffer("calls", torch.zeros(2))
+        optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
+        with shoal.init(model, optimizer, sync=sync, **options) as fleet:
+            fleet.register("counts", counts)
+            for _ in fleet.epochs(3):
+                counts.calls[0] += 1
+                model[0].weight.data.mul_(0.5)
+                optimizer.state.clear()
+                fleet.evaluate(DATA, accuracy)
+                for x, y in fleet.batches(classes(24), local_batch=8):
+                    fleet.backward(F.cross_entropy(model(x), y))
+                    if fleet.step() and fleet.step_count == stop_at:
+                        fleet.stop()
+                counts.calls[1] += 1
+                if sync is None:
+                    model[0].bias.data.mul_(0.5)
+        return model.state_dict(), counts.calls
+
+    run(stop_at, run_dir=tmp_path)
+    torch.testing.assert_close(run(run_dir=tmp_path, resume=True), run(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("registered", [False, True])
+def test_a_scheduler_whose_load_adds_is_loaded_once(tmp_path, registered):
+    class AddingScheduler:
+        def __init__(self, optimizer):
+            self.optimizer = optimizer
+            self.steps = 0
+            self.step(0)
+
+        def step(self, increment):
+            self.steps += increment
+            self.optimizer.param_groups[0]["lr"] = 0.1 / (1 + self.steps)
+
+        def state_dict(self):
+            return {"steps": self.steps}
+
+        def load_state_dict(self, state):
+            self.step(state["steps"])
+
+    def run(stop_at=None, **options):
+        model = classifier()
+        scheduler = AddingScheduler(torch.optim.SGD(model.parameters()))
+        with shoal.init(model, scheduler.optimizer, **options) as fleet:
+            if registered:
+                fleet.register("scheduler", scheduler)
+            for _ in fleet.epochs(2):
+                for x, y in fleet.batches(classes(24), local_batch=8):
+                    fleet.backward(F.cross_entropy(model(x), y))
+                    if fleet.step():
+                        scheduler.step(1)
+                    if fleet.step_count == stop_at:
+                        fleet.stop()
+        return model.state_dict(), scheduler.steps
+
+    run(4, run_dir=tmp_path)
+    torch.testing.assert_close(run(run_dir=tmp_path, resume=True), run(), rtol=0, atol=0)
