@@ -103,7 +103,9 @@ def test_what_cannot_be_compared_is_no_difference(project, fault, code, compared
 def test_a_ddp_script_that_scales_its_lr_by_the_world_size_passes(project, faults, compared):
     code, report = check(project, SCRIPT, *faults)
     assert (code, len(report["compared"])) == (0, compared), report
-    assert "guard" not in [warning["kind"] for warning in report["warnings"]]
+    warnings = {warning["kind"]: warning["text"] for warning in report["warnings"]}
+    assert "guard" not in warnings
+    assert f"the world size before training, at {SCRIPT}:19. " in warnings["stored_size"]
 
 
 def test_an_interrupted_check_restores_the_files(project):

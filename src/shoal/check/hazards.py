@@ -17,7 +17,7 @@ _MAX_LISTED = 5
 
 @dataclass(frozen=True)
 class Hazard:
-    """A warning. ``kind`` is ``schedule``, ``shared_file``, ``guard`` or ``note``."""
+    """A warning. ``kind`` is ``schedule``, ``shared_file``, ``guard``, ``stored_size`` or ``note``."""
 
     kind: str
     text: str
@@ -87,6 +87,15 @@ def find_worker_hazards(outcome: Outcome) -> Iterator[Hazard]:
             f"torch.distributed.is_initialized() was False at {_list(places)}, so each worker ran "
             "that code as if it were alone. Call shoal.init_process_group() at the start of the script.",
         )
+    for what in ("world size", "rank"):
+        reads = [row["place"] for row in outcome.of_kind("early_read") if row["what"] == what]
+        if places := list(dict.fromkeys(reads)):
+            yield Hazard(
+                "stored_size",
+                f"The script read the {what} before training, at {_list(places)}. What it computes from "
+                "that does not follow a resize. If it has to, as for a gather, a mean or a rank-0 guard, "
+                "read it at each use.",
+            )
     for row in outcome.rows:
         if row["kind"] == "note":
             yield Hazard("note", row["text"])

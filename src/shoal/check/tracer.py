@@ -12,6 +12,7 @@ import torch
 
 from shoal.check import digests
 from shoal.check.trace import Row, TraceWriter, read_trace
+from shoal.fleet.default_group.registration import list_early_reads
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.scheduler_length import find_decay_steps
 from shoal.fleet.session import Lifecycle, WorkerSession
@@ -97,6 +98,8 @@ class FleetTracer:
         self._trace.has_started = True
         self._trace.is_training_over = lambda: session.lifecycle is Lifecycle.FINISHED
         session.on_step.append(self._commit)
+        for what, place in list_early_reads():
+            self._trace.write("early_read", what=what, place=place)
         if session.device.type == "cuda":
             os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
             torch.use_deterministic_algorithms(True, warn_only=True)
