@@ -6,6 +6,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import shoal
+from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import accuracy, classes, classifier
 
 DATA = classes(25)
@@ -73,3 +74,44 @@ def test_a_scheduler_whose_load_adds_is_loaded_once(tmp_path, registered):
 
     run(4, run_dir=tmp_path)
     torch.testing.assert_close(run(run_dir=tmp_path, resume=True), run(), rtol=0, atol=0)
+
+
+def test_numbers_outside_the_state_dict_reach_joiners_idle_workers_and_resumes(tmp_path):
+    def run(world=None, stop_at=None, **options):
+        model, average = classifier(), nn.Linear(1, 1)
+        model.temperature = 1.0
+        average.updates = 0
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with shoal.init(
+            model, optimizer, world=world, batch_policy="constant:12", **options
+        ) as fleet:
+            fleet.register("average", average)
+            for _ in fleet.epochs(3):
+                model.temperature *= 2
+                for x, y in fleet.batches(DATA, local_batch=6):
+                    fleet.backward(F.cross_entropy(model(x) / model.temperature, y))
+                    if fleet.step():
+                        average.updates += 1
+                        if average.updates == stop_at:
+                            fleet.stop()
+        return model.temperature, average.updates
+
+    assert run_workers(2, run, ThreadScript(joins={1: 4})) == [(8.0, 9)] * 2
+    run(stop_at=4, run_dir=tmp_path)
+    assert run(run_dir=tmp_path, resume=True) == (8.0, 9)
+
+
+def test_the_length_of_a_cache_stays_with_its_worker():
+    def run(world):
+        model = classifier()
+        model.length = 1
+        model.register_buffer("cache", torch.zeros(1), persistent=False)
+        with shoal.init(model, torch.optim.SGD(model.parameters()), world=world) as fleet:
+            for _ in fleet.steps(DATA, local_batch=2, max_steps=5):
+                assert len(model.cache) == model.length
+                model.length += 1
+                model.cache = torch.zeros(model.length)
+                fleet.skip()
+        return model.length
+
+    assert run_workers(2, run, ThreadScript(joins={1: 2})) == [6, 4]

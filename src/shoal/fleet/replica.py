@@ -16,6 +16,7 @@ from torch.utils._pytree import tree_leaves
 from shoal._support.tensors import states_equal
 from shoal.distributed.base import Position, Tree
 from shoal.errors import UsageError
+from shoal.fleet.attributes import ChangedAttributes
 from shoal.fleet.checkpoint import is_finite
 from shoal.fleet.frozen import copy_snapshot, list_frozen
 from shoal.fleet.progress import FORMAT, EvaluationState, TrainingProgress
@@ -96,6 +97,7 @@ class Replica:
         self._peers_batching: dict[str, Any] | None = None
         self._registered: dict[str, Stateful] = {}
         self._unclaimed: dict[str, Any] = {}
+        self._attributes = ChangedAttributes()
         self._seed = progress.seed
         self._announced_kind = ""
         self._healed_for: tuple[str, str] = ("", "")
@@ -160,6 +162,14 @@ class Replica:
         self._registered[name] = obj
         if name in self._unclaimed:
             obj.load_state_dict(self._unclaimed.pop(name))
+        if self._is_training:
+            self._watch_attributes(name, obj)
+
+    def _watch_attributes(self, name: str, obj: Stateful) -> None:
+        if not (name.startswith("shoal.") or getattr(obj, "differs_by_worker", False)):
+            state = obj.state_dict()
+            saved = state if isinstance(state, Mapping) else ()
+            self._attributes.watch(f"extra.{name}", obj, saved=saved)
 
     def position(self) -> Position:
         """Return how far this state has advanced, for choosing a worker to heal from."""
@@ -228,6 +238,7 @@ class Replica:
             # Checkpoints leave these out, as state_dict does.
             "nonpersistent": {} if share_frozen else list_nonpersistent(self._model),
             "masked": list_masked(self._model),
+            "attributes": self._attributes.state_dict(),
             "begun_epoch": self.begun_epoch,
             "initially_pruned": self._initially_pruned,
             "initially_nonfinite": self._initially_nonfinite,
@@ -307,6 +318,7 @@ class Replica:
             "nonpersistent": list_nonpersistent(self._model),
             "optimizer": self.executor.managed_optimizer.state_dict(),
             "extra": self.user_state(),
+            "attributes": self._attributes.state_dict(),
             "trainable": self._trainable() if self._has_trainable_of_run else None,
         }
         return copy_to_host(state)
@@ -326,6 +338,7 @@ class Replica:
         if state["trainable"] is not None:
             self._set_trainable(state["trainable"])
         self.load_user_state(state["extra"])
+        self._attributes.load_state_dict(state["attributes"])
 
     def load_user_state(self, state: Mapping[str, Any]) -> None:
         """Load the objects whose state differs. Loading twice changes some, as in Megatron."""
@@ -352,6 +365,7 @@ class Replica:
         settings = {key: optimizer[key] for key in ("param_groups", "owners") if key in optimizer}
         state = {
             "rates": rates,
+            "attributes": self._attributes.state_dict(),
             "extra": self.user_state(),
             "trainable": self._trainable(),
             "optimizer_kind": _describe_optimizer(self.executor.optimizer),
@@ -373,6 +387,7 @@ class Replica:
         for parameter, value in zip(parameters, state["parameters"], strict=False):
             parameter.copy_(value)
         self.load_user_state(state["extra"])
+        self._attributes.load_state_dict(state["attributes"])
         managed.rates.load_state_dict(state["rates"], state["base_lrs"])
 
     def begin_training(self) -> None:
@@ -384,6 +399,9 @@ class Replica:
         if self._is_training:
             return
         early, self._early_state, self._is_training = self._early_state, None, True
+        self._attributes.watch_model(self._model)
+        for name, obj in self._registered.items():
+            self._watch_attributes(name, obj)
         if early is None:
             self._initially_nonfinite = _nonfinite_entries(self._model)
             self._initially_trainable = self._trainable()
@@ -469,6 +487,7 @@ class Replica:
         for name, obj in self._registered.items():
             if name in self._unclaimed:
                 obj.load_state_dict(self._unclaimed.pop(name))
+        self._attributes.load_state_dict(state.get("attributes", {}))
         executor.rates.load_state_dict(state.get("rates"), state["base_lrs"])
         if executor.loss_scale is not None and state.get("loss_scale"):
             executor.loss_scale = LossScale(**state["loss_scale"])
