@@ -110,7 +110,7 @@ def test_probe_recovers_from_diverging_branches(capsys):
     ("options", "recipe", "message"),
     [
         ("", RECIPE, "Add --probe"),
-        ("--probe", RECIPE, "did not train a recipe"),
+        ("--probe", RECIPE, "not started by `shoal run`"),
         ("--probe --deadline 1h", RECIPE, "takes only"),
         ("--probe --recipe line.toml --probe-samples 9", RECIPE, "at least 32"),
         ("--probe --recipe line.toml", RECIPE + "workload_parameters.bias = true", "bias"),

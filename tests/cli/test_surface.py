@@ -37,7 +37,8 @@ study import: ARCHIVE DIR --processes --json --column --run-pattern
   --runs --drop-column --step-scale --epoch-samples
 study plan: STUDY --processes --full --json --pilot-seconds
 study recenter: STUDY --out --widen --name --json
-study run: STUDY --out --processes --device --full --confirm --open --json --ray --ray-resource
+study run: STUDY [-- ARGS]... --out --processes --device --full --confirm --open --json --ray
+  --ray-resource --goal --max-steps --time-limit
 study status: STUDY --json
 """
 

@@ -203,13 +203,24 @@ def format_number(value: float) -> str:
     return np.format_float_positional(value, precision=3, fractional=False, trim="-")
 
 
+def parse_duration(text: str, option: str) -> float:
+    """Parse the time of a command-line ``option`` into seconds."""
+    try:
+        seconds = float(text[:-1]) * SECONDS_PER_UNIT[text[-1]]
+    except (ValueError, LookupError):
+        seconds = math.nan
+    if not 0 < seconds < math.inf:
+        raise UsageError(f"{option} expects a time such as 90s, 30m, 2h or 1d, got {text!r}.")
+    return seconds
+
+
 def format_duration(seconds: float) -> str:
     """Format a time as ``--deadline`` takes it, rounded up to three digits."""
     unit = next((unit for unit, size in SECONDS_PER_UNIT.items() if seconds >= 2 * size), "s")
     return f"{format_number(_round_up(seconds / SECONDS_PER_UNIT[unit]))}{unit}"
 
 
-def format_options(advice: Advice) -> list[str]:
+def format_options(advice: Advice, lr_name: str = "lr") -> list[str]:
     """Format the options as a table with its legend."""
     rows: list[dict[str, str]] = []
     for option in advice.options:
@@ -233,7 +244,7 @@ def format_options(advice: Advice) -> list[str]:
             costs = (f"{cost:,.2f}" if cost >= 1 else format_number(cost) for cost in option.cost)
             row["cost"] = "{} ({} to {})".format(*costs)
         rows.append(row)
-    rows.insert(0, {name: name for row in rows for name in row})
+    rows.insert(0, {name: lr_name if name == "lr" else name for row in rows for name in row})
     widths = {name: max(len(row.get(name, "")) for row in rows) for name in rows[0]}
     lines = ["  ".join(row.get(n, "").rjust(width) for n, width in widths.items()) for row in rows]
     return [*lines, "> advised, * extrapolated. The 95% intervals cover the fit of the steps only."]

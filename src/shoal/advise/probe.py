@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+from shoal._support.journal import read
+from shoal.advise.script import open_branches
 from shoal.advise.steps import InconclusiveStudyError
 from shoal.distributed.single import SingleWorld
 from shoal.errors import DivergedError, UsageError
@@ -137,14 +139,17 @@ class BranchTrainer:
     """Trains copies of a checkpoint's model and optimizer in this process, and writes nothing."""
 
     def __init__(self, recipe: Recipe, workload: Workload, state: Mapping[str, Any]) -> None:
-        self._settings, self._workload, self._state = recipe.settings, workload, state
+        self._settings = recipe.settings
+        self._base = recipe.base
+        self._workload = workload
+        self._state = state
 
     def train(self, global_batch: int, steps: int, lr: float) -> float:
         """Return the loss on fixed training samples after ``steps`` steps, which may be 0."""
         settings, workload, state = self._settings, self._workload, self._state
         seed, samples = state["progress"]["seed"], global_batch * steps
         model = workload.build(seed).train()
-        optimizer = create_optimizer(model, **settings["optimizer"])
+        optimizer = create_optimizer(model, self._base, **settings["optimizer"])
         try:
             load_model_state(model, state["model"], state.get("model_metadata"))
             if optimizer.defaults.keys() - state["optimizer"]["param_groups"][0].keys():
@@ -157,7 +162,7 @@ class BranchTrainer:
                 "run's original recipe with --recipe."
             ) from error
         for group in optimizer.param_groups:
-            group["lr"] = lr
+            group["lr"] = lr * group.get("lr_factor", 1.0)
         data, collate = select_data(workload, "train")
         micro_batch = settings.get("micro_batch", workload.micro_batch) or global_batch
         with init(
@@ -184,8 +189,8 @@ class BranchTrainer:
             return workload.mean_loss(model.eval(), "train", rows)
 
 
-def _find_recipe(run: Path, config: Mapping[str, Any], reference: str | None) -> Recipe:
-    command = config.get("command", [])
+def _find_recipe(run: Path, command: Sequence[str], reference: str | None) -> Recipe | None:
+    """Return the recipe to branch with, or None for the run's own script."""
     if len(command) > 2 and Path(command[1]).parts[-2:] == WORKER_SCRIPT.parts[-2:]:
         try:
             return parse_command(reference or command[2], command[3:])
@@ -193,12 +198,12 @@ def _find_recipe(run: Path, config: Mapping[str, Any], reference: str | None) ->
             raise UsageError(
                 f"{error} Probe from the directory where the run started, or pass --recipe FILE."
             ) from error
-    if reference is None:
+    if reference is None and len(command) < 2:
         raise UsageError(
-            f"{run} did not train a recipe. Describe its workload and optimizer in one, and pass "
-            "it with --recipe FILE."
+            f"{run} was not started by `shoal run`, so its script is unknown. Start it that way, or "
+            "describe its workload and optimizer in a recipe and pass --recipe FILE."
         )
-    return parse_command(reference)
+    return None if reference is None else parse_command(reference)
 
 
 def probe_run(
@@ -213,8 +218,9 @@ def probe_run(
 
     A branch trains ``samples``: by default about as many as the run has, within 128 to 1,024 steps.
     """
-    recipe = _find_recipe(run, config, recipe_file)
-    if (rule := recipe.settings.get("rule", {}).get("name", "allreduce")) != "allreduce":
+    command = config.get("command", [])
+    recipe = _find_recipe(run, command, recipe_file)
+    if recipe and (rule := recipe.settings.get("rule", {}).get("name", "allreduce")) != "allreduce":
         raise UsageError(f"--probe needs an all-reduce run, but {run} uses the sync rule {rule}.")
     checkpoints = Checkpointer(run / "checkpoints", every_seconds=math.inf)
     if checkpoints.newest_step() < 0 or "global_batch" not in config:
@@ -224,28 +230,45 @@ def probe_run(
     samples = samples or int(batch * 2 ** round(math.log2(min(max(progress["step"], 128), 1024))))
     if samples < (least := 2 * _MIN_STEPS * batch):
         raise UsageError(f"--probe-samples must be at least {least} for this run, got {samples}.")
-    with open_workload(recipe) as workload:
-        trainer = BranchTrainer(recipe, workload, state)
+    is_script = len(command) > 1 and Path(command[1]).parts[-2:] != WORKER_SCRIPT.parts[-2:]
+    if (
+        is_script
+        and recipe
+        and len(state["optimizer"]["param_groups"]) > 1
+        and "groups" not in recipe.settings["optimizer"]
+    ):
+        log(f"{recipe_file} lacks the run's parameter groups, so the probe uses {command[1]}.")
+        recipe = None
+    with ExitStack() as stack:
+        if recipe is None:
+            start = next((e for e in reversed(read(run / "events.jsonl")) if "start_seed" in e), {})
+            loss_steps = -(-min(_LOSS_SAMPLES, samples // 4) // config["local_batch"])
+            train_branch = stack.enter_context(open_branches(command[1:], start, state, loss_steps))
+            max_batch = config["samples"]
+        else:
+            workload = stack.enter_context(open_workload(recipe))
+            train_branch = BranchTrainer(recipe, workload, state).train
+            max_batch = workload.samples("train")
 
         def train(global_batch: int, steps: int, lr: float) -> float:
             try:
-                loss = trainer.train(global_batch, steps, lr)
+                loss = train_branch(global_batch, steps, lr)
             except DivergedError:
                 loss = math.inf
             log(f"batch {global_batch}, lr {lr:.3g}: loss {loss:.4g} after {steps:,} steps")
             return loss
 
         lr = state["base_lrs"][0] * config["multiplier"]
-        initial_loss = trainer.train(batch, 0, lr)
+        initial_loss = train_branch(batch, 0, lr)
         found = search_batches(
             train,
-            global_batch=min(batch, workload.samples("train")),
+            global_batch=min(batch, max_batch),
             lr=lr,
             samples=samples,
-            max_batch=workload.samples("train"),
+            max_batch=max_batch,
             initial_loss=initial_loss,
         )
-    local_batch = min(recipe.settings["local_batch"], found.global_batch)
+    local_batch = min((recipe.settings if recipe else config)["local_batch"], found.global_batch)
     return ProbeResult(
         **vars(found),
         step=progress["step"],

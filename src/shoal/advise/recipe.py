@@ -12,6 +12,7 @@ from typing import Any
 
 from shoal._support.user_code import relocate_reference
 from shoal.advise.advice import Advice
+from shoal.advise.script import SEED_MARGIN
 from shoal.advise.steps import StepsPredictor
 from shoal.errors import UsageError
 from shoal.fleet.batch_policy import Advised
@@ -24,8 +25,6 @@ from shoal.trials.curve_spec import CurveSpec
 from shoal.trials.records import TABLE_GOAL
 from shoal.workloads.load import REGISTRY
 
-# The prediction is a median, so half of the seeds need more steps however narrow its interval is.
-_SEED_MARGIN = 1.5
 _EVALUATIONS = 10
 
 
@@ -39,6 +38,10 @@ _log = logging.getLogger(__name__)
 
 def check_recipe(spec: StudySpec, reference: str, arguments: Sequence[str] = ()) -> int:
     """Return a recipe's local batch, or raise ``UsageError`` if the study is of another workload."""
+    if spec.script is not None:
+        raise UsageError(
+            f"The study is of the script {spec.script.path}. Run a study of {reference}."
+        )
     recipe = parse_command(reference, arguments)
     with open_workload(recipe) as workload:
         if spec.matches_workload(workload):
@@ -165,7 +168,7 @@ def format_recipe(spec: StudySpec, advice: Advice, study: Path | None = None) ->
         epoch_samples=spec.resolved.samples("train"),
         step_samples=option.global_batch,
     )
-    margin = round(max(_SEED_MARGIN, option.steps.high / option.steps.value), 2)
+    margin = round(max(SEED_MARGIN, option.steps.high / option.steps.value), 2)
     # A decay was tuned for one batch size, so its length does not carry over to others.
     is_elastic = study is not None and curve.schedule == "constant"
     steps = math.ceil(margin * (advice.options[0] if is_elastic else option).steps.value)

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from shoal.advise.advice import Advice
     from shoal.advise.step_time import StepTime
     from shoal.advise.steps import StepsPredictor
+    from shoal.control.overrides import RunOverrides
     from shoal.study.spec import StudySpec
 
 
@@ -93,7 +94,7 @@ def advise(
         bool, typer.Option("--report/--no-report", help="Add the advice to the study's page.")
     ] = True,
     probe: Annotated[
-        bool, typer.Option("--probe", help="Branch short runs from a recipe run's checkpoint.")
+        bool, typer.Option("--probe", help="Branch short runs from a run's checkpoint.")
     ] = False,
     probe_samples: Annotated[
         int | None, _option("--probe-samples", "N", "Samples that each branch trains.")
@@ -101,8 +102,9 @@ def advise(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
     """Recommend a worker count and learning rate, and predict the time and cost to the goal."""
-    from shoal.advise.advice import advise_workers, format_options
+    from shoal.advise.advice import advise_workers, format_options, parse_duration
     from shoal.advise.recipe import build_training_advice, check_recipe, has_loadable_workload
+    from shoal.advise.script import time_script
     from shoal.advise.steps import select_curve
     from shoal.report.advice import save_advice_inputs
     from shoal.report.run import find_run
@@ -123,8 +125,9 @@ def advise(
         raise UsageError("--probe-samples needs --probe.")
     if (study / "events.jsonl").exists():
         raise UsageError(f"{study} is a run, not a study. Add --probe to branch from it.")
-    deadline_seconds = None if deadline is None else _parse_duration(deadline)
+    deadline_seconds = None if deadline is None else parse_duration(deadline, "--deadline")
     goals = [parse_goal(goal)] if goal else []
+    script = None
     if is_archive(study):
         if recipe:
             raise UsageError("Imported results do not record their workload. Omit --recipe.")
@@ -137,12 +140,29 @@ def advise(
             recipe_batch = check_recipe(spec, recipe)
             local_batch = local_batch or recipe_batch
         summary = summarize_study(directory, goals=goals)
-        if not has_loadable_workload(spec):
+        script = spec.script
+        if script or not has_loadable_workload(spec):
             spec = None
     predictor = select_curve(summary.analysis, curve)
+    source = "as given"
+    if script is not None:
+        parameters = parameters or script.gradient_bytes / 4
+        if run is None and not step_seconds:
+            local_batch = local_batch or min(script.local_batch, predictor.max_batch)
+            step_seconds = time_script(script, local_batch)
+            source = "measured on this machine without coordination (--run is more accurate)"
     local_batch, step_time, notes = _time_step(
-        spec, predictor, local_batch, step_seconds, run, link, parameters
+        spec, predictor, local_batch, step_seconds, run, link, parameters, source
     )
+    if (
+        script is not None
+        and local_batch % script.micro_batch
+        and local_batch < predictor.max_batch
+    ):
+        notes.append(
+            f"The script's micro-batches have {script.micro_batch} samples. Make that a divisor of "
+            f"{local_batch}, or some workers get fewer samples than others."
+        )
     if summary.done < summary.searches:
         predictor.warnings.append(
             f"Only {summary.done} of {summary.searches} searches are finished. Finish them with "
@@ -156,7 +176,15 @@ def advise(
             f"A run by this advice limits the fleet to {advice.max_workers}, because "
             f"{advice.max_workers_reason}."
         )
-    command = _prepare_command(study, spec, advice, notes)
+    if script is None:
+        command = _prepare_command(study, spec, advice, notes)
+    else:
+        words = ["--workers", str(advice.workers), "--advice", str(study), script.path]
+        command = shlex.join(["shoal", "run", *words, *script.arguments])
+        notes.append(
+            f"As in the study, the script's schedule spans {script.max_steps:,} steps. The run ends "
+            "after 1.5 times the predicted steps."
+        )
     scope = f"Curve: {advice.curve}. Goal: {summary.analysis.main.goal.describe()}."
     warnings = [*advice.warnings, *summary.warnings]
     advice = replace(advice, warnings=warnings, notes=[scope, *advice.notes, *notes])
@@ -174,7 +202,8 @@ def advise(
         typer.echo(json.dumps({**document, "step_time": asdict(step_time), "command": command}))
     else:
         doubts = [f"Warning: {warning}" for warning in warnings]
-        lines = [advice.headline, *doubts, "", *format_options(advice), "", *advice.notes]
+        table = format_options(advice, "lr factor" if script else "lr")
+        lines = [advice.headline, *doubts, "", *table, "", *advice.notes]
         typer.echo("\n".join([*lines, "", command]))
 
 
@@ -201,18 +230,6 @@ def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) ->
     typer.echo(to_json(asdict(result)) if as_json else "\n".join(format_probe(result)))
 
 
-def _parse_duration(text: str) -> float:
-    from shoal.advise.advice import SECONDS_PER_UNIT
-
-    try:
-        seconds = float(text[:-1]) * SECONDS_PER_UNIT[text[-1]]
-    except (ValueError, KeyError):
-        seconds = math.nan
-    if not 0 < seconds < math.inf:
-        raise UsageError(f"--deadline expects a time such as 90s, 30m, 2h or 1d, got {text!r}.")
-    return seconds
-
-
 def _time_step(
     spec: StudySpec | None,
     predictor: StepsPredictor,
@@ -221,8 +238,9 @@ def _time_step(
     run: Path | None,
     link: str | None,
     parameters: float | None,
+    source: str,
 ) -> tuple[int, StepTime, list[str]]:
-    """Return the local batch, the step time and the assumptions behind it."""
+    """Return the local batch, the step time and its assumptions. ``source`` is that of ``seconds``."""
     from shoal.advise.step_time import StepTime, summarize_steps
     from shoal.report.run import find_run, load_run
 
@@ -236,7 +254,7 @@ def _time_step(
             )
         local_batch, source = usual, f"from {run}"
     elif seconds and local_batch:
-        measured, source = {1: seconds}, "as given"
+        measured = {1: seconds}
     elif spec is not None and not seconds:
         local_batch = local_batch or min(max(32, predictor.smallest), predictor.largest)
         StepTime(compute_seconds=0).with_link(link or "10gbe", 0)  # Fail before the timing run.
@@ -322,6 +340,27 @@ def apply_advice(
             with redirect_stdout(sys.stderr), error_context(f"shoal advise {study}"):
                 advise(study, local_batch=local_batch, report=False)
     return (*format_overrides(study, recipe), *arguments)
+
+
+def advise_script(
+    study: Path, command: list[str], workers: int, given: RunOverrides
+) -> RunOverrides:
+    """Return a script's overrides under ``shoal run --advice``."""
+    from shoal.advise.script import follow_advice
+    from shoal.scaling.measured import ADVICE_FILE
+    from shoal.study.spec_file import open_study
+
+    spec = open_study(study)[1] if (study / "study.json").exists() else None
+    if spec is None or spec.script is None:
+        raise UsageError(
+            f"{study} is not a study of a script. Run `shoal study run {command[0]} --goal ...`, or "
+            f"pass scaling=shoal.scaling.Measured({str(study)!r}) and batch_policy='advised' to "
+            "shoal.init."
+        )
+    if not (study / ADVICE_FILE).exists():
+        with redirect_stdout(sys.stderr), error_context(f"shoal advise {study}"):
+            advise(study, report=False)
+    return follow_advice(study, spec, command, workers, given)
 
 
 def register(app: typer.Typer) -> None:

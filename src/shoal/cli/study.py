@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import sys
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -91,7 +93,17 @@ def plan(
 
 @study.command("run")
 def run(
-    study: StudyArgument,
+    context: typer.Context,
+    study: Annotated[
+        Path,
+        typer.Argument(
+            metavar="STUDY", help="A study's TOML file or directory, or a training script."
+        ),
+    ],
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[-- ARGS]...", help="The arguments of a script."),
+    ] = None,
     out: OutOption = None,
     processes: Annotated[
         int | None,
@@ -112,7 +124,9 @@ def run(
     confirm: Annotated[
         int,
         typer.Option(
-            "--confirm", metavar="SEEDS", help="Fresh seeds per winner; 0 disables confirmation."
+            "--confirm",
+            metavar="SEEDS",
+            help="Fresh seeds per winner; 0 disables confirmation. 3 for a script.",
         ),
     ] = 10,
     open_page: Annotated[
@@ -121,18 +135,79 @@ def run(
     as_json: JsonOption = False,
     ray: RayAddress = None,
     ray_resource: RayResources = None,
+    goal: Annotated[
+        str | None,
+        typer.Option(
+            metavar="METRIC<VALUE", help="For a script: the value that a trial must beat."
+        ),
+    ] = None,
+    max_steps: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=20,
+            max=10**12,
+            help="For a script: a trial's length. Default: 4 times its own.",
+        ),
+    ] = None,
+    time_limit: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Stop after a time such as 90s, 30m or 2h.")
+    ] = None,
 ) -> None:
     """Run a study. Repeat the command to resume after an interruption."""
-    with one_line("run"):
+    with one_line("run"), contextlib.ExitStack() as cleanup:
+        from shoal.advise.advice import parse_duration
+        from shoal.errors import UsageError
         from shoal.study.directory import StudyDirectory
         from shoal.study.execution.device import count_runner_slots, resolve_device
+        from shoal.study.execution.runner import confirm_seeds
+        from shoal.study.execution.runner_pool import RunnersStopped
         from shoal.study.progress import StudyProgressDisplay
         from shoal.study.run import Running, run_study
+        from shoal.study.scripts.pilot import extend_batches
+        from shoal.study.scripts.process import undoing_writes
+        from shoal.study.scripts.run import CONFIRM_SEEDS, prepare_study
         from shoal.study.summary import summarize_study
 
-        spec, there = _spec(study, full=full)
-        directory = out or there or Path("studies") / spec.name
+        limit = math.inf if time_limit is None else parse_duration(time_limit, "--time-limit")
+        deadline = time.monotonic() + limit
+
+        def check_time() -> None:
+            if time.monotonic() > deadline:
+                raise RunnersStopped(
+                    f"The time limit of {time_limit} is over. Run the same command to resume."
+                )
+
         check_ray_options(ray, ray_resource)
+        cleanup.enter_context(undoing_writes())
+        if study.suffix == ".py":
+            if goal is None or full:
+                raise UsageError(
+                    "A script needs a goal such as --goal 'loss<2.5', and takes no --full."
+                )
+            directory = out or Path("studies") / study.stem
+            device = device or "auto"  # As the script itself would choose
+            spec = prepare_study(
+                study,
+                arguments or (),
+                goal,
+                directory,
+                max_steps=max_steps,
+                device=resolve_device(device, StudyDirectory(directory)) if ray is None else "cuda",
+                log=partial(typer.echo, err=True),
+                check=check_time,
+            )
+        elif arguments or goal or max_steps:
+            raise UsageError(
+                "--goal, --max-steps and further arguments are for scripts. Omit them."
+            )
+        else:
+            spec, there = _spec(study, full=full)
+            directory = out or there or Path("studies") / spec.name
+        source = context.get_parameter_source("confirm")
+        if spec.script and source is not None and source.name == "DEFAULT":
+            has_begun = (directory / "study.json").exists()
+            confirm = confirm_seeds(StudyDirectory(directory)) if has_begun else CONFIRM_SEEDS
         if ray is None:
             on = resolve_device(device, StudyDirectory(directory))
             start, slots = partial(run_study, device=on), count_runner_slots(on)
@@ -147,11 +222,20 @@ def run(
         # Ray prints node failures to standard output, which is for the results.
         output = contextlib.redirect_stdout(sys.stdout if ray is None else sys.stderr)
         with output, StudyProgressDisplay() as display:
-            done = start(
-                spec, directory, processes=processes, confirm_seeds=confirm, look=display.look
-            )
+
+            def look(running: Running) -> None:
+                check_time()
+                display.look(running)
+
+            while True:
+                done = start(spec, directory, processes=processes, confirm_seeds=confirm, look=look)
+                summary = summarize_study(done)
+                # A pilot only guesses which batch sizes resolve the curve.
+                wider = extend_batches(spec, summary.analysis) if study.suffix == ".py" else None
+                if wider is None:
+                    break
+                spec = wider
             display.look(Running(directory=done, spec=spec, processes=processes), at_once=True)
-        summary = summarize_study(done)
         report = _write_report(summary, done.path, as_json=as_json)
         if open_page and has_screen():
             typer.launch(str(report))

@@ -26,6 +26,8 @@ class RunOverrides:
         stop_step: preempt this launch after that step. The workers leave, usually one step later, by a
             checkpoint and an exit inside the training loop. Schedules keep their length.
         is_trial: ignore the script's ``run_dir`` and ``log_with``, which belong to its real run.
+        end_step: end the run after that step, as ``fleet.stop()`` does. Schedules keep their length.
+        goal, predicted_steps: what advice expects of the run. The launcher reports whether it held.
     """
 
     global_batch: int | None = None
@@ -35,6 +37,9 @@ class RunOverrides:
     epoch_steps: int | None = None
     stop_step: int | None = None
     is_trial: bool | None = None
+    end_step: int | None = None
+    goal: str | None = None
+    predicted_steps: int | None = None
 
     def __post_init__(self) -> None:
         for name in ("global_batch", "max_steps", "epoch_steps", "stop_step"):

@@ -39,7 +39,7 @@ from shoal.fleet.fleet import Fleet, close_fleets_of
 from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.recorder import RunRecorder
-from shoal.fleet.run_overrides import ScaledSchedule, StopAtStep
+from shoal.fleet.run_overrides import EndAtStep, ScaledSchedule, StopAtStep
 from shoal.fleet.scheduler_length import ScheduleLengthCheck, StretchedClock
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.combined import combine
@@ -225,6 +225,8 @@ def init(
         strategy.session.on_step.append(AdviceRecorder(strategy.session, scaling.advice, policy))
     if overrides.stop_step is not None:
         strategy.session.on_step.append(StopAtStep(strategy.session, overrides.stop_step))
+    if overrides.end_step is not None:
+        strategy.session.on_step.append(EndAtStep(strategy.session, overrides.end_step))
     replica.keeps_lr = keep_lr
     replica.settings = {
         **settings,

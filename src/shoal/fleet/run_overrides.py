@@ -37,3 +37,15 @@ class StopAtStep:
             self._has_asked = True
             self._session.recorder.event({"kind": "stop_step", "step": step})
             self._session.world.request_leave()
+
+
+@dataclass(frozen=True)
+class EndAtStep:
+    """End the run once ``step`` steps are committed. The script goes on after its loop."""
+
+    session: WorkerSession
+    step: int
+
+    def __call__(self, _: CommittedStep) -> None:
+        if self.session.executor.progress.step >= self.step:
+            self.session.stop_requested = True

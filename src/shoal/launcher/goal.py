@@ -45,8 +45,9 @@ def check_goal(
     run_dir: Path, events: Sequence[Mapping[str, Any]], steps: Sequence[Mapping[str, Any]]
 ) -> dict[str, Any] | None:
     """Return the summary's ``goal``, or None if the run has none. ``steps`` are its metrics rows."""
+    given = next((e["overrides"] for e in reversed(events) if "overrides" in e), {})
     try:
-        advice = json.loads((run_dir / "advice.json").read_bytes())
+        advice = given if "goal" in given else json.loads((run_dir / "advice.json").read_bytes())
         metric, sign, text = re.split("([<>])", advice["goal"])
         threshold = float(text)
     except (OSError, ValueError, KeyError, TypeError):
@@ -59,20 +60,24 @@ def check_goal(
     direction = 1 if sign == "<" else -1
     step = next((s for s, value in values if direction * value < direction * threshold), None)
     numbers = [value for _, value in values if value == value]
-    # A step at global batch B does 1 / S(B) of the work, so resizes change the prediction.
-    batches = [row["global_batch"] for row in steps if step is None or row["step"] <= step]
-    batches = batches or [advice["workers"] * advice["local_batch"]]
-    done = sum(1 / max(1.0, advice["min_steps"] + advice["min_samples"] / b) for b in batches)
+    trained = [row for row in steps if step is None or row["step"] <= step]
     return {
         "goal": advice["goal"],
         "status": "met" if step is not None else "missed" if values else "not_reported",
         "step": step,
         "previous_step": max((s for s, _ in values if step is not None and s < step), default=None),
-        "predicted_steps": round(len(batches) / done),
+        "predicted_steps": advice.get("predicted_steps") or _predict_steps(advice, trained),
         "trained_steps": steps[-1]["step"] if steps else 0,
         "best": min(numbers, key=lambda value: direction * value, default=None),
         "reported": sorted({name for _, name, _ in reports}),
     }
+
+
+def _predict_steps(advice: Mapping[str, Any], steps: Sequence[Mapping[str, Any]]) -> int:
+    """A step at global batch B does 1 / S(B) of the work, so resizes change the prediction."""
+    batches = [row["global_batch"] for row in steps] or [advice["workers"] * advice["local_batch"]]
+    done = sum(1 / max(1.0, advice["min_steps"] + advice["min_samples"] / b) for b in batches)
+    return round(len(batches) / done)
 
 
 def format_goal(result: Mapping[str, Any]) -> str:

@@ -50,7 +50,7 @@ def run_study_on_ray(
         device = resolve_device(device, directory, has_gpu=lambda: cluster.has_gpu)
         request.setdefault("GPU", int(device == "cuda"))
         base = cluster.locate(spec.base or Path())
-        source = str(spec.workload).rpartition(":")[0]
+        source = str(spec.workload).rsplit(":", 1)[0]
         files = [base / source] if source.endswith(".py") else []
         arguments = [str(cluster.directory), f"--base={base}"]
         arguments += ["--device", "cuda:0" if device == "cuda" else device]

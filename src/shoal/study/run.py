@@ -104,7 +104,8 @@ def begin(
         return spec
     stored: Any = directory.spec()
     _, other = open_study(directory.path)
-    if other.fingerprint != spec.fingerprint and other.matches_workload(spec.resolved):
+    is_changed = other.fingerprint != spec.fingerprint
+    if is_changed and not (spec.script or other.script) and other.matches_workload(spec.resolved):
         spec = spec.with_fingerprint(other.fingerprint)
     content = _describe_study(directory, spec, confirm_seeds, device)
     if stored["spec"] == content["spec"] or other.grows_into(spec):
@@ -127,13 +128,13 @@ def _describe_study(
         "hash": spec.hash,
         "confirm_seeds": confirm_seeds,
         "device": device,
-        "train_samples": spec.resolved.samples("train"),
+        "train_samples": spec.load_train_samples(),
         "spec": spec.canonical(),
     }
     if spec.base is not None:
         # A relative path lets the user move the study and its workload together.
         content["base"] = os.path.relpath(spec.base, directory.path)
-    if spec.fingerprint != spec.resolved.fingerprint:
+    if spec.script is None and spec.fingerprint != spec.resolved.fingerprint:
         # A legacy fingerprint cannot be recomputed after a package upgrade; this one can.
         content["migrated_fingerprint"] = spec.resolved.fingerprint
     return content

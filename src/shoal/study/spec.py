@@ -16,7 +16,8 @@ from shoal._support.config import error_context
 from shoal.errors import UsageError
 from shoal.scaling import schedules
 from shoal.study.grid import Grid
-from shoal.trials.curve_spec import CurveSpec
+from shoal.study.scripts.script import StudiedScript
+from shoal.trials.curve_spec import SCRIPT, CurveSpec
 from shoal.trials.records import Budget, Goal, SearchKey, hardest
 from shoal.trials.schedule import SCHEDULE_PARAMETERS
 from shoal.workloads.load import load_workload
@@ -38,7 +39,8 @@ class StudySpec:
     """The workload, curves, batch sizes, goals and budget of a study.
 
     Args:
-        workload: A ``Workload``, or a reference for ``load_workload``.
+        workload: A ``Workload``, or a reference for ``load_workload``. The study of a script has its
+            path here.
         workload_parameters: Keyword arguments for a referenced workload.
         global_batches: Ascending samples per step. Locating a regime needs ratios of at most 2.
         goals: Goals on one validation metric. The hardest determines when a search ends.
@@ -82,6 +84,43 @@ class StudySpec:
         self._check_names()
         self._check_numbers()
         self._check_goals()
+        self._check_script()
+
+    @cached_property
+    def script(self) -> StudiedScript | None:
+        """The script that runs the trials, if the workload is one."""
+        if not (isinstance(self.workload, str) and self.workload.endswith(".py")):
+            return None
+        return StudiedScript.from_parameters(self.workload, self.workload_parameters, self.base)
+
+    def _check_script(self) -> None:
+        for name, curve in self.curves.items():
+            if self.script is None and curve.optimizer == SCRIPT:
+                raise UsageError(
+                    f"curves.{name} needs a script as the workload. Name an optimizer."
+                )
+            has_own = curve.fixed or curve.extras or curve.schedule != "constant"
+            if self.script and (has_own or (curve.optimizer, *curve.space) != (SCRIPT, "lr")):
+                raise UsageError(
+                    f"A script keeps its own optimizer and schedule. Give curves.{name} only optimizer = "
+                    '"script" and a range for lr, which multiplies its learning rates.'
+                )
+        if self.script and (len(self.goals) > 1 or self.budget.steps > self.script.max_steps):
+            raise UsageError(
+                f"The study of this script has one goal and at most {self.script.max_steps:,} steps, "
+                "which its schedule spans. For others, start a new study with --goal and --max-steps."
+            )
+
+    def load_train_samples(self) -> int | None:
+        """Check that the workload is unchanged, and return the size of its training set if known."""
+        if self.script is None:
+            return self.resolved.samples("train")
+        if self.fingerprint != self.script.fingerprint():
+            raise UsageError(
+                f"{self.script.path} or one of its modules changed after this study began. Restore it, "
+                "or start a new study in another directory."
+            )
+        return self.script.samples
 
     @cached_property
     def resolved(self) -> Workload:
@@ -91,6 +130,10 @@ class StudySpec:
             UsageError: It cannot be loaded, differs from the recorded workload, or does not support
                 the batch sizes or goals.
         """
+        if self.script is not None:
+            raise UsageError(
+                f"This needs a Workload, but the study is of the script {self.workload}."
+            )
         workload = self.workload
         if isinstance(workload, str):
             workload = load_workload(workload, self.workload_parameters, base=self.base)
@@ -160,7 +203,9 @@ class StudySpec:
     @property
     def fingerprint(self) -> str:
         """The recorded workload fingerprint, or else the computed one."""
-        return self.recorded_fingerprint or self.resolved.fingerprint
+        if self.recorded_fingerprint:
+            return self.recorded_fingerprint
+        return self.script.fingerprint() if self.script else self.resolved.fingerprint
 
     @property
     def hardest_goal(self) -> Goal:
@@ -313,7 +358,7 @@ class StudySpec:
 
     def _check_goals(self) -> None:
         hardest(self.goals)
-        for goal in self.goals:
+        for goal in self.goals if self.script is None else ():
             split, _, name = goal.metric.partition("/")
             if split != "val" or not name:
                 raise UsageError(
@@ -348,7 +393,8 @@ def canonical_json(value: object) -> str:
 
 
 def _goal_facts(goal: Goal) -> dict[str, object]:
-    return {"metric": goal.metric, "value": float(goal.value)}
+    direction = {"larger_is_better": True} if goal.larger_is_better else {}
+    return {"metric": goal.metric, "value": float(goal.value), **direction}
 
 
 def _flat(value: object, prefix: str = "") -> dict[str, str]:

@@ -334,10 +334,13 @@ def _check_answerable(spec: StudySpec, goal: Goal) -> None:
     """Check the range: validation stops above the easiest goal, and training at the hardest."""
     own = [g.value for g in spec.goals]
     low, high = min(own), max(own)
-    if goal.metric != spec.goals[0].metric or goal.larger_is_better:
+    if (goal.metric, goal.larger_is_better) != (
+        spec.goals[0].metric,
+        spec.goals[0].larger_is_better,
+    ):
         raise UsageError(
             f"Cannot analyze this goal on {goal.metric}: the study was run for "
-            f"{spec.goals[0].metric}. Use '{spec.goals[0].metric}<VALUE'."
+            f"{spec.goals[0].metric}. Use '{spec.goals[0].metric}{'<>'[spec.goals[0].larger_is_better]}VALUE'."
         )
     if not spec.budget.full and not low <= goal.value <= high:
         raise UsageError(
@@ -363,8 +366,9 @@ def check_searches(ends: dict[SearchKey, Any]) -> list[str]:
                 f"exhausted the draw limit. To fix this, {remedy}."
             )
         elif missed and closest:
+            side = "above" if closest["value"] < min(missed) else "below"
             messages.append(
-                f"{key}: no trial got below {max(missed):g}. The best ended at "
+                f"{key}: no trial got {side} {max(missed):g}. The best ended at "
                 f"{closest['value']:.4g} at step {closest['step']:,} (trial {closest['trial']}). "
                 "Choose an easier goal or more steps."
             )

@@ -29,6 +29,9 @@ OPTIMIZERS: Mapping[str, Mapping[str, float | None]] = {
 }
 """Default hyperparameters per optimizer. None marks a required one."""
 
+SCRIPT = "script"
+"""The optimizer of a studied script, which is its own. ``lr`` is then a factor on its rates."""
+
 _SCHEDULE_KEYS = ("warmup_steps", "decay_steps", "end_factor")
 
 
@@ -108,7 +111,10 @@ class CurveSpec:
             for index, group in enumerate(self.groups)
         )
         return OptimizerSpec(
-            name=self.optimizer, options=self.options, groups=groups, base=self.base
+            name="sgd" if self.optimizer == SCRIPT else self.optimizer,
+            options=self.options,
+            groups=groups,
+            base=self.base,
         )
 
     @property

@@ -73,6 +73,10 @@ class StudyRunner:
         self._directory = directory
         self._spec = spec
         self._name = name
+        if factory is None and spec.script is not None:
+            from shoal.study.scripts.engine import ScriptBackend
+
+            factory = ScriptBackend(spec.script, spec.goals[0], device)
         self._factory: SearchBackend = factory or EngineFactory(directory, spec, device)
         self._device = device
         self._stopped = stopped
@@ -91,7 +95,10 @@ class StudyRunner:
         with (
             StudyWriter(self._directory.rows(self._name)) as rows,
             flushed_denormals(),
-            exact_arithmetic(self._device, setup=lambda: self._spec.resolved),
+            # A script's trials set up the device themselves.
+            contextlib.nullcontext()
+            if self._spec.script
+            else exact_arithmetic(self._device, setup=lambda: self._spec.resolved),
         ):
             while not self._stopped():
                 open_keys = self._open()

@@ -403,7 +403,8 @@ class SearchRun:
             if math.isfinite(value):
                 step = self._last_step(number)
                 found.append({"metric": metric, "value": value, "trial": number, "step": step})
-        return min(found, key=lambda entry: entry["value"], default=None)
+        # All values are on the same side of the missed goal.
+        return min(found, key=lambda e: abs(e["value"] - missed[0]["value"]), default=None)
 
     def _write_row(self, summary: Mapping[str, Any], state: str) -> None:
         self._tools.rows.search(

@@ -1,0 +1,144 @@
+"""Time, probe and advise a user's own script."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+
+from shoal.control.overrides import RunOverrides
+from shoal.errors import UsageError
+from shoal.scaling.measured import TrainingAdvice, interpolate_lr
+from shoal.study.scripts.process import BranchStart, TrialRequest, TrialServer, undoing_writes
+from shoal.study.scripts.script import StudiedScript
+from shoal.study.spec import StudySpec
+
+# The prediction is a median, so half of the seeds need more steps however narrow its interval is.
+SEED_MARGIN = 1.5
+_WARM_UP_STEPS = 3
+
+_log = logging.getLogger(__name__)
+
+
+def time_script(script: StudiedScript, local_batch: int) -> float:
+    """Return one worker's seconds per step, from about a second of training at a tiny rate."""
+    overrides = RunOverrides(
+        global_batch=local_batch, lr_factor=1e-3, max_steps=script.max_steps, is_trial=True
+    )
+    command = (script.path, *script.arguments)
+    request = TrialRequest(
+        directory=script.directory, command=command, start_seed=0, overrides=overrides
+    )
+    with (
+        undoing_writes(),
+        closing(TrialServer()) as server,
+        closing(server.start(request)) as trial,
+    ):
+        trial.advance(1)
+        seconds = trial.advance(1 + _WARM_UP_STEPS).seconds / _WARM_UP_STEPS
+        steps = min(max(round(1 / seconds), 5), 1000, script.max_steps - trial.step)
+        return trial.advance(trial.step + steps).seconds / steps
+
+
+def follow_advice(
+    study: Path, spec: StudySpec, command: Sequence[str], workers: int, given: RunOverrides
+) -> RunOverrides:
+    """Return the overrides with which a script trains as its study did. Those ``given`` win."""
+    script = spec.script
+    assert script is not None
+    if Path(command[0]).resolve() != (script.directory / script.path).resolve():
+        raise UsageError(f"{study} is a study of {script.path}. Run a study of {command[0]}.")
+    if script.fingerprint() != spec.fingerprint or tuple(command[1:]) != script.arguments:
+        _log.warning(
+            "The script or its arguments differ from the study's (%s), so the advice may not hold.",
+            " ".join([script.path, *script.arguments]),
+        )
+    advice = TrainingAdvice.read(study)
+    batch = given.global_batch or advice.local_batch * min(workers, advice.max_workers)
+    if workers > advice.max_workers and not given.global_batch:
+        _log.warning(
+            "Only %d of %d workers pay, because %s.", advice.max_workers, workers, advice.reason
+        )
+    steps = advice.predict_steps(batch)
+    advised = RunOverrides(
+        global_batch=batch,
+        lr_factor=interpolate_lr(advice.global_batches, advice.effective_lrs, batch),
+        max_steps=script.max_steps,
+        end_step=None if given.max_steps else math.ceil(SEED_MARGIN * steps),
+        goal=advice.goal,
+        predicted_steps=round(steps),
+    )
+    return replace(advised, **given.to_dict())
+
+
+class ScriptBranches:
+    """Trains branches of a checkpoint with the run's own script.
+
+    Only the script knows its loss. So a second process measures a branch's weights: it runs the
+    script's loop at a learning rate of 0, on samples that are the same for all branches.
+    """
+
+    def __init__(
+        self,
+        server: TrialServer,
+        request: TrialRequest,
+        scratch: Path,
+        *,
+        seed: int,
+        loss_steps: int,
+    ) -> None:
+        self._server = server
+        self._request = request
+        self._state = scratch / "state.pt"
+        self._weights = scratch / "weights.pt"
+        self._seed = seed
+        self._loss_steps = loss_steps
+
+    def train(self, global_batch: int, steps: int, lr: float) -> float:
+        """Return the loss on fixed training samples after ``steps`` steps, which may be 0."""
+        if steps:
+            branch = BranchStart(state=self._state, lr=lr)
+            if not math.isfinite(self._run(branch, steps, global_batch, self._weights)):
+                return math.inf
+        branch = BranchStart(state=self._state, weights=self._weights if steps else None)
+        return self._run(branch, self._loss_steps, None, None)
+
+    def _run(self, branch: BranchStart, steps: int, batch: int | None, save: Path | None) -> float:
+        seed = (self._seed + (1 if save else 2)) % 2**63
+        overrides = RunOverrides(global_batch=batch, seed=seed, max_steps=steps, is_trial=True)
+        request = replace(self._request, overrides=overrides, branch=branch)
+        with closing(self._server.start(request)) as trial:
+            return trial.advance(steps, save=save).loss
+
+
+@contextmanager
+def open_branches(
+    command: Sequence[str], start: Mapping[str, Any], state: Mapping[str, Any], loss_steps: int
+) -> Iterator[Callable[[int, int, float], float]]:
+    """Yield :meth:`ScriptBranches.train` for a run's command, its ``start`` event and its state."""
+    if not Path(command[0]).is_file():
+        raise UsageError(
+            f"Cannot find {command[0]}. Probe from the directory where the run started."
+        )
+    # The run's start seed repeats what the script draws before training, such as a data split.
+    request = TrialRequest(
+        directory=Path.cwd(),
+        command=tuple(command),
+        start_seed=start.get("start_seed", 0),
+        overrides=RunOverrides(),
+    )
+    with (
+        TemporaryDirectory(prefix="shoal-probe-") as scratch,
+        undoing_writes(),
+        closing(TrialServer({"PYTHONHASHSEED": str(start.get("hash_seed", 0))})) as server,
+    ):
+        torch.save(dict(state), Path(scratch, "state.pt"))
+        seed = state["progress"]["seed"]
+        yield ScriptBranches(server, request, Path(scratch), seed=seed, loss_steps=loss_steps).train

@@ -1,0 +1,205 @@
+"""Train and evaluate a study's trials as processes of the user's script."""
+
+from __future__ import annotations
+
+import atexit
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from shoal.control.overrides import RunOverrides
+from shoal.engines.contract import SavedTrial
+from shoal.study.scripts.process import TrialProcess, TrialRequest, TrialServer
+from shoal.study.scripts.script import StudiedScript
+from shoal.trials.records import Evaluation, Goal, Measured, SearchKey, Trial
+
+STEP_LOSS = "train/step_loss"
+_MAX_GAP = 1.5
+
+
+class ScriptTrial:
+    """One training of a script, with its metric at the steps that matter for a goal.
+
+    Attributes:
+        values: The step and value of each measurement of the goal's metric.
+        reported: The names of all metrics so far.
+    """
+
+    def __init__(
+        self,
+        server: TrialServer,
+        script: StudiedScript,
+        goal: Goal,
+        *,
+        global_batch: int,
+        lr_factor: float,
+        seed: int,
+    ) -> None:
+        overrides = RunOverrides(
+            global_batch=global_batch,
+            lr_factor=lr_factor,
+            seed=seed,
+            max_steps=script.max_steps,
+            is_trial=True,
+        )
+        self._request = TrialRequest(
+            directory=script.directory,
+            command=(script.path, *script.arguments),
+            start_seed=seed,
+            overrides=overrides,
+            metric=goal.metric,
+        )
+        self._server = server
+        self._goal = goal
+        self._process: TrialProcess | None = None
+        self.step = 0
+        self.values: list[tuple[int, float]] = []
+        self.reported: set[str] = set()
+        self.can_evaluate = False
+
+    def advance(self, step: int) -> Evaluation:
+        """Train to ``step``. A trial that was restored trains its earlier steps again."""
+        self.step = step
+        if step == 0:
+            return Evaluation(step=0, metrics={STEP_LOSS: Measured(0.0, ">=")})
+        if self._process is None:
+            self._process = self._server.start(self._request)
+        report = self._process.advance(step, evaluate=self._is_due(step))
+        self.reported |= report.values.keys()
+        self.can_evaluate = report.can_evaluate
+        metrics = {STEP_LOSS: Measured(report.loss)}
+        if (value := report.values.get(self._goal.metric)) is not None:
+            self.values.append((step, value))
+            metrics[self._goal.metric] = Measured(value)
+        # A small batch's loss is too noisy for the rule that a tenfold loss has diverged.
+        return Evaluation(step=step, metrics=metrics, diverged=not math.isfinite(report.loss))
+
+    def _is_due(self, step: int) -> bool:
+        """Evaluations can cost more than the training, so they thin out far from the goal.
+
+        The next one is halfway, on a log axis, to where the last two values point at the goal.
+        """
+        if len(self.values) < 2 or step >= (self._request.overrides.max_steps or 0):
+            return True
+        (before, old), (last, value) = self.values[-2:]
+        slope = (value - old) / math.log(last / before)
+        distance = self._goal.value - value
+        # A curve that stalls or turns away may be noise around the goal.
+        distance = abs(distance / slope) if slope and math.isfinite(slope) else math.inf
+        return math.log(step / last) >= min(math.log(_MAX_GAP), distance / 2)
+
+    def close(self) -> None:
+        """End the script."""
+        if self._process is not None:
+            self._process.close()
+
+
+class ScriptEngine:
+    """The engine and evaluator of one search. Each trial waits in its own process."""
+
+    name = "script"
+
+    def __init__(self, server: TrialServer, script: StudiedScript, goal: Goal) -> None:
+        self._server = server
+        self._script = script
+        self._goal = goal
+        self._trials: dict[int, ScriptTrial] = {}
+        self._evaluations: dict[int, Evaluation] = {}
+
+    def admit(self, trial: Trial, saved: SavedTrial | None = None) -> None:
+        own = self._trials[trial.id] = ScriptTrial(
+            self._server,
+            self._script,
+            self._goal,
+            global_batch=trial.search.global_batch,
+            lr_factor=trial.parameters["lr"],
+            seed=trial.seed,
+        )
+        if saved is not None:
+            own.step = saved.step
+            own.values = [(int(step), value) for step, value in saved.tensors["values"].tolist()]
+
+    def advance(self, targets: Mapping[int, int]) -> None:
+        self._evaluations = {n: self._trials[n].advance(step) for n, step in targets.items()}
+
+    def portions(self, trials: Sequence[int]) -> Sequence[Sequence[int]]:
+        return [[number] for number in trials]
+
+    def step(self, trial: int) -> int:
+        return self._trials[trial].step
+
+    def losses(self, trial: int) -> tuple[float, float]:
+        return math.nan, math.nan
+
+    def weights(self, trial: int) -> Mapping[str, Tensor]:
+        """Return the trial's measurements, because its weights stay in its process."""
+        values = torch.tensor(self._trials[trial].values, dtype=torch.float64)
+        return {"values": values.reshape(-1, 2)}
+
+    def outputs(self, trials: Sequence[int], inputs: Tensor) -> Tensor | None:
+        return None
+
+    def save(self, trial: int) -> SavedTrial:
+        tensors = self.weights(trial)
+        return SavedTrial(
+            step=self.step(trial), tensors=tensors, first_loss=math.nan, recent_loss=math.nan
+        )
+
+    def release(self, trial: int) -> None:
+        self._trials.pop(trial).close()
+
+    def close(self) -> None:
+        """End all trials."""
+        for number in list(self._trials):
+            self.release(number)
+
+    # The evaluator's part
+
+    def evaluate_portion(
+        self, engine: object, steps: Mapping[int, int]
+    ) -> Mapping[int, Evaluation]:
+        return self._evaluations
+
+    def measure(self, weights: Mapping[str, Tensor], split: str) -> Mapping[str, Measured]:
+        values = weights["values"]
+        return {self._goal.metric: Measured(float(values[-1, 1]) if len(values) else math.nan)}
+
+    def outcomes(self, trial: int) -> Sequence[Any]:
+        return ()
+
+    def forget(self, trial: int) -> None:
+        pass
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        pass
+
+
+def start_server(device: torch.device) -> TrialServer:
+    """Start a server whose trials choose ``device`` for ``device="auto"``."""
+    if device.type == "cuda":
+        return TrialServer({"LOCAL_RANK": str(device.index or 0)})
+    return TrialServer({"CUDA_VISIBLE_DEVICES": ""})
+
+
+class ScriptBackend:
+    """Creates a runner's engines, one at a time. Its processes end with the runner."""
+
+    def __init__(self, script: StudiedScript, goal: Goal, device: torch.device) -> None:
+        server = start_server(device)
+        atexit.register(server.close)
+        self._engine = ScriptEngine(server, script, goal)
+
+    def engine(self, key: SearchKey) -> ScriptEngine:
+        """End the last search's trials, and return an empty engine."""
+        self._engine.close()
+        return self._engine
+
+    def measuring(self, key: SearchKey) -> ScriptEngine:
+        """Return the engine, which also evaluates."""
+        return self._engine

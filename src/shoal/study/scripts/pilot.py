@@ -1,0 +1,279 @@
+"""Design the study of a script: find its length, batch sizes and ranges of learning rates."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from shoal._support.journal import Journal, read
+from shoal.control.overrides import RunOverrides
+from shoal.errors import UsageError
+from shoal.launcher.goal import name_metric
+from shoal.study.analysis.results import StudyAnalysis
+from shoal.study.grid import Grid
+from shoal.study.scripts.engine import ScriptTrial
+from shoal.study.scripts.process import TrialRequest, TrialServer
+from shoal.study.scripts.script import StudiedScript, fingerprint_files
+from shoal.study.spec import StudySpec
+from shoal.trials.curve_spec import SCRIPT, CurveSpec
+from shoal.trials.records import Budget, Goal
+from shoal.trials.space import Log, Space
+
+GRID = Grid(ratio=1.1)
+TRIALS = 4
+_LENGTH_FACTOR = 4  # A quarter of the script's batch then trains as many samples as the script.
+_RANGE = 2.5
+_FEWEST_STEPS = 10
+_FEWEST_VALUES = 5
+_MAX_DOUBLINGS = 10
+
+
+def list_goals(text: str) -> list[Goal]:
+    """Parse a script's goal. A metric without a split is a validation metric, or else a logged one."""
+    sign = ">" if ">" in text else "<"
+    key, _, number = text.partition(sign)
+    try:
+        value = float(number)
+    except ValueError:
+        raise UsageError(
+            f"Cannot parse the goal {text!r}. Write METRIC<VALUE or METRIC>VALUE."
+        ) from None
+    names = dict.fromkeys([name_metric(key.strip(), "val"), name_metric(key.strip())])
+    return [Goal(metric=name, value=value, larger_is_better=sign == ">") for name in names]
+
+
+def inspect_script(
+    server: TrialServer, path: Path, arguments: Sequence[str], max_steps: int | None
+) -> tuple[StudiedScript, int]:
+    """Run a script's first step, and return its description and its global batch on one worker."""
+    fingerprint_files([path])
+    request = TrialRequest(
+        directory=Path.cwd(),
+        command=(os.path.relpath(path), *arguments),
+        start_seed=0,
+        overrides=RunOverrides(is_trial=True),
+    )
+    with closing(server.start(request)) as process:
+        process.advance(1)
+    if not (facts := process.facts):
+        raise UsageError(f"The loss of {path} is not finite in its first step. Correct the script.")
+    if not (max_steps or facts["steps"]):
+        raise UsageError(f"The length of {path} is not known in advance. Pass --max-steps.")
+    script = StudiedScript(
+        directory=request.directory,
+        path=request.command[0],
+        arguments=tuple(arguments),
+        files=tuple(facts["files"]),
+        max_steps=max_steps or _LENGTH_FACTOR * facts["steps"],
+        **{key: facts[key] for key in ("samples", "local_batch", "micro_batch", "gradient_bytes")},
+    )
+    return script, facts["global_batch"]
+
+
+class Pilot:
+    """Trains single trials, and keeps their results in ``journal`` for a resume.
+
+    Args:
+        log: Receives a line for each trial.
+        check: Called between evaluations. It may raise to interrupt the pilot.
+    """
+
+    def __init__(
+        self,
+        server: TrialServer,
+        script: StudiedScript,
+        journal: Path,
+        *,
+        log: Callable[[str], object],
+        check: Callable[[], object],
+    ) -> None:
+        self._server = server
+        self._script = script
+        self._journal = journal
+        self._log = log
+        self._check = check
+        self._identity = repr((script.fingerprint(), script.to_parameters()))
+        self._results = {row["key"]: row for row in read(journal)} if journal.exists() else {}
+
+    def design(self, goals: Sequence[Goal], global_batch: int) -> StudySpec:
+        """Tune the learning rate at batch sizes a factor of 4 apart, until they span the curve.
+
+        Raises:
+            UsageError: The script does not report the goal's metric, or does not reach the goal.
+        """
+        script = self._script
+        goal, steps = self._choose_goal(goals, global_batch)
+        tuned = {global_batch: self._tune(goal, global_batch, 1.0, steps)}
+        batch = global_batch
+        while 4 * batch <= (script.samples or math.inf) and tuned[batch][0] >= _FEWEST_STEPS:
+            steps, factor = tuned[batch]
+            batch *= 4
+            tuned[batch] = self._tune(goal, batch, 2 * factor, 2 * steps)
+            if tuned[batch][0] > 0.55 * steps:
+                break
+        batch = global_batch
+        while batch > 1 and batch > _fit_critical_batch(tuned) / 6 and tuned[batch][0] < math.inf:
+            steps, factor = tuned[batch]
+            batch = max(batch // 4, 1)
+            tuned[batch] = self._tune(goal, batch, factor / 2, 6 * steps)
+        return _build_spec(script, goal, {b: t for b, t in tuned.items() if t[0] < math.inf})
+
+    def _choose_goal(self, goals: Sequence[Goal], batch: int) -> tuple[Goal, int]:
+        """Train the script as it is, and return the goal that it reports and its steps to it."""
+        script = self._script
+        limit = script.max_steps // 2
+        goal = goals[0]
+        result = self._train(goal, batch, 1.0, limit)
+        if not result["values"] and goals[-1].metric in result["reported"]:
+            goal = goals[-1]
+            result = self._train(goal, batch, 1.0, limit)
+        if not result["values"]:
+            raise UsageError(
+                f"{script.path} did not report {goal.metric} in {result['end']:,} steps. It reported "
+                f"{', '.join(result['reported']) or 'no metric'}. Use one of those in --goal, or call "
+                "fleet.evaluate or fleet.log inside the training loop."
+            )
+        if result["steps"] is None:
+            best = (max if goal.larger_is_better else min)(result["values"])
+            raise UsageError(
+                f"{script.path} did not get {goal.describe()} in {result['end']:,} steps. Its best was "
+                f"{best:.4g}. Choose an easier goal, or pass --max-steps {2 * script.max_steps}."
+            )
+        if result["steps"] < _FEWEST_STEPS:
+            raise UsageError(
+                f"{script.path} gets {goal.describe()} in {result['steps']} steps, which is too few to "
+                "compare batch sizes. Choose a harder goal."
+            )
+        if len(result["values"]) < (2 if result["can_evaluate"] else _FEWEST_VALUES):
+            raise UsageError(
+                f"{script.path} reported {goal.metric} only {len(result['values'])} times until it met "
+                f"the goal, at step {result['steps']:,}. Report it more often, or choose a harder goal."
+            )
+        return goal, result["steps"]
+
+    def _tune(self, goal: Goal, batch: int, factor: float, limit: float) -> tuple[float, float]:
+        """Return the fewest steps and their factor, widening the range while its edge wins."""
+
+        def count_steps(lr_factor: float, most: float) -> float:
+            end = int(min(most, self._script.max_steps))
+            return self._train(goal, batch, lr_factor, end)["steps"] or math.inf
+
+        best = (count_steps(factor, limit), factor)
+        for ratio in (2.0, 0.5):
+            for _ in range(_MAX_DOUBLINGS):
+                steps = count_steps(best[1] * ratio, min(best[0] - 1, limit))
+                if steps == math.inf:
+                    break
+                best = (steps, best[1] * ratio)
+            if best[1] != factor:
+                break
+        return best
+
+    def _train(self, goal: Goal, batch: int, factor: float, limit: int) -> dict[str, Any]:
+        key = repr((self._identity, goal, batch, factor))
+        known: Any = self._results.get(key)
+        if known is not None and (known["steps"] or known["limit"] >= limit):
+            return known if (known["steps"] or 0) <= limit else known | {"steps": None}
+        trial = ScriptTrial(
+            self._server, self._script, goal, global_batch=batch, lr_factor=factor, seed=0
+        )
+        steps = None
+        with closing(trial):
+            for step in GRID.points(limit)[1:]:
+                self._check()
+                evaluation = trial.advance(step)
+                if evaluation.diverged:
+                    break
+                if goal.metric in evaluation.metrics and goal.is_met_by(
+                    evaluation.metrics[goal.metric]
+                ):
+                    steps = step
+                    break
+        result = self._results[key] = {
+            "key": key,
+            "steps": steps,
+            "limit": limit,
+            "end": trial.step,
+            "values": [value for _, value in trial.values if math.isfinite(value)],
+            "reported": sorted(trial.reported),
+            "can_evaluate": trial.can_evaluate,
+        }
+        self._journal.parent.mkdir(parents=True, exist_ok=True)
+        with closing(Journal(self._journal)) as journal:
+            journal.append(result)
+        outcome = f"{steps:,} steps" if steps else f"not reached in {trial.step:,} steps"
+        self._log(f"Pilot: global batch {batch}, lr factor {factor:g}: {outcome}")
+        return result
+
+
+def _fit_critical_batch(tuned: dict[int, tuple[float, float]]) -> float:
+    """Fit S = S_min + E_min / B with relative errors, within a margin of the batch sizes."""
+    points = {batch: steps for batch, (steps, _) in tuned.items() if steps < math.inf}
+    rows = np.array([[1 / steps, 1 / (batch * steps)] for batch, steps in points.items()])
+    s_min, e_min = np.linalg.lstsq(rows, np.ones(len(rows)))[0]
+    return float(np.clip(e_min / max(s_min, 1e-9), min(points) / 2, max(points)))
+
+
+def _build_spec(
+    script: StudiedScript, goal: Goal, tuned: dict[int, tuple[float, float]]
+) -> StudySpec:
+    """Cover an eighth to twice the pilot's critical batch, with ranges around its best factors."""
+    critical = _fit_critical_batch(tuned)
+    known = sorted(tuned)
+    factors = np.log([tuned[batch][1] for batch in known])
+    candidates = sorted({max(known[-1] >> shift, 1) for shift in range(known[-1].bit_length())})
+    candidates = [batch for batch in candidates if batch >= known[0]]
+    low = max((b for b in candidates if b <= critical / 8), default=known[0])
+    high = min((b for b in candidates if b >= 2 * critical), default=known[-1])
+    spaces = {
+        batch: _build_space(math.exp(np.interp(math.log(batch), np.log(known), factors)))
+        for batch in candidates
+        if low <= batch <= high
+    }
+    return StudySpec(
+        name=Path(script.path).stem,
+        workload=script.path,
+        workload_parameters=script.to_parameters(),
+        base=script.directory,
+        curves={SCRIPT: CurveSpec(optimizer=SCRIPT, space=_build_space(1.0), spaces=spaces)},
+        global_batches=tuple(spaces),
+        goals=(goal,),
+        budget=Budget(feasible=TRIALS, draws=4 * TRIALS, steps=script.max_steps, kappa=1.0),
+        repeats=1,
+        grid=GRID,
+    )
+
+
+def _build_space(factor: float) -> Space:
+    return Space(
+        {"lr": Log(min=float(f"{factor / _RANGE:.3g}"), max=float(f"{factor * _RANGE:.3g}"))}
+    )
+
+
+def extend_batches(spec: StudySpec, analysis: StudyAnalysis) -> StudySpec | None:
+    """Add a batch size on the side where the critical batch is not resolved, if there is room."""
+    assert spec.script is not None
+    fit = analysis.main.fits.get(SCRIPT)
+    if fit is not None and fit.is_usable:
+        return None
+    smallest, largest = spec.global_batches[0], spec.global_batches[-1]
+    reached = {s.key.global_batch for s in analysis.main.summaries if s.steps}
+    is_larger = fit.batches[-1] <= fit.b_crit.value if fit else smallest == 1
+    edge, batch = (largest, 2 * largest) if is_larger else (smallest, smallest // 2)
+    if edge not in reached or not 1 <= batch <= (spec.script.samples or math.inf):
+        return None
+    curve = spec.curves[SCRIPT]
+    scale = curve.space_at(edge)["lr"]
+    space = _build_space(math.sqrt(scale.min * scale.max * min(batch / edge, 1)))
+    return replace(
+        spec,
+        global_batches=tuple(sorted([*spec.global_batches, batch])),
+        curves={SCRIPT: replace(curve, spaces={**curve.spaces, batch: space})},
+    )

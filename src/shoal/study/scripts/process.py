@@ -1,0 +1,187 @@
+"""Start trials of a script, and advance them step by step from another process.
+
+A server imports the libraries once and forks a process for each trial. The trial waits between two
+steps until it receives a :class:`Command`, trains to that step, and answers with a
+:class:`TrialReport`. Closing a connection ends the process at its other end, so nothing outlives
+its owner, and a trial never reaches the code after its training loop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from multiprocessing.connection import Pipe
+from multiprocessing.reduction import send_handle
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from shoal.check.file_changes import undo_changes
+from shoal.control.overrides import RunOverrides
+from shoal.errors import UsageError
+
+ORIGINALS_VARIABLE = "SHOAL_TRIAL_ORIGINALS"
+# A trial is a run of its own, also if the command was started from a worker or a tracked run.
+_RUN_VARIABLES = ("SHOAL_CONTROL", "SHOAL_RUN_DIR", "SHOAL_RESUME", "RANK", "WORLD_SIZE")
+_LOG_LINES = 12
+
+
+@dataclass(frozen=True, kw_only=True)
+class BranchStart:
+    """Start from a run's state, with learning rates that replace the script's.
+
+    Attributes:
+        state: A file with the state of a checkpoint.
+        weights: A file whose weights replace those of ``state``.
+        lr: The first group's peak rate. It rises for an eighth of the steps and then falls to 0.
+    """
+
+    state: Path
+    weights: Path | None = None
+    lr: float = 0.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrialRequest:
+    """One run of a script. ``metric`` is the one that a :class:`Command` can ask for."""
+
+    directory: Path
+    command: tuple[str, ...]
+    start_seed: int
+    overrides: RunOverrides
+    metric: str | None = None
+    branch: BranchStart | None = None
+
+
+class Command(NamedTuple):
+    """Train to ``step``, then evaluate the metric or save the weights if asked."""
+
+    step: int
+    evaluate: bool = False
+    save: Path | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrialReport:
+    """What happened since the last report.
+
+    Attributes:
+        loss: The mean training loss, which is not finite after a divergence.
+        seconds: The time of those steps, without evaluations.
+        values: The last value of each metric that was reported, by ``split/name``.
+        can_evaluate: Whether the trial can compute its metric on request.
+        facts: In the first report, what the script's first step shows about it.
+    """
+
+    loss: float
+    seconds: float = 0.0
+    values: Mapping[str, float] = field(default_factory=dict[str, float])
+    can_evaluate: bool = False
+    facts: Mapping[str, Any] = field(default_factory=dict[str, Any])
+
+
+@contextlib.contextmanager
+def undoing_writes() -> Iterator[None]:
+    """Afterwards, restore the files that this command's trials changed on this machine."""
+    originals = Path(tempfile.mkdtemp(prefix="shoal-originals-"))
+    os.environ[ORIGINALS_VARIABLE] = str(originals)
+    try:
+        yield
+    finally:
+        del os.environ[ORIGINALS_VARIABLE]
+        undo_changes(originals)  # If this fails, the directory keeps the originals.
+        (originals / "lock").unlink(missing_ok=True)
+        with contextlib.suppress(OSError):
+            originals.rmdir()
+
+
+class TrialServer:
+    """The process that forks trials. ``environment`` is added to this process's."""
+
+    def __init__(self, environment: Mapping[str, str] | None = None) -> None:
+        self._connection, theirs = Pipe()
+        self._has_preloaded = False
+        variables = {k: v for k, v in os.environ.items() if k not in _RUN_VARIABLES}
+        variables = {"PYTHONHASHSEED": "0", **variables, "WANDB_MODE": "disabled"}
+        with theirs:
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", "shoal.study.scripts.server", str(theirs.fileno())],
+                env=variables | dict(environment or {}),
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,  # Ctrl-C is for the owner.
+            )
+
+    def start(self, request: TrialRequest) -> TrialProcess:
+        """Fork a trial. The script begins when it is first advanced."""
+        trial = TrialProcess(self, request)
+        self._connection.send(request)
+        for descriptor in (trial.remote.fileno(), trial.log.fileno()):
+            send_handle(self._connection, descriptor, self.process.pid)
+        trial.remote.close()
+        return trial
+
+    def preload(self, facts: Mapping[str, Any]) -> None:
+        """Import the libraries that a trial has used, so that later trials start with them."""
+        if not self._has_preloaded:
+            self._has_preloaded = True
+            self._connection.send((facts["environment"], facts["libraries"]))
+
+    def close(self) -> None:
+        """End the server and its trials."""
+        self._connection.close()
+        self.process.kill()
+        self.process.wait()
+
+
+class TrialProcess:
+    """A script that waits between two steps.
+
+    Attributes:
+        step: Its committed steps.
+        facts: Those of its first report.
+    """
+
+    def __init__(self, server: TrialServer, request: TrialRequest) -> None:
+        self._server = server
+        self._request = request
+        self._connection, self.remote = Pipe()
+        self.log = tempfile.TemporaryFile()  # noqa: SIM115  (closed by close)
+        self.step = 0
+        self.facts: Mapping[str, Any] = {}
+
+    def advance(
+        self, step: int, *, evaluate: bool = False, save: Path | None = None
+    ) -> TrialReport:
+        """Train to ``step``, which is at least 1.
+
+        Raises:
+            UsageError: The script failed or ended earlier. The message has the end of its output.
+        """
+        try:
+            self._connection.send(Command(step, evaluate, save))
+            report: TrialReport = self._connection.recv()
+        except (EOFError, ConnectionError):
+            self.log.seek(max(self.log.seek(0, os.SEEK_END) - 4000, 0))
+            lines = self.log.read().decode(errors="replace").splitlines()[-_LOG_LINES:]
+            batch = self._request.overrides.global_batch
+            raise UsageError(
+                f"{self._request.command[0]} ended before step {step:,} of a trial"
+                f"{f' at global batch {batch}' if batch else ''}. It must train with shoal.init or an "
+                "adapter until shoal ends its loop. Its last output:\n" + "\n".join(lines)
+            ) from None
+        self.step = step
+        if report.facts:
+            self.facts = report.facts
+            self._server.preload(report.facts)
+        return report
+
+    def close(self) -> None:
+        """End the script where it waits."""
+        self._connection.close()
+        self.log.close()

@@ -1,0 +1,81 @@
+"""A training script as the workload of a study."""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from shoal._support.config import ConfigTable
+from shoal.errors import UsageError
+
+_COUNTS = ("max_steps", "local_batch", "micro_batch", "gradient_bytes")
+
+
+@dataclass(frozen=True, kw_only=True)
+class StudiedScript:
+    """A script's command, and what its pilot found. A study stores it as ``workload_parameters``.
+
+    Attributes:
+        directory: The working directory, to which ``path`` and ``files`` are relative.
+        files: The user's modules that the script imports.
+        max_steps: The length of every trial, which the script's schedule spans.
+        samples: The size of the training set, or None for a stream.
+    """
+
+    directory: Path
+    path: str
+    arguments: tuple[str, ...]
+    files: tuple[str, ...]
+    max_steps: int
+    samples: int | None
+    local_batch: int
+    micro_batch: int
+    gradient_bytes: int
+
+    @classmethod
+    def from_parameters(
+        cls, path: str, values: Mapping[str, Any], base: Path | None
+    ) -> StudiedScript:
+        """Invert :meth:`to_parameters`."""
+        if not values:
+            raise UsageError(
+                f"The workload {path} names no function. Write {path}:FUNCTION, or study the whole "
+                f"script with `shoal study run {path} --goal 'loss<VALUE'`."
+            )
+        table = ConfigTable(values, "workload_parameters")
+        return cls(
+            directory=(base or Path()).resolve(),
+            path=path,
+            arguments=tuple(table.list_of("arguments", str)),
+            files=tuple(table.list_of("files", str)),
+            samples=table.get("samples", int),
+            **{key: table.require(key, int) for key in _COUNTS},
+        )
+
+    def to_parameters(self) -> dict[str, object]:
+        """Convert to values that JSON and TOML can hold."""
+        return {
+            "arguments": list(self.arguments),
+            "files": list(self.files),
+            **({"samples": self.samples} if self.samples else {}),
+            **{key: getattr(self, key) for key in _COUNTS},
+        }
+
+    def fingerprint(self) -> str:
+        """Hash the code of the script and its modules, without comments and layout."""
+        return fingerprint_files([self.directory / name for name in (self.path, *self.files)])
+
+
+def fingerprint_files(paths: list[Path]) -> str:
+    """Hash the code of Python files, or raise ``UsageError`` if one is missing or invalid."""
+    digest = hashlib.sha256()
+    for path in paths:
+        try:
+            digest.update(ast.unparse(ast.parse(path.read_bytes(), str(path))).encode())
+        except (OSError, SyntaxError, ValueError) as error:
+            raise UsageError(f"Cannot read the script {path}: {error}.") from error
+    return f"script:{digest.hexdigest()}"

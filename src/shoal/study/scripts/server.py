@@ -1,0 +1,103 @@
+"""The process that forks a script's trials. :mod:`shoal.study.scripts.process` has the protocol."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import importlib
+import json
+import math
+import os
+import signal
+import sys
+import traceback
+import warnings
+from multiprocessing.connection import Connection
+from multiprocessing.reduction import recv_handle
+from pathlib import Path
+
+from shoal._support.processes import die_with_parent
+from shoal.check.file_changes import FileChangeRecorder
+from shoal.control.overrides import OVERRIDES_VARIABLE
+from shoal.errors import DivergedError, ShoalError
+from shoal.launcher.worker_main import after_import, run_as_main, seed_generators
+from shoal.study.scripts.process import ORIGINALS_VARIABLE, TrialReport, TrialRequest
+from shoal.study.scripts.trainers import adapt_trainers
+
+
+def serve(connection: Connection) -> None:
+    """Fork a trial for each request, until the owner closes the connection."""
+    signal.signal(signal.SIGCHLD, _reap_trials)
+    server = os.getpid()
+    while True:
+        message = connection.recv()
+        if not isinstance(message, TrialRequest):
+            _preload(*message)
+            continue
+        channel = recv_handle(connection)
+        log = recv_handle(connection)
+        if os.fork() == 0:
+            try:
+                connection.close()
+                signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+                die_with_parent(server)
+                os.dup2(log, 1)
+                os.dup2(log, 2)
+                _run_trial(message, Connection(channel))
+            finally:
+                with contextlib.suppress(OSError, ValueError):
+                    sys.stdout.flush()
+                    sys.stderr.flush()
+                os._exit(0)
+        os.close(channel)
+        os.close(log)
+
+
+def _reap_trials(*_: object) -> None:
+    with contextlib.suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+
+
+def _preload(environment: dict[str, str], libraries: list[str]) -> None:
+    # A script may set variables that a library reads on import.
+    os.environ.update(environment)
+    with warnings.catch_warnings(action="ignore"):
+        for name in libraries:
+            # Some modules exist only as a side effect of others. The trial imports what is missing.
+            with contextlib.suppress(Exception, SystemExit):
+                importlib.import_module(name)
+    gc.freeze()  # A collection in a trial would copy the shared pages.
+
+
+def _run_trial(request: TrialRequest, channel: Connection) -> None:
+    os.chdir(request.directory)
+    os.environ[OVERRIDES_VARIABLE] = json.dumps(request.overrides.to_dict())
+    sys.argv = list(request.command)
+    sys.path[0] = os.path.dirname(os.path.abspath(request.command[0]))
+    sys.dont_write_bytecode = True
+    environment = dict(os.environ)
+
+    def install(module: object) -> None:
+        from shoal.study.scripts.trial_fleet import TrialFleet
+
+        TrialFleet.install(module, request, channel, environment)
+
+    after_import("shoal.fleet.init", install)
+    adapt_trainers()
+    if originals := os.environ.get(ORIGINALS_VARIABLE):
+        FileChangeRecorder(Path(originals), Path(originals), lambda path: None).install()
+    seed_generators(request.start_seed)
+    try:
+        run_as_main(request.command[0])
+    except DivergedError:
+        channel.send(TrialReport(loss=math.nan))
+    except (ShoalError, SystemExit) as error:
+        print(error, file=sys.stderr)
+    except BaseException:
+        traceback.print_exc()
+
+
+if __name__ == "__main__":
+    with contextlib.suppress(EOFError, ConnectionError):
+        serve(Connection(int(sys.argv[1])))

@@ -1,0 +1,234 @@
+"""The fleet of a script that runs as a trial: it trains only as far as it is told."""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, ClassVar
+
+import torch
+
+from shoal.errors import UsageError
+from shoal.fleet.fleet import Fleet
+from shoal.fleet.source import BatchSource
+from shoal.fleet.step.combined import split
+from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.trackers import to_scalars
+from shoal.fleet.training_step import TrainingStep
+from shoal.fleet.weights import load_model_state
+from shoal.launcher.goal import name_metric
+from shoal.scaling.schedules import linear_decay
+from shoal.study.scripts import trainers
+from shoal.study.scripts.process import BranchStart, Command, TrialReport, TrialRequest
+
+Evaluate = Callable[[], Mapping[str, float]]
+
+
+class TrialFleet(Fleet):
+    """Pauses between steps for commands, and collects the metrics that the script reports.
+
+    A script evaluates too rarely to locate the goal, so its call of :meth:`evaluate` is repeated on
+    request. A repetition counts only if it has once given the script's own value at the same step.
+    Otherwise the script prepares its evaluations, for example by swapping in averaged weights.
+    """
+
+    _request: ClassVar[TrialRequest]
+    _channel: ClassVar[Connection]
+    _environment: ClassVar[Mapping[str, str]]
+    _exists: ClassVar[bool] = False
+
+    @classmethod
+    def install(
+        cls, init: Any, request: TrialRequest, channel: Connection, environment: Mapping[str, str]
+    ) -> None:
+        """Make the module ``init`` create this class. ``environment`` is from before the script."""
+        cls._request = request
+        cls._channel = channel
+        cls._environment = environment
+        init.Fleet = cls
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        if self._rounds is not None or TrialFleet._exists:
+            raise UsageError(
+                "Studies and probes measure one all-reduce training. Give the script an option that "
+                "omits sync= and any further shoal.init, and pass it."
+            )
+        TrialFleet._exists = True
+        self._command: Command | None = None
+        self._has_reported = False
+        self._losses: list[tuple[float, float]] = []
+        self._values: dict[str, float] = {}
+        self._resumed_at = 0.0
+        self._repeat: Evaluate | None = None
+        self._unverified: tuple[Evaluate, float] | None = None
+        self._has_tried_repeat = False
+        self._session.on_step.append(self._record_loss)
+
+    def _record_loss(self, step: CommittedStep) -> None:
+        self._unverified = None
+        if step.weight:
+            self._losses.append((step.loss, step.weight))
+
+    def stop(self) -> None:
+        """Do nothing: early stopping must not end a trial."""
+
+    def batches(self, dataset: Any, **options: Any) -> Iterator[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        if (
+            self._request.metric
+            and not self.step_count
+            and self._session.epochs.current is not None
+        ):
+            options["limit_steps"] = 1  # The script then shows at once how it evaluates.
+        return super().batches(dataset, **options)
+
+    def log(self, values: Mapping[str, Any]) -> None:
+        self._values |= {name_metric(key): value for key, value in to_scalars(values).items()}
+
+    def evaluate(self, *arguments: Any, **options: Any) -> dict[str, Any]:
+        call = partial(super().evaluate, *arguments, **options)
+
+        def select_numbers(scores: Mapping[str, Any]) -> dict[str, float]:
+            name = options.get("name", "evaluate")
+            numbers = {k: v for k, v in scores.items() if isinstance(v, int | float)}
+            return {name_metric(key, name): float(value) for key, value in numbers.items()}
+
+        began = time.perf_counter()
+        scores = call()
+        self._resumed_at += time.perf_counter() - began
+        self._values |= (values := select_numbers(scores))
+        if self._request.metric in values and not self._has_tried_repeat:
+            self._unverified = (lambda: select_numbers(call()), values[self._request.metric])
+        return scores
+
+    def begin_step(self, source: BatchSource) -> TrainingStep | None:
+        if self._command is None:
+            self._begin()
+        assert self._command is not None
+        if self._unverified is not None:
+            repeat, expected = self._unverified
+            self._unverified = None
+            self._has_tried_repeat = True
+            if math.isclose(repeat()[self._request.metric or ""], expected, rel_tol=1e-4):
+                self._repeat = repeat
+        while self.step_count >= self._command.step:
+            self._channel.send(self._build_report(source, self._command))
+            self._wait()
+        return super().begin_step(source)
+
+    def _begin(self) -> None:
+        if self._request.branch is not None:
+            self._load_branch(self._request.branch)
+        elif trainers.validate is not None:
+            self._repeat = trainers.validate
+        self._wait()
+
+    def _wait(self) -> None:
+        try:
+            self._command = self._channel.recv()
+        except (EOFError, ConnectionError):
+            os._exit(0)  # An exception would run the script's `finally` blocks, which may save.
+        self._resumed_at = time.perf_counter()
+
+    def _build_report(self, source: BatchSource, command: Command) -> TrialReport:
+        seconds = time.perf_counter() - self._resumed_at
+        if command.evaluate and self._repeat is not None:
+            self._values |= self._repeat()
+        if command.save is not None:
+            torch.save(self._session.replica.snapshot()["model"], command.save)
+        weight = sum(weight for _, weight in self._losses)
+        report = TrialReport(
+            loss=sum(loss * share for loss, share in self._losses) / weight if weight else 0.0,
+            seconds=seconds,
+            values=self._values,
+            can_evaluate=self._repeat is not None,
+            facts={} if self._has_reported else self._describe(source),
+        )
+        self._has_reported = True
+        self._losses = []
+        self._values = {}
+        return report
+
+    def _describe(self, source: BatchSource) -> dict[str, Any]:
+        session = self._session
+        assert session.last_step is not None
+        batch = session.last_step.plan.global_batch
+        lengths = [session.max_steps, session.max_samples and -(-session.max_samples // batch)]
+        if session.max_epochs and (
+            steps := source.limit_steps or -(-(source.length or 0) // batch)
+        ):
+            lengths.append(session.max_epochs * steps)
+        libraries, files = _list_modules(self._request.directory)
+        parameters = [p for p in self._model.parameters() if p.requires_grad]
+        return {
+            "global_batch": batch,
+            "local_batch": source.batching.local_batch,
+            "micro_batch": source.batching.micro_batch,
+            "samples": source.length,
+            "steps": min(filter(None, lengths), default=None),
+            "gradient_bytes": sum(p.nbytes for p in parameters),
+            "files": files,
+            "libraries": libraries,
+            "environment": {k: v for k, v in os.environ.items() if self._environment.get(k) != v},
+        }
+
+    def _load_branch(self, branch: BranchStart) -> None:
+        # The owner wrote this file for its own trials.
+        state = torch.load(branch.state, weights_only=False)
+        if branch.weights is not None:
+            state["model"] = torch.load(branch.weights, weights_only=False)
+        executor = self._session.executor
+        try:
+            load_model_state(self._model, state["model"], state.get("model_metadata"))
+            missing = self._replica._find_missing_groups(state)
+            executor.managed_optimizer.load_state_dict(state["optimizer"], missing)
+        except (RuntimeError, ValueError, KeyError) as error:
+            raise UsageError(
+                f"The checkpoint does not fit the script ({' '.join(str(error).split())}). Restore "
+                "the script that the run trained."
+            ) from error
+        steps = self._request.overrides.max_steps or 1
+        # Without the decay, a larger batch would gain from its lower noise alone.
+        shape = linear_decay(steps, 8 * steps)
+        rates = state["base_lrs"]
+        saved = state["optimizer"]["param_groups"]
+
+        def set_rates(*_: Any) -> None:
+            for group, rate, old in zip(
+                executor.optimizer.param_groups, rates, saved, strict=False
+            ):
+                group["lr"] = (
+                    branch.lr * shape(8 * self.step_count) * (rate / rates[0] if rates[0] else 1)
+                )
+                group.update({key: old[key] for key in ("momentum", "betas") if key in old})
+
+        for optimizer in split(executor.optimizer):
+            optimizer.register_step_pre_hook(set_rates)
+        # The script's schedulers have no effect now, but this one raises after its last step.
+        one_cycle: Any = torch.optim.lr_scheduler.OneCycleLR
+        one_cycle.get_lr = lambda own: [g["lr"] for g in own.optimizer.param_groups]
+
+
+def _list_modules(directory: Path) -> tuple[list[str], list[str]]:
+    """Return the names of the imported libraries, and the files of the user's own modules."""
+    libraries: list[str] = []
+    files: set[str] = set()
+    roots = tuple(
+        f"{root}{os.sep}" for root in (Path(os.__file__).parent, Path(__file__).parents[2])
+    )
+    for name, module in list(sys.modules.items()):
+        # Lazy modules import something for any attribute that they lack.
+        file = getattr(module, "__dict__", {}).get("__file__")
+        if not isinstance(file, str) or name.rpartition(".")[2] == "__main__":
+            continue
+        if file.startswith(roots) or f"-packages{os.sep}" in file:
+            libraries.append(name)
+        elif file.startswith(f"{directory}{os.sep}") and file.endswith(".py"):
+            files.add(os.path.relpath(file, directory))
+    return libraries, sorted(files)

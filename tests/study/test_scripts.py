@@ -1,0 +1,185 @@
+"""Studies, advice and probes of a script that knows nothing about them."""
+
+import json
+import re
+import shlex
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from shoal.advise.script import open_branches
+from shoal.cli import main
+from shoal.errors import UsageError
+from shoal.fleet.checkpoint import Checkpointer
+from shoal.study.scripts.engine import ScriptEngine, ScriptTrial
+from shoal.study.scripts.pilot import Pilot, inspect_script, list_goals
+from shoal.study.scripts.process import TrialServer
+from shoal.trials.records import SearchKey, Trial
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
+
+SCRIPT = """
+import sys, torch, shoal
+
+x = torch.randn(1280, 32, generator=torch.Generator().manual_seed(1))
+y = x.sum(1) + 0.3 * torch.randn(1280, generator=torch.Generator().manual_seed(2))
+model = torch.nn.Linear(32, 1)
+torch.nn.init.zeros_(model.weight)
+torch.nn.init.zeros_(model.bias)
+groups = [{"params": [model.weight]}, {"params": [model.bias], "lr": 0.005}]
+optimizer = torch.optim.SGD(groups, lr=0.01)
+fleet = shoal.init(model, optimizer)
+
+def loss(model, batch):
+    return (model(batch[0])[:, 0] - batch[1]).square().mean()
+
+def score(model, batch):
+    total = (loss(model, batch) + offset) * len(batch[1])
+    return {"loss": (total, len(batch[1])), "fit": (-total, len(batch[1]))}
+
+for epoch in fleet.epochs(4):
+    offset = 0
+    for batch in fleet.batches((x[256:], y[256:]), local_batch=8):
+        fleet.backward(loss(model, batch))
+        fleet.step()
+    offset = "prepared" in sys.argv
+    fleet.evaluate((x[:256], y[:256]), score)
+    offset = 0
+    open("last.txt", "w").write("trial")
+open("final.txt", "w").write("saved")
+"""
+X = torch.randn(1280, 32, generator=torch.Generator().manual_seed(1))
+Y = X.sum(1) + 0.3 * torch.randn(1280, generator=torch.Generator().manual_seed(2))
+(GOAL, _) = list_goals("loss<0.3")
+
+
+@pytest.fixture(autouse=True)
+def script(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(SCRIPT)
+    Path("last.txt").write_text("mine")
+
+
+@pytest.fixture(scope="module")
+def server():
+    with closing(TrialServer()) as server:
+        yield server
+
+
+def descend(weight, bias, rates):
+    """Take full-batch steps in plain PyTorch."""
+    weight, bias = weight.clone().requires_grad_(), bias.clone().requires_grad_()
+    optimizer = torch.optim.SGD([{"params": [weight]}, {"params": [bias]}])
+    for rate in rates:
+        optimizer.param_groups[0]["lr"] = rate
+        optimizer.param_groups[1]["lr"] = rate / 2
+        optimizer.zero_grad()
+        (X[256:] @ weight + bias - Y[256:]).square().mean().backward()
+        optimizer.step()
+    return (X @ weight + bias - Y).square().detach()
+
+
+def test_trial_matches_plain_pytorch_also_after_a_restore(server):
+    script, batch = inspect_script(server, Path("train.py"), [], None)
+    assert (batch, script.max_steps, script.samples) == (8, 4 * 512, 1024)
+    key = SearchKey(curve="script", global_batch=1024, repeat=0)
+    trial = Trial(search=key, id=0, unit=(0.0,), parameters={"lr": 3.0}, seed=1, address="")
+    first, second = ScriptEngine(server, script, GOAL), ScriptEngine(server, script, GOAL)
+    first.admit(trial)
+    first.advance({0: 3})
+    second.admit(trial, first.save(0))
+    second.advance({0: 7})
+    value = second.evaluate_portion(second, {0: 7})[0].metrics["val/loss"].value
+    first.close()
+    second.close()
+    expected = descend(torch.zeros(32), torch.zeros(()), [0.03] * 7)[:256].mean()
+    assert value == pytest.approx(expected.item(), rel=1e-4)
+    assert not Path("final.txt").exists()
+
+
+@pytest.mark.parametrize("arguments", [(), ("prepared",)])
+def test_only_an_evaluation_that_can_be_repeated_is(server, arguments):
+    script, _ = inspect_script(server, Path("train.py"), arguments, None)
+    trial = ScriptTrial(server, script, GOAL, global_batch=8, lr_factor=1.0, seed=0)
+    with closing(trial):
+        trial.advance(2)
+        assert ("val/loss" in trial.advance(9).metrics) == (not arguments)
+
+
+@pytest.mark.parametrize(
+    ("goal", "message"),
+    [
+        ("error<1", "did not report val/error.*reported val/fit, val/loss"),
+        ("fit>0", "Its best was -"),
+        ("loss<100", "harder goal"),
+    ],
+)
+def test_unusable_goal_stops_after_one_trial(server, goal, message):
+    script, batch = inspect_script(server, Path("train.py"), [], None)
+    script = replace(script, max_steps=40)
+    pilot = Pilot(server, script, Path("p.jsonl"), log=(lines := []).append, check=lambda: None)
+    with pytest.raises(UsageError, match=message):
+        pilot.design(list_goals(goal), batch)
+    assert len(lines) == 1
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        ("print('no shoal')", "ended before step 1.*no shoal"),
+        ("raise ValueError('mine')", "ValueError: mine"),
+        (
+            SCRIPT.replace("optimizer)", "optimizer, sync=shoal.sync.LocalSGD(sync_every=2))"),
+            "omits sync=",
+        ),
+        ("def", "Cannot read the script"),
+    ],
+    ids=["plain", "error", "local steps", "syntax"],
+)
+def test_script_that_cannot_be_studied(server, source, message):
+    Path("train.py").write_text(source)
+    with pytest.raises(UsageError, match=re.compile(message, re.S)):
+        inspect_script(server, Path("train.py"), [], None)
+
+
+def test_study_advise_and_run(capsys):
+    study = ["study", "run", "train.py", "--goal", "fit>-0.3", "--processes", "1"]
+    assert main([*study, "--time-limit", "0.001s"]) == 75
+    assert main(study) == 0
+    assert Path("last.txt").read_text() == "mine" and not Path("final.txt").exists()
+    assert main([*study, "--", "other"]) == 2
+    capsys.readouterr()
+    assert main(["advise", "studies/train", "--json", "--no-report", "--budget", "1e3"]) == 0
+    advice = json.loads(capsys.readouterr().out)
+    command = shlex.split(advice["command"])[4:]
+    assert main(["run", "--run-dir=run", "--no-report", *command]) == 0
+    goal = json.loads(Path("run/summary.json").read_text())["goal"]
+    assert f"Goal val/fit>-0.3 {goal['status']}" in capsys.readouterr().out
+    assert goal["status"] in ("met", "missed") and Path("final.txt").exists()
+    assert goal["predicted_steps"] == round(advice["options"][0]["steps"][0])
+    assert goal["trained_steps"] == pytest.approx(1.5 * goal["predicted_steps"], abs=2)
+    Path("train.py").write_text(SCRIPT.replace("0.005", "0.006"))
+    assert main(["study", "run", "studies/train"]) == 2
+    assert "changed after this study began" in capsys.readouterr().err
+
+
+def test_probe_branches_the_script_and_leaves_the_run_untouched(capsys):
+    def list_files():
+        return {path: path.stat().st_mtime_ns for path in Path().rglob("*") if path.is_file()}
+
+    assert main(["run", "--no-report", "--run-dir=run", "--max-steps=10", "train.py"]) == 0
+    before = list_files()
+    state = Checkpointer(Path("run/checkpoints"), every_seconds=1).load_newest()
+    with open_branches(["train.py"], {}, state, 128) as train:
+        loss = train(1024, 4, 0.1)
+    rates = [0.0] + [0.1 * (4 - step) / 3.5 for step in (1, 2, 3)]
+    expected = descend(state["model"]["weight"][0], state["model"]["bias"], rates)[256:].mean()
+    assert loss == pytest.approx(expected.item(), rel=1e-4)
+    capsys.readouterr()
+    assert main(["advise", "run", "--probe", "--probe-samples=256", "--json"]) == 0
+    result = json.loads(capsys.readouterr().out)
+    assert result["step"] == 10 and result["reference"]["loss"] < result["initial_loss"]
+    assert list_files() == before
