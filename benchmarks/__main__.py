@@ -14,6 +14,7 @@ from benchmarks import (
     order,
     probe,
     recipes,
+    script_study,
     slow_link,
     study,
     sync,
@@ -35,6 +36,7 @@ def main() -> None:
         "sync": sync,
         "recipes": recipes,
         "probe": probe,
+        "script-study": script_study,
     }
     parser.add_argument("name", choices=sorted([*known, "order"]))
     listed = "; ".join(f"{name}: {','.join(module.GROUPS)}" for name, module in known.items())
