@@ -22,7 +22,7 @@ from shoal._support.journal import Journal, read
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.report.run import load_run
 from tests.faults.cluster import Cluster, send
-from tests.faults.counting_worker import LOCAL_BATCH, MODES, PERIOD
+from tests.faults.counting_worker import MODES
 from tests.launcher.test_multi_host import connected_hosts
 
 MACHINES = (0, 1, 2)
@@ -37,6 +37,8 @@ FAULTS = (
     "fill_disk",
     "truncate_checkpoint",
 )
+# These cut workers off from their peers without ending them.
+ISOLATING = ("partition", "freeze_worker", "freeze_machine", "freeze_supervisor")
 OPTIONS = (
     *("--lease-seconds=2", "--hang-seconds=4", "--checkpoint-every=1", "--gather-seconds=30"),
     *("--timeout=silent-peer=2", "--timeout=transfer-idle=2"),
@@ -52,7 +54,7 @@ class FaultScript:
         self.random = random.Random(seed)
         mode = list(MODES)[seed % len(MODES)]
         self.faults = self.random.choices(FAULTS, k=3)
-        options = OPTIONS + ("--groups=2", "--group-by=machine") * (mode == "groups")
+        options = OPTIONS + ("--groups=2", "--group-by=machine") * ("groups" in mode)
         shared = self.random.random() < 0.8
         self.cluster = Cluster(directory, mode, *options, epochs=4, shared=shared, hosts=hosts)
         self.result = {"seed": seed, "mode": mode, "shared": shared, "faults": []}
@@ -186,7 +188,7 @@ class FaultScript:
 
         def intact():
             # A recursive pattern would enter directories that a writer is renaming.
-            group = "group-*/" * (cluster.mode == "groups")
+            group = "group-*/" * ("groups" in cluster.mode)
             paths = sorted(cluster.run_dir.glob(f"checkpoints/{group}step-*"))
             paths = [path for path in paths if not (path / "truncated").exists()]
             return [path for path in paths if path.parent == paths[0].parent]
@@ -219,27 +221,17 @@ class FaultScript:
         self.result |= {"missed": missed, "repeated": repeated, "discarded": discarded}
         self.result["takeovers"] = len(cluster.events("takeover"))
         assert summary["exit_code"] == 0
-        assert summary["samples_used"] + discarded == summary["samples_expected"]
-        may_miss, may_repeat = self.documented_limits()
-        if not summary.get("samples_approximate"):
-            may_miss = may_repeat = 0
-        if cluster.mode.startswith("leader"):  # the leader never receives its followers' updates
-            may_miss = cluster.samples
-        assert repeated <= may_repeat
-        assert missed <= discarded + may_miss
-
-    def documented_limits(self):
-        """Return how many samples the weights may lack and repeat; see docs/clusters.md."""
-        cluster, may_miss, may_repeat = self.cluster, 0, 0
-        period_samples = PERIOD * LOCAL_BATCH
-        lost = sum(len(row["names"]) for row in cluster.events("kill"))
-        lost += len(MACHINES) * len(cluster.events("resume"))
-        if MODES[cluster.mode].get("trigger") == "background":
-            may_repeat = 2 * period_samples * lost
-        if cluster.mode == "groups":
-            rows = cluster.events("group_entered") + cluster.events("group_replaced")
-            may_miss = sum(row["untrained_samples"] for row in rows)
-        return may_miss, may_repeat
+        assert summary["samples_used"] + discarded == summary["samples_expected"] == cluster.samples
+        if summary.get("samples_approximate"):
+            self.result["approximate"] = True
+            assert any(fault in ISOLATING for fault, *_ in self.result["faults"])
+        else:
+            assert repeated == 0
+        if cluster.mode.startswith("leader"):
+            # A checkpoint can lack reported samples, which are discarded if their epoch is over.
+            assert missed <= discarded
+        else:
+            assert missed == discarded
 
 
 def run_script(seed, out):

@@ -43,7 +43,7 @@ def send(pids, signum):
 class Cluster:
     """Machine 0 starts as the supervisor, with ``options``. Without ``hosts``, all use loopback."""
 
-    def __init__(self, directory, mode, *options, epochs, shared=True, hosts=None):
+    def __init__(self, directory, mode, *options, epochs, shared=True, hosts=None, data=()):
         self.directory, self.mode, self.shared = directory, mode, shared
         self.samples = epochs * counting_worker.SAMPLES
         self.disk, self.hosts = directory / "disk", hosts
@@ -51,7 +51,7 @@ class Cluster:
         self.launchers, self.run_dirs = {}, {}
         self.first = 0
         self._port, self._options = str(7000 if hosts else reserve_port()), options
-        self._script = [counting_worker.__file__, str(directory), mode, str(epochs)]
+        self._script = [counting_worker.__file__, str(directory), mode, str(epochs), *data]
         self.herd = WorkerProcesses(directory, {"SHOAL_TOKEN": TOKEN, "OMP_NUM_THREADS": "1"})
         (directory / "steps").touch()
 
@@ -153,9 +153,15 @@ class Cluster:
         return json.loads((self.run_dir / "summary.json").read_text())
 
     def miscounted(self):
-        """Return the numbers of samples that the final weights lack and have more than once."""
+        """Return the numbers of samples that the final weights lack and have more than once.
+
+        Under a leader rule, a sample is missing if no worker has lived to report it.
+        """
         weights = load_file(self.directory / "counts.safetensors")
         repeated = weights["repeated"] != 0
         if self.mode in ("all-reduce", "powersgd", "parameter-server"):  # these add up updates
             repeated |= weights["trained"] > 1.5
-        return int((weights["trained"] <= 0).sum()), int(repeated.sum())
+        missed = int((weights["trained"] <= 0).sum())
+        if self.mode.startswith("leader"):
+            missed = self.samples - len(set((self.directory / "reported").read_text().split()))
+        return missed, int(repeated.sum())

@@ -1,6 +1,11 @@
 """A training script whose weights record which samples they were trained on.
 
-Usage: ``counting_worker.py DIRECTORY MODE EPOCHS``. Steps are slow until ``DIRECTORY/hurry`` exists.
+Usage: ``counting_worker.py DIRECTORY MODE EPOCHS [DATA [STEP_SECONDS]]``.
+Steps are slow until ``DIRECTORY/hurry`` exists.
+
+A leader's weights lack its followers' updates, so each worker also lists its samples in
+``DIRECTORY/reported`` just before it reports them to its peers. Those that it takes to its death are not
+listed, and another worker must train them.
 """
 
 import os
@@ -10,10 +15,13 @@ from pathlib import Path
 
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 import shoal
 from shoal import sync
+from shoal.control.coordination_client import CoordinationClient
 from shoal.control.supervisor_client import HttpSupervisorClient
+from shoal.fleet.rounds.driver import SyncDriver
 
 SAMPLES, LOCAL_BATCH, PERIOD = 200, 4, 4
 MODES = {
@@ -25,7 +33,64 @@ MODES = {
     "leader-background": {"sync": sync.Leader(sync_every=PERIOD), "trigger": "background"},
     "parameter-server": {"sync": sync.Downpour(sync_every=PERIOD), "trigger": "background"},
     "groups": {"sync": sync.LocalSGD(sync_every=PERIOD)},
+    "leader-groups": {"sync": sync.Leader(sync_every=PERIOD)},
 }
+# Further modes, which the campaign leaves out.
+VARIANTS = {
+    "leader-background-leaders": {
+        "sync": sync.Leader(sync_every=PERIOD, groups=2),
+        "trigger": "background",
+    },
+    "leader-background-discard": {**MODES["leader-background"], "lost": "discard"},
+    "leader-groups-background": MODES["leader-background"],
+    "leader-groups-leaders": {"sync": sync.Leader(sync_every=PERIOD, groups=2)},
+    "groups-total-count": {**MODES["groups"], "trigger": "total-count"},
+    "groups-discard": {**MODES["groups"], "lost": "discard"},
+    "groups-shards": {**MODES["groups"], "shards": "fixed"},
+    "groups-sync-norm": {**MODES["groups"], "batch_norm": "sync"},
+    "local-sgd-shards": {**MODES["local-sgd"], "shards": "fixed"},
+    "distant-rounds": {"sync": sync.LocalSGD(sync_every=10_000)},
+}
+LIMIT_STEPS = 9
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(torch.arange(SAMPLES))
+
+
+class UnsizedSampler(Sampler):
+    def __iter__(self):
+        return iter(range(SAMPLES - 1, -1, -1))
+
+
+def list_batches(fleet, kind):
+    """Return an epoch's batches of sample numbers, from the given kind of data."""
+    numbers = torch.arange(SAMPLES)
+    uneven = [part.tolist() for part in numbers.tensor_split(SAMPLES // LOCAL_BATCH + 7)]
+    data = {
+        "stream": lambda: DataLoader(Stream(), LOCAL_BATCH),
+        "batch-sampler": lambda: DataLoader(numbers, batch_sampler=uneven),
+        "unsized": lambda: DataLoader(numbers, LOCAL_BATCH, sampler=UnsizedSampler()),
+        "drop-last": lambda: DataLoader(numbers, 7, shuffle=True, drop_last=True),
+    }
+    if kind in data:
+        return fleet.batches(data[kind]())
+    limit = LIMIT_STEPS if kind == "limit" else None
+    return fleet.batches(numbers, local_batch=LOCAL_BATCH, limit_steps=limit)
+
+
+def log_before(owner, method, unreported, path):
+    """Move the ``unreported`` samples to the file whenever the method is called."""
+    original = getattr(owner, method)
+
+    def logged(*arguments):
+        samples, unreported[:] = list(unreported), []
+        with path.open("a") as file:
+            file.write("".join(f"{sample}\n" for sample in samples))
+        return original(*arguments)
+
+    setattr(owner, method, logged)
 
 
 class Counter(nn.Module):
@@ -43,6 +108,8 @@ class Counter(nn.Module):
 class CountingOptimizer(torch.optim.SGD):
     """Adds 1 to ``trained`` for each sample of a step, and its earlier value to ``repeated``."""
 
+    unreported = None
+
     @torch.no_grad()
     def step(self, closure=None):
         trained, repeated = self.param_groups[0]["params"]
@@ -50,18 +117,26 @@ class CountingOptimizer(torch.optim.SGD):
             counts = (trained.grad / trained.grad[trained.grad > 0].min()).round()
             repeated += counts * trained
             trained += counts
+            if self.unreported is not None:
+                self.unreported += counts.nonzero().flatten().tolist()
 
 
-def main(directory, mode, epochs):
+def main(directory, mode, epochs, data="tensor", step_seconds="0.25"):
     if (directory / "ignore-remote-leaves").exists() and os.environ["SHOAL_WORKER"][0] == "x":
         HttpSupervisorClient.is_stopping = False
         HttpSupervisorClient.leave_requested = lambda self: False
     model = Counter(epochs * SAMPLES)
-    fleet = shoal.init(model, CountingOptimizer(model.parameters(), lr=1.0), **MODES[mode])
+    optimizer = CountingOptimizer(model.parameters(), lr=1.0)
+    fleet = shoal.init(model, optimizer, **(MODES | VARIANTS)[mode])
+    unreported = optimizer.unreported = []
+    log_before(SyncDriver, "report", unreported, directory / "reported")
+    log_before(CoordinationClient, "record_trained", unreported, directory / "reported")
     with (directory / "steps").open("a", buffering=1) as log:
         for _ in fleet.epochs(epochs):
-            for batch in fleet.batches(torch.arange(SAMPLES), local_batch=LOCAL_BATCH):
-                time.sleep(0.0 if (directory / "hurry").exists() else 0.25)
+            for batch in list_batches(fleet, data):
+                time.sleep(0.0 if (directory / "hurry").exists() else float(step_seconds))
+                if (directory / "stop").exists() and fleet.is_primary:
+                    fleet.stop()
                 fleet.backward(model(batch + fleet.epoch * SAMPLES))
                 if fleet.step():
                     log.write(f"{os.getppid()} {os.getpid()}\n")
@@ -70,4 +145,4 @@ def main(directory, mode, epochs):
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]))
+    main(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]), *sys.argv[4:])

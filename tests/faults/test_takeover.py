@@ -77,9 +77,9 @@ def test_takeover_under_a_sync_rule(start, mode):
     assert cluster.finish(1) == [0]
     assert cluster.events("resume")[0]["step"] == last_step(cluster.run_dir, ["x1"])
     missed, repeated = cluster.miscounted()
-    assert missed <= cluster.summary()["samples_discarded"] <= PERIOD * LOCAL_BATCH
-    assert ("samples_approximate" in cluster.summary()) == (mode == "parameter-server")
-    assert repeated <= (0 if mode == "local-sgd" else 8 * PERIOD * LOCAL_BATCH)
+    assert missed == cluster.summary()["samples_discarded"] <= PERIOD * LOCAL_BATCH
+    assert "samples_approximate" not in cluster.summary()
+    assert repeated == 0
 
 
 def test_an_exception_in_the_supervisor_leads_to_a_takeover(start):

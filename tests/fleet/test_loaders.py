@@ -168,17 +168,6 @@ def test_samplers_that_differ_are_refused_and_the_checkpoint_survives(tmp_path):
     )
 
 
-@pytest.mark.parametrize(("drop_last", "sizes"), [(False, [18, 18, 18]), (True, [16, 16, 16])])
-def test_groups_read_consecutive_segments(drop_last, sizes):
-    with shoal.init(*build()) as fleet:
-        source, parts = fleet.source(DataLoader(IDS, 4, drop_last=drop_last)), []
-        for group in range(3):
-            parts.append(source.fetch(0, source.select_group(group, 3).size, list))
-        with pytest.raises(shoal.UsageError, match="--groups does not support a batch sampler"):
-            fleet.source(LOADERS["batch_sampler"]()).select_group(0, 3)
-    torch.testing.assert_close(parts, IDS[: sum(sizes)].split(sizes))
-
-
 FIXED = {"sync": shoal.sync.Leader(sync_every=2), "shards": "fixed"}
 
 
@@ -190,8 +179,7 @@ FIXED = {"sync": shoal.sync.Leader(sync_every=2), "shards": "fixed"}
         (DataLoader(IDS, 4, sampler=[1]), {"shuffle": True}, "conflicts"),
         (DataLoader(IDS, 64, drop_last=True), {}, "drops all 54"),
         (DataLoader(IDS, 4), {"limit_steps": 0}, "limit_steps"),
-        (DataLoader(IDS, 4), {"init": FIXED}, "fixed.*shuffle=False"),
-        (DataLoader(IDS, 4), {"init": FIXED, "limit_steps": 1}, "fixed.*limit_steps"),
+        (DataLoader(IDS, 4), {"init": FIXED}, "shuffle=False.*fixed"),
         (LOADERS["batch_sampler"](), {"micro_batch": 2}, "cannot be resized"),
     ],
 )

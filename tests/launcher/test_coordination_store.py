@@ -10,7 +10,7 @@ from shoal.control import coordination_client
 from shoal.control.client import ControlClient, RequestRejected
 from shoal.control.coordination_client import CoordinationClient, PostedRow
 from shoal.control.supervisor_client import HttpSupervisorClient
-from shoal.data.leases import LeaseGrant, SampleCounts
+from shoal.data.coverage import Coverage
 from shoal.errors import ResumableStop, ShoalError, UsageError
 from shoal.launcher import server
 from shoal.launcher.coordination_store import CoordinationStore
@@ -127,16 +127,15 @@ def test_rows_are_the_latest_of_live_workers():
     assert store.rows() == {}
 
 
-def test_disconnect_releases_leases():
+def test_a_worker_that_missed_a_sync_point_gets_no_samples_and_posts_no_row():
     store = CoordinationStore()
-    with store.leases_of("w0") as leases:
-        leases.lease("w0", epoch=0, samples=8, count=6, again=True)
-        leases.commit("w0", 2)
-        leases.record_drawn("w0", 4)
-    store.record_disconnect("w0")
-    with store.leases_of("w1") as leases:
-        lease = leases.lease("w1", epoch=0, samples=8, count=8)
-    assert (lease.start, lease.stop) == (2, 6)
+    assert store.reserve("w0", "old", 4, request=1) == 0
+    assert store.reserve("w1", "new", 6, request=1) == 0
+    assert store.reserve("w0", "old", 4, request=2) is None
+    store.post("w0", {"score": 0.1}, "old")
+    store.merge_trained("old", Coverage.of([(0, 4)]))
+    assert store.rows() == {} and not store.merge_trained("new", Coverage())
+    assert store.reserve("w1", "new", 6, request=2) == 6
 
 
 @pytest.mark.parametrize(
@@ -155,9 +154,8 @@ ASKED = {
     "count": {"round": "r", "steps": 1, "target": 9, "members": MEMBERS},
     "wait_round": {"round": "r", "seen": 0},
     "post": {"row": {}},
-    "lease": {"epoch": 0, "samples": 9, "count": 1, "drawn": 0, "request": 1},
-    "drew": {"drawn": 0},
-    "settle": {"drawn": 0},
+    "reserve": {"period": "p", "count": 1, "request": 1},
+    "drew": {"period": "p", "drawn": 0},
 }
 
 
@@ -179,17 +177,6 @@ def test_registry_is_called_without_the_store_lock(verb):
 
     CoordinationHandlers(store, lives).handlers()[verb](ConfigTable({"name": "w0", **ASKED[verb]}))
     assert was_free == [True]
-
-
-def test_exited_worker_cannot_lease():
-    """A lease granted just after the exit would never be released."""
-    store = CoordinationStore()
-    handlers = CoordinationHandlers(store, lambda _name: True).handlers()
-    store.record_exit("w0")
-    for verb in ("lease", "drew", "settle"):
-        with pytest.raises(UsageError, match="'w0' has exited"):
-            handlers[verb](ConfigTable({"name": "w0", **ASKED[verb]}))
-    assert handlers["lease"](ConfigTable({"name": "w1", **ASKED["lease"]}))["outstanding"] == 1
 
 
 class ServedStore:
@@ -329,31 +316,22 @@ def test_rows_are_refreshed_in_the_background(serve):
         third.post({"score": {}})
 
 
-def test_leases_are_answered_in_order_and_accounted_for(serve):
+def test_workers_share_reservations_draws_and_coverage(serve):
     served = serve()
-    first, second, third = served.stores()
-    assert first.lease(0, 100, 40).result(30) == LeaseGrant(
-        epoch=0, start=0, stop=40, outstanding=40
-    )
-    assert second.lease(0, 100, 40).result(30).start == 40
-    first.record_drawn(12)
-    first.commit(10)
-    assert first.lease(0, 100, 40).result(30) == LeaseGrant(
-        epoch=0, start=80, stop=100, outstanding=88
-    )
-    second.record_drawn(7)
-    until(lambda: third.counts().result(30).drawn == 19, "what w1 drew")
+    first, second, third = stores = served.stores()
+    for store in stores:
+        store.begin_period("p")
+    assert [store.reserve(40).result(30) for store in (first, second, first)] == [0, 40, 80]
+    second.record_drawn(7, Coverage.of([(44, 47)]))
+    until(lambda: second.drawn == 7, "what w1 drew")
     served.registry.record_exit("w1", -9)
-    assert third.counts().result(30) == SampleCounts(
-        drawn=19, used=10, discarded=7, pending=2, returned=33
-    )
-    assert third.lease(0, 100, 40).result(30) == LeaseGrant(
-        epoch=0, start=47, stop=80, outstanding=81
-    )
-    with pytest.raises(UsageError, match="epoch 0 has 100"):
-        third.lease(0, 99, 40).result(30)
-    with pytest.raises(UsageError, match="w2 has leased 33"):
-        third.commit(99).result(30)
+    first.record_drawn(12)
+    until(lambda: first.drawn == 19, "what both drew")
+    assert third.pending().result(30) == Coverage.of([(44, 47)])
+    first.record_trained(Coverage.of([(0, 12)]))
+    first.post({"score": 1.0})
+    until(lambda: "w0" in third.rows(), "the row")
+    assert third.trained == Coverage.of([(0, 12)])
 
 
 def test_retried_lease_request_is_idempotent(serve, monkeypatch):
@@ -363,15 +341,15 @@ def test_retried_lease_request_is_idempotent(serve, monkeypatch):
 
     def flaky(self, verb, body=None, **more):
         reply = real(self, verb, body, **more)
-        if verb == "lease" and len(failures) < 3:
+        if verb == "reserve" and len(failures) < 3:
             failures.append(verb)
             raise ConnectionResetError  # leased, but the answer was lost
         return reply
 
     monkeypatch.setattr(ControlClient, "call", flaky)
-    asked = [store.lease(0, 30, 10) for _ in range(4)]
-    spans = [(lease.start, lease.stop) for lease in (future.result(30) for future in asked)]
-    assert spans == [(0, 10), (10, 20), (20, 30), (30, 30)]
+    store.begin_period("p")
+    asked = [store.reserve(10) for _ in range(4)]
+    assert [future.result(30) for future in asked] == [0, 10, 20, 30]
 
 
 def test_client_survives_malformed_replies(serve, monkeypatch):
@@ -388,49 +366,28 @@ def test_client_survives_malformed_replies(serve, monkeypatch):
 
     monkeypatch.setattr(ControlClient, "call", spoil)
     monkeypatch.setattr(server, "WAIT_SECONDS", 0.3)
+    store.begin_period("p")
     with pytest.raises(ShoalError, match="Malformed reply"):
-        store.lease(0, 30, 10).result(30)
+        store.reserve(10).result(30)
     store.begin_round("r1", 2, [])
     store.count(1)
     store.post({"score": 1.0})
     until(lambda: set(store.rows()) == {"w0"}, "the rows")
-    assert store.lease(0, 30, 10).result(30).start == 10
+    assert store.reserve(10).result(30) == 10
     until(lambda: {"count", "post", "wait_round"} <= set(spoiled), "answers to all of it")
     served.call("count", name="w1", round="r1", steps=1, target=2, members=[])
     until(lambda: store.is_due, "the end of the round")
 
 
-def test_leases_are_restored_from_a_checkpoint_after_fleet_loss(serve):
-    served = serve()
-    stores = served.stores()
-    for store in stores[:2]:
-        store.lease(0, 100, 20).result(30)
-    stores[0].commit(20).result(30)
-    mark = stores[0].state_dict().result(30)
-    stores[0].lease(0, 100, 20).result(30)
-    assert stores[1].restore(mark).result(30) is False  # the others keep training
-    for name in ("w0", "w1"):
-        served.registry.record_progress(name, {"commits": 3}, 0.0)
-        served.registry.record_exit(name, -9)
-    assert stores[2].restore(mark).result(30) is True
-    assert stores[2].restore(mark).result(30) is False
-    assert stores[2].lease(0, 100, 50).result(30) == LeaseGrant(
-        epoch=0, start=20, stop=40, outstanding=20
-    )
-    assert stores[2].counts().result(30).used == 20
-    with pytest.raises(RequestRejected, match="'mark'"):
-        served.call("restore", name="w2")
-
-
 def test_close_delivers_or_fails_pending_requests(serve):
     served = serve()
     first, second, _ = served.stores()
-    first.lease(0, 10, 10).result(30)
-    last = first.commit(10)
+    first.begin_period("p")
+    last = first.reserve(10)
     served.links[0].close()
-    assert last.result(0) is None
+    assert last.result(0) == 0
     served.server.close()
-    lost = second.lease(0, 10, 10)
+    lost = second.reserve(10)
     served.links[1].close()
     with pytest.raises(ResumableStop, match="w1 closed its connection"):
         lost.result(0)
@@ -463,9 +420,9 @@ def test_client_does_not_block_without_a_supervisor():
         ("wait_round", {"round": "r"}, "'seen'"),
         ("post", {"row": 5}, "row must be"),
         ("post", {"row": {"a": []}}, "Expected a number"),
-        ("lease", {"epoch": 0, "samples": 9, "count": 1, "drawn": 0}, "'request'"),
-        ("settle", {"drawn": 3}, "w0 has leased 0 positions"),
-        ("restore", {"mark": {}}, "lease checkpoint is damaged"),
+        ("reserve", {"period": "p", "count": 1}, "'request'"),
+        ("reserve", {"period": "p", "count": 0, "request": 1}, "at least 1"),
+        ("drew", {"period": "p", "drawn": 3, "pending": "4-2"}, "Invalid pending"),
     ],
 )
 def test_invalid_requests_are_rejected(serve, verb, body, message):

@@ -92,15 +92,6 @@ def test_lost_group_resets_only_its_own_barrier():
     assert registry.pop_fleet_lost()  # w4 and w5 have no state
 
 
-def test_leases_reset_only_when_all_groups_are_lost():
-    registry = fleet(2)
-    registry.store.leases.lease("w0", epoch=0, samples=10, count=5)
-    registry.record_exit("w0", -9)
-    assert not registry.store.leases.is_fresh
-    registry.record_exit("w1", -9)
-    assert registry.store.leases.is_fresh
-
-
 def test_join_requests_and_trained_are_per_group():
     registry = WorkerRegistry(start=4, groups=2)
     for _ in range(4):

@@ -96,5 +96,19 @@ def test_replaced_worker_resets_momentum_and_copies_statistics(trigger):
 
 
 def test_background_snapshots_cannot_average():
-    with pytest.raises(UsageError, match="snapshots hold"):
+    with pytest.raises(UsageError, match="all workers at once"):
         _run(Leader(statistics_policy="mean"), trigger="background")
+
+
+def test_background_followers_take_the_leaders_momentum_and_anchor():
+    def run(**settings):
+        rule = Leader(sync_every=16, pull=0.2, **settings)
+        cluster = SimulatedCluster(setup(rule, trigger="background"))
+        sent = sum(run_cluster(cluster).counted_bytes.values())
+        return cluster.x, sent
+
+    (plain, plain_bytes), (anchored, _) = run(), run(anchor=1.0)
+    interpolated, more_bytes = run(momentum_policy="interpolate")
+    assert anchored.std(0).mean() < plain.std(0).mean()
+    assert interpolated.isfinite().all() and not torch.equal(interpolated, plain)
+    assert more_bytes > 1.5 * plain_bytes

@@ -363,12 +363,10 @@ def test_weights_that_are_not_finite_never_reach_the_server(rule):
 @pytest.mark.parametrize(
     ("rule", "changes", "message"),
     [
-        (AllReduce(), {"trigger": "total-count"}, "exchanges gradients in every step"),
-        (EASGD(synchronous=True), {"trigger": "background"}, "does not support"),
-        (SGP(), {"trigger": "background"}, "does not support"),
+        (AllReduce(), {"trigger": "total-count"}, "same number of steps"),
+        (EASGD(synchronous=True), {"trigger": "background"}, "round alone"),
+        (SGP(), {"trigger": "background"}, "round alone"),
         (LocalSGD(), {"trigger": "background"}, "Leader, EAMSGD"),
-        (Leader(momentum_policy="interpolate"), {"trigger": "background"}, "snapshots hold"),
-        (Leader(anchor=0.1), {"trigger": "background"}, "anchor.*0.1"),
     ],
 )
 def test_unsupported_trigger_is_rejected(rule, changes, message):

@@ -102,7 +102,9 @@ def test_only_verification_survives_a_simulated_false_score(options):
 
 
 def test_background_rounds_are_refused():
-    with pytest.raises(UsageError, match="LeaderGated does not support trigger='background'"):
+    with pytest.raises(
+        UsageError, match=r"LeaderGated: Cannot combine .* with trigger='background'"
+    ):
         simulate_liar(False, trigger="background")
 
 

@@ -8,11 +8,10 @@ from typing import Any
 
 import pytest
 import torch
-from torch import Tensor
 
 from shoal.transfer import server as weights_server
 from shoal.transfer.client import fetch
-from shoal.transfer.parameter_server import ParameterServerConnection, ParameterServerState
+from shoal.transfer.parameter_server import ParameterServerConnection, ParameterServerState, Push
 from shoal.transfer.serialization import TransferError
 from shoal.transfer.server import WeightServer
 from tests.transfer.faulty_server import Fault, FaultyServer
@@ -30,16 +29,13 @@ class Kept:
     def view(self) -> ParameterServerState:
         return self.held
 
-    def record_pull(self, version: int) -> None:
-        pass
-
-    def add(self, sender: str, number: int, change: Tensor) -> int:
+    def add(self, push: Push) -> int:
         self.held = ParameterServerState(
-            value=self.held.value + change, version=1, counted={sender: number}
+            value=self.held.value + push.change, version=1, counted={push.sender: push.number}
         )
         return 1
 
-    def accept_handover(self, view: ParameterServerState, met: int) -> None:
+    def accept_handover(self, view: ParameterServerState, term: int) -> None:
         self.held = view
 
 
@@ -71,7 +67,7 @@ def test_slow_variable_checksum_does_not_time_out(
 ) -> None:
     monkeypatch.setattr(weights_server, "checksum", late(weights_server.checksum))
     with connect(server) as client:
-        assert client.push("a", 3, torch.ones(1, 4)) == 1
+        assert client.push(Push(sender="a", number=3, change=torch.ones(1, 4))) == 1
         view = client.fetch(torch.empty(1, 4))
     assert (view.value.tolist(), view.version, view.counted) == ([[1.0] * 4], 1, {"a": 3})
 
@@ -89,7 +85,7 @@ def test_slow_snapshot_checksum_does_not_time_out(
 def test_a_variable_is_handed_over_whole(server: WeightServer) -> None:
     given = ParameterServerState(value=torch.rand(1, 4), version=3, counted={"b": 2})
     with connect(server) as client:
-        client.hand_over(given, met=1)
+        client.hand_over(given, term=1)
         view = client.fetch(torch.empty(1, 4))
     assert torch.equal(view.value, given.value)
     assert (view.version, view.counted) == (3, {"b": 2})

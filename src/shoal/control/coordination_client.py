@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from shoal.control.client import ControlClient, RequestRejected
-from shoal.data.leases import LeaseGrant, SampleCounts
+from shoal.data.coverage import EMPTY, Coverage
 from shoal.errors import ResumableStop, ShoalError, UsageError
 
 WAIT_SECONDS = 10.0  # duration of a long poll
@@ -50,6 +50,18 @@ class _PendingRequest:
     fail: Callable[[ShoalError], None]
 
 
+@dataclass
+class _Period:
+    """One worker's view of the time between two sync points. Each field has one writing thread."""
+
+    key: str = ""
+    own_drawn: tuple[int, Coverage] = (0, EMPTY)
+    own_trained: Coverage = EMPTY
+    posted_drawn: tuple[int, Coverage] = (0, EMPTY)
+    drawn: int = 0
+    trained: Coverage = EMPTY
+
+
 class CoordinationClient:
     """Step counts, status rows and sample leases for worker ``name``. Call it from one thread."""
 
@@ -59,11 +71,12 @@ class CoordinationClient:
         self._row: tuple[int, dict[str, object]] = (0, {})
         self._rows: tuple[float, dict[str, PostedRow]] = (-math.inf, {})
         self._wants_rows = False
-        self._drawn = self._requests = 0
+        self._period = _Period()
+        self._requests = 0
         self._pending: deque[_PendingRequest] = deque()
         self._closed_at = math.inf
         # Only the sending thread uses these.
-        self._posted_row = self._posted_drawn = 0
+        self._posted_row = 0
         self._drawn_posted_at = -math.inf
         self._wake = threading.Event()
         self._changed = threading.Condition()
@@ -108,6 +121,12 @@ class CoordinationClient:
         return 0 if progress is None else progress.steps + progress.others
 
     @property
+    def most(self) -> int:
+        """The largest known count of any one worker in this round."""
+        progress = self._round
+        return 0 if progress is None else progress.most
+
+    @property
     def ended(self) -> tuple[str, ...]:
         """The members of this round that are known to have exited."""
         progress = self._round
@@ -135,52 +154,47 @@ class CoordinationClient:
             for name, posted in rows.items()
         }
 
-    def lease(
-        self, epoch: int, samples: int, count: int, *, again: bool = False
-    ) -> Future[LeaseGrant]:
-        """Request up to ``count`` free positions of an epoch with ``samples`` positions.
+    def begin_period(self, key: str) -> None:
+        """Enter the time after a sync point. ``key`` must be new, and equal on all its members."""
+        self._period = _Period(key)
+        if self._row[0]:  # the store ignores a row that arrives after its period
+            self.post(self._row[1])
 
-        With ``again``, uncommitted positions are leased again if this worker fails. The future
-        raises ``UsageError`` for an invalid request, and ``ResumableStop`` if the client is closed
-        first.
+    def reserve(self, count: int) -> Future[int | None]:
+        """Advance the period's counter. The result is its previous value, or None if the period is over.
+
+        The future raises ``ResumableStop`` if the client is closed first.
         """
         self._requests += 1
-        body: dict[str, object] = {
-            "epoch": epoch,
-            "samples": samples,
-            "count": count,
-            "request": self._requests,
-            "again": again,
-        }
-        return self._submit("lease", body, _parse_lease)
-
-    def record_drawn(self, drawn: int) -> None:
-        """Report the total number of leased positions that this worker has drawn."""
-        self._drawn = drawn
-        if drawn != self._posted_drawn:
-            self._wake.set()
-
-    def commit(self, drawn: int) -> Future[None]:
-        """Commit the first ``drawn`` positions that this worker has leased."""
-        self._drawn = max(self._drawn, drawn)
-        return self._submit("settle", {"drawn": drawn}, lambda _reply: None)
-
-    def counts(self) -> Future[SampleCounts]:
-        """Request the fleet's sample totals, after this worker's earlier requests."""
-        return self._submit("account", {}, _parse_account)
-
-    def state_dict(self) -> Future[dict[str, object]]:
-        """Request the JSON-serializable lease state for a checkpoint."""
-        return self._submit("mark", {}, dict)
-
-    def restore(self, state: Row) -> Future[bool]:
-        """Restore the lease state from a checkpoint. The future tells whether it took effect.
-
-        Every resuming worker may call this. Only a call that finds the store unused has an effect.
-        """
+        body: dict[str, object] = {"count": count, "request": self._requests}
         return self._submit(
-            "restore", {"mark": dict(state)}, lambda reply: reply["restored"] is True
+            "reserve", body, lambda r: None if r["first"] is None else _integer(r, "first")
         )
+
+    def record_drawn(self, samples: int, pending: Coverage = EMPTY) -> None:
+        """Report this worker's samples in the period, and the positions since its last round."""
+        self._period.own_drawn = (samples, pending)
+        self._wake.set()
+
+    @property
+    def drawn(self) -> int:
+        """The samples that all workers are known to have drawn in the period."""
+        return self._period.drawn
+
+    def pending(self) -> Future[Coverage]:
+        """Request the positions that all workers have drawn since their last rounds."""
+        return self._submit("pending", {}, lambda reply: Coverage.decode(str(reply["pending"])))
+
+    def record_trained(self, trained: Coverage) -> None:
+        """Report positions as trained. They reach the store no later than the next status row."""
+        self._period.own_trained = trained
+        self._wants_rows = True
+        self._wake.set()
+
+    @property
+    def trained(self) -> Coverage:
+        """The positions that all workers have reported in the period, up to the cached status rows."""
+        return self._period.trained
 
     def close(self) -> None:
         """Deliver queued requests, within a time limit, and stop the threads. Idempotent."""
@@ -213,7 +227,9 @@ class CoordinationClient:
             if future.set_running_or_notify_cancel():
                 future.set_exception(error)
 
-        self._pending.append(_PendingRequest(route, body, finish, fail))
+        self._pending.append(
+            _PendingRequest(route, {"period": self._period.key, **body}, finish, fail)
+        )
         self._wake.set()
         return future
 
@@ -255,7 +271,7 @@ class CoordinationClient:
         if self._wants_rows:
             fetched = self._rows[0]
             due.append(now if self._posted_row != self._row[0] else fetched + ROWS_SECONDS)
-        if self._drawn != self._posted_drawn:
+        if self._period.own_drawn != self._period.posted_drawn:
             due.append(self._drawn_posted_at + DRAWN_SECONDS)
         if self._pending:
             due.append(now)
@@ -266,9 +282,7 @@ class CoordinationClient:
         while self._pending:
             request = self._pending[0]
             try:
-                reply = client.call(
-                    request.route, {"name": self._name, "drawn": self._drawn, **request.body}
-                )
+                reply = client.call(request.route, {"name": self._name, **request.body})
             except RequestRejected as error:
                 self._pending.popleft().fail(
                     UsageError(str(error)) if error.status == 400 else error
@@ -292,24 +306,31 @@ class CoordinationClient:
 
     def _exchange_rows(self, client: ControlClient) -> None:
         number, row = self._row
-        now = time.monotonic()
-        if number != self._posted_row:
-            reply = client.call("post", {"name": self._name, "row": row})
-            self._posted_row = number
-        elif self._wants_rows and now - self._rows[0] >= ROWS_SECONDS:
-            reply = client.call("rows", {"name": self._name})
-        else:
+        period = self._period  # read after the row, whose snapshot it must cover
+        is_stale = self._wants_rows and time.monotonic() - self._rows[0] >= ROWS_SECONDS
+        if number == self._posted_row and not is_stale:
             return
+        trained = (period.own_trained - period.trained).encode()
+        body: dict[str, object] = {"name": self._name, "period": period.key, "trained": trained}
+        if number != self._posted_row:
+            reply = client.call("post", {**body, "row": row})
+            self._posted_row = number
+        else:
+            reply = client.call("rows", body)
         rows = _parse_rows(reply)
-        if number and self._name not in rows:
+        if number and self._name not in rows and is_stale:
             self._posted_row = -1  # the store was reset
+        period.trained |= Coverage.decode(str(reply["trained"]))
         self._rows = (time.monotonic(), rows)
 
     def _post_drawn(self, client: ControlClient) -> None:
-        now, drawn = time.monotonic(), self._drawn
-        if drawn != self._posted_drawn and now - self._drawn_posted_at >= DRAWN_SECONDS:
-            client.call("drew", {"name": self._name, "drawn": drawn})
-            self._posted_drawn, self._drawn_posted_at = drawn, now
+        now, period = time.monotonic(), self._period
+        drawn = samples, pending = period.own_drawn
+        if drawn != period.posted_drawn and now - self._drawn_posted_at >= DRAWN_SECONDS:
+            body = {"period": period.key, "drawn": samples, "pending": pending.encode()}
+            period.drawn = _integer(client.call("drew", {"name": self._name, **body}), "drawn")
+            period.posted_drawn = drawn
+            self._drawn_posted_at = now
 
     def _poll_loop(self) -> None:
         """Long-poll the current round until the client is closed."""
@@ -365,18 +386,6 @@ def _parse_rows(reply: Row) -> dict[str, PostedRow]:
     return found
 
 
-def _parse_lease(reply: Row) -> LeaseGrant:
-    epoch, start, stop, outstanding = (
-        _integer(reply, key) for key in ("epoch", "start", "stop", "outstanding")
-    )
-    return LeaseGrant(epoch=epoch, start=start, stop=stop, outstanding=outstanding)
-
-
-def _parse_account(reply: Row) -> SampleCounts:
-    keys = ("drawn", "used", "discarded", "pending", "returned")
-    return SampleCounts(**{key: _integer(reply, key) for key in keys})
-
-
 class RoundProgress:
     """One worker's view of a round. The training thread writes only ``steps``."""
 
@@ -385,6 +394,7 @@ class RoundProgress:
         self.steps = 0
         self.posted = -1  # steps known to the store, or -1 before the first report
         self.posted_at = -math.inf
+        self.most = 0  # the largest known count of one worker
         self.others = 0  # known steps of the other workers
         self.ended: tuple[str, ...] = ()
         self.confirmed_due = False
@@ -408,6 +418,7 @@ class RoundProgress:
         ended = reply.get("ended")
         with self._lock:
             self.others = max(self.others, _integer(reply, "total") - _integer(reply, "mine"))
+            self.most = max(self.most, _integer(reply, "most"))
             self.ended = tuple(map(str, ended)) if isinstance(ended, list) else ()
             # Keep the fleet's unreported steps below the remainder, so workers do not overshoot.
             missing = self.target - self.others - self.steps

@@ -173,6 +173,13 @@ class StaticWorld:
     def request_leave(self) -> None:
         self._leave = True
 
+    @property
+    def is_run_stopping(self) -> bool:
+        """Whether this worker was asked to leave, which stops all workers."""
+        return self._leave
+
+    wants_to_leave = is_run_stopping
+
     def leave_on_sigterm(self) -> None:
         """Treat the first SIGTERM as a leave request, unless the script handles that signal."""
         is_main = threading.current_thread() is threading.main_thread()

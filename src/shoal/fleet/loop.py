@@ -304,7 +304,7 @@ class TrainingLoop:
         try:
             yield
         except ShoalError as error:
-            self.session.lifecycle = Lifecycle.LEFT
+            self.session.mark_left()
             self.strategy.disconnect()
             _log.warning("%s", error)
 
@@ -313,7 +313,7 @@ class TrainingLoop:
         session, strategy, step = self.session, self.strategy, self.step
         if step is not None and step.state is StepState.FAILED:
             # Some gradient buckets may be in flight, and the peers must not wait for the rest.
-            session.lifecycle = Lifecycle.LEFT
+            session.mark_left()
             if session.is_alone:
                 session.executor.abort_locally()
             else:
@@ -335,7 +335,7 @@ class TrainingLoop:
                     strategy.stop(StopPoint.IN_EPOCH)
                 self._end_epoch()
             elif strategy.is_epoch_over:
-                session.lifecycle = Lifecycle.LEAVE_AT_NEXT_EPOCH
+                session.defer_leave(mid_step=False)
             else:
                 self._leave()
 
@@ -360,7 +360,7 @@ class TrainingLoop:
                 if session.world.survivors:
                     self._warn_about_break()
             else:
-                session.lifecycle = Lifecycle.FINISHED
+                session.mark_finished()
                 self.strategy.finalize()
                 self._hold_results()
 
@@ -377,7 +377,7 @@ class TrainingLoop:
         session = self.session
         session.epochs.current, session.stop_requested = None, False
         if not session.has_left:
-            session.lifecycle = Lifecycle.FINISHED
+            session.mark_finished()
             self.strategy.finalize()
         self._write_results()
 
@@ -429,5 +429,5 @@ class TrainingLoop:
                     self._finish()
                 if self._results_pending:
                     self._write_results()
-        session.in_collective = True  # generators that are discarded later must not communicate
+        session.stop_communicating()  # generators that are discarded later must not communicate
         self.step = self._state_at_leave = None

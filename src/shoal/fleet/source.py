@@ -24,6 +24,7 @@ from shoal.fleet.batch_policy import BatchPolicy, count_full_batches
 from shoal.fleet.fingerprint import DataCheck, Fingerprint
 from shoal.fleet.readers import DatasetReader, EpochReader
 from shoal.fleet.step.plan import Batching, StepPlan
+from shoal.sync.conflicts import Feature, check_features
 
 
 class BatchSource:
@@ -51,9 +52,10 @@ class BatchSource:
         )
         self.limit_steps = None if limit_steps is None else check_count("limit_steps", limit_steps)
         # An epoch has a multiple of this many samples.
-        self._multiple = (settings.batch_size or local) if settings.drop_last else 1
+        self.multiple = (settings.batch_size or local) if settings.drop_last else 1
         self._drops_last = settings.drop_last
-        self._segment_start = 0
+        self._groups = 1
+        self._epoch_size: int | None = None  # if `batching` describes one group's part
         self.check = check
         self._can_resize = can_resize
 
@@ -61,7 +63,7 @@ class BatchSource:
     def length(self) -> int | None:
         """Samples per epoch before ``limit_steps``, or None if that is not known."""
         length = self.reader.length if self.ends_early else self.batching.samples
-        return length and length - length % self._multiple
+        return length and length - length % self.multiple
 
     @property
     def ends_early(self) -> bool:
@@ -119,55 +121,48 @@ class BatchSource:
 
     def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
         """Return the batch at positions ``start`` to ``stop``. ``upcoming`` guides prefetching."""
-        shift = self._segment_start - self._epoch_start
+        shift = -self._epoch_start
         return self.reader.fetch(
             start + shift, stop + shift, lambda: ((a + shift, b + shift) for a, b in upcoming())
         )
 
     @property
+    def epoch_size(self) -> int:
+        """Positions per epoch, over all groups."""
+        return self._epoch_size or self.batching.samples
+
+    @property
     def _epoch_start(self) -> int:
-        return self._progress.epoch * self.batching.samples
+        return self._progress.epoch * self.epoch_size
 
     # Modes that divide an epoch in advance
 
-    def fix_length(self, mode: str, parts: int = 1) -> None:
-        """Give all epochs one length, or raise UsageError because ``mode`` cannot read this data."""
-        settings, size = self.reader.settings, self.reader.size
-        unsupported = {
-            "limit_steps": self.limit_steps,
-            "fleet.epochs(start=)": self._progress.samples is None and self._progress.epoch,
-            "a stream": settings.is_stream,
-            "a batch sampler": settings.samples_batches,
-            "a sampler without a length": size == MAX_SAMPLES,
-        }
-        for name, is_used in unsupported.items():
-            if is_used:
-                raise UsageError(
-                    f"{mode} does not support {name}, because it divides each epoch in advance. Run "
-                    f"without {mode}, or train whole epochs of a map-style data set."
-                )
-        if settings.drop_last:
-            size -= size % (self._multiple * parts)
+    def fix_length(self, parts: int = 1) -> None:
+        """Apply ``drop_last`` in advance, to data that has a length."""
+        size = self.reader.size
+        if size == MAX_SAMPLES:
+            return
+        if self.reader.settings.drop_last:
+            size -= size % (self.multiple * parts)
         if not size:
             raise self.empty_error()
-        self.batching, self._drops_last = replace(self.batching, samples=size), False
+        self.batching = replace(self.batching, samples=size)
+        self._drops_last = False
 
-    def select_group(self, group: int, groups: int) -> GroupSegment:
-        """Read only one group's segment of every epoch."""
-        self.fix_length("--groups", groups)
-        segment = GroupSegment(group=group, groups=groups, samples=self.batching.samples)
-        self.batching = replace(self.batching, samples=segment.size)
-        self._segment_start = segment.start
-        return segment
+    def select_group(self, group: int, groups: int) -> None:
+        """Count the epoch's length and the run's as those of one group's part."""
+        self.fix_length(groups)
+        self._groups = groups
+        self._epoch_size = size = self.batching.samples
+        if size < MAX_SAMPLES:
+            segment = GroupSegment(group=group, groups=groups, samples=size)
+            self.batching = replace(self.batching, samples=segment.size)
 
     def check_fixed_shards(self) -> None:
         """Raise UsageError unless the data can be split into fixed shards."""
-        self.fix_length('shards="fixed"')
-        if self.reader.settings.drop_last or not self.reader.settings.shuffle:
-            raise UsageError(
-                'shards="fixed" orders the samples itself, so it does not support a sampler, '
-                'shuffle=False or drop_last. Use shards="shared".'
-            )
+        settings = self.reader.settings
+        if settings.is_stream or self.reader.size == MAX_SAMPLES or not settings.shuffle:
+            check_features({Feature.FIXED_SHARDS, Feature.OWN_ORDER})
 
     def use_fixed_shards(self, shards: int) -> None:
         """Order the samples as ``shards`` fixed shards; 0 means one shared order."""
@@ -184,12 +179,12 @@ class BatchSource:
 
     def _last_step_multiple(self, workers: int) -> int:
         batches = count_full_batches(self.batching.policy, workers) if self._drops_last else 1
-        return self._multiple * batches
+        return self.multiple * batches
 
     def _trim(self, samples: int, workers: int) -> int:
         # After a join, the remaining whole batches may be fewer than the workers.
         whole = samples - samples % self._last_step_multiple(workers)
-        return whole or samples - samples % self._multiple
+        return whole or samples - samples % self.multiple
 
     def count_next(self, wanted: int, workers: int) -> int:
         """Count how many of the next ``wanted`` samples the epoch has."""
@@ -208,7 +203,7 @@ class BatchSource:
         length, limit = self.reader.length, self.limit_steps
         if length is None and limit is None:
             return None
-        length, limit = length or MAX_SAMPLES, limit or MAX_SAMPLES
+        length, limit = (length or MAX_SAMPLES) // self._groups, limit or MAX_SAMPLES
         batch = batching.policy.global_batch(batching.local_batch, workers)
         rest = min(self._trim(max(0, length - progress.offset), workers), self.steps_left * batch)
         whole = min(self._trim(length, workers), limit * batch)

@@ -99,7 +99,7 @@ class TrainingStep:
             yield batch
 
     def _seed(self, index: int) -> None:
-        position = self._strategy.global_position(self._plan.micro_batches[index][0])
+        position = self._plan.micro_batches[index][0]
         self._generators.start_micro_batch(position)
 
     def backward(

@@ -1,19 +1,19 @@
-"""Shared state for workers between sync points: step counts, status rows and sample leases.
+"""Shared state for workers between sync points: step counts, status rows and a sample counter.
 
-Each update replaces the worker's previous one, so an empty store rebuilds itself from the next
-updates. Leases are the exception and are restored from a checkpoint.
+Nothing here is stored or needed for a correct count of the samples. Workers derive that from their
+weights at the next sync point, which also starts the store afresh.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from shoal.control.coordination_client import check_row
-from shoal.data.leases import LeaseTable
+from shoal.data.coverage import EMPTY, Coverage
 from shoal.errors import UsageError
 
 
@@ -37,12 +37,31 @@ class _RoundCounter:
         return bool(living) and all(self.steps.get(m, 0) * share >= self.target for m in living)
 
 
+@dataclass
+class _Period:
+    """What background workers share from the sync point ``key`` to the next.
+
+    Attributes:
+        reserved: The items of their free list that have been leased.
+        replies: Each worker's last request number and its answer, so that it can be retried.
+        drawn: Each worker's count of samples, and the positions that it drew since its last round.
+        trained: The positions that workers have reported in their rounds.
+    """
+
+    key: str = ""
+    reserved: int = 0
+    replies: dict[str, tuple[int, int]] = field(default_factory=dict)
+    drawn: dict[str, tuple[int, Coverage]] = field(default_factory=dict)
+    trained: Coverage = EMPTY
+
+
 class CoordinationStore:
-    """The thread-safe store. It never calls other objects back. Hold ``lock`` to use ``leases``."""
+    """The thread-safe store. It never calls other objects back."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.lock = threading.Condition()
-        self.leases = LeaseTable()
+        self._period = _Period()
+        self._past_periods: deque[str] = deque(maxlen=256)
         self._clock = clock
         self._rounds: dict[str, _RoundCounter] = {}
         self._in_round: dict[str, str] = {}  # worker name -> key of its current round
@@ -86,7 +105,7 @@ class CoordinationStore:
         Halving keeps the number of replies per round logarithmic.
 
         Returns:
-            ``known`` (whether the worker is in the round) and, if true, ``total``, ``mine``,
+            ``known`` (whether the worker is in the round) and, if true, ``total``, ``mine``, ``most``,
                 ``target``, ``is_due``, ``workers`` and ``ended`` (members that exited).
         """
 
@@ -100,11 +119,11 @@ class CoordinationStore:
             self.lock.wait_for(has_update, seconds)
             return self._round_status(name, key)
 
-    def post(self, name: str, row: Mapping[str, object]) -> None:
-        """Replace a worker's status row."""
+    def post(self, name: str, row: Mapping[str, object], key: str = "") -> None:
+        """Replace a worker's status row. A row of a past period ``key`` is ignored."""
         check_row(row)
         with self.lock:
-            if name not in self._exited:
+            if name not in self._exited and key not in self._past_periods:
                 self._rows[name] = (dict(row), self._clock())
 
     def rows(self) -> dict[str, dict[str, object]]:
@@ -116,34 +135,61 @@ class CoordinationStore:
                 for name, (row, posted) in self._rows.items()
             }
 
-    @contextmanager
-    def leases_of(self, name: str) -> Iterator[LeaseTable]:
-        """Lock the leases for a worker. Exited workers are rejected, as their leases would leak."""
+    def reserve(self, name: str, key: str, count: int, request: int) -> int | None:
+        """Advance a period's counter and return its previous value, or None if the period is over."""
+        if count < 1:
+            raise UsageError(f"Expected a count of at least 1, got {count}.")
         with self.lock:
-            if name in self._exited:
-                raise UsageError(f"Worker {name!r} has exited and cannot lease samples.")
-            yield self.leases
+            if (period := self._enter_period(key)) is None:
+                return None
+            if name not in period.replies or period.replies[name][0] != request:
+                period.replies[name] = (request, period.reserved)
+                period.reserved += count
+            return period.replies[name][1]
+
+    def record_drawn(self, name: str, key: str, samples: int, pending: Coverage) -> int:
+        """Record a worker's draws in a period, and return the samples that all have drawn in it."""
+        with self.lock:
+            period = self._enter_period(key) or _Period()
+            period.drawn[name] = (samples, pending)
+            return sum(count for count, _ in period.drawn.values())
+
+    def pending(self, key: str) -> Coverage:
+        """Return what the period's workers, dead or alive, have drawn since their last rounds."""
+        with self.lock:
+            period = self._enter_period(key) or _Period()
+            return Coverage.union(pending for _, pending in period.drawn.values())
+
+    def merge_trained(self, key: str, trained: Coverage) -> Coverage:
+        """Add to the positions reported in a period, and return them all."""
+        with self.lock:
+            period = self._enter_period(key) or _Period()
+            period.trained |= trained
+            return period.trained
+
+    def _enter_period(self, key: str) -> _Period | None:
+        """Return the period ``key``, which replaces the current one if it is new."""
+        if not key or key in self._past_periods:
+            return None
+        if key != self._period.key:
+            if self._period.key:
+                self._past_periods.append(self._period.key)
+            self._period = _Period(key)
+        return self._period
 
     def record_disconnect(self, name: str) -> None:
-        """Drop a worker's row and release its leases."""
+        """Drop a worker's row."""
         with self.lock:
             self._rows.pop(name, None)
-            self.leases.release(name)
 
     def record_exit(self, name: str) -> None:
-        """Drop a worker's row and release its leases. Its steps still count toward the round."""
+        """Drop a worker's row. Its steps still count toward the round."""
         with self.lock:
             self._exited.add(name)
             self._rows.pop(name, None)
             self._in_round.pop(name, None)
-            self.leases.release(name)
             self._drop_unused_rounds()
             self.lock.notify_all()
-
-    def reset_leases(self) -> None:
-        """Clear the leases after the fleet was lost, so they can be restored from a checkpoint."""
-        with self.lock:
-            self.leases.clear()
 
     def _drop_unused_rounds(self) -> None:
         current = set(self._in_round.values())
@@ -164,6 +210,7 @@ class CoordinationStore:
             "known": True,
             "total": round_.total,
             "mine": round_.steps.get(name, 0),
+            "most": max(round_.steps.values()),
             "target": round_.target,
             "is_due": round_.is_due(self._exited),
             "workers": len({*round_.members, *round_.steps}),

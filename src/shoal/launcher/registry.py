@@ -310,8 +310,6 @@ class WorkerRegistry:
                 self._barriers[group].reset(wanted, self._clock())
                 if not _have_trained(alive):
                     self._lost = member.commits > 0
-                    if self._lost:
-                        self.store.reset_leases()
             self._notify()
             return member
 

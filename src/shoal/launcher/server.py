@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from dataclasses import asdict
 from functools import partial
 
 from shoal._support.config import ConfigTable
@@ -12,6 +11,7 @@ from shoal.control.client import version_conflict, versions
 from shoal.control.coordination_client import WAIT_SECONDS
 from shoal.control.http import HttpError, HttpRequest, HttpServer, Route
 from shoal.control.supervisor_client import WATCH_SECONDS
+from shoal.data.coverage import Coverage
 from shoal.errors import UsageError
 from shoal.launcher.coordination_store import CoordinationStore
 from shoal.launcher.registry import WorkerRegistry
@@ -40,13 +40,10 @@ class CoordinationHandlers:
             "count": self._count,
             "wait_round": self._wait_round,
             "post": self._post,
-            "rows": lambda _body: {"rows": self._store.rows()},
-            "lease": self._lease,
+            "rows": self._rows,
+            "reserve": self._reserve,
             "drew": self._drew,
-            "settle": self._commit_samples,
-            "account": lambda _body: self._account(),
-            "mark": lambda _body: self._mark(),
-            "restore": self._restore,
+            "pending": lambda body: {"pending": self._store.pending(_period(body)).encode()},
         }
 
     def _count(self, body: ConfigTable) -> Reply:
@@ -63,48 +60,26 @@ class CoordinationHandlers:
         return self._store.wait_round(self._live_worker(body), key, seen, WAIT_SECONDS)
 
     def _post(self, body: ConfigTable) -> Reply:
-        row = body.require("row", dict)
-        self._store.post(self._live_worker(body), row)
-        return {"rows": self._store.rows()}
+        name, row = self._live_worker(body), body.require("row", dict)
+        with self._store.lock:  # no worker may see the row before its coverage
+            self._store.merge_trained(_period(body), _coverage(body, "trained"))
+            self._store.post(name, row, _period(body))
+            return self._rows(body)
 
-    def _lease(self, body: ConfigTable) -> Reply:
-        name, drawn = self._live_worker(body), body.require("drawn", int)
-        with self._store.leases_of(name) as leases:
-            leases.record_drawn(name, drawn)
-            lease = leases.lease(
-                name,
-                epoch=body.require("epoch", int),
-                samples=body.require("samples", int),
-                count=body.require("count", int),
-                request=body.require("request", int),
-                again=body.get("again", bool, False),
-            )
-        return asdict(lease)
+    def _rows(self, body: ConfigTable) -> Reply:
+        with self._store.lock:
+            trained = self._store.merge_trained(_period(body), _coverage(body, "trained"))
+            return {"rows": self._store.rows(), "trained": trained.encode()}
+
+    def _reserve(self, body: ConfigTable) -> Reply:
+        name = self._live_worker(body)
+        count, request = body.require("count", int), body.require("request", int)
+        return {"first": self._store.reserve(name, _period(body), count, request)}
 
     def _drew(self, body: ConfigTable) -> Reply:
         name, drawn = self._live_worker(body), body.require("drawn", int)
-        with self._store.leases_of(name) as leases:
-            leases.record_drawn(name, drawn)
-        return {}
-
-    def _commit_samples(self, body: ConfigTable) -> Reply:
-        name, drawn = self._live_worker(body), body.require("drawn", int)
-        with self._store.leases_of(name) as leases:
-            leases.commit(name, drawn)
-        return {}
-
-    def _account(self) -> Reply:
-        with self._store.lock:
-            return asdict(self._store.leases.counts())
-
-    def _mark(self) -> Reply:
-        with self._store.lock:
-            return self._store.leases.state_dict()
-
-    def _restore(self, body: ConfigTable) -> Reply:
-        mark = body.require("mark", dict)
-        with self._store.lock:
-            return {"restored": self._store.leases.restore(mark)}
+        pending = _coverage(body, "pending")
+        return {"drawn": self._store.record_drawn(name, _period(body), drawn, pending)}
 
     def _live_worker(self, body: ConfigTable) -> str:
         name = _short_string(body, "name")
@@ -286,6 +261,17 @@ def _dispatch(handler: Callable[[ConfigTable], Reply], request: HttpRequest) -> 
         return handler(ConfigTable(request.json()))
     except UsageError as error:
         raise HttpError(400, str(error)) from None
+
+
+def _period(body: ConfigTable) -> str:
+    return _short_string(body, "period") if body.get("period", str, "") else ""
+
+
+def _coverage(body: ConfigTable, key: str) -> Coverage:
+    try:
+        return Coverage.decode(body.get(key, str, ""))
+    except ValueError as error:
+        raise UsageError(f"Invalid {key}: {error}.") from None
 
 
 def _short_string(body: ConfigTable, key: str) -> str:

@@ -44,11 +44,13 @@ def build_summary(
     expected = _expected_samples(events)
     used, repeated, missed = sample_coverage(chain, expected)
     account = _sample_totals(events, since)
+    groups = _summarize_groups(events, by_worker, since, expected)
+    if account and groups:  # the workers' totals are those of one group's part
+        expected = account["used"] + account["discarded"]
     if account and expected is not None:
         used, repeated, missed = account["used"], 0, max(0, expected - account["used"])
     unlogged_steps, unlogged_samples = _count_unlogged(chain)
     last = chain[-1] if chain else {}
-    groups = _summarize_groups(events, by_worker, since, expected)
     goal = check_goal(run_dir, events, chain)
     return {
         "run": run_dir.name,
@@ -79,15 +81,8 @@ def build_summary(
 
 
 def _has_approximate_counts(events: Sequence[Row]) -> bool:
-    """Background rounds and groups count samples separately from the weights, so a failure skews them."""
-    is_independent = any(
-        event.get("own") or event.get("trigger") == "background" or "group" in event
-        for event in events
-    )
-    return is_independent and any(
-        event.get("kind") in ("kill", "resume") or event.get("untrained_samples")
-        for event in events
-    )
+    """Both sides of a partition may have trained the same samples, which are then counted once."""
+    return any(event.get("kind") == "partition" for event in events)
 
 
 def _summarize_groups(

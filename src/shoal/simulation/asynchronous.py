@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from shoal.errors import DivergedError, UsageError
+from shoal.errors import DivergedError
 from shoal.simulation.clock import EventQueue, Floats
 from shoal.simulation.cluster import SimulatedCluster, SimulatedWorker
 from shoal.simulation.collectives import cost_messages, cost_transfer, schedule_transfers
@@ -24,6 +24,7 @@ from shoal.simulation.training import WorkerSteps
 from shoal.simulation.triggers import forecast_rule
 from shoal.sync.asynchronous import AsyncExchange, check_supports_async, sync_with_server
 from shoal.sync.base import Outcome, Signals, SyncRule
+from shoal.sync.conflicts import check_features, list_features
 from shoal.sync.policies import apply_policies, merge_momentum
 from shoal.sync.states import remap_rows
 from shoal.sync.traffic import SCORE_BYTES, TransferRecord
@@ -278,13 +279,17 @@ class AsyncScheduler(ABC):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SimulatedSnapshot:
-    """A worker's published weights ``[1, d]``, buffers and reported score, after ``done`` steps."""
+    """A worker's published weights ``[1, d]``, buffers and reported score, after ``done`` steps.
+
+    ``momentum`` holds its optimizer's slots, if followers interpolate theirs.
+    """
 
     weights: Tensor
     buffers: Mapping[str, Tensor]
     score: float
     time: float
     done: int
+    momentum: Mapping[str, Tensor] = field(default_factory=dict[str, Tensor])
 
 
 class SimulatedSnapshotExchange(AsyncExchange):
@@ -301,6 +306,8 @@ class SimulatedSnapshotExchange(AsyncExchange):
         super().__init__(rank, members, group_of)
         self.snapshots, self.score = snapshots, score
         self.wanted: list[int] = []
+        self.slot = ""
+        """The optimizer slot that ``from_workers`` returns instead of the weights, if any."""
 
     def scores(self, own: Sequence[float]) -> list[float]:
         """Return each worker's latest score, or NaN if it has not published."""
@@ -316,6 +323,8 @@ class SimulatedSnapshotExchange(AsyncExchange):
         if source == self.ranks[0]:
             return x
         number = self.members[source]
+        if self.slot:
+            return self.snapshots[number].momentum[self.slot].reshape(x.shape)
         self.wanted.append(number)
         return self.snapshots[number].weights
 
@@ -333,20 +342,8 @@ class SimulatedFetch:
 def check_background(rule: SyncRule[Any]) -> None:
     """Raise ``UsageError`` if the rule cannot be simulated with background rounds."""
     check_supports_async(rule)
-    if not rule.capabilities.follows_leader:
-        return
-    if rule.momentum_policy == "interpolate" or rule.statistics_policy == "mean":
-        raise UsageError(
-            f"trigger = 'background' does not support momentum_policy = {rule.momentum_policy!r} "
-            f"with statistics_policy = {rule.statistics_policy!r}, because snapshots hold only "
-            "the leader's weights and buffers. Use 'keep' or 'reset' for momentum, and 'own', "
-            "'leader' or 'recompute' for statistics."
-        )
-    if rule.capabilities.anchored:
-        raise UsageError(
-            f"trigger = 'background' does not support the anchor of {rule!r}, which needs "
-            "synchronous rounds. Use anchor = 0 or trigger = 'fixed'."
-        )
+    if rule.capabilities.follows_leader:
+        check_features(list_features(rule, "background"), f"{type(rule).__name__}: ")
 
 
 class AsyncLeaderScheduler(AsyncScheduler):
@@ -384,7 +381,7 @@ class AsyncLeaderScheduler(AsyncScheduler):
         if fetch is not None:
             ends = member.clock.ends(member.ready, first=member.done, steps=steps)
             steps = min(steps, int((ends < fetch.arrival).sum()) + 1)
-        self._schedule(member, steps, steps)
+        self._schedule(member, steps, 0 if self.rule.capabilities.anchored else steps)
 
     def _sync(self, row: int) -> None:
         member = self.cluster.members[row]
@@ -395,6 +392,11 @@ class AsyncLeaderScheduler(AsyncScheduler):
         if member.done == self._next_round[member.number]:
             self._next_round[member.number] += self.rule.period or 1
             self._round(row)
+        elif self.rule.capabilities.anchored:
+            own_row = self.cluster.x[row : row + 1]
+            outcome = self.rule.rest(self.states[member.number], own_row, self.exchange.only(row))
+            own_row.copy_(outcome.x)
+            self.states[member.number] = outcome.state
 
     def _round(self, row: int) -> None:
         """Publish a snapshot and start fetching the best one."""
@@ -415,6 +417,7 @@ class AsyncLeaderScheduler(AsyncScheduler):
             score=score,
             time=member.ready,
             done=member.done,
+            momentum={name: slot[row : row + 1].clone() for name, slot in self._sent_slots.items()},
         )
         self._send_scores(member)
         cluster.record.rounds += 1
@@ -452,10 +455,15 @@ class AsyncLeaderScheduler(AsyncScheduler):
             view=frozen, sources=sources, arrival=arrival, signals=signals
         )
 
+    @property
+    def _sent_slots(self) -> Mapping[str, Tensor]:
+        return self.cluster.stack.slots if self.rule.momentum_policy == "interpolate" else {}
+
     def _snapshot_bytes(self) -> int:
         stack = self.cluster.stack
         item = 2 if self.cluster.setup.wire == "bf16" else stack.parameters.element_size()
-        size = stack.layout.numel * item
+        slots = [slot for name, slot in self._sent_slots.items() if not name.endswith("step")]
+        size = (stack.layout.numel + sum(slot[0].numel() for slot in slots)) * item
         if self.rule.statistics_policy == "leader":
             size += sum(b[0].numel() * b.element_size() for b in stack.buffers.values())
         return size
@@ -502,9 +510,10 @@ class AsyncLeaderScheduler(AsyncScheduler):
         stack = self.cluster.stack
         policy, statistics = self.rule.momentum_policy, self.rule.statistics_policy
         for pull in outcome.pulls:
-            slots = {name: slot[row : row + 1] for name, slot in stack.slots.items()}
-            for name, value in merge_momentum(policy, slots, pull, view).items():
-                stack.slots[name][row : row + 1] = value
+            for name, slot in stack.slots.items():
+                view.slot = name
+                own = {name: slot[row : row + 1]}
+                slot[row : row + 1] = merge_momentum(policy, own, pull, view)[name]
             if pull.rows and (statistics == "leader" or pull.replaced):
                 source = view.members[pull.sources[view.ranks[0]]]
                 for name, value in view.snapshots[source].buffers.items():

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from shoal.errors import DivergedError, UsageError
+from shoal.errors import DivergedError
 from shoal.simulation.cluster import SimulatedCluster
 from shoal.simulation.collectives import TransferTiming, schedule_transfers
 from shoal.simulation.config import ClusterEvent
@@ -25,6 +25,7 @@ from shoal.simulation.triggers import (
     plan_total_count,
 )
 from shoal.sync.base import Outcome, ScoreName, Signals
+from shoal.sync.conflicts import Feature, check_features
 from shoal.sync.policies import AuxiliaryState, apply_policies
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import remap_rows
@@ -429,8 +430,4 @@ class PeriodPlanner:
         if setup.trigger != "total-count":
             return
         if forecast.reduces or forecast.moves_before or forecast.updates_state:
-            what = "exchanges gradients in" if forecast.reduces else "acts on"
-            raise UsageError(
-                "trigger = 'total-count' gives workers unequal step counts, but the sync rule "
-                f"{setup.rule.name} {what} every step of all workers. Use trigger = 'fixed'."
-            )
+            check_features({Feature.LOCKSTEP_RULE, Feature.TOTAL_COUNT}, f"{setup.rule.name}: ")

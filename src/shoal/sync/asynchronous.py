@@ -10,6 +10,7 @@ from torch import Tensor
 
 from shoal.errors import UsageError
 from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
+from shoal.sync.conflicts import Feature, check_features, list_features
 from shoal.sync.scoring import finite_rows
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import Counters
@@ -77,13 +78,8 @@ def check_supports_async(rule: SyncRule[Any]) -> None:
             f"{type(rule).__name__} must implement own_scores() to follow a leader with "
             "trigger='background', because workers publish their scores before a round."
         )
-    if rule.capabilities.supports_async or rule.center_at == "server":
-        return
-    raise UsageError(
-        f"{type(rule).__name__} does not support trigger='background'. Use trigger='fixed', or "
-        "one of Leader, EAMSGD, Downpour and asynchronous EASGD. A custom rule can declare "
-        "RuleCapabilities(supports_async=True)."
-    )
+    features = list_features(rule, "background") & {Feature.COLLECTIVE_RULE, Feature.BACKGROUND}
+    check_features(features, f"{type(rule).__name__}: ")
 
 
 def sync_with_server(

@@ -179,6 +179,10 @@ class Outcome(Generic[StateT]):
         events: Log entries, in order.
         pulls: Movements of the weights, in order.
         is_round: Whether the step ended in a round that could move weights.
+        leader: The entry of ``Exchange.members`` that led all workers in the round, if one did. It
+            defaults to the ``"leader"`` of the last ``"round"`` event.
+        is_leader_refused: Whether a local row rejected that leader. It defaults to whether a
+            ``"refused"`` event names it.
     """
 
     x: Tensor
@@ -186,6 +190,18 @@ class Outcome(Generic[StateT]):
     events: tuple[Event, ...] = ()
     pulls: tuple[Pull, ...] = ()
     is_round: bool = False
+    leader: int | None = None
+    is_leader_refused: bool = False
+
+    def __post_init__(self) -> None:
+        # Rules written for 0.2.0 and earlier name their leader only in events.
+        if self.leader is not None:
+            return
+        named = [(event.kind, event.values.get("leader")) for event in self.events]
+        leaders = [leader for kind, leader in named if kind == "round" and leader is not None]
+        if leaders:
+            object.__setattr__(self, "leader", int(str(leaders[-1])))
+            object.__setattr__(self, "is_leader_refused", ("refused", leaders[-1]) in named)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -265,6 +265,12 @@ class Leader(SyncRule[LeaderState]):
                 move.as_pull(is_repairing=inf in scores) for move in moves if move.fraction > 0
             ),
             is_round=True,
+            leader=state.leader,
+            is_leader_refused=any(
+                exchange.members[move.sources[exchange.ranks[row]]] == state.leader
+                for move in tried
+                for row in move.refused
+            ),
         )
 
     def settings(self) -> dict[str, object]:

@@ -201,7 +201,14 @@ class LeaderGated(SyncRule[LeaderGatedState]):
             is_repairing=not all(map(isfinite, scores)),
         )
         state = replace(state, since=0, rounds=rounds, center=center, buffer=buffer, filled=filled)
-        return Outcome(x=result, state=state, events=tuple(events), pulls=(repair,), is_round=True)
+        return Outcome(
+            x=result,
+            state=state,
+            events=tuple(events),
+            pulls=(repair,),
+            is_round=True,
+            leader=members[leader],
+        )
 
 
 def _verify_scores(

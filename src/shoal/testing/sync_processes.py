@@ -26,6 +26,7 @@ from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.exchange import FleetExchange
+from shoal.fleet.rounds.messages import ReplicaReport
 from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.rounds.transport import BroadcastTransport, HttpTransport
 from shoal.sync.base import Exchange, Outcome, SyncRule
@@ -126,12 +127,13 @@ class _RoundWorker:
         return Place(x=outcome.x, state=outcome.state, step=place.step + 1), met or quiet
 
     def _begin_sync(self, scores: Sequence[float] | None) -> FleetExchange:
-        note: dict[str, object] = {
-            "score": None if scores is None else float(scores[0]),
-            "visits": self._server_state.version if self._server_state.value is not None else -1,
-            "weights": self._transport.address,
-        }
-        sync_point = self._world.meet(note)
+        server = self._server_state
+        report = ReplicaReport(
+            score=None if scores is None else float(scores[0]),
+            server_version=-1 if server.value is None else server.version,
+            address=self._transport.address,
+        )
+        sync_point = self._world.meet(report.encode())
         return FleetExchange(
             self._world,
             sync_point,

@@ -82,7 +82,7 @@ class _ParameterServerWorker:
         )
         exchange = self._begin_sync(rounds, client)
         rounds.admit(exchange, exchange.joiners, is_new=True)
-        client.meet(exchange)
+        client.on_quorum(exchange)
         first = rounds.server_state.value
         self._end_sync(exchange)
         rows: list[Tensor] = []
@@ -99,13 +99,13 @@ class _ParameterServerWorker:
                 rounds.rest()
             rows.append(flat.flat.clone())
         exchange = self._begin_sync(rounds, client)
-        client.meet(exchange)
+        client.on_quorum(exchange)
         center = client.center(exchange)
         self._end_sync(exchange)
         return {"x": torch.stack(rows), "visits": visits, "first": first, "center": center}
 
     def _begin_sync(self, rounds: SyncDriver, client: ParameterServerClient) -> FleetExchange:
-        sync_point = self._world.meet({**rounds.metadata(), **client.metadata()})
+        sync_point = self._world.meet(rounds.report().encode() | client.report().encode())
         is_first = rounds.server_state.value is None
         joiners = frozenset(sync_point.membership.names if is_first else ())
         return rounds.exchange(sync_point, joiners, str(self._holder.meetings))

@@ -2,10 +2,12 @@
 
 Routes and their headers::
 
-    GET  /variable  pull; Shoal-Visits (update count), Shoal-Counted (last number per sender)
-    POST /variable  push; Shoal-Visitor (sender), Shoal-Number; returns {"visits": N}
-    PUT  /variable  take over as primary; Shoal-Visits, Shoal-Counted, Shoal-Met
+    GET  /variable  pull; Shoal-Version (update count), Shoal-Counted (last number per sender)
+    POST /variable  push; Shoal-Sender, Shoal-Number, Shoal-Term; returns {"version": N}
+    PUT  /variable  take over as primary; Shoal-Version, Shoal-Counted, Shoal-Term
 
+``Shoal-Coverage`` holds the sample positions that the body accounts for. ``Shoal-Term`` counts the sync
+points at which the sender has agreed on a primary.
 ``Shoal-Wire`` is ``fp32`` or ``bf16``, and ``Shoal-Checksum`` is the body's CRC-32. Senders number
 their pushes, so a push repeated after a reconnect or failover is applied only once.
 """
@@ -22,6 +24,7 @@ from typing import Protocol, TypeVar
 import torch
 from torch import Tensor
 
+from shoal.data.coverage import EMPTY, Coverage
 from shoal.transfer.client import (
     ConnectionBroken,
     ConnectionStalled,
@@ -47,11 +50,43 @@ class ParameterServerState:
     Attributes:
         version: Number of updates applied.
         counted: The last sequence number applied for each sender.
+        coverage: The positions of the updates applied.
     """
 
     value: Tensor
     version: int
     counted: Mapping[str, int] = field(default_factory=dict[str, int])
+    coverage: Coverage = EMPTY
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Push:
+    """An update, and the positions that it accounts for. ``number`` counts a sender's pushes from 1."""
+
+    sender: str
+    number: int
+    change: Tensor
+    coverage: Coverage = EMPTY
+    term: int = 0
+
+    def headers(self) -> dict[str, str]:
+        return {
+            "Shoal-Sender": self.sender,
+            "Shoal-Number": str(self.number),
+            "Shoal-Coverage": self.coverage.encode(),
+            "Shoal-Term": str(self.term),
+        }
+
+    @classmethod
+    def from_headers(cls, change: Tensor, headers: Mapping[str, str]) -> Push:
+        """Invert :meth:`headers`, given lowercase header names."""
+        return cls(
+            sender=headers["shoal-sender"],
+            number=int(headers["shoal-number"]),
+            change=change,
+            coverage=Coverage.decode(headers["shoal-coverage"]),
+            term=int(headers["shoal-term"]),
+        )
 
 
 class PrimaryChanged(Exception):
@@ -65,16 +100,12 @@ class ParameterServerBackend(Protocol):
         """Return the current state, or None if there is none."""
         ...
 
-    def record_pull(self, version: int) -> None:
-        """Record that a client has pulled the version with this update count."""
-        ...
-
-    def add(self, sender: str, number: int, change: Tensor, /) -> int:
+    def add(self, push: Push, /) -> int:
         """Apply an update at most once and return the update count, or raise ``PrimaryChanged``."""
         ...
 
-    def accept_handover(self, view: ParameterServerState, met: int) -> None:
-        """Take over from a leaving primary that has seen ``met`` sync points.
+    def accept_handover(self, view: ParameterServerState, term: int) -> None:
+        """Take over from a leaving primary that has seen ``term`` sync points.
 
         Raises:
             PrimaryChanged: A later sync point has already chosen another primary.
@@ -101,13 +132,21 @@ def checksum(flat: TensorBytes) -> str:
 
 def state_to_headers(view: ParameterServerState) -> dict[str, str]:
     counted = json.dumps(dict(view.counted), separators=(",", ":"))
-    return {"Shoal-Visits": str(view.version), "Shoal-Counted": counted}
+    return {
+        "Shoal-Version": str(view.version),
+        "Shoal-Counted": counted,
+        "Shoal-Coverage": view.coverage.encode(),
+    }
 
 
 def state_from_headers(value: Tensor, headers: Mapping[str, str]) -> ParameterServerState:
     """Invert :func:`state_to_headers`, given lowercase header names."""
-    version, counted = int(headers["shoal-visits"]), json.loads(headers["shoal-counted"])
-    return ParameterServerState(value=value, version=version, counted=counted)
+    return ParameterServerState(
+        value=value,
+        version=int(headers["shoal-version"]),
+        counted=json.loads(headers["shoal-counted"]),
+        coverage=Coverage.decode(headers["shoal-coverage"]),
+    )
 
 
 class ParameterServerConnection:
@@ -146,17 +185,16 @@ class ParameterServerConnection:
 
         return self._retry(receive)
 
-    def push(self, sender: str, number: int, change: Tensor) -> int:
-        """Add ``change`` and return the update count. ``number`` counts a sender's pushes from 1.
+    def push(self, push: Push) -> int:
+        """Apply an update and return the update count.
 
         After an error the update may or may not have been applied. Repeating it is safe.
         """
-        named = {"Shoal-Visitor": sender, "Shoal-Number": str(number)}
-        return self._send("POST", named, change)
+        return self._send("POST", push.headers(), push.change)
 
-    def hand_over(self, view: ParameterServerState, met: int) -> None:
+    def hand_over(self, view: ParameterServerState, term: int) -> None:
         """Make the server the new primary. See :meth:`ParameterServerBackend.accept_handover`."""
-        self._send("PUT", {**state_to_headers(view), "Shoal-Met": str(met)}, view.value)
+        self._send("PUT", {**state_to_headers(view), "Shoal-Term": str(term)}, view.value)
 
     def _send(self, method: str, named: Mapping[str, str], value: Tensor) -> int:
         flat = TensorBytes([to_wire(value, self._wire)])
@@ -166,7 +204,7 @@ class ParameterServerConnection:
             head = connection.send(method, PATH, headers, flat)
             self.pushed_bytes += flat.length_bytes
             self._require(connection, head)
-            return int(json.loads(connection.body(head, 4096))["visits"])
+            return int(json.loads(connection.body(head, 4096))["version"])
 
         return self._retry(send)
 

@@ -1,4 +1,4 @@
-"""A worker's HTTP server for snapshots and for the routes of :mod:`.variable`.
+"""A worker's HTTP server for snapshots and for the routes of :mod:`.parameter_server`.
 
 Every route needs the run's token::
 
@@ -51,6 +51,7 @@ from shoal.transfer.parameter_server import (
     ParameterServerBackend,
     ParameterServerState,
     PrimaryChanged,
+    Push,
     allocate_wire_buffer,
     checksum,
     state_from_headers,
@@ -281,14 +282,13 @@ class WeightServer:
 
     def _get_variable(self, request: HttpRequest) -> None:
         request.connection.settimeout(self.idle_seconds)
-        variable, state = self._require_variable()
+        _, state = self._require_variable()
         with self._server.keep_alive(request):
             flat = TensorBytes([to_wire(state.value, request.headers.get("Shoal-Wire", ""))])
             headers = {"Shoal-Checksum": checksum(flat), **state_to_headers(state)}
         request.start_reply(200, flat.length_bytes, headers)
         with self._track_upload():
             self._send(request, flat.pieces(0, flat.length_bytes))
-        variable.record_pull(state.version)
 
     def _update_variable(self, request: HttpRequest) -> dict[str, int]:
         request.connection.settimeout(self.idle_seconds)
@@ -306,11 +306,10 @@ class WeightServer:
             value = received.to(state.value)
             try:
                 if request.command == "POST":
-                    number = int(headers["shoal-number"])
-                    return {"visits": variable.add(headers["shoal-visitor"], number, value)}
+                    return {"version": variable.add(Push.from_headers(value, headers))}
                 state = state_from_headers(value, headers)
-                variable.accept_handover(state, int(headers["shoal-met"]))
-                return {"visits": state.version}
+                variable.accept_handover(state, int(headers["shoal-term"]))
+                return {"version": state.version}
             except PrimaryChanged:
                 raise HttpError(STATUS_MOVED, "The variable has moved to another worker.") from None
 

@@ -178,33 +178,36 @@ def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None)
     apply, start = loop._apply, loop._representative.start
     begun = 0
 
-    def watched_start(operation: str, lineage: str, group_progress: Any) -> Any:
+    def watched_start(report: Any, lineage: str) -> Any:
         nonlocal begun
+        operation = report.operation
         begun += operation == "round"
         if die == ("before", begun) and operation == "round":
             os.kill(os.getpid(), 9)
-        attempt = start(operation, lineage, group_progress)
+        attempt = start(report, lineage)
         if die == ("between", begun) and operation == "round":
             while not attempt.wait(1.0):
                 pass
             os.kill(os.getpid(), 9)
         return attempt
 
-    def watched_apply(result: dict[str, Any]) -> None:
+    def watched_apply(result: Any) -> None:
         before, is_entry = loop.rounds.flat.flat.clone(), not loop._entered
+        is_due = loop.rounds.is_due
         apply(result)
         rounds.append(
             {
                 "step": loop.progress.step,
                 "before": before[: len(loop.replica.executor.model.weight)].tolist(),
                 "after": loop.rounds.flat.flat[: len(loop.replica.executor.model.weight)].tolist(),
-                "kinds": [row["kind"] for row in result.get("events", ())],
-                "leader": [r.get("leader") for r in result.get("events", ())][:1],
-                "groups": list(result.get("groups", ())),
-                "tree": "tree" in result,
+                "kinds": [row["kind"] for row in result.events],
+                "leader": [r.get("leader") for r in result.events][:1],
+                "groups": [report.get("group", 0) for report in result.reports],
+                "tree": result.tree is not None,
+                "has_round": is_due,
                 "is_entry": is_entry,
-                "sync_key": result.get("sync_key"),
-                "is_last": bool(result.get("is_last")),
+                "sync_key": result.key,
+                "is_last": result.is_last,
             }
         )
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import MagicMock
 
 import pytest
 import torch
@@ -18,14 +16,14 @@ from shoal.data.segment import GroupSegment
 from shoal.distributed.base import Membership, SyncPoint
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
-from shoal.fleet.groups.broadcast import deserialize_result, poll_operation
+from shoal.fleet.groups.broadcast import deserialize_result, poll_operation, serialize_result
 from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView, StagedWeights
 from shoal.fleet.groups.link import InterGroupLink, group_link, group_number
+from shoal.fleet.groups.messages import GroupReport, OperationResult
 from shoal.fleet.groups.representative import (
     ConnectionMeter,
     InterGroupPlan,
     InterGroupTraffic,
-    serialize_result,
 )
 from shoal.fleet.rounds.flat import (
     AuxiliaryStateView,
@@ -34,9 +32,8 @@ from shoal.fleet.rounds.flat import (
     SnapshotWeights,
 )
 from shoal.fleet.step.buffers import RunningStatistics
-from shoal.fleet.strategies.factory import RoundOptions, check_between_groups
-from shoal.fleet.strategies.hierarchical import HierarchicalStrategy
 from shoal.sync.traffic import TransferRecord
+from shoal.transfer.serialization import copy_to_host
 
 
 @given(samples=st.integers(1, 200), groups=st.integers(1, 9), epoch=st.integers(0, 3))
@@ -71,55 +68,50 @@ def test_joining_group_starts_at_the_same_fraction_of_its_segment(
     assert one.match_progress((epoch + 1) * other.size, other) == (epoch + 1) * one.size
 
 
-def plan(*notes: dict[str, Any]) -> InterGroupPlan:
-    names = tuple(f"g{note['group']:04d}.w{i}.1" for i, note in enumerate(notes))
-    full = {
-        name: {
-            "operation": "round",
-            "starting": False,
-            "patient": True,
-            "expected": len(notes),
-            "at": [0, "groups"],
-            "cursor": 10,
-            "meetings": 1,
-            **note,
-        }
-        for name, note in zip(names, notes, strict=True)
+def plan(*reports: dict[str, Any]) -> InterGroupPlan:
+    alive = tuple(report["group"] for report in reports)
+    notes = {
+        f"g{report['group']:04d}.w{i}.1": GroupReport(
+            **{"step": 10, "alive": alive, "is_patient": True, **report}
+        ).encode()
+        for i, report in enumerate(reports)
     }
-    return InterGroupPlan(SyncPoint(Membership(names, (0,), "t"), full))
+    return InterGroupPlan(SyncPoint(Membership(tuple(notes), (0,), "t"), notes))
 
 
-def test_plan_follows_from_the_metadata() -> None:
+NEW = {"operation": "entry", "entered": False, "step": 0}
+
+
+def test_plan_follows_from_the_reports() -> None:
     both = plan({"group": 0}, {"group": 12, "operation": "end"})
     assert both.has_round and not both.is_last and not both.joiners
-    assert both.groups == [0, 12] and both.cursors == {0: 10, 12: 10}
     last = plan({"group": 0, "operation": "end"}, {"group": 1, "operation": "end"})
     assert last.is_last and not last.has_round
-    welcome = plan(
-        {"group": 0, "operation": "end"},
-        {"group": 1, "operation": "entry", "starting": True, "at": [-1, ""]},
-    )
-    assert not welcome.is_last and not welcome.has_round and not welcome.waits_for_more
-    assert [group_number(name) for name in welcome.joiners] == [1]
-    assert both.merged_cursors == both.cursors and not welcome.merged_cursors
+    entry = plan({"group": 0, "operation": "end"}, {"group": 1, **NEW})
+    assert not entry.is_last and not entry.has_round and not entry.waits_for_more
+    assert [group_number(name) for name in entry.joiners] == [1]
 
 
-def test_start_waits_for_all_groups_until_a_timeout() -> None:
-    start = {"operation": "entry", "starting": True, "at": [-1, ""]}
-    assert plan({"group": 0, "expected": 2, **start}).waits_for_more
-    assert not plan({"group": 0, **start}, {"group": 1, **start}).waits_for_more
-    assert plan({"group": 0, "expected": 3, **start}, {"group": 1, **start}).waits_for_more
-    late = {"group": 1, "patient": False, **start}
-    assert not plan({"group": 0, "expected": 3, **start}, late).waits_for_more
-    assert not plan({"group": 0, "expected": 3, **start}, {"group": 1}).waits_for_more
+def test_a_round_waits_for_a_group_that_only_ends_its_epoch() -> None:
+    assert not plan({"group": 0}, {"group": 1, "operation": "epoch"}).has_round
+    assert plan({"group": 0}, {"group": 1, "operation": "epoch", "waits": True}).has_round
+
+
+def test_start_and_epoch_end_wait_for_live_groups_until_a_timeout() -> None:
+    assert not plan({"group": 0, **NEW}, {"group": 1, **NEW}).waits_for_more
+    first = {"group": 0, "alive": (0, 1, 2)}
+    assert plan(first | NEW, {"group": 1, **NEW}).waits_for_more
+    assert not plan(first | NEW, {"group": 1, "is_patient": False, **NEW}).waits_for_more
+    assert not plan(first | NEW, {"group": 1}).waits_for_more
+    assert plan(first | {"operation": "epoch"}).waits_for_more
+    assert not plan(first | {"operation": "epoch", "is_patient": False}).waits_for_more
 
 
 def test_group_that_missed_a_shared_state_round_is_healed() -> None:
-    found = plan(
-        {"group": 0, "at": [4, "a"]}, {"group": 1, "at": [3, "b"]}, {"group": 2, "at": [4, "a"]}
-    )
+    current = {"syncs": 4, "history": "a"}
+    found = plan({"group": 0, **current}, {"group": 1, "syncs": 3}, {"group": 2, **current})
     assert [group_number(name) for name in found.joiners] == [1]
-    assert (found.held, found.history) == (4, "a")
+    assert (found.position.commits, found.position.lineage) == (4, "a")
 
 
 def task() -> tuple[nn.Module, FlatWeights, torch.optim.Optimizer, AuxiliaryStateView]:
@@ -172,7 +164,11 @@ def test_members_adopt_the_representatives_traffic_counts() -> None:
         own.traffic.add(TransferRecord(kind="broadcast", workers=(0, 1, 2), size=100, source=0))
         assert one.traffic.total_bytes() == before  # it may be lost with the round
         for each in (one, other):
-            each.load_state_dict(deserialize_result(serialize_result(own.state_dict())))
+            each.load_state_dict(
+                deserialize_result(
+                    serialize_result(OperationResult(rounds=own.state_dict()))
+                ).rounds
+            )
     begun = member()
     begun.load_other_group(one.state_dict())
     for each in (one, other, begun):
@@ -202,8 +198,8 @@ def test_traffic_is_summed_over_connections() -> None:
 
 def test_snapshot_views_match_the_donor_group() -> None:
     model, flat, optimizer, auxiliary = stepped()
-    tree: dict[str, Any] = deserialize_result(
-        serialize_result({"model": dict(model.state_dict()), "optimizer": optimizer.state_dict()})
+    tree: Any = copy_to_host(
+        {"model": dict(model.state_dict()), "optimizer": optimizer.state_dict()}
     )
     blank_model, blank_flat, blank_optimizer, _ = task()
     weights = SnapshotWeights(tree, blank_model, blank_flat, unknown=False)
@@ -228,7 +224,7 @@ def test_snapshot_views_match_the_donor_group() -> None:
 
 def test_unknown_weights_stay_those_of_the_snapshot_unless_a_leader_gives_its_own() -> None:
     model, flat, *_ = task()
-    tree: dict[str, Any] = deserialize_result(serialize_result({"model": dict(model.state_dict())}))
+    tree: Any = copy_to_host({"model": dict(model.state_dict())})
     weights = SnapshotWeights(tree, model, flat, unknown=True)
     assert bool(torch.isnan(weights.x).all())
     weights.store()
@@ -259,43 +255,14 @@ def test_tied_weights_are_stored_under_each_of_their_names() -> None:
 def test_broadcast_in_a_group_of_one() -> None:
     world = SingleWorld(started=True)
     membership = Membership(("w0",), (0,), "t")
-    blob = serialize_result({"x": torch.arange(5.0), "words": ["a", 1, None]})
+    blob = serialize_result(OperationResult(weights=torch.arange(5.0), key="a"))
     status, flags = poll_operation(world, membership, running=True, blob=blob)
     assert status.running == (0,) and len(flags) == 0
     assert status.blob is not None
     tree = deserialize_result(status.blob)
-    assert torch.equal(tree["x"], torch.arange(5.0)) and tree["words"] == ["a", 1, None]
+    assert torch.equal(tree.weights, torch.arange(5.0)) and tree.key == "a"
     status, _ = poll_operation(world, membership, running=False, blob=None)
     assert status.running == () and status.blob is None
-
-
-@pytest.mark.parametrize(
-    ("rule", "options", "text"),
-    [
-        (shoal.sync.AllReduce(), {}, r"AllReduce\(\).*Leader\(\.\.\.\)"),
-        (shoal.sync.Leader(groups=2), {}, r"Leader\(groups=2\).*groups=1"),
-        (shoal.sync.Leader(), {"trigger": "total-count"}, "Omit trigger"),
-        (shoal.sync.Leader(), {"trigger": "background"}, "Omit trigger"),
-        (shoal.sync.Leader(), {"lost": "discard"}, "Omit lost"),
-        (shoal.sync.LocalSGD(warmup_steps=3), {}, "acts in every step"),
-        (shoal.sync.DiLoCo(fragments=2), {}, "acts in every step"),
-        (shoal.sync.DiLoCo(delay=1), {}, "acts in every step"),
-        (shoal.sync.PowerSGD(), {}, "acts in every step"),
-        (shoal.sync.EAMSGD(), {}, "acts in every step"),
-    ],
-    ids=repr,
-)
-def test_unsupported_rules_and_options_are_rejected(
-    rule: Any, options: dict[str, str], text: str
-) -> None:
-    with pytest.raises(UsageError, match=text):
-        check_between_groups(rule, RoundOptions(**options))
-
-
-def test_rules_with_rounds_may_act_between_groups() -> None:
-    allowed = ("Leader", "LocalSGD", "SlowMo", "BMUF", "DiLoCo", "EASGD", "Lookahead", "SGP")
-    for name in (*allowed, "Downpour", "Independent"):
-        check_between_groups(getattr(shoal.sync, name)(), RoundOptions())
 
 
 class OneLink:
@@ -334,15 +301,7 @@ def test_group_link_requires_several_groups() -> None:
 
 
 def test_only_one_part_of_a_split_group_counts() -> None:
-    ahead, behind = {"group": 0, "cursor": 20}, {"group": 0, "cursor": 12}
+    ahead, behind = {"group": 0, "step": 20}, {"group": 0, "step": 12}
     assert plan(behind, ahead).is_duplicate and not plan(ahead, behind).is_duplicate
-    assert plan(ahead, behind, {"group": 1}).cursors == {0: 20, 1: 10}
-    replaced = plan(ahead, {**behind, "at": [1, "newer"]})
-    assert replaced.is_duplicate and replaced.cursors == {0: 12}
-
-
-def test_a_restarted_group_does_not_lower_its_count_of_trained_samples() -> None:
-    strategy = MagicMock(_cursors={0: 32, 1: 16}, _groups=[0, 1])
-    result = defaultdict(list, groups=[0, 1], cursors={0: 8, 1: 20}, held=3)
-    HierarchicalStrategy._apply(strategy, result)
-    assert strategy._cursors == {0: 32, 1: 20}
+    assert plan(ahead, behind).is_split and not plan(ahead, {"group": 1}).is_split
+    assert plan(ahead, {**behind, "syncs": 1, "history": "newer"}).is_duplicate

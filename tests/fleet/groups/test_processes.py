@@ -240,30 +240,25 @@ def test_a_group_that_was_lost_comes_back_with_the_leaders_weights(groups: Any) 
     run.kill(ids[2])
     run.until(ids[0], 14)
     back = run.start(1, epochs=8)
-    run.until_join_request(back)  # two steps before the others' round
+    run.until_join_request(back)
     run.go_on()
     found = run.finish()
     first, *_ = found[back]["rounds"]
     assert first["tree"] and first["groups"] == [0, 1]
-    (led,) = [r for r in rounds_of(found[ids[0]]).values() if r["sync_key"] == first["sync_key"]]
-    assert led["step"] >= 16
+    (led,) = [r for r in found[ids[0]]["rounds"] if r["sync_key"] == first["sync_key"]]
+    assert led["step"] >= 15
     assert first["after"] == led["before"] == led["after"]
-    # It resumes at the other groups' offset and follows the leader in the next round.
+    # It follows the leader in the next round.
     pairs = shared_rounds(found[ids[0]], found[back])
     assert pairs
     for leader, follower in pairs:
         assert follower["after"] == pulled(follower, leader["before"])
     assert max(found[back]["weights"]) <= 1.0
-    for epoch in range(8):
-        seen = Counter(
-            n
-            for e, numbers in found[ids[0]]["drawn"] + found[ids[1]]["drawn"]
-            if e == epoch
-            for n in numbers
-        )
-        assert len(seen) == SAMPLES // 2 and set(seen.values()) == {1}
-    drawn = [n for e, numbers in found[back]["drawn"] if e == 7 for n in numbers]
-    assert len(drawn) == len(set(drawn)) == SAMPLES // 2
+    # From the epoch in which it enters, the two groups train every sample once.
+    for epoch in range(found[back]["drawn"][0][0], 8):
+        drawn = [n for r in found.values() for e, ns in r["drawn"] if e == epoch for n in ns]
+        assert len(drawn) == len(set(drawn))
+    assert len(drawn) == SAMPLES
 
 
 def test_a_mean_of_groups_and_a_run_that_is_resumed(groups: Any, tmp_path: Path) -> None:
@@ -299,21 +294,17 @@ def test_a_mean_of_groups_and_a_run_that_is_resumed(groups: Any, tmp_path: Path)
 
 def rounds_of_any(result: dict[str, Any]) -> dict[int, dict[str, Any]]:
     """Rounds of a rule without events, by step."""
-    return {
-        row["step"]: row
-        for row in result["rounds"]
-        if "lost" not in row and not row["is_entry"] and not row["is_last"]
-    }
+    return {row["step"]: row for row in result["rounds"] if row.get("has_round")}
 
 
 def test_membership_can_change_while_waiting_for_a_slower_group(groups: Any) -> None:
     run = groups()
-    run.start(0, epochs=6)
-    run.start(0, epochs=6)
-    slow = run.start(1, epochs=6, hold_at=6)
+    run.start(0, epochs=4, samples=64)
+    run.start(0, epochs=4, samples=64)
+    slow = run.start(1, epochs=4, samples=64, hold_at=6)
     run.open()
     run.until((0, 0), 7)  # it reaches the round at step 8 at once; group 1 arrives only at the end
-    joiner = run.start(0, epochs=6)
+    joiner = run.start(0, epochs=4, samples=64)
     run.boards[0].ask_to_leave(0)
     assert run.workers[0, 0].wait(30) == 0
     run.boards[0].mark_dead(0)
@@ -324,12 +315,12 @@ def test_membership_can_change_while_waiting_for_a_slower_group(groups: Any) -> 
     assert run.begun_at(joiner) in (8, 12)
     found = run.finish()
     assert [row["step"] for row in lost_of(found[0, 1])] == [8]
-    assert {r["samples_seen"] for r in found.values()} == {6 * SAMPLES // 2}
+    assert {r["samples_seen"] for r in found.values()} == {4 * 64 // 2}
     assert len(shared_rounds(found[0, 1], found[slow])) >= 2
     # Each sample is trained once per epoch. The leaver trained some in the first two epochs.
-    for epoch in range(2, 6):
+    for epoch in range(2, 4):
         drawn = [n for r in found.values() for e, ns in r["drawn"] if e == epoch for n in ns]
-        assert Counter(drawn) == Counter(range(SAMPLES))
+        assert Counter(drawn) == Counter(range(64))
 
 
 @pytest.mark.parametrize("members", [1, 2])

@@ -83,7 +83,7 @@ def test_a_group_is_lost_and_its_replacement_begins_with_the_leaders_weights(
     one.control("resize", workers=2)
     (entered,) = one.until_events("group_entered", 1)
     assert (entered["group"], entered["worker"]) == (1, "w2")
-    assert entered["untrained_samples"] > 0 and entered["step"] > 20
+    assert entered["step"] > 20
     # Both groups take part in at least two rounds.
     begun = len(one.events("round"))
     until(lambda: len(one.events("round")) >= begun + 2, "rounds of both groups")

@@ -353,7 +353,7 @@ class Life:
         fleet._replica.overlay.remove()  # report this worker's own weights
         loop: Any = fleet._strategy
         accounts = getattr(loop, "accounts", None)
-        pool = None if accounts is None else accounts._assigner.pool
+        ledger = None if accounts is None else accounts.ledger
         result: dict[str, Any] = {
             "how": how,
             "rows": self.rows,
@@ -370,8 +370,8 @@ class Life:
             "sizes": self.sizes,
             "scores": self.scores,
             "hashes_kept": self.hashes_kept,
-            "used": None if pool is None else pool.allocator.used,
-            "discarded": None if pool is None else pool.allocator.discarded,
+            "used": None if ledger is None else ledger.used,
+            "discarded": None if ledger is None else ledger.discarded,
         }
         if how == "ended" and job.sync is not None:
             path = Path(f"{self.board}.saved{self.slot}")
@@ -425,7 +425,7 @@ def _at_sum(world: ElasticWorld, number: int, act: Callable[[], Any]) -> None:
 
 
 def _fail_after_round(fleet, step):
-    def share_leader(exchange):
+    def share_leader(quorum, exchange):
         if fleet.step_count == step:
             with suppress(shoal.ExchangeFailed):
                 exchange.mean(torch.zeros(1, 1))  # all workers have finished the round

@@ -5,30 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from itertools import count
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 import torch
 
 from shoal.control.coordination_client import PostedRow
-from shoal.data.allocator import span_length
-from shoal.data.leases import LeaseTable
+from shoal.data.coverage import Coverage
 from shoal.distributed.base import Membership, SyncPoint
 from shoal.distributed.single import SingleWorld
 from shoal.errors import DivergedError, ResumableStop
-from shoal.fleet.batch_policy import batch_policy
-from shoal.fleet.progress import TrainingProgress
-from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
 from shoal.fleet.rounds.driver import LeaderSnapshot, SyncDriver
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.remote_leases import RemoteLeaseClient, wait_for_reply
+from shoal.fleet.rounds.remote_leases import FreeList, RemoteLeases, wait_for_reply
 from shoal.fleet.rounds.transport import ChainTransport
 from shoal.fleet.step.buffers import RunningStatistics
-from shoal.fleet.step.local import LocalProgress
-from shoal.fleet.step.plan import Batching
+from shoal.launcher.coordination_store import CoordinationStore
 from shoal.sync import Independent, Leader
 from shoal.sync.traffic import SCORE_BYTES
 from shoal.transfer.client import BackgroundFetcher
@@ -89,8 +84,9 @@ class Worker:
         for _ in range(10):
             self.rounds.observe(lr=0.1, loss=loss, samples=1)
         events = list(self.follower.run_round())
-        until(lambda: not self.puller.busy, "the fetch")
-        events += self.follower.apply_arrived()
+        for _ in range(2):  # a round downloads at most two snapshots
+            until(lambda: not self.puller.busy, "the fetch")
+            events += self.follower.apply_arrived()
         return [event.kind for event in events]
 
     @property
@@ -257,43 +253,25 @@ def test_nonfinite_worker_is_replaced_once_a_peer_publishes(
 
 
 def test_leases_hold_whole_steps_until_the_last_of_an_epoch() -> None:
-    leases, samples, size = LeaseTable(), 1003, 8
-    accounts, clock = (
-        SimpleNamespace(lease=None),
-        SimpleNamespace(restart=lambda token, global_batch: None),
-    )
+    store, requests = CoordinationStore(), count()
 
-    def lease(epoch: int, samples: int, count: int, *, again: bool) -> Future[Any]:
+    def reserve(items: int) -> Future[Any]:
         answered: Future[Any] = Future()
-        answered.set_result(leases.lease("w0", epoch=epoch, samples=samples, count=count))
+        answered.set_result(store.reserve("w0", "period", items, next(requests)))
         return answered
 
-    fakes: Any = SimpleNamespace(lease=lease), accounts, SimpleNamespace(clock=clock)
-    lease_store, here, executor = fakes
-    own = RemoteLeaseClient(
-        lease_store,
-        "w0",
-        here,
-        executor,
-        TrainingProgress(samples=samples),
-        RunRecorder(SingleWorld(), name="w0", run_dir=None, owns_events=False),
-        period=16,
-        lost="again",
-        timeout_seconds=1.0,
+    counter: Any = SimpleNamespace(reserve=reserve)
+    free = FreeList(Coverage.of([(0, 500), (600, 1103)]))
+    leases = RemoteLeases(
+        counter, free, size=8, micro_batch=8, workers=2, period=16, timeout_seconds=1.0
     )
-    own.begin_period(["w0", "w1"], token="t", global_batch=2 * size)
-    cut = Batching(
-        policy=batch_policy("proportional"), samples=samples, local_batch=size, micro_batch=size
-    )
-    sizes: list[int] = []
-    while True:
-        own.take(cut)
-        if accounts.lease.is_over:
-            break
-        while not accounts.lease.is_over:
-            sizes.append(span_length(accounts.lease.next_step()))
-            accounts.lease.done += 1
-    assert sum(sizes) == samples and set(sizes[:-1]) == {size}
+    steps: list[Coverage] = []
+    while not (lease := leases.take()).is_over:
+        while not lease.is_over:
+            steps.append(Coverage.of(lease.next_step()))
+            lease.done += 1
+    assert Coverage.union(steps) == free.positions
+    assert [step.size for step in steps] == [8] * 125 + [3]
 
 
 def test_endpoint_timeout_is_a_resumable_stop() -> None:
@@ -321,26 +299,12 @@ def test_divergence_is_not_declared_before_all_workers_post(fleet: Any) -> None:
         second.follower.run_round(["w0", "w1"])
 
 
-def test_late_sample_counts_do_not_shift_a_lone_workers_schedule() -> None:
-    progress = TrainingProgress(samples=1000)
-    clock, store = LocalProgress(progress), Mock()
-    store.counts.return_value = Future()
-    store.counts.return_value.set_result(Mock(drawn=16))
-    leases = RemoteLeaseClient(
-        store,
-        "w0",
-        Mock(),
-        Mock(clock=clock),
-        progress,
-        Mock(),
-        period=4,
-        lost="again",
-        timeout_seconds=1.0,
-    )
-    leases.begin_period(["w0"], token="t", global_batch=4)
-    for step in range(1, 9):
-        clock.commit(token="t")
-        leases.record_drawn(4)
-        if step == 4:
-            leases.commit_durable(lambda drawn: drawn)
-        assert clock.cursor == 4 * step
+def test_groups_follow_their_own_leader_and_every_second_round_the_global_one(fleet: Any) -> None:
+    workers = fleet(4, Leader(groups=2, sync_every=10, global_sync_every=20, pull=0.5))
+    for rank, worker in enumerate(workers):
+        worker.follower._group_of = {f"w{n}": n // 2 for n in range(4)}
+        worker.turn(8.0 * rank, loss=1.0 + rank)
+    assert [worker.weight for worker in workers] == [0.0, 4.0, 16.0, 20.0]
+    for rank, worker in enumerate(workers):
+        worker.turn(8.0 * rank, loss=1.0 + rank)
+    assert [worker.weight for worker in workers] == pytest.approx([0.0, 3.6, 14.4, 18.0])

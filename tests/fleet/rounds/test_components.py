@@ -23,10 +23,11 @@ from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.rounds.score import ProbeScorer
 from shoal.fleet.rounds.transport import ChainTransport
-from shoal.fleet.rounds.trigger import TotalCountTrigger, check_trigger
+from shoal.fleet.rounds.trigger import TotalCountTrigger
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
+from shoal.fleet.strategies.factory import RoundOptions
 from shoal.scaling import Unscaled
 from shoal.sync import (
     EAMSGD,
@@ -47,6 +48,10 @@ from shoal.sync.policies import AuxiliaryState, merge_momentum
 from shoal.sync.traffic import TrafficLog
 
 
+def check_trigger(name: str, rule: Any) -> None:
+    RoundOptions(trigger=name).check(rule, SingleWorld(), has_groups=False)
+
+
 def test_worker_numbers_are_unique() -> None:
     names = [f"{head}{n}" for head in ("w", "x", "node", "a") for n in range(200)]
     numbers = [worker_number(name) for name in names]
@@ -60,7 +65,7 @@ def test_a_leaders_weights_enter_each_host_once() -> None:
     hosts = {"w0": "a", "w1": "a", "x0": "b", "x1": "c", "x2": "b"}
     names = tuple(hosts)
     notes: dict[str, SyncMetadata] = {
-        n: {"weights": f"{host}:{7 + i}"} for i, (n, host) in enumerate(hosts.items())
+        n: {"address": f"{host}:{7 + i}"} for i, (n, host) in enumerate(hosts.items())
     }
     lines: list[list[int]] = []
 
@@ -114,7 +119,7 @@ def test_background_needs_a_leader_or_a_parameter_server() -> None:
     for rule in (Leader(), Independent(), EASGD(), EAMSGD(), Downpour()):
         check_trigger("background", rule)
     for rule in (LocalSGD(), PowerSGD(), SGP(), EASGD(synchronous=True)):
-        with pytest.raises(UsageError, match=r"does not support trigger='background'"):
+        with pytest.raises(UsageError, match=r"runs a background round alone"):
             check_trigger("background", rule)
 
 
@@ -128,24 +133,10 @@ def test_total_count_is_due_at_workers_times_the_period() -> None:
     assert TotalCountTrigger(None).lease_steps(FakeRounds(Independent()), 64) == 64
 
 
-def test_workers_share_one_target_after_a_sync_without_a_round() -> None:
-    names = ("w0", "w1", "w2")
-    notes = {"w0": {"since": 12}, "w1": {"since": 100}, "w2": {"since": 3}}
-    targets = set()
-    for rank, name in enumerate(names):
-        counter = FakeStepCounter()
-        trigger, rounds = TotalCountTrigger(counter), FakeRounds(Leader())
-        rounds.since = notes[name]["since"]
-        sync_point = SyncPoint(
-            Membership(names=names, ranks=(rank,), token="t"), notes, frozenset()
-        )
-        assert not trigger.is_due(rounds, [12, 100, 3], before=3)
-        trigger.begin(rounds, "key", sync_point)
-        targets.add(counter.target)
-        assert trigger.is_due(rounds, [12, 100, 80], before=3)
-        trigger.begin(rounds, "next", sync_point)
-        assert counter.target == 3 * 64
-    assert targets == {3 * 64 - 115}
+def test_total_count_target_excludes_the_steps_since_the_last_round() -> None:
+    counter = FakeStepCounter()
+    TotalCountTrigger(counter).begin(FakeRounds(Leader()), "key", {"w0": 12, "w1": 100, "w2": 3})
+    assert counter.target == 3 * 64 - 115
 
 
 class FakeRounds:

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from shoal.control.coordination_client import PostedRow
+from shoal.data.coverage import Coverage
 from shoal.distributed.base import Membership, SyncPoint
 from shoal.distributed.single import SingleWorld
 from shoal.errors import ExchangeFailed
@@ -103,7 +104,8 @@ class Worker:
 def notes_of(workers: Sequence[Worker]) -> dict[str, Any]:
     """Collect each worker's sync metadata."""
     return {
-        worker.name: {**worker.rounds.metadata(), **worker.client.metadata()} for worker in workers
+        worker.name: worker.rounds.report().encode() | worker.client.report().encode()
+        for worker in workers
     }
 
 
@@ -124,7 +126,7 @@ def meet(
         exchange: Any = worker.rounds.exchange(sync_point, frozenset(joiners), "k")
         exchange.confirm = together.wait
         try:
-            events = worker.client.meet(exchange)
+            events = worker.client.on_quorum(exchange)
             together.wait()
         except ExchangeFailed:
             together.abort()
@@ -166,9 +168,9 @@ def test_a_push_whose_answer_is_lost_counts_once(fleet: Any) -> None:
     first, second, _ = fleet(3)
     add, asked = first.rounds.server_state.add, []
 
-    def adds_and_breaks(client: str, number: int, change: torch.Tensor) -> int:
-        asked.append(number)
-        found = add(client, number, change)
+    def adds_and_breaks(push: Any) -> int:
+        asked.append(push.number)
+        found = add(push)
         if len(asked) == 1:
             raise ConnectionResetError
         return found
@@ -200,14 +202,15 @@ def test_pushes_of_live_workers_survive_failover(fleet: Any) -> None:
     assert second.weight == 23.0
 
 
-def test_samples_of_a_failed_push_are_not_committed(fleet: Any) -> None:
-    first, second, _ = fleet(3)
-    second.sync_with_server(1.0)
-    assert second.client.count_durable(8) == 8
-    first.transport.close()
-    with pytest.raises(ServerLost):
-        second.sync_with_server(1.0)
-    assert second.client.count_durable(16) == 8
+def test_the_servers_coverage_has_exactly_the_pushes_that_survive(fleet: Any) -> None:
+    first, second, third = fleet(3)
+    for worker, span in ((second, (0, 4)), (third, (4, 8)), (first, (8, 12))):
+        worker.rounds.coverage |= Coverage.of([span])
+        worker.sync_with_server(1.0)
+    assert first.rounds.server_state.coverage == first.rounds.coverage == Coverage.of([(0, 12)])
+    first.transport.close()  # no peer has pulled its push
+    meet([second, third])
+    assert (second.seen, second.rounds.server_state.coverage) == (2.0, Coverage.of([(0, 8)]))
 
 
 def test_push_missing_from_all_copies_is_resent(fleet: Any) -> None:
@@ -279,26 +282,18 @@ def test_handover_during_a_sync_point_is_not_lost(fleet: Any) -> None:
     first.sync_with_server(100.0)
     stale = notes_of([second, third])
     first.client.hand_over()
-    with pytest.raises(ExchangeFailed, match="after sending its metadata"):
+    with pytest.raises(ExchangeFailed, match="after sending its report"):
         meet([second, third], notes=stale)
     assert meet([second, third]) == []
     assert second.seen == 100.0
 
 
-def test_primarys_samples_commit_once_a_peer_has_pulled_them(
-    fleet: Any,
-) -> None:
-    first, second = fleet(2)
-    used = []
-    for drawn in (8, 16, 24):
-        first.sync_with_server(1.0)
-        used.append(first.client.count_durable(drawn))
-        if drawn < 24:
-            second.sync_with_server(1.0)
-            version = 2 * drawn // 8
-            until(lambda version=version: first.rounds.server_state.given == version, "the fetch")
-    assert used == [0, 8, 16]
-    assert second.client.count_durable(24) == 24
+def test_push_of_a_worker_that_missed_a_sync_point_is_rejected(fleet: Any) -> None:
+    first, second, third = fleet(3)
+    meet([first, second])
+    with pytest.raises(ServerLost):
+        third.sync_with_server(1.0)
+    assert first.seen == 0.0
 
 
 def test_demoted_primary_does_not_hand_over(fleet: Any) -> None:
@@ -352,7 +347,7 @@ def test_demoted_primary_stops_serving(fleet: Any) -> None:
     second.sync_with_server(1.0)
     meet([second, third])
     first.sync_with_server(100.0)
-    first.status_store.others = {"w1": PostedRow(row={"met": 2}, age_seconds=0.0)}
+    first.status_store.others = {"w1": PostedRow(row={"term": 2}, age_seconds=0.0)}
     with pytest.raises(ServerLost, match="has become the primary"):
         first.sync_with_server(100.0)
     first.rounds.load_state_dict(second.rounds.state_dict())
@@ -396,7 +391,7 @@ def test_state_dict_includes_the_server(fleet: Any) -> None:
     second.sync_with_server(1.0)
     first.sync_with_server(100.0)
     state = first.rounds.state_dict()
-    assert state["server"]["visits"] == 2 and state["server"]["value"][0, 0] == 101.0
+    assert state["server"]["version"] == 2 and state["server"]["value"][0, 0] == 101.0
     for worker in (first, second, third):
         worker.rounds.load_state_dict(state)
     everyone = [first, second, third]

@@ -182,14 +182,6 @@ def test_a_state_of_another_rule_is_refused(tmp_path: Path) -> None:
         train(1, sync=LocalSGD(sync_every=4), run_dir=tmp_path, resume=True)
 
 
-def test_asynchronous_checkpoint_is_rejected() -> None:
-    fleet, _, _ = train(1, sync=short(Leader))
-    kept = {**fleet._strategy.state_dict(), "mark": {}}
-    with pytest.raises(UsageError, match=r"trigger='fixed'.*background"):
-        fleet._strategy.load_state_dict(kept)
-    fleet.close()
-
-
 def test_a_state_with_other_shards_is_refused(tmp_path: Path) -> None:
     rule = Leader(sync_every=4, global_sync_every=4, score="own")
     for before, after in (("shared", "fixed"), ("fixed", "shared")):
@@ -339,12 +331,12 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "deterministic": (
         {"deterministic": True},
-        "deterministic.*Leader.*AllReduce",
+        "deterministic.*AllReduce",
     ),
-    "batch_norm": ({"batch_norm": "sync"}, 'batch_norm="sync".*Leader.*"worker"'),
+    "batch_norm": ({"batch_norm": "sync"}, "batch_norm=.sync.*worker"),
     "sync": ({"sync": "leader"}, "sync.*'leader'"),
     "sync class": ({"sync": Leader}, "must be a rule"),
-    "world": ({"world": VirtualWorld(2)}, "Leader cannot run in a VirtualWorld.*shoal simulate"),
+    "world": ({"world": VirtualWorld(2)}, "Leader.*share one replica.*shoal simulate"),
 }
 
 

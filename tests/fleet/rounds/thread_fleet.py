@@ -90,7 +90,7 @@ class ThreadFleet:
         """Call ``act`` on all workers at a sync point and return the results."""
         self._sync_count += 1
         names = tuple(worker.name for worker in self.workers)
-        notes = {worker.name: worker.rounds.metadata() for worker in self.workers}
+        notes = {worker.name: worker.rounds.report().encode() for worker in self.workers}
         key = f"meeting{self._sync_count}"
 
         def part(worker: Worker) -> T:

@@ -17,7 +17,7 @@ from shoal.fleet.step.device import to_device, warm_up
 from shoal.scaling import AdaScale
 from shoal.sync import Lookahead, PowerSGD
 from shoal.testing.threads import run_workers
-from shoal.transfer.parameter_server import ParameterServerState
+from shoal.transfer.parameter_server import ParameterServerState, Push
 from tests.fleet.small_fleet import Run, classes, classifier, same_bits, train
 from tests.pretended_gpu import CPU, GPU, pretended_gpu
 
@@ -159,8 +159,8 @@ def test_a_transferred_server_variable_stays_on_the_host() -> None:
     with pretended_gpu():
         there = torch.ones(1, 3, device="cuda")
         seat = ParameterServer(value=there)
-        seat.accept_handover(ParameterServerState(value=2 * there, version=1), met=0)
-        assert seat.add("somebody", 1, torch.ones(1, 3)) == 2
+        seat.accept_handover(ParameterServerState(value=2 * there, version=1), term=0)
+        assert seat.add(Push(sender="a", number=1, change=torch.ones(1, 3))) == 2
         assert seat.value is not None and seat.value.tolist() == [[3.0, 3.0, 3.0]]
 
 

@@ -62,7 +62,9 @@ class ElasticWorld:
         self._timing = timing = timing or ElasticTimeouts()
         self._heal_seconds = timing.heal_seconds
         self._timeout = AdaptiveTimeout(timing)
-        self._rendezvous = Rendezvous(link, timing, device, min_workers, self._wants_to_leave)
+        self._rendezvous = Rendezvous(
+            link, timing, device, min_workers, lambda: self.wants_to_leave
+        )
         self._guard = EvaluationGuard(link.name, self._rendezvous.server)
         self._monitor = PeerMonitor(link.token, timing, self._on_silent_peer)
         self._protocol = ReconfigurationProtocol(link.name, self._rendezvous)
@@ -134,7 +136,7 @@ class ElasticWorld:
 
     def meet(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
         """Begin a sync point, which always takes a quorum. Raises as :meth:`start_step` does."""
-        leaving = "all" if self._is_run_stopping else self._wants_to_leave()
+        leaving = "all" if self.is_run_stopping else self.wants_to_leave
         message = json.dumps({"note": dict(note), "leaving": leaving})
         self._guard.evaluates = False
         was_open = self._open
@@ -163,7 +165,7 @@ class ElasticWorld:
         """Whether a join or this worker's leave is pending. Does not communicate."""
         rendezvous = self._rendezvous
         has_join_request = rendezvous.coordinator_reachable and rendezvous.has_join_request
-        return has_join_request or self._wants_to_leave()
+        return has_join_request or self.wants_to_leave
 
     def request_sync_point(self) -> None:
         """Mark the next sync point as unscheduled, so that the peers are notified."""
@@ -269,13 +271,13 @@ class ElasticWorld:
         self._protocol.write(
             slots,
             self._membership.ranks[0],
-            leaving=self._wants_to_leave(),
+            leaving=self.wants_to_leave,
             # A worker that requested its own leave runs no further step.
             step_seconds=0.0 if self._leave else self._timeout.step_seconds,
             # After a ``break``, the others follow soon and must not wait for replacements.
             is_drained=not self._leave,
         )
-        if self._is_run_stopping:
+        if self.is_run_stopping:
             self._protocol.write_stop(slots)
 
     def settle(self, flags: Tensor | None) -> None:
@@ -336,11 +338,13 @@ class ElasticWorld:
         return membership
 
     @property
-    def _is_run_stopping(self) -> bool:
+    def is_run_stopping(self) -> bool:
         """The first worker to learn of a stop tells the rest, so that rank 0 writes the checkpoint."""
         return getattr(self._link, "is_stopping", False)
 
-    def _wants_to_leave(self) -> bool:
+    @property
+    def wants_to_leave(self) -> bool:
+        """Whether the script or the supervisor has asked this worker to leave."""
         return self._leave or self._link.leave_requested()
 
     def _fail(self, error: BaseException) -> ExchangeFailed:

@@ -9,8 +9,9 @@ import torch
 from torch import Tensor
 
 from shoal.distributed.base import Membership, SyncPoint, SyncPointWorld
+from shoal.fleet.groups.messages import OperationResult
 from shoal.fleet.rounds.transport import ChainTransport
-from shoal.transfer.serialization import decode
+from shoal.transfer.serialization import decode, encode
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,8 +63,13 @@ def poll_operation(
     return status, head[2 * workers :].float()
 
 
-def deserialize_result(blob: Tensor) -> dict[str, Any]:
-    """Deserialize a state tree from a byte tensor."""
+def serialize_result(result: OperationResult) -> Tensor:
+    """Serialize a result into a byte tensor."""
+    return torch.frombuffer(bytearray(b"".join(encode(vars(result)).chunks())), dtype=torch.uint8)
+
+
+def deserialize_result(blob: Tensor) -> OperationResult:
+    """Invert :func:`serialize_result`."""
     data = memoryview(blob.numpy())  # pyright: ignore
     at = 0
 
@@ -75,4 +81,4 @@ def deserialize_result(blob: Tensor) -> dict[str, Any]:
         return size
 
     tree: Any = decode(read_into, len(blob))
-    return tree
+    return OperationResult(**tree)

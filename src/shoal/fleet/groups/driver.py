@@ -18,7 +18,6 @@ from shoal.fleet.groups.link import group_number
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.rounds.transport import BroadcastTransport
 from shoal.sync.base import Event
 from shoal.sync.policies import AuxiliaryState
@@ -52,9 +51,12 @@ class GroupSyncDriver(SyncDriver):
         staged.score.probe = self.score.probe
         # The copy counts traffic separately. Members adopt its counts with the result.
         staged._count_from(self._counted())
-        staged._state, staged.score.signals = self._state, self.score.signals
+        staged._state = self._state
+        staged.coverage = self.coverage
+        staged.shards = self.shards
+        staged.score.signals = self.score.signals
         staged.score.losses.extend(self.score.losses)
-        staged.server_state = ParameterServer(self.server_state.value, self.server_state.version)
+        staged.server_state = dataclasses.replace(self.server_state)
         return staged
 
     def load_other_group(self, values: Mapping[str, Any]) -> None:
@@ -87,6 +89,7 @@ class GroupSyncDriver(SyncDriver):
         return {
             **super().state_dict(),
             "state": state,
+            "coverage": self.coverage.encode(),
             "losses": list(self.score.losses),
             "traffic": self._counted(),
         }

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from shoal.data.order import MAX_SAMPLES
 from shoal.data.segment import GroupSegment
 from shoal.distributed.base import Tree
 from shoal.fleet.replica import Replica
@@ -52,34 +53,33 @@ class GroupReplica(Replica):
         super().restore(tree)
         self.healed_at = self.progress.lineage
 
-    def adopt(self, tree: dict[str, Any], *, group: int, is_new: bool) -> int:
-        """Load another group's snapshot and return this group's cursor.
+    def adopt(self, tree: dict[str, Any], *, group: int, is_new: bool) -> None:
+        """Load another group's snapshot.
 
-        A new group starts at the same fraction of its segment. An existing group keeps its position.
-        Both skip the samples of their segment that the snapshot was already trained on.
+        An existing group keeps its progress. A new one starts in the other's epoch, at the same point
+        of its schedules.
         """
         progress, theirs = self.progress.state_dict(), tree["progress"]
         shared = tree["extra"][GROUP_STATE]
         if is_new:
-            progress |= {key: theirs[key] for key in ("seed", "step", "bodies", "row", "mark")}
-            if shared["samples"] is not None:
+            copied = ("seed", "step", "epoch_start_step", "bodies", "row", "fingerprint", "samples")
+            progress |= {key: theirs[key] for key in copied}
+            position = theirs["cursor"] + theirs["skipped"]
+            if shared["samples"] not in (None, MAX_SAMPLES):
                 there = GroupSegment(
                     group=shared["group"], groups=shared["groups"], samples=shared["samples"]
                 )
                 here = GroupSegment(group=group, groups=shared["groups"], samples=shared["samples"])
                 progress["samples"] = here.size
-                progress["cursor"] = here.match_progress(theirs["cursor"], there)
-        trained = shared["cursors"].get(group, 0)
-        if trained > progress["cursor"]:
-            # The metrics row at that position is unknown, so the chain of rows starts again.
-            progress |= {"cursor": trained, "row": f"{shared['history']}.{group}"}
+                position = here.match_progress(position, there)
+            progress["skipped"] = min(position, max(0, theirs["skipped"]))
+            progress["cursor"] = position - progress["skipped"]
         own = {
             "progress": progress,
             "evaluation": self.evaluation.state_dict(),
             "coming": "",
         }
         self._load({**tree, **own}, from_peer=True)
-        return self.progress.cursor
 
     def keep_expected(self, lineage: str) -> None:
         """Keep the expected next operation across an inter-group sync that started at ``lineage``."""

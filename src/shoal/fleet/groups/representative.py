@@ -2,6 +2,11 @@
 
 The representative waits for slower groups in a thread, so that its own group can keep handling membership
 changes. The result is staged and then broadcast within the group.
+
+An inter-group sync is a sync point whose members are the representatives. If one dies before the exchange,
+the others go on without its group. If it dies later, its group never gets the result, while the others
+may have merged its weights. That group's count of syncs is then behind, and under an averaging rule it
+takes the others' state, and coverage, at the next sync. Under a leader rule it keeps its own.
 """
 
 from __future__ import annotations
@@ -9,24 +14,30 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import replace
 from math import inf
-from typing import Any, Literal
+from typing import Any
 
-import torch
 from torch import Tensor
 
+from shoal.control.coordination_client import CoordinationClient
+from shoal.data.coverage import Coverage
 from shoal.distributed.base import Position, SyncPoint, Tree
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.distributed.election import elect
 from shoal.distributed.single import SingleWorld
 from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
+from shoal.fleet.groups.broadcast import serialize_result
 from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView, StagedWeights
 from shoal.fleet.groups.link import GroupLink, InterGroupLink, group_number
+from shoal.fleet.groups.messages import GroupReport, OperationResult
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.progress import extend_lineage
+from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
+from shoal.fleet.rounds.driver import broadcast_leader, load_leader
+from shoal.fleet.rounds.events import resolve_names
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
 from shoal.fleet.rounds.output_model import build_output_model, list_outputs
@@ -34,62 +45,37 @@ from shoal.fleet.rounds.transport import BroadcastTransport, ChainTransport, Htt
 from shoal.fleet.socket_meter import SocketMeter
 from shoal.fleet.weights import unwrap_compiled
 from shoal.sync.base import Event
-from shoal.transfer.serialization import encode
-
-InterGroupOp = Literal["entry", "round", "end"]
+from shoal.transfer.client import BackgroundFetcher
 
 START_SECONDS = 60.0
 """How long groups wait for each other before the first step."""
 
 # Wait for a slow group as long as it lives. The supervisor kills workers that hang.
 _TIMEOUT_SECONDS = 3600.0
-# How long a group that reconnects for the final sync waits for the other live groups.
+# How long a group that ends an epoch, or reconnects for the final sync, waits for other live groups.
 _REGROUP_SECONDS = 25.0
 _RETRY_SECONDS = 0.1
 
 
-@dataclass(frozen=True, kw_only=True)
-class GroupProgress:
-    """A group's progress, identical on all its members.
-
-    Attributes:
-        entered: It has synced with the other groups before.
-        ended: It has finished its epochs.
-        step: Its optimizer steps.
-        cursor: Samples trained from its segment.
-        held: Number of inter-group syncs in its state.
-        history: A hash that identifies those syncs.
-    """
-
-    entered: bool
-    ended: bool
-    stopped: bool
-    step: int
-    cursor: int
-    held: int
-    history: str
-
-    @property
-    def is_new(self) -> bool:
-        """Whether the group is new and must copy another group's state."""
-        return not self.entered and self.step == 0
+def position_of(report: GroupReport, *, independent: bool) -> Position:
+    """Return a position that is behind if the group is new or missed an update of shared state."""
+    if report.is_new:
+        return Position(-1, "")
+    return Position(0, "groups") if independent else Position(report.syncs, report.history)
 
 
 class GroupStateHolder:
     """Presents a whole group as one replica to the inter-group world."""
 
     def __init__(self, replica: GroupReplica, *, independent: bool) -> None:
-        self._replica, self._independent = replica, independent
-        self.group_progress: GroupProgress | None = None
+        self._replica = replica
+        self.independent = independent
+        self.report = GroupReport()
         self.tree: dict[str, Any] | None = None
 
     def position(self) -> Position:
-        """Return a position that is behind if the group is new or missed an update of shared state."""
-        at = self.group_progress
-        assert at is not None
-        if at.is_new:
-            return Position(-1, "")
-        return Position(0, "groups") if self._independent else Position(at.held, at.history)
+        """Return the position of the group's latest report."""
+        return position_of(self.report, independent=self.independent)
 
     def bootstrap(self) -> None:
         """Do nothing, because the group has already initialized itself."""
@@ -123,10 +109,15 @@ class InterGroupConnection:
             link.advertise, link.token, idle_seconds=self.world.timing.transfer_idle_seconds
         )
         self.meter = ConnectionMeter(self.world, self.transport, sent)
+        self.groups: list[int] = []  # at its last sync
+        self.follower: AsyncLeaderFollower | None = None
 
     def close(self) -> None:
         """Disconnect permanently."""
         self.link.closing = True
+        if self.follower is not None:
+            self.follower.forget()
+            self.follower.close()
         self.world.close()
         self.transport.close()
 
@@ -134,8 +125,8 @@ class InterGroupConnection:
 class PendingOperation:
     """A running inter-group operation for the state ``lineage``. ``blob`` holds its result."""
 
-    def __init__(self, operation: InterGroupOp, lineage: str) -> None:
-        self.operation: InterGroupOp = operation
+    def __init__(self, operation: str, lineage: str) -> None:
+        self.operation = operation
         self.lineage = lineage
         self.blob: Tensor | None = None
         self._done = threading.Event()
@@ -145,19 +136,18 @@ class PendingOperation:
         self._done.wait(seconds)
         return self.blob is not None
 
-    def finish(self, result: dict[str, Any]) -> None:
+    def finish(self, result: OperationResult) -> None:
         """Serialize and publish the result."""
         self.blob = serialize_result(result)
         self._done.set()
 
 
-def serialize_result(tree: Mapping[str, Any]) -> Tensor:
-    """Serialize a state tree into a byte tensor."""
-    return torch.frombuffer(bytearray(b"".join(encode(tree).chunks())), dtype=torch.uint8)
-
-
 class GroupRepresentative:
-    """Runs inter-group operations while this worker is rank 0 of its group."""
+    """Runs inter-group operations while this worker is rank 0 of its group.
+
+    Args:
+        store: The supervisor's store if rounds run in the background, otherwise None.
+    """
 
     def __init__(
         self,
@@ -166,42 +156,52 @@ class GroupRepresentative:
         replica: GroupReplica,
         device: str,
         sent: InterGroupTraffic,
+        store: CoordinationClient | None = None,
     ) -> None:
-        self.link, self._sent = link, sent
-        self._rounds, self._replica, self._device = rounds, replica, device
+        self.link = link
+        self._sent = sent
+        self._rounds = rounds
+        self._replica = replica
+        self._device = device
+        self._store = store
         # A group that misses a round has a stale center, so it must take the others' state.
         independent = rounds.rule.capabilities.recovers_nonfinite and rounds.rule.center_at is None
         self._holder = GroupStateHolder(replica, independent=independent)
         self._connection: InterGroupConnection | None = None
         self._connections = 0
-        self._regroup_until = -inf
-        self._sync_count = 0
+        self._attempts = 0
+        self._surviving = Coverage()
         self.present: PendingOperation | None = None
 
-    def find_running(self, operation: InterGroupOp, lineage: str) -> PendingOperation | None:
+    def find_running(self, operation: str, lineage: str) -> PendingOperation | None:
         """Return the running operation, after cancelling one that belongs to an older state."""
         found = self.present
         if found is not None and (found.operation, found.lineage) != (operation, lineage):
             self.close()
         return self.present
 
-    def start(
-        self, operation: InterGroupOp, lineage: str, group_progress: GroupProgress
-    ) -> PendingOperation:
-        """Start an operation in a thread, connecting first if needed."""
-        attempt = self.present = PendingOperation(operation, lineage)
+    @property
+    def has_download(self) -> bool:
+        """Whether a background round's download has finished, and awaits a round of the group."""
+        follower = self._connection and self._connection.follower
+        return follower is not None and follower.has_arrived
+
+    def start(self, report: GroupReport, lineage: str) -> PendingOperation:
+        """Start the report's operation in a thread, connecting first if needed."""
+        attempt = self.present = PendingOperation(report.operation, lineage)
+        # Groups that stop early disconnect first, so the quorum would not wait for them.
+        is_regrouping = report.operation == "end" and self._connection is None
+        patience = _REGROUP_SECONDS if is_regrouping or report.operation == "epoch" else 0.0
         if self._connection is None:
             self._connections += 1
-            self._regroup_until = (
-                time.monotonic() + _REGROUP_SECONDS if operation == "end" else -inf
-            )
             self._connection = InterGroupConnection(
                 self.link, self._connections, self._device, self._holder, self._sent
             )
-        self._holder.group_progress = group_progress
+        self._holder.report = report
+        deadline = time.monotonic() + (patience if report.entered else START_SECONDS)
         threading.Thread(
             target=self._run,
-            args=(attempt, self._connection, group_progress),
+            args=(attempt, self._connection, report, deadline),
             name="shoal-groups",
             daemon=True,
         ).start()
@@ -221,10 +221,14 @@ class GroupRepresentative:
         self,
         attempt: PendingOperation,
         connection: InterGroupConnection,
-        group_progress: GroupProgress,
+        report: GroupReport,
+        deadline: float,
     ) -> None:
         try:
-            result = self._sync_until_done(attempt.operation, connection, group_progress)
+            if report.operation == "round" and self._can_skip_sync(connection):
+                result = self._run_background_round(connection)
+            else:
+                result = self._sync_until_done(connection, report, deadline)
         except Exception as error:
             if connection.link.closing:
                 return
@@ -233,21 +237,65 @@ class GroupRepresentative:
             if not isinstance(error, DivergedError | UsageError):
                 kind = "other"
             text = str(error) if isinstance(error, ShoalError) else f"{error!r}"
-            result = {"error": text, "kind": kind}
+            result = OperationResult(error=(kind, text))
         if not connection.link.closing:
             attempt.finish(result)
 
+    @property
+    def _alive(self) -> tuple[int, ...]:
+        return tuple(group for group, size in enumerate(self.link.group_sizes) if size)
+
+    def _stage(self, connection: InterGroupConnection) -> GroupSyncDriver:
+        return self._rounds.stage(
+            flat=StagedWeights(self._rounds.flat),
+            auxiliary=StagedAuxiliaryView(self._rounds.auxiliary),
+            world=connection.world,
+            transport=connection.transport,
+        )
+
+    def _can_skip_sync(self, connection: InterGroupConnection) -> bool:
+        """Whether rounds run in the background, and no other group needs this one at a sync."""
+        if self._store is None or self._rounds.rule.period is None or not connection.groups:
+            return False
+        return set(self._alive) == set(connection.groups) and not connection.world.is_awaited()
+
+    def _run_background_round(self, connection: InterGroupConnection) -> OperationResult:
+        """Apply a download that has arrived, and post the score if the period is over."""
+        own, store, transport = self._stage(connection), self._store, connection.transport
+        assert store is not None
+        if (follower := connection.follower) is None:
+            idle_seconds = connection.world.timing.transfer_idle_seconds
+            fetcher = BackgroundFetcher(self.link.token, idle_seconds=idle_seconds)
+            follower = connection.follower = AsyncLeaderFollower(
+                own, store, transport.server, fetcher, self.link.name, transport.count
+            )
+        follower.rounds = own
+        before = dict(own.traffic.payload_bytes)
+        with self._replica.lock if own.verifies else contextlib.nullcontext():
+            events = follower.apply_arrived()
+            if own.is_due:
+                store.record_trained(own.coverage - self._surviving)
+                events += follower.run_round()
+        own.coverage |= store.trained
+        connection.meter.look()
+        rows = [
+            {"kind": event.kind, "step": event.step, "own": True}
+            | {key: resolve_names(key, item, follower.names) for key, item in event.values.items()}
+            for event in events
+        ]
+        return replace(self._outcome(own, None, before), events=rows)
+
     def _sync_until_done(
-        self,
-        operation: InterGroupOp,
-        connection: InterGroupConnection,
-        group_progress: GroupProgress,
-    ) -> dict[str, Any]:
-        started = time.monotonic()
+        self, connection: InterGroupConnection, report: GroupReport, deadline: float
+    ) -> OperationResult:
         while True:
-            may_wait = time.monotonic() - started < START_SECONDS
+            self._attempts += 1
+            is_patient = time.monotonic() < deadline
+            report = replace(
+                report, alive=self._alive, is_patient=is_patient, attempts=self._attempts
+            )
             try:
-                result = self._try_sync(operation, connection, group_progress, may_wait=may_wait)
+                result = self._try_sync(connection, report)
             except ExchangeFailed:
                 connection.world.settle(None)
                 continue
@@ -261,59 +309,35 @@ class GroupRepresentative:
             time.sleep(_RETRY_SECONDS)
 
     def _try_sync(
-        self,
-        operation: InterGroupOp,
-        connection: InterGroupConnection,
-        group_progress: GroupProgress,
-        *,
-        may_wait: bool,
-    ) -> dict[str, Any] | None:
+        self, connection: InterGroupConnection, report: GroupReport
+    ) -> OperationResult | None:
         """Attend one sync point. None means retry."""
-        own = self._rounds.stage(
-            flat=StagedWeights(self._rounds.flat),
-            auxiliary=StagedAuxiliaryView(self._rounds.auxiliary),
-            world=connection.world,
-            transport=connection.transport,
-        )
+        own = self._stage(connection)
         self._holder.tree = None
-        self._sync_count += 1
-        note = {
-            **own.metadata(),
-            "group": self.link.group,
-            "operation": operation,
-            "starting": not group_progress.entered,
-            "at": encode_position(self._holder.position()),
-            "cursor": group_progress.cursor,
-            "ended": group_progress.ended,
-            "stopped": group_progress.stopped,
-            "expected": max(1, sum(size > 0 for size in self.link.group_sizes)),
-            "patient": may_wait,
-            "regrouping": time.monotonic() < self._regroup_until,
-            "meetings": self._sync_count,
-        }
-        if group_progress.is_new and self._rounds.rule.capabilities.replaces_nonfinite:
-            note["score"] = inf
-        sync_point = connection.world.meet(note)
-        plan = InterGroupPlan(sync_point)
-        if plan.waits_for_more:
-            connection.world.adjourn()
-            return None
-        tree = self._holder.tree
-        result = self._execute(plan, connection, group_progress, own, tree)
+        if self._store is not None and connection.groups:
+            own.coverage |= self._store.trained  # of the snapshots that this group may download
+        replica = own.report()
+        if report.is_new and self._rounds.rule.capabilities.replaces_nonfinite:
+            replica = replace(replica, score=inf)
+        sync_point = connection.world.meet(replica.encode() | report.encode())
+        plan = InterGroupPlan(sync_point, independent=self._holder.independent)
+        result = None if plan.waits_for_more else self._execute(plan, connection, report, own)
         connection.world.adjourn()
-        if operation == "end" and not (plan.has_round or plan.is_last):
-            return None
+        if result is not None:
+            connection.groups = [one.group for one in plan.reports.values()]
+            self._surviving = Coverage.decode(result.surviving)
+            if self._store is not None:
+                self._store.begin_period(plan.key)
         return result
 
     def _execute(
         self,
         plan: InterGroupPlan,
         connection: InterGroupConnection,
-        group_progress: GroupProgress,
+        report: GroupReport,
         own: GroupSyncDriver,
-        tree: dict[str, Any] | None,
-    ) -> dict[str, Any]:
-        rule = self._rounds.rule
+    ) -> OperationResult:
+        rule, tree, membership = self._rounds.rule, self._holder.tree, plan.sync_point.membership
         # With a center, a newcomer may be a stale group whose reported score must be ignored.
         replaces = rule.capabilities.replaces_nonfinite and plan.has_round and not rule.center_at
         if tree is not None:
@@ -328,27 +352,32 @@ class GroupRepresentative:
         with self._replica.lock if own.verifies else contextlib.nullcontext():
             if plan.has_round:
                 events = own.round(exchange)
-            elif plan.is_last and group_progress.step:
-                served = self._served(own, exchange, group_progress.step)
-        return {
-            **self._outcome(own, tree),
-            "is_blank": group_progress.is_new,
-            "served": served,
-            "is_last": plan.is_last,
-            "stopped": any(note["stopped"] for note in plan.sync_point.notes.values()),
-            "sync_key": plan.key,
-            "groups": plan.groups,
-            "cursors": plan.merged_cursors,
+            elif (
+                joiners
+                and not plan.is_last
+                and len(exchange.known) > 1
+                and rule.capabilities.replaces_nonfinite
+            ):
+                # The group that the joiners have copied may be a bad one.
+                leader = broadcast_leader(own, exchange, step=report.step)
+                exchange.confirm()
+                if tree is not None:
+                    load_leader(own, leader)
+            elif plan.is_last and report.step:
+                served = self._served(own, exchange, report.step)
+        return replace(
+            self._outcome(own, tree, before),
+            reports=[one.encode() for one in plan.reports.values()],
+            surviving=exchange.coverage.encode(),
+            is_split=plan.is_split,
+            is_last=plan.is_last,
+            served=served,
+            key=plan.key,
             # A duplicate stays behind, so the next sync replaces its weights instead of merging them.
-            "held": plan.held + (not plan.is_duplicate),
-            "history": extend_lineage(
-                plan.history, plan.sync_point.membership.token, plan.held + 1
-            ),
-            "events": [_event_row(event, plan.sync_point.membership.names) for event in events],
-            "payload_by_link": {
-                link: size - before[link] for link, size in own.traffic.payload_bytes.items()
-            },
-        }
+            syncs=plan.position.commits + (not plan.is_duplicate),
+            history=extend_lineage(plan.position.lineage, plan.key),
+            events=[_event_row(event, membership.names) for event in events],
+        )
 
     def _served(self, own: GroupSyncDriver, exchange: FleetExchange, step: int) -> dict[str, Any]:
         found: dict[str, Any] = {}
@@ -374,25 +403,25 @@ class GroupRepresentative:
         return found
 
     @staticmethod
-    def _outcome(own: GroupSyncDriver, tree: dict[str, Any] | None) -> dict[str, Any]:
+    def _outcome(
+        own: GroupSyncDriver, tree: dict[str, Any] | None, before: dict[Any, int]
+    ) -> OperationResult:
+        """Collect what the staged driver has changed. ``before`` holds its earlier payload."""
         flat, auxiliary = own.flat, own.auxiliary
+        payload = {str(link): n - before[link] for link, n in own.traffic.payload_bytes.items()}
         if tree is not None:
             assert isinstance(flat, SnapshotWeights)
             flat.store()
             tree["extra"][GROUP_STATE]["rounds"] = own.state_dict()
-            return {"tree": tree}
+            return OperationResult(tree=tree, payload_by_link=payload)
         assert isinstance(flat, StagedWeights) and isinstance(auxiliary, StagedAuxiliaryView)
         after = auxiliary.after
-        aux_state = after and {
-            "momentum": dict(after.momentum),
-            "statistics": dict(after.statistics),
-            "slow_momentum": dict(after.slow_momentum),
-        }
-        return {
-            "x": flat.flat if flat.is_written else None,
-            "rounds": own.state_dict(),
-            "beside": aux_state,
-        }
+        return OperationResult(
+            rounds=own.state_dict(),
+            weights=flat.flat if flat.is_written else None,
+            auxiliary=after and {name: dict(part) for name, part in vars(after).items()},
+            payload_by_link=payload,
+        )
 
 
 def _event_row(event: Event, connections: Sequence[str]) -> dict[str, Any]:
@@ -407,61 +436,47 @@ def _event_row(event: Event, connections: Sequence[str]) -> dict[str, Any]:
     return {"kind": event.kind, "step": event.step, **row}
 
 
-def encode_position(position: Position) -> list[object]:
-    """Encode a position for sync metadata."""
-    return [position.commits, position.lineage]
-
-
 class InterGroupPlan:
-    """What an inter-group sync will do. All representatives derive the same plan from the metadata."""
+    """What an inter-group sync will do. All representatives derive the same plan from the reports.
 
-    def __init__(self, sync_point: SyncPoint) -> None:
+    Attributes:
+        position: That of the state which the joiners load.
+        is_duplicate: Whether this is the lesser part of a group that a partition has split.
+    """
+
+    def __init__(self, sync_point: SyncPoint, *, independent: bool = False) -> None:
         self.sync_point = sync_point
-        names, notes = sync_point.membership.names, sync_point.notes
-        self._notes: list[Any] = [notes[name] for name in names]
-        positions = {
-            name: Position(int(note["at"][0]), str(note["at"][1]))
-            for name, note in zip(names, self._notes, strict=True)
-        }
+        self.reports = reports = GroupReport.read_all(sync_point)
+        positions = {n: position_of(one, independent=independent) for n, one in reports.items()}
         verdict = elect(positions)
         self.joiners = frozenset(verdict.sources)
         first = positions[verdict.owner]
-        self.held, self.history = max(0, first.commits), first.lineage
-        self.groups = [group_number(name) for name in names]
-        # A partition can split a group, and both parts then train the same samples until they merge.
-        cursors = {name: int(note["cursor"]) for name, note in zip(names, self._notes, strict=True)}
-        ranked = sorted(names, key=lambda name: (name not in self.joiners, cursors[name]))
-        chosen = {group_number(name): name for name in ranked}
-        self.cursors = {group: cursors[name] for group, name in sorted(chosen.items())}
-        self.is_duplicate = names[sync_point.membership.ranks[0]] not in chosen.values()
-        self.has_round = any(
-            note["operation"] == "round"
-            for name, note in zip(names, self._notes, strict=True)
-            if name not in self.joiners
-        )
-        self.is_last = not self.has_round and all(
-            note["operation"] == "end" for note in self._notes
-        )
-
-    @property
-    def merged_cursors(self) -> dict[int, int]:
-        """The position in each group's segment up to which this sync shares the updates."""
-        return self.cursors if self.has_round else {}
+        self.position = Position(max(0, first.commits), first.lineage)
+        ranked = sorted(reports, key=lambda name: (name not in self.joiners, reports[name].step))
+        chosen = {reports[name].group: name for name in ranked}
+        self.is_split = len(chosen) < len(reports)
+        membership = sync_point.membership
+        self.is_duplicate = membership.names[membership.ranks[0]] not in chosen.values()
+        known = [one for name, one in reports.items() if name not in self.joiners]
+        # A group that only ends its epoch is in the middle of a period. The round waits for the rest.
+        is_early = any(one.operation == "epoch" and not one.waits for one in known)
+        self.has_round = not is_early and any(one.operation == "round" for one in known)
+        self.is_last = all(one.operation == "end" for one in reports.values())
 
     @property
     def waits_for_more(self) -> bool:
-        """Whether to retry because groups are missing at the start, or after an early stop."""
-        starting = all(note["starting"] for note in self._notes)
-        may_wait = all(note["patient"] for note in self._notes)
-        wanted = max(int(note["expected"]) for note in self._notes)
-        # Groups that stop early disconnect first, so the quorum does not wait for them.
-        regrouping = self.is_last and any(note.get("regrouping") for note in self._notes)
-        return ((starting and may_wait) or regrouping) and len(self._notes) < wanted
+        """Whether to retry because a group with workers is missing at the start or at an end."""
+        reports = self.reports.values()
+        if not {group for one in reports for group in one.alive} - {one.group for one in reports}:
+            return False
+        if not any(one.entered for one in reports):
+            return all(one.is_patient for one in reports)
+        return any(one.is_patient and (self.is_last or one.operation == "epoch") for one in reports)
 
     @property
     def key(self) -> str:
         """A unique name for this sync."""
-        count = sum(int(note["meetings"]) for note in self._notes)
+        count = sum(one.attempts for one in self.reports.values())
         return f"{self.sync_point.membership.token}.{count}"
 
 

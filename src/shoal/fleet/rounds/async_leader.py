@@ -1,19 +1,26 @@
-"""Asynchronous leader rounds: publish scores, download the leader's weights, and apply them later."""
+"""Asynchronous leader rounds: publish scores, download the leader's weights, and apply them later.
+
+Workers never wait for each other. Each posts a :class:`LeaderStatus` to the supervisor, and reads its
+peers' from a cache. If a leader dies or replaces its snapshot during a download, that round is dropped.
+The supervisor's replies carry the coverage of every snapshot that they list, so a follower has merged it
+before the snapshot's weights arrive.
+"""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from math import inf, isfinite, nan
 from typing import Any, Protocol
 
 import torch
 
+from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.election import rank_order
 from shoal.errors import DivergedError
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange, SnapshotExchange, nodes_of, worker_number
+from shoal.fleet.rounds.messages import LeaderStatus, Message
 from shoal.sync.base import Event
 from shoal.sync.scoring import choose_leader
 from shoal.sync.traffic import SCORE_BYTES, TransferRecord
@@ -38,19 +45,12 @@ class StatusStore(Protocol):
         ...
 
 
-@dataclass(frozen=True, kw_only=True)
-class LeaderChoice:
-    """The workers and scores, in rank order, at the time a leader was chosen."""
-
-    names: tuple[str, ...]
-    scores: tuple[float, ...]
-
-
 class AsyncLeaderFollower:
     """Runs one worker's asynchronous rounds under a leader rule.
 
     When a round is due, the worker posts its score. It publishes its weights if it is the best, and
-    otherwise starts downloading the best worker's. The pull is applied between two later steps.
+    otherwise starts downloading the best worker's. The pull is applied between two later steps. With
+    ``Leader(groups=)``, each group's best publishes, and a global round downloads up to two snapshots.
     """
 
     def __init__(
@@ -62,11 +62,17 @@ class AsyncLeaderFollower:
         name: str,
         count: Callable[[FetchedSnapshot], None] = lambda _: None,
     ) -> None:
-        self._rounds, self._status_store = rounds, status_store
-        self._server, self._puller, self._name = server, puller, name
+        self.rounds = rounds
+        self._status_store = status_store
+        self._server = server
+        self._puller = puller
+        self._name = name
         self._count = count
         self._published = 0
-        self._waiting: tuple[str, LeaderChoice] | None = None
+        self._group_of: dict[str, int] = {}
+        # The round that awaits snapshots, and its remaining downloads. The first of them is running.
+        self._round: SnapshotExchange | None = None
+        self._downloads: list[tuple[int, LeaderStatus]] = []
         self.names: dict[int, str] = {}
         """Worker names by number."""
         self.missed = 0
@@ -75,16 +81,28 @@ class AsyncLeaderFollower:
     is_interrupted = False
     """Interrupted downloads are dropped, not resumed."""
 
+    @property
+    def has_arrived(self) -> bool:
+        """Whether :meth:`apply_arrived` has something to do."""
+        return bool(self._downloads) and not self._puller.busy
+
     def forget(self) -> None:
-        """Do nothing, because snapshots stay valid after loading a state."""
+        """Withdraw this worker's snapshot and drop its round, after it has loaded another state."""
+        self._round = None
+        self._status_store.post(LeaderStatus().encode())
 
-    def metadata(self) -> dict[str, object]:
-        """Return no metadata, because scores go through the coordination store."""
-        return {}
+    def report(self) -> Message:
+        """Report nothing, because scores go through the supervisor."""
+        return Message()
 
-    def meet(self, exchange: FleetExchange) -> tuple[Event, ...]:
-        """Do nothing at a sync point."""
+    def on_quorum(self, exchange: FleetExchange) -> tuple[Event, ...]:
+        """Note the members' groups."""
+        self._group_of = dict(zip(exchange.reports, exchange.group_of, strict=True))
         return ()
+
+    def shared_coverage(self, exchange: FleetExchange) -> Coverage:
+        """Return nothing, because the workers hold all weights."""
+        return EMPTY
 
     def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
         """Do nothing before a sync point."""
@@ -97,99 +115,118 @@ class AsyncLeaderFollower:
         Raises:
             DivergedError: All of ``names`` have posted, and no score is finite.
         """
-        rounds = self._rounds
-        own = rounds.metadata()["score"]
-        score = float(own) if isinstance(own, int | float) else nan
-        rows = {name: posted.row for name, posted in self._status_store.rows().items()}
-        rows.pop(self._name, None)
-        best = min((_score(row) for row in rows.values() if row.get("key")), default=inf)
-        key = ""
-        if isfinite(score) and score <= best:
-            key, best = self._publish(), score
-        rows[self._name] = {"score": score, "key": key, "weights": self._server.address}
-        self._status_store.post(rows[self._name])
-        known = sorted(rows, key=rank_order)
-        reported = [_score(rows[name]) for name in known]
+        rounds = self.rounds
+        statuses = self._post_score(names)
+        known = list(statuses)
+        reported = [_score(status) for status in statuses.values()]
         # A worker can lead only if it published the weights that it scored.
         scores = [
-            value if rows[name].get("key") or value > best else nan
+            value if statuses[name].key or value > self._best_near(name, statuses) else nan
             for name, value in zip(known, reported, strict=True)
         ]
-        nodes = nodes_of({name: rows[name].get("weights") for name in known})
-        rounds.traffic.nodes.update({worker_number(name): node for name, node in nodes.items()})
-        me = worker_number(self._name)
-        for other in (worker_number(name) for name in known if name != self._name):
-            # Summed over all workers, this equals the payload of an all-gather.
-            rounds.traffic.add(TransferRecord(kind="send", workers=(me, other), size=SCORE_BYTES))
         rounds.reset_period()
         try:
-            leader = known[choose_leader(scores, step=rounds.steps)]
+            leader = choose_leader(scores, step=rounds.steps)
         except DivergedError:
             if any(map(isfinite, reported)) or len(known) < len(names):
                 # A healthy worker may still publish in its next round.
                 return ()
             raise
-        choice = LeaderChoice(names=tuple(known), scores=tuple(scores))
-        if leader == self._name:
-            return self._apply_pull(choice, None)
-        if self._waiting is not None:
+        self.names |= {worker_number(name): name for name in known}
+        groups = [self._group_of.get(name, 0) for name in known]
+        exchange = SnapshotExchange(known, self._name, scores, groups)
+        has_groups = len(set(groups)) > 1
+        if not has_groups and known[leader] == self._name:
+            return rounds.run_snapshot_round(exchange)
+        if self._downloads:
             self.missed += 1
             return ()
-        self._waiting = (leader, choice)
-        self._puller.request([str(rows[leader]["weights"])], str(rows[leader]["key"]))
-        return ()
+        leaders = rounds.list_leaders(exchange) if has_groups else [leader]
+        self._round = exchange
+        self._downloads = [(rank, statuses[known[rank]]) for rank in leaders]
+        return self._continue_round()
+
+    def _post_score(self, members: Sequence[str]) -> dict[str, LeaderStatus]:
+        """Publish the weights if they lead this worker's group. Return all statuses, in rank order."""
+        rounds = self.rounds
+        # A worker that missed the last sync point trains samples that the members train too.
+        statuses = {
+            name: status
+            for name, posted in self._status_store.rows().items()
+            if name != self._name and (name in members or not members)
+            if (status := LeaderStatus.decode(posted.row)).score is not None
+        }
+        score = nan if (own := rounds.report().score) is None else own
+        leads = isfinite(score) and score <= self._best_near(self._name, statuses)
+        key = self._publish() if leads else ""
+        statuses[self._name] = LeaderStatus(score=score, key=key, address=self._server.address)
+        self._status_store.post(statuses[self._name].encode())
+        nodes = nodes_of({name: status.address for name, status in statuses.items()})
+        rounds.traffic.nodes.update({worker_number(name): node for name, node in nodes.items()})
+        me = worker_number(self._name)
+        for other in (worker_number(name) for name in statuses if name != self._name):
+            # Summed over all workers, this equals the payload of an all-gather.
+            rounds.traffic.add(TransferRecord(kind="send", workers=(me, other), size=SCORE_BYTES))
+        return {name: statuses[name] for name in sorted(statuses, key=rank_order)}
+
+    def _best_near(self, name: str, statuses: Mapping[str, LeaderStatus]) -> float:
+        """Return the best published score in the group of worker ``name``."""
+        group = self._group_of.get(name, 0)
+        near = (one for other, one in statuses.items() if self._group_of.get(other, 0) == group)
+        return min((_score(one) for one in near if one.key), default=inf)
+
+    def _continue_round(self) -> tuple[Event, ...]:
+        """Start the round's next download, or apply the round once it has all snapshots."""
+        assert self._round is not None
+        if self._downloads:
+            _, status = self._downloads[0]
+            self._puller.request([status.address], status.key)
+            return ()
+        exchange = self._round
+        self._round = None
+        return self.rounds.run_snapshot_round(exchange)
 
     @torch.no_grad()
     def apply_arrived(self) -> tuple[Event, ...]:
-        """Apply the pull if the download has finished."""
-        if self._waiting is None:
+        """Apply the pull if its downloads have finished."""
+        if not self._downloads:
             return ()
         # Read this before take(), since the download can finish in between.
         is_busy = self._puller.busy
         fetched = self._puller.take()
+        if fetched is None and is_busy:
+            return ()
+        rank, status = self._downloads.pop(0)
         if fetched is None:
-            if not is_busy:
-                _log.info(
-                    "Could not download the snapshot of %s: %s",
-                    self._waiting[0],
-                    self._puller.pulls().last_error,
-                )
-                self._waiting = None
+            error = self._puller.pulls().last_error
+            _log.info("Could not download the snapshot %s: %s", status.key, error)
+        if fetched is None or self._round is None:
+            self._downloads.clear()
             return ()
         self._count(fetched)
-        (leader, choice), self._waiting = self._waiting, None
-        ends = tuple(worker_number(name) for name in (leader, self._name))
-        self._rounds.traffic.add(
+        ends = (self._round.members[rank], worker_number(self._name))
+        self.rounds.traffic.add(
             TransferRecord(
                 kind="broadcast", workers=ends, size=fetched.payload_bytes, source=ends[0]
             )
         )
-        return self._apply_pull(choice, fetched)
+        parts = fetched.tensors
+        if len(set(self._round.group_of)) > 1:
+            # The fetcher reuses these buffers for the next download, which may be another leader's.
+            parts = {name: part.clone() for name, part in parts.items()}
+        self._round.arrived[rank] = parts
+        return self._continue_round()
 
     def hand_over(self) -> bool:
         """Return True, because no peer depends on this worker's state."""
         return True
 
-    def count_durable(self, drawn: int) -> int:
-        """Count all drawn samples as safe, because no peer depends on their updates."""
-        return drawn
-
     def close(self) -> None:
         """Stop the download thread."""
         self._puller.close()
 
-    def _apply_pull(
-        self, choice: LeaderChoice, fetched: FetchedSnapshot | None
-    ) -> tuple[Event, ...]:
-        rounds = self._rounds
-        self.names = {worker_number(name): name for name in choice.names}
-        exchange = SnapshotExchange(
-            choice.names, self._name, choice.scores, None if fetched is None else fetched.tensors
-        )
-        return rounds.run_snapshot_round(exchange)
-
     def _publish(self) -> str:
-        rounds = self._rounds
+        rounds = self.rounds
         parts = {"x": rounds.flat.flat.detach().to("cpu", copy=True)}
         auxiliary = rounds.auxiliary.packed(momentum=rounds.sends_momentum)
         parts |= {name: part.to("cpu", copy=True) for name, part in auxiliary.items()}
@@ -199,6 +236,5 @@ class AsyncLeaderFollower:
         return key
 
 
-def _score(row: Mapping[str, object]) -> float:
-    value = row.get("score")
-    return float(value) if isinstance(value, int | float) else nan
+def _score(status: LeaderStatus) -> float:
+    return nan if status.score is None else float(status.score)

@@ -2,6 +2,10 @@
 
 The worker that writes a checkpoint or serves a joiner may be a bad one. Under a leader rule, it therefore
 hands out the leader's weights and statistics instead of its own.
+
+Invariant: ``coverage`` changes together with the weights. A step adds its positions, a round takes the
+union, and loading a state, the center or a leader replaces it. A round computes into new tensors and
+applies them only after every peer has confirmed, so a peer that dies during it changes neither.
 """
 
 from __future__ import annotations
@@ -14,17 +18,19 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
+from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.rounds.exchange import FleetExchange, SnapshotExchange, check_shapes, worker_number
+from shoal.fleet.rounds.exchange import FleetExchange, SnapshotExchange, worker_number
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
+from shoal.fleet.rounds.messages import ReplicaReport
 from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.rounds.score import WorkerScore
 from shoal.fleet.rounds.transport import BroadcastTransport, LeaderLost
 from shoal.sync.asynchronous import sync_with_server
 from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
+from shoal.sync.conflicts import Feature, check_features, list_features
 from shoal.sync.policies import AuxiliaryState, apply_policies, merge_statistics
-from shoal.sync.powersgd import PowerSGD
 from shoal.sync.scoring import accepts_leader, choose_leader, finite_rows
 from shoal.sync.stacked import Stacked, Wire
 from shoal.sync.states import ON_WEIGHTS_DEVICE, remap_rows
@@ -46,12 +52,17 @@ class SyncDriver:
         transport: BroadcastTransport,
         wire: Wire,
     ) -> None:
-        self.rule, self.flat, self.transport = rule, flat, transport
+        self.rule = rule
+        self.flat = flat
+        self.transport = transport
+        self.coverage = EMPTY
+        """The positions that this replica accounts for."""
         self.score = WorkerScore(rule, flat, auxiliary)
         self.shards = "shared"
-        self.can_add_parameters = False
-        """Whether weights travel only at sync points, where all workers agree on their layout."""
-        self._initial_indices, self._initial_size = set(flat.indices), flat.flat.numel()
+        self.features = list_features(rule)
+        """What the run uses, for conflicts that show only during training."""
+        self._initial_indices = set(flat.indices)
+        self._initial_size = flat.flat.numel()
         self._may_reduce = rule.reduces_gradients
         self._warmup_steps = rule.capabilities.warmup_steps
         self.traffic = TrafficLog(nodes={}, is_listed=False)
@@ -62,11 +73,13 @@ class SyncDriver:
         self._leader_exchange: FleetExchange | None = None
         self.server_variable: Callable[[FleetExchange], Tensor] | None = None
         """Broadcasts the center at a sync point, when the parameter server is asynchronous."""
-        self.auxiliary, self._world = auxiliary, world
+        self.auxiliary = auxiliary
+        self._world = world
         self._wire: Wire = wire
         self.server_state = ParameterServer()
         self._state: Any = None
         self._last_exchange: Exchange = Stacked(1)
+        self._awaits_admission = False
 
     @property
     def steps(self) -> int:
@@ -82,6 +95,11 @@ class SyncDriver:
     def default_output(self) -> Literal["leader", "mean"]:
         """The default output model."""
         return self.rule.capabilities.default_output
+
+    @property
+    def averages(self) -> bool:
+        """Whether a worker's updates reach the output model only through later rounds."""
+        return self.rule.period is not None and self.default_output == "mean"
 
     @property
     def is_due(self) -> bool:
@@ -147,13 +165,8 @@ class SyncDriver:
         flat, old = self.flat, self.flat.indices
         if not (added := set(indices).difference(old)):
             return
-        is_partitioned = isinstance(self.rule, PowerSGD) or self.rule.capabilities.fragments > 1
-        if is_partitioned or not self.can_add_parameters:
-            raise UsageError(
-                f"Parameter {flat.name_of(min(added))} was frozen at shoal.init. With PowerSGD, "
-                "fragments, trigger='background' or --groups, the exchanged parameters are fixed there. "
-                "To unfreeze it during the run, freeze it just after shoal.init instead of before."
-            )
+        context = f"Parameter {flat.name_of(min(added))} was frozen at shoal.init. "
+        check_features({Feature.UNFREEZING, *self.features}, context)
         sizes = [p.numel() for p in flat.parameters]
         flat.select(sorted({*old, *added}))
         places = [place for place, i in enumerate(flat.indices) if i not in added]
@@ -185,32 +198,25 @@ class SyncDriver:
     number = staticmethod(worker_number)
     """Maps a participant's name to its number in ``Exchange.members``."""
 
-    def metadata(self) -> dict[str, object]:
-        """Return this worker's metadata for a sync point."""
-        exchanges_momentum = self.rule.momentum_policy == "interpolate"
-        return {
-            "score": self.score.report(self._state, shards=self.shards),
-            "buffers": self.auxiliary.buffer_names() if exchanges_momentum else [],
-            "since": self.since,
-            "lr": self.score.signals.lr,
-            "visits": self.server_state.version if self.server_state.value is not None else -1,
-            "weights": self.transport.address,
-            "numbers": self._initial_size,
-            "unfrozen": format(sum(1 << i for i in self._unfrozen()), "x"),
-        }
+    def report(self) -> ReplicaReport:
+        """Score this replica and describe it for a sync point."""
+        return ReplicaReport(
+            coverage=self.coverage,
+            score=self.score.report(self._state, shards=self.shards),
+            since=self.since,
+            lr=self.score.signals.lr,
+            address=self.transport.address,
+            server_version=-1 if self.server_state.value is None else self.server_state.version,
+            server_coverage=self.server_state.coverage,
+            buffers=tuple(self.auxiliary.buffer_names()) if self.sends_momentum else (),
+            size=self._initial_size,
+            unfrozen=format(sum(1 << i for i in self._unfrozen()), "x"),
+        )
 
     def exchange(self, sync_point: SyncPoint, joiners: frozenset[str], key: str) -> FleetExchange:
-        """Create the exchange for a sync point."""
-        check_shapes(sync_point, joiners, self._initial_size)
-        for name in sync_point.notes.keys() - joiners:
-            if mask := int(str(sync_point.notes[name].get("unfrozen", 0)), 16):
-                self.add_parameters(i for i in range(mask.bit_length()) if mask >> i & 1)
-        buffers = [note.get("buffers") for note in sync_point.notes.values()]
-        self.auxiliary.expect(
-            str(name) for reported in buffers if isinstance(reported, list) for name in reported
-        )
+        """Create the exchange for a sync point, and adopt the peers' layout of weights and momentum."""
         self.transport.begin_sync()
-        return FleetExchange(
+        exchange = FleetExchange(
             self._world,
             sync_point,
             transport=self.transport,
@@ -222,21 +228,38 @@ class SyncDriver:
             groups=self.rule.capabilities.groups,
             number=self.number,
         )
+        is_new = sync_point.membership.names[exchange.ranks[0]] in joiners
+        for name, report in exchange.known.items():
+            if is_new and report.size != self._initial_size:
+                raise UsageError(
+                    f"The model has {self._initial_size:,} trainable parameters here and {report.size} on "
+                    f"{name}. Start all workers with the same script."
+                )
+            if mask := int(report.unfrozen, 16):
+                self.add_parameters(i for i in range(mask.bit_length()) if mask >> i & 1)
+        self.auxiliary.expect(name for one in exchange.reports.values() for name in one.buffers)
+        return exchange
 
     @torch.no_grad()
     def admit(self, exchange: FleetExchange, joiners: frozenset[str], *, is_new: bool) -> None:
         """Initialize the rule, or admit ``joiners``. ``is_new`` says whether this worker is one."""
+        # A copy of a worker would push that worker's updates again. It must restart from the server
+        # even if a failure has cut short the sync point at which it was a joiner.
+        is_new |= self._awaits_admission and self.rule.center_at == "server"
         if self._state is None:
             self._state = self.rule.init(self.flat.x, exchange, self.flat.layout)
             exchange.confirm()
             exchange.commit()
-        elif joiners:
+        elif joiners or is_new:
             exchange.is_admitting = True
-            rows = [0] if is_new else []
-            x, self._state = self.rule.welcome(self._state, self.flat.x, rows, exchange)
+            before = self.flat.x
+            x, self._state = self.rule.welcome(self._state, before, [0] * is_new, exchange)
+            if is_new and x is not before and self.rule.center_at == "server":
+                self.coverage = self.server_state.coverage
             self.flat.write(x)
             self.score.weights_changed()
             exchange.is_admitting = False
+        self._awaits_admission = False
         self._last_exchange = exchange
 
     @torch.no_grad()
@@ -262,9 +285,21 @@ class SyncDriver:
                 "keep_lr=False, or use LeaderGated or Leader, which replace such a worker."
             )
         exchange.commit()
+        self._merge_coverage(exchange)
         _record_leader(self, outcome, exchange)
         self._apply_outcome(outcome, aux_state)
         return outcome.events
+
+    def _merge_coverage(self, exchange: FleetExchange) -> None:
+        if self.rule.center_at != "server":
+            self.coverage |= exchange.coverage
+            return
+        # Rank 0 serves the ranks in turn, so each of the others pulls only the pushes before its own.
+        (rank,), known = exchange.ranks, exchange.known
+        earlier = [known[name].coverage for name in list(exchange.reports)[:rank] if name in known]
+        served = [report.server_coverage for report in known.values()]
+        self.coverage = Coverage.union([self.coverage, *earlier, *served])
+        self.server_state.coverage = self.coverage if rank else self.coverage | exchange.coverage
 
     @torch.no_grad()
     def reduce(self, exchange: FleetExchange, gradients: Tensor, samples: float) -> Tensor:
@@ -292,19 +327,27 @@ class SyncDriver:
         self._state = replace(self._state, since=0)
 
     @torch.no_grad()
+    def list_leaders(self, exchange: SnapshotExchange) -> list[int]:
+        """Return the ranks that the next asynchronous round follows, by running it on one weight."""
+        signals = replace(self.score.round_signals(), judge=None)
+        self.rule.exchange_round(self._state, self.flat.x[:, :1].clone(), exchange, signals)
+        return list(exchange.missing)
+
+    @torch.no_grad()
     def run_snapshot_round(self, exchange: SnapshotExchange) -> tuple[Event, ...]:
-        """Run an asynchronous round against a downloaded snapshot, without restarting the period."""
+        """Run an asynchronous round against downloaded snapshots, without restarting the period."""
         # The snapshot has fully arrived, so the round can work in place.
         signals = replace(self.score.round_signals(), gives_x=self.flat.allows_in_place)
         outcome = self.rule.exchange_round(self._state, self.flat.x, exchange, signals)
         aux_state = None
-        if outcome.pulls:
+        for pull in outcome.pulls:
             momentum, statistics = self.auxiliary.part_names(momentum=self.sends_momentum)
             exchange.expect([*momentum, *statistics])
-            aux_state = apply_policies(self.rule, outcome, self.auxiliary.read(), exchange)
+            before = aux_state or self.auxiliary.read()
+            aux_state = apply_policies(self.rule, replace(outcome, pulls=(pull,)), before, exchange)
         is_refused = any(event.kind == "refused" for event in outcome.events)
         self.leader_snapshot = None if is_refused else _downloaded_leader(self, exchange)
-        self.is_async_leader = exchange.row is None
+        self.is_async_leader = not exchange.arrived
         since = self._state.since
         outcome = replace(outcome, state=replace(outcome.state, since=since))
         self._apply_outcome(outcome, aux_state)
@@ -333,11 +376,12 @@ class SyncDriver:
 
     def set_leader(self, leader_snapshot: LeaderSnapshot | None, exchange: FleetExchange) -> None:
         """Keep the leader snapshot, if the leader is the output model and there are several workers."""
-        should_keep = self.default_output == "leader" and exchange.workers > 1
-        self.leader_snapshot, self._leader_exchange = (
-            leader_snapshot if should_keep else None,
-            exchange,
-        )
+        self.leader_snapshot = None
+        self._leader_exchange = exchange
+        if leader_snapshot and self.default_output == "leader" and exchange.workers > 1:
+            # This replica may have moved toward the leader, even if the sync point fails later.
+            self.coverage |= exchange.coverage
+            self.leader_snapshot = replace(leader_snapshot, coverage=self.coverage)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for checkpoints and joiners, without per-worker values such as losses."""
@@ -349,6 +393,7 @@ class SyncDriver:
             "settings": self.rule.settings(),
             "wire": self._wire,
             "state": state,
+            "coverage": (self.leader_snapshot or self).coverage.encode(),
             "server": self.server_state.state_dict(),
             "unfrozen": self._unfrozen(),
             "slow": self.auxiliary.state_dict(),
@@ -369,7 +414,9 @@ class SyncDriver:
         indices = sorted({*self._initial_indices, *values.get("unfrozen", ())})
         if indices != self.flat.indices:
             self.flat.select(indices)
-            self.leader_snapshot = None
+        self.leader_snapshot = None
+        self.coverage = Coverage.decode(values.get("coverage", ""))
+        self._awaits_admission = True
         self._state = None
         if values["state"] is not None:
             state = self.rule.load_state_dict(values["state"])
@@ -403,8 +450,7 @@ class SyncDriver:
     def _can_overwrite_weights(self, exchange: FleetExchange) -> bool:
         """A round may work in place only if nothing can fail after the leader's weights arrive."""
         travels = self.auxiliary.read().statistics and self.rule.statistics_policy != "own"
-        reported = [note.get("score") for note in exchange.sync_point.notes.values()]
-        is_known = all(isinstance(score, int | float) and score != inf for score in reported)
+        is_known = all(one.score not in (None, inf) for one in exchange.reports.values())
         return self.flat.allows_in_place and is_known and not travels and not self.sends_momentum
 
     def _attempt(
@@ -451,12 +497,14 @@ class LeaderSnapshot:
         is_own: Whether this worker is the leader.
         row: ``[d]`` weights.
         statistics: Buffers by name, or None if they have not been broadcast.
+        coverage: The positions that the workers had reported when it was taken.
     """
 
     worker: int
     is_own: bool
     row: Tensor
     statistics: Mapping[str, Tensor] | None = None
+    coverage: Coverage = EMPTY
 
     def auxiliary_state(self, own: AuxiliaryState) -> AuxiliaryState:
         """Return the auxiliary state for these weights. A follower's momentum is zeroed."""
@@ -486,27 +534,25 @@ def broadcast_leader(rounds: SyncDriver, exchange: FleetExchange, *, step: int) 
         own = rounds.auxiliary.read().statistics
         found = replace(found, statistics=merge_statistics("leader", own, pull, exchange))
     rounds.set_leader(found, exchange)
-    return found
+    return rounds.leader_snapshot or found
 
 
 @torch.no_grad()
 def load_leader(rounds: SyncDriver, leader_snapshot: LeaderSnapshot) -> None:
     """Replace this worker's model with the leader's, with zero momentum."""
     rounds.flat.write(leader_snapshot.row.unsqueeze(0))
+    rounds.coverage = leader_snapshot.coverage
     rounds.auxiliary.take(leader_snapshot.auxiliary_state(rounds.auxiliary.read()))
 
 
 def _record_leader(rounds: SyncDriver, outcome: Outcome[Any], exchange: FleetExchange) -> None:
     """Keep the leader's weights after a round, if this worker received and accepted them."""
-    found = [event for event in outcome.events if event.kind == "round"]
     if exchange.workers == 1:
         rounds.set_leader(None, exchange)
-    if not found or "leader" not in found[-1].values:
+    if (worker := outcome.leader) is None:
         return
-    worker = int(str(found[-1].values["leader"]))
     is_own = worker == exchange.members[exchange.ranks[0]]
-    refused = [e.values["leader"] for e in outcome.events if e.kind == "refused"]
-    row = exchange.received.get(worker) if worker not in refused else None
+    row = None if outcome.is_leader_refused else exchange.received.get(worker)
     exchange.received.clear()
     if (center := rounds.rule.center(outcome.state)) is not None:
         row = center[0]
@@ -558,17 +604,17 @@ def _count_rejections(rounds: SyncDriver, exchange: FleetExchange, row: Tensor, 
 
 
 def _downloaded_leader(rounds: SyncDriver, exchange: SnapshotExchange) -> LeaderSnapshot | None:
-    """Return the downloaded leader snapshot, or None if this worker leads."""
-    row = exchange.row
-    if row is None:
+    """Return the best downloaded snapshot, or None if this worker leads."""
+    if (rank := exchange.leader) is None:
         return None
     _, statistics = rounds.auxiliary.part_names(momentum=False)
     exchange.expect(statistics)
-    sources = (exchange.leader,) * exchange.workers
+    sources = (rank,) * exchange.workers
     pull = Pull(toward="workers", fraction=1.0, rows=(0,), sources=sources)
     return LeaderSnapshot(
-        worker=exchange.members[exchange.leader],
+        worker=exchange.members[rank],
         is_own=False,
-        row=row.to(rounds.flat.flat),
+        row=exchange.arrived[rank]["x"].to(rounds.flat.flat),
+        coverage=rounds.coverage,
         statistics=merge_statistics("leader", rounds.auxiliary.read().statistics, pull, exchange),
     )

@@ -9,17 +9,18 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
+from shoal.data.coverage import Coverage
 from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.distributed.election import rank_order
 from shoal.errors import UsageError
 from shoal.fleet.gather import all_gather_bytes
 from shoal.fleet.rounds.bf16_mean import bf16_mean
+from shoal.fleet.rounds.messages import ReplicaReport
 from shoal.fleet.rounds.parameter_server import ParameterServer, SynchronousServerRound
 from shoal.fleet.rounds.score import UNKNOWN
 from shoal.fleet.rounds.transport import BroadcastTransport
 from shoal.sync.asynchronous import AsyncExchange
 from shoal.sync.groups import group_by_node
-from shoal.sync.scoring import choose_leader
 from shoal.sync.stacked import Wire
 from shoal.sync.traffic import SCORE_BYTES, TrafficLog, TransferKind, TransferRecord, order_by_node
 
@@ -97,12 +98,20 @@ class FleetExchange:
         self.is_admitting = False
         self.received: dict[int, Tensor] = {}
         """The first row received from each worker number, which holds its weights."""
-        self.sync_point, self.joiners = sync_point, joiners
-        self._world, self._transport = world, transport
-        self._wire, self._traffic = wire, traffic
-        self._key, self._broadcasts = key, 0
+        self.sync_point = sync_point
+        self.joiners = joiners
+        self.reports = ReplicaReport.read_all(sync_point)
+        self.known = {name: one for name, one in self.reports.items() if name not in joiners}
+        self.coverage = Coverage.union(one.held for one in self.known.values())
+        """What merging the replicas yields. A joiner's is a copy of one of the others."""
+        self._world = world
+        self._transport = transport
+        self._wire = wire
+        self._traffic = traffic
+        self._key = key
+        self._broadcasts = 0
         self._rank = membership.ranks[0]
-        nodes = nodes_of({name: sync_point.notes[name].get("weights") for name in membership.names})
+        nodes = nodes_of({name: one.address for name, one in self.reports.items()})
         traffic.nodes.update({number(name): node for name, node in nodes.items()})
         self.group_of: tuple[int, ...] = group_by_node(list(nodes.values()), groups)
         self._server_state = server_state
@@ -141,11 +150,9 @@ class FleetExchange:
         self._record_collective("scores", SCORE_BYTES)
         if len(self.joiners) == self.workers:  # all have just loaded the same checkpoint
             return [nan if rank in self.lost else UNKNOWN for rank in range(self.workers)]
-        reported = [note.get("score") for note in self.sync_point.notes.values()]
-        if all(isinstance(score, int | float) for score in reported):
-            found = [float(score) for score in reported if isinstance(score, int | float)]
-        else:
-            found = self._gather_scores(mine)
+        found = [float(one.score) for one in self.reports.values() if one.score is not None]
+        if len(found) < self.workers:
+            found = [float.fromhex(text) for text in self.gather_text(float(mine).hex())]
         for rank, name in enumerate(self.sync_point.membership.names):
             if name in self.joiners or rank in self.lost:
                 found[rank] = nan
@@ -217,12 +224,7 @@ class FleetExchange:
 
     def common_lr(self, own: float) -> float:
         """Return the largest learning rate among the existing workers, so that all use the same."""
-        notes = [
-            self.sync_point.notes[name]
-            for name in self.sync_point.membership.names
-            if name not in self.joiners
-        ]
-        reported = [rate for note in notes if isinstance(rate := note.get("lr"), int | float)]
+        reported = [one.lr for one in self.known.values() if one.lr is not None]
         return float(max(reported)) if self.workers > 1 and reported else own
 
     def server_variable(self) -> Tensor:
@@ -232,6 +234,13 @@ class FleetExchange:
     def row_of(self, rank: int, x: Tensor) -> Tensor:
         """Broadcast one rank's row, rounding the sender's copy too so that all are identical."""
         return self.from_workers(self._quantize(x), (rank,) * self.workers)
+
+    def gather_text(self, own: str) -> list[str]:
+        """All-gather a short text."""
+        self.needs_confirmation = True
+        membership, device = self.sync_point.membership, torch.device("cpu")
+        gathered, _ = all_gather_bytes(self._world, membership, [own.encode()], device)
+        return [one.decode() for one in gathered]
 
     def confirm(self) -> None:
         """Raise ExchangeFailed unless the exchange succeeded on all workers."""
@@ -251,11 +260,10 @@ class FleetExchange:
             )
             if self._server_state.value is not None and self.workers > 1:
                 self.needs_confirmation = True
-                notes = self.sync_point.notes.items()
                 self._server_round.align(
                     [
-                        -1 if name in self.joiners else int(str(note.get("visits", -1)))
-                        for name, note in notes
+                        -1 if name in self.joiners else one.server_version
+                        for name, one in self.reports.items()
                     ]
                 )
         self.needs_confirmation = self.needs_confirmation or self.workers > 1
@@ -282,13 +290,6 @@ class FleetExchange:
         self.needs_confirmation = True
         self._world.all_reduce(tensor).wait()
 
-    def _gather_scores(self, mine: float) -> list[float]:
-        self.needs_confirmation = True
-        payload = float(mine).hex().encode()
-        device = torch.device("cpu")
-        reported, _ = all_gather_bytes(self._world, self.sync_point.membership, [payload], device)
-        return [float.fromhex(one.decode()) for one in reported]
-
     def _to_wire(self, row: Tensor) -> Tensor:
         row = row.detach()
         return (row.to(torch.bfloat16) if self._uses_bf16(row) else row).contiguous()
@@ -310,22 +311,14 @@ class FleetExchange:
         self._traffic.add(TransferRecord(kind=kind, workers=ends, size=self._wired_size(x)))
 
 
-def check_shapes(sync_point: SyncPoint, joiners: frozenset[str], own: int) -> None:
-    """Raise UsageError on a joiner whose parameter count differs from the fleet's."""
-    me = sync_point.membership.names[sync_point.membership.ranks[0]]
-    for name, note in sync_point.notes.items():
-        if me in joiners and name not in joiners and note.get("numbers") != own:
-            raise UsageError(
-                f"The model has {own:,} trainable parameters here and {note.get('numbers')} on {name}. "
-                "Start all workers with the same script."
-            )
-
-
 class SnapshotExchange(AsyncExchange):
-    """An asynchronous exchange that reads from a downloaded leader snapshot.
+    """An asynchronous exchange that reads from downloaded leader snapshots.
 
-    ``names`` and ``scores`` date from when the leader was chosen. ``arrived`` is None on the leader
-    itself.
+    ``names``, ``scores`` and ``group_of`` date from when the leaders were chosen.
+
+    Attributes:
+        arrived: The parts of each leader's snapshot, by rank. They are valid until the next download.
+        missing: The ranks that the rule has asked for and whose snapshots have not arrived.
     """
 
     def __init__(
@@ -333,35 +326,34 @@ class SnapshotExchange(AsyncExchange):
         names: Sequence[str],
         me: str,
         scores: Sequence[float],
-        arrived: Mapping[str, Tensor] | None,
+        group_of: Sequence[int] | None = None,
     ) -> None:
-        super().__init__(list(names).index(me), [worker_number(name) for name in names])
-        self._scores, self._arrived = list(scores), arrived
-        self._parts = ["x"]
+        super().__init__(list(names).index(me), [worker_number(name) for name in names], group_of)
+        self.arrived: dict[int, Mapping[str, Tensor]] = {}
+        self.missing: list[int] = []
+        self._scores = list(scores)
+        self._parts: list[str] = []
 
     @property
-    def leader(self) -> int:
-        """The leader's rank."""
-        return choose_leader(self._scores, step=0)
-
-    @property
-    def row(self) -> Tensor | None:
-        """The snapshot's weights, valid until the next download, or None on the leader."""
-        return None if self._arrived is None else self._arrived["x"]
+    def leader(self) -> int | None:
+        """The rank of the best snapshot that has arrived."""
+        return min(self.arrived, key=lambda rank: (self._scores[rank], rank), default=None)
 
     def expect(self, parts: Sequence[str]) -> None:
-        """Set the snapshot parts that the next ``from_workers`` calls return."""
+        """Set the snapshot parts that the next ``from_workers`` calls return instead of the weights."""
         self._parts = list(parts)
 
     def scores(self, own: Sequence[float]) -> list[float]:
-        """Return the scores that chose the leader."""
+        """Return the scores that chose the leaders."""
         return list(self._scores)
 
     def from_workers(self, x: Tensor, sources: Sequence[int]) -> Tensor:
-        """Return the next part of the snapshot."""
+        """Return the next part of this worker's leader's snapshot, or ``x`` if there is none."""
         (rank,) = self.ranks
-        if sources[rank] == rank:
+        source = sources[rank]
+        if source not in self.arrived:
+            if source not in (rank, *self.missing):
+                self.missing.append(source)
             return x
-        assert self._arrived is not None, "only a leader pulls without a snapshot"
-        part = self._arrived[self._parts.pop(0)]
+        part = self.arrived[source][self._parts.pop(0) if self._parts else "x"]
         return part.to(device=x.device, dtype=x.dtype).view(1, -1)

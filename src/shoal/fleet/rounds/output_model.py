@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -16,7 +15,7 @@ from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.rounds.driver import SyncDriver, broadcast_leader, load_leader
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import copy_for_evaluation, put_statistics
-from shoal.fleet.rounds.sync_point import SyncPointRunner, read_int
+from shoal.fleet.rounds.sync_point import Quorum
 from shoal.fleet.step.buffers import BYTES
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.weights import load_model_state, unwrap_compiled
@@ -191,22 +190,13 @@ class OutputModelCache:
     """Exchanges output models and caches the latest of each kind."""
 
     def __init__(
-        self,
-        rounds: SyncDriver,
-        sync_points: SyncPointRunner,
-        executor: LocalStepExecutor,
-        progress: TrainingProgress,
+        self, rounds: SyncDriver, executor: LocalStepExecutor, progress: TrainingProgress
     ) -> None:
-        self._rounds, self._sync_points = rounds, sync_points
-        self._executor, self._progress = executor, progress
+        self._rounds = rounds
+        self._executor = executor
+        self._progress = progress
         self.served: dict[str, OutputModel] = {}
         self._last: OutputModel | None = None
-
-    def sync_model(self, which: Which) -> bool:
-        """Open a sync point and exchange one model. Return False if the peers have moved on."""
-        return bool(
-            self._sync_points.run("output", functools.partial(self.exchange_models, (which,)))
-        )
 
     def current_model(self, which: Which) -> nn.Module:
         """Return the output model if it is current, otherwise this worker's own model."""
@@ -220,11 +210,6 @@ class OutputModelCache:
             if output.step == step:
                 self.served[which] = replace(output, step=self._progress.step)
 
-    def sync_final_models(self) -> bool:
-        """Open the final sync point and exchange all models. Return False if the peers have moved on."""
-        wanted = list_outputs(self._rounds.rule)
-        return bool(self._sync_points.run("end", functools.partial(self.exchange_models, wanted)))
-
     def exchange_models(self, wanted: Sequence[Which], exchange: FleetExchange) -> bool:
         """Exchange models inside an open sync point, unless nothing has been trained."""
         step = self._progress.step
@@ -234,21 +219,15 @@ class OutputModelCache:
         exchange.confirm()
         return True
 
-    def share_leader(self, exchange: FleetExchange) -> None:
+    def share_leader(self, quorum: Quorum, exchange: FleetExchange) -> None:
         """Broadcast the leader for joiners or a checkpoint, or all models if every worker is leaving."""
-        sync_point, known, joiners = (
-            self._sync_points.present,
-            self._sync_points.known,
-            self._sync_points.joiners,
-        )
-        names, notes = sync_point.membership.names, [sync_point.notes[name] for name in known]
-        if not any(read_int(note, "step") for note in notes):
+        reports = quorum.known.values()
+        if not any(one.step for one in reports):
             return
-        if not joiners and all(note.get("leaving") for note in notes):
+        if not quorum.joiners and all(one.is_leaving for one in reports):
             self.exchange_models(list_outputs(self._rounds.rule), exchange)
             return
-        is_wanted = bool(joiners or sync_point.notes[names[0]].get("checkpoint_due"))
-        is_wanted = is_wanted or len(sync_point.leaving) == len(names)
+        is_wanted = quorum.joiners or quorum.is_checkpoint_due or not quorum.staying
         if self._rounds.default_output != "leader" or exchange.workers == 1 or not is_wanted:
             return
         try:
@@ -257,7 +236,7 @@ class OutputModelCache:
             # All workers see that no score is finite. Only a due round ends the run for that.
             return
         exchange.confirm()
-        if names[exchange.ranks[0]] in joiners:
+        if quorum.me in quorum.joiners:
             load_leader(self._rounds, leader_snapshot)
 
     def state_dict(self) -> dict[str, Any] | None:

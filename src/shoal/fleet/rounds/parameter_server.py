@@ -10,9 +10,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.sync.scoring import finite_rows
-from shoal.transfer.parameter_server import ParameterServerState, PrimaryChanged
+from shoal.transfer.parameter_server import ParameterServerState, PrimaryChanged, Push
 
 _FETCH, _PUSH = 0, 1
 
@@ -28,17 +29,17 @@ class ParameterServer:
         value: ``[1, d]``, or None until the rule places it.
         version: The number of pushes that ``value`` includes.
         counted: Each asynchronous client's last applied sequence number.
+        coverage: The positions that ``value`` accounts for.
         is_primary: Whether this is the asynchronous primary.
-        met: The number of sync points seen, which identifies a stale primary.
-        given: The newest version that another worker has pulled from here.
+        term: The number of sync points seen, which identifies a stale primary or client.
     """
 
     value: Tensor | None = None
     version: int = 0
     counted: Mapping[str, int] = field(default_factory=dict[str, int])
+    coverage: Coverage = EMPTY
     is_primary: bool = False
-    met: int = 0
-    given: int = 0
+    term: int = 0
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 
     def view(self) -> ParameterServerState | None:
@@ -47,7 +48,7 @@ class ParameterServer:
             if self.value is None:
                 return None
             return ParameterServerState(
-                value=self.value, version=self.version, counted=self.counted
+                value=self.value, version=self.version, counted=self.counted, coverage=self.coverage
             )
 
     def take(self, view: ParameterServerState, *, is_primary: bool = False) -> None:
@@ -74,13 +75,13 @@ class ParameterServer:
                 return None
             self.is_primary = False
             return ParameterServerState(
-                value=self.value, version=self.version, counted=self.counted
+                value=self.value, version=self.version, counted=self.counted, coverage=self.coverage
             )
 
-    def accept_handover(self, view: ParameterServerState, met: int) -> None:
+    def accept_handover(self, view: ParameterServerState, term: int) -> None:
         """Accept a handover from the previous primary."""
         with self._lock:
-            if met != self.met:
+            if term != self.term:
                 raise PrimaryChanged
             # A handover is repeated if its reply was lost.
             if not self.is_primary:
@@ -88,19 +89,17 @@ class ParameterServer:
                 self._set(replace(view, value=view.value.cpu()))
                 self.is_primary = True
 
-    def record_pull(self, version: int) -> None:
-        """Record that another worker has pulled this version."""
-        self.given = max(self.given, version)
-
-    def add(self, client: str, number: int, change: Tensor) -> int:
-        """Apply a push at most once, and return the new version. Non-finite pushes are dropped."""
+    def add(self, push: Push) -> int:
+        """Apply a push at most once, and return the new version. A non-finite change is dropped."""
         with self._lock:
-            if not self.is_primary or self.value is None:
+            # A sender that missed a sync point has trained samples that others now train again.
+            if not self.is_primary or self.value is None or push.term < self.term:
                 raise PrimaryChanged
-            if number > self.counted.get(client, 0):
-                self.counted = {**self.counted, client: number}
-                if bool(finite_rows(change).all()):
-                    self.value = self.value + change
+            if push.number > self.counted.get(push.sender, 0):
+                self.counted = {**self.counted, push.sender: push.number}
+                self.coverage |= push.coverage
+                if bool(finite_rows(push.change).all()):
+                    self.value = self.value + push.change
                     self.version += 1
             return self.version
 
@@ -109,21 +108,26 @@ class ParameterServer:
         with self._lock:
             return {
                 "value": self.value,
-                "visits": self.version,
+                "version": self.version,
+                "coverage": self.coverage.encode(),
                 "counted": dict(self.counted),
             }
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Load a state as a cached copy."""
         with self._lock:
-            self.value, self.version = values["value"], int(values["visits"])
-            # An older checkpoint has none.
+            self.value = values["value"]
+            # 0.2.0 and earlier used another key for the version, and stored less.
+            self.version = int(values["visits" if "visits" in values else "version"])
+            self.coverage = Coverage.decode(values.get("coverage", ""))
             self.counted = {str(k): int(n) for k, n in values.get("counted", {}).items()}
             self.is_primary = False
-            self.given = 0
 
     def _set(self, view: ParameterServerState) -> None:
-        self.value, self.version, self.counted = view.value, view.version, view.counted
+        self.value = view.value
+        self.version = view.version
+        self.counted = view.counted
+        self.coverage = view.coverage
 
 
 class SynchronousServerRound:

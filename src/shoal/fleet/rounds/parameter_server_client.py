@@ -2,22 +2,27 @@
 
 A client that cannot reach the primary requests a sync point, where workers choose a new one
 (:mod:`.parameter_server_failover`). It then resumes its round.
+
+A push carries the positions that the server lacks, and a pull returns the server's coverage. Whichever
+workers die, the server's value and its coverage therefore include the same pushes.
 """
 
 from __future__ import annotations
 
 import uuid
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Protocol
 
 from torch import Tensor
 
+from shoal.data.coverage import Coverage
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.async_leader import StatusStore
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange, worker_number
+from shoal.fleet.rounds.messages import Message
 from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.rounds.parameter_server_failover import ParameterServerFailover
 from shoal.fleet.rounds.transport import HttpTransport
@@ -28,6 +33,7 @@ from shoal.transfer.parameter_server import (
     ParameterServerConnection,
     ParameterServerState,
     PrimaryChanged,
+    Push,
 )
 from shoal.transfer.serialization import TransferError
 
@@ -39,7 +45,7 @@ class ServerLost(Exception):
 class _ServerConnection(Protocol):
     def fetch(self, like: Tensor) -> ParameterServerState: ...
 
-    def push(self, client: str, number: int, change: Tensor, /) -> int: ...
+    def push(self, push: Push, /) -> int: ...
 
 
 class _LocalConnection:
@@ -49,12 +55,10 @@ class _LocalConnection:
     def fetch(self, like: Tensor) -> ParameterServerState:
         view = self._server_state.view()
         assert view is not None, "a rule places its variable in init"
-        return ParameterServerState(
-            value=view.value.to(like), version=view.version, counted=view.counted
-        )
+        return replace(view, value=view.value.to(like))
 
-    def push(self, client: str, number: int, change: Tensor) -> int:
-        return self._server_state.add(client, number, change.detach().cpu())
+    def push(self, push: Push) -> int:
+        return self._server_state.add(replace(push, change=push.change.detach().cpu()))
 
 
 class ParameterServerExchange(AsyncExchange):
@@ -110,13 +114,11 @@ class ParameterServerClient:
         *,
         idle_seconds: float,
     ) -> None:
-        self._rounds, self._transport, self._status_store, self._name = (
-            rounds,
-            transport,
-            status_store,
-            name,
-        )
-        self._token, self._idle = token, idle_seconds
+        self._rounds = rounds
+        self._transport = transport
+        self._name = name
+        self._token = token
+        self._idle = idle_seconds
         self._server_state = rounds.server_state
         transport.server.variable = self._server_state
         rounds.server_variable = self.center
@@ -131,15 +133,13 @@ class ParameterServerClient:
         self._client = uuid.uuid4().hex[:8]
         self._connection: _ServerConnection = _LocalConnection(self._server_state)
         self._pending_exchange: ParameterServerExchange | None = None
-        # The last push: its sequence number, its update, and whether it awaits a reply.
+        # The last push: its sequence number, its content, and whether it awaits a reply.
         self._number = 0
-        self._sent: Tensor | None = None
+        self._sent: Push | None = None
         self._is_open = False
+        self._pulled = Coverage()
         self.fetched_at = self.pushed_as = 0
         """Server versions at the last pull and after the last push."""
-        # (version, samples drawn) for each push that no peer has pulled yet.
-        self._unseen: deque[tuple[int, int]] = deque()
-        self._seen = 0
         self.names: dict[int, str] = {}
         """Worker names by number."""
 
@@ -147,13 +147,14 @@ class ParameterServerClient:
         """Drop pending work after loading another worker's state."""
         self._pending_exchange = self._sent = None
         self._is_open = False
+        self._pulled = Coverage()
         self._failover.forget()
 
-    def metadata(self) -> dict[str, object]:
-        """Return this worker's metadata for a sync point."""
-        return self._failover.metadata()
+    def report(self) -> Message:
+        """Return this worker's view of the server, for a sync point."""
+        return self._failover.report()
 
-    def meet(self, exchange: FleetExchange) -> tuple[Event, ...]:
+    def on_quorum(self, exchange: FleetExchange) -> tuple[Event, ...]:
         """Agree on the primary at a sync point. Safe to repeat after ExchangeFailed."""
         events = self._failover.agree(exchange, step=self._rounds.steps)
         names = exchange.sync_point.membership.names
@@ -173,21 +174,11 @@ class ParameterServerClient:
         """Pass the server to a backup before disconnecting. Return False if that fails."""
         return self._failover.hand_over()
 
-    def count_durable(self, drawn: int) -> int:
-        """Return how many drawn samples have updates that would survive this worker's failure.
-
-        The primary's own pushes are not safe until another worker pulls them.
-        """
-        if self.is_interrupted:  # the push may not have arrived
-            return self._seen
-        if not self._failover.has_dependents:
-            self._unseen.clear()
-            self._seen = drawn
-            return drawn
-        self._unseen.append((self.pushed_as, drawn))
-        while self._unseen and self._unseen[0][0] <= self._server_state.given:
-            self._seen = self._unseen.popleft()[1]
-        return self._seen
+    def shared_coverage(self, exchange: FleetExchange) -> Coverage:
+        """Broadcast the server's coverage, which can include pushes of workers that have since died."""
+        is_primary = self._server_state.is_primary
+        own = self._server_state.coverage.encode() if is_primary else ""
+        return Coverage.union(map(Coverage.decode, exchange.gather_text(own)))
 
     def run_round(self, names: Sequence[str]) -> tuple[Event, ...]:
         """Run this worker's round.
@@ -208,12 +199,12 @@ class ParameterServerClient:
         except (TransferError, PrimaryChanged) as error:
             raise ServerLost(str(error)) from error
         self._pending_exchange = None
+        self._rounds.coverage |= self._pulled
         return events
 
     def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
         """Push any steps since the last round, so that joiners and checkpoints include them."""
-        has_met = bool(self._failover.primary)
-        return self.run_round(names) if has_met and self._rounds.since else ()
+        return self.run_round(names) if self._failover.primary and self._rounds.since else ()
 
     @property
     def is_interrupted(self) -> bool:
@@ -244,14 +235,20 @@ class ParameterServerClient:
         view = self._connection.fetch(self._rounds.flat.x)
         self.fetched_at = self._failover.known_version = view.version
         self._server_state.cache_pull(view)
+        self._pulled = view.coverage
         return view.value
 
     def _push(self, change: Tensor) -> None:
         self._number += not self._is_open
-        self._sent, self._is_open = change, True
-        self.pushed_as = self._failover.known_version = self._connection.push(
-            self._client, self._number, change
+        self._is_open = True
+        self._sent = Push(
+            sender=self._client,
+            number=self._number,
+            change=change,
+            coverage=self._rounds.coverage - self._server_state.coverage,
+            term=self._server_state.term,
         )
+        self.pushed_as = self._failover.known_version = self._connection.push(self._sent)
         self._is_open = False
 
     def _push_again(self) -> None:
@@ -260,7 +257,7 @@ class ParameterServerClient:
             return
         try:
             with self._connect_to_primary():
-                version = self._connection.push(self._client, self._number, self._sent)
+                version = self._connection.push(replace(self._sent, term=self._server_state.term))
         except (TransferError, PrimaryChanged) as error:
             raise ExchangeFailed(f"Could not resend the last push: {error}") from error
         self.pushed_as = self._failover.known_version = version

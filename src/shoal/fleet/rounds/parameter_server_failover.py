@@ -3,20 +3,24 @@
 At each sync point, the lowest staying rank becomes the primary, and the next takes a backup. A primary
 that exits in between hands the server over itself. If it is killed, the newest cached copy takes over.
 That copy can lack at most the last push of each live worker, so all resend theirs under the same sequence
-number.
+number. The pushes of a dead worker that no surviving copy has are missing from the copy's coverage, so
+their samples are trained again.
+
+Each agreement starts a new *term*. A primary that missed one sees the newer term in the supervisor's
+status rows and steps down, and the server rejects the pushes of a client that missed one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 
-from shoal.distributed.base import SyncMetadata
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.async_leader import StatusStore
 from shoal.fleet.rounds.exchange import FleetExchange, worker_number
+from shoal.fleet.rounds.messages import ServerReport
 from shoal.fleet.rounds.parameter_server import ParameterServer
-from shoal.fleet.rounds.sync_point import read_int
 from shoal.sync.base import Event
 from shoal.transfer.parameter_server import ParameterServerConnection, ParameterServerState
 from shoal.transfer.serialization import TransferError
@@ -44,41 +48,41 @@ class ParameterServerFailover:
         connect: Callable[[str, str], AbstractContextManager[ParameterServerConnection]],
         push_again: Callable[[], None],
     ) -> None:
-        self._server_state, self._status_store, self._name = server_state, status_store, name
-        self._connect, self._push_again = connect, push_again
+        self._server_state = server_state
+        self._status_store = status_store
+        self._name = name
+        self._connect = connect
+        self._push_again = push_again
         self.primary = self.address = ""
         self.known_version = 0
         self._backups: list[tuple[str, str]] = []
         self._agreed_in: FleetExchange | None = None
         # Set from the loss of a primary until all pushes have been resent.
-        self._loss: Mapping[str, object] | None = None
+        self._loss = ServerReport()
 
     def forget(self) -> None:
         """Reset after loading another worker's state."""
         self.primary = self.address = ""
-        self._backups, self._loss, self.known_version = [], None, 0
+        self._backups = []
+        self._loss = ServerReport()
+        self.known_version = 0
 
-    def metadata(self) -> dict[str, object]:
-        """Return this worker's metadata for a sync point."""
-        return {
-            "has_server": self._server_state.is_primary,
-            "heard": self.known_version,
-            "met": self._server_state.met,
-            "loss": self._loss,
-        }
+    def report(self) -> ServerReport:
+        """Return this worker's view of the server, for a sync point."""
+        return replace(
+            self._loss,
+            is_primary=self._server_state.is_primary,
+            term=self._server_state.term,
+            known_version=self.known_version,
+        )
 
     @property
     def is_demoted(self) -> bool:
         """Whether the others have chosen a primary at a sync point that this worker missed."""
         return any(
-            read_int(posted.row, "met") > self._server_state.met
+            ServerReport.decode(posted.row).term > self._server_state.term
             for posted in self._status_store.rows().values()
         )
-
-    @property
-    def has_dependents(self) -> bool:
-        """Whether this worker is the primary and has peers that depend on it."""
-        return self._server_state.is_primary and bool(self._backups)
 
     def agree(self, exchange: FleetExchange, *, step: int) -> tuple[Event, ...]:
         """Choose the primary and move the server there. This collective call is safe to repeat.
@@ -89,56 +93,52 @@ class ParameterServerFailover:
         if exchange is self._agreed_in:
             return ()
         sync_point = exchange.sync_point
-        names, notes = sync_point.membership.names, sync_point.notes
-        if self._server_state.is_primary and not notes[self._name].get("has_server"):
-            raise ExchangeFailed("This worker became the primary after sending its metadata.")
-        known = [name for name in names if name not in exchange.joiners]
+        names, reports = sync_point.membership.names, ServerReport.read_all(sync_point)
+        if self._server_state.is_primary and not reports[self._name].is_primary:
+            raise ExchangeFailed("This worker became the primary after sending its report.")
+        versions = {name: one.server_version for name, one in exchange.known.items()}
+        heard = max((reports[name].known_version for name in versions), default=0)
         stay = [name for name in names if name not in sync_point.leaving]
         primary = stay[0] if stay else names[0]
-        had = _most_recent_holder([name for name in known if notes[name].get("has_server")], notes)
-        loss = _loss(known, notes) if had is None else notes[had].get("loss")
-        self._loss = loss if isinstance(loss, Mapping) else None
-        self._server_state.met = 1 + max(
-            (read_int(notes[name], "met") for name in known), default=0
-        )
+        newest = max(versions, key=versions.__getitem__, default=None)
+        hosts = [name for name in versions if reports[name].is_primary]
+        had = max(hosts, key=versions.__getitem__, default=None)
+        if had is not None:
+            self._loss = reports[had]  # an earlier attempt may not have resent all pushes
+        elif newest is not None:
+            self._loss = ServerReport(replaced_by=worker_number(newest), lost_version=heard)
+        self._server_state.term = 1 + max((reports[name].term for name in versions), default=0)
         if had != primary:
             if self._name == primary:
-                self._take_over(had or _most_recent_holder(known, notes) or primary, exchange)
+                self._take_over(had or newest or primary, exchange)
             exchange.needs_confirmation = True
             exchange.confirm()
             self.known_version = 0
         self._server_state.confirm(is_primary=self._name == primary)
-        self.primary, self.address = primary, str(notes[primary]["weights"])
-        self._backups = [(name, str(notes[name]["weights"])) for name in stay if name != self._name]
+        self.primary = primary
+        self.address = exchange.reports[primary].address
+        self._backups = [(n, exchange.reports[n].address) for n in stay if n != self._name]
         events = self._replay_pushes(exchange, step)
-        if len(stay) > 1 and known and (had != primary or _is_behind(stay[1], known, notes)):
+        if len(stay) > 1 and versions and (had != primary or versions.get(stay[1], -1) < heard):
             exchange.needs_confirmation = True
             if self._name == stay[1]:
                 self._server_state.take(self._fetch_state(primary, exchange))
         if self._name == primary:
-            self._status_store.post({"met": self._server_state.met})
+            self._status_store.post(ServerReport(term=self._server_state.term).encode())
         self._agreed_in = exchange
         return events
 
     def _take_over(self, source: str, exchange: FleetExchange) -> None:
-        view = (
-            self._server_state.view()
-            if source == self._name
-            else self._fetch_state(source, exchange)
-        )
+        is_own = source == self._name
+        view = self._server_state.view() if is_own else self._fetch_state(source, exchange)
         assert view is not None, "a rule places its variable in init"
-        own = ParameterServerState(
-            value=view.value.cpu(), version=view.version, counted=view.counted
-        )
-        self._server_state.take(own, is_primary=True)
+        self._server_state.take(replace(view, value=view.value.cpu()), is_primary=True)
 
     def _fetch_state(self, source: str, exchange: FleetExchange) -> ParameterServerState:
         view = self._server_state.view()
         assert view is not None, "every worker was given a view when it came"
         try:
-            with self._connect(
-                source, str(exchange.sync_point.notes[source]["weights"])
-            ) as connection:
+            with self._connect(source, exchange.reports[source].address) as connection:
                 return connection.fetch(view.value)
         except TransferError as error:
             raise ExchangeFailed(
@@ -147,17 +147,17 @@ class ParameterServerFailover:
 
     def _replay_pushes(self, exchange: FleetExchange, step: int) -> tuple[Event, ...]:
         loss = self._loss
-        if loss is None:
+        if loss.replaced_by is None:
             return ()
         self._push_again()
         exchange.needs_confirmation = True
         exchange.confirm()
-        self._loss = None
+        self._loss = ServerReport()
         if self._name != self.primary:
             return ()
         version = self._server_state.version
-        missing = max(0, read_int(loss, "heard") - version)
-        values = {"worker": read_int(loss, "worker"), "visits": version, "missing": missing}
+        missing = max(0, loss.lost_version - version)
+        values = {"worker": loss.replaced_by, "visits": version, "missing": missing}
         return (Event(kind="server_lost", step=step, values=values),)
 
     def hand_over(self) -> bool:
@@ -172,24 +172,6 @@ class ParameterServerFailover:
             return True
         for name, address in self._backups:
             with suppress(TransferError), self._connect(name, address) as connection:
-                connection.hand_over(view, self._server_state.met)
+                connection.hand_over(view, self._server_state.term)
                 return True
         return False
-
-
-def _most_recent_holder(names: Sequence[str], notes: Mapping[str, SyncMetadata]) -> str | None:
-    return max(names, key=lambda name: read_int(notes[name], "visits"), default=None)
-
-
-def _loss(known: Sequence[str], notes: Mapping[str, SyncMetadata]) -> dict[str, object] | None:
-    """Describe which copy replaces a lost server, or return None at the start of a run."""
-    source = _most_recent_holder(known, notes)
-    if source is None:
-        return None
-    known_version = max(read_int(notes[name], "heard") for name in known)
-    return {"worker": worker_number(source), "heard": known_version}
-
-
-def _is_behind(backup: str, known: Sequence[str], notes: Mapping[str, SyncMetadata]) -> bool:
-    known_version = max((read_int(notes[name], "heard") for name in known), default=0)
-    return backup not in known or read_int(notes[backup], "visits") < known_version

@@ -1,137 +1,83 @@
-"""Sync points: quorums at which workers all-gather metadata and then communicate."""
+"""What the members of a sync point have reported. All of them derive the same decisions from it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TypeVar
+from dataclasses import dataclass
+from functools import cached_property
 
-from shoal.distributed.base import Membership, SyncMetadata, SyncPoint, SyncPointWorld
-from shoal.errors import ExchangeFailed, UsageError
-from shoal.fleet.progress import TrainingProgress
-from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.session import Collective
-
-T = TypeVar("T")
+from shoal.distributed.base import Membership, SyncPoint
+from shoal.errors import DivergedError, UsageError
+from shoal.fleet.fingerprint import compare_workers
+from shoal.fleet.rounds.messages import WorkerReport
+from shoal.fleet.step.checksum import DATA_MISMATCH
 
 _CALLS = {"train": "trains", "output": "evaluates", "end": "has ended its epochs"}
 
 
-class SyncPointRunner:
-    """Runs one worker's sync points, retrying each until no peer fails in it.
-
-    Args:
-        begin: Forms the next membership by calling :meth:`meet`.
-        expected: Returns the peers' operation if this worker was just healed, otherwise ``""``.
-        exchanging: Called once all workers have arrived.
-        gathered: Called before each action, once the rule is initialized. May raise ExchangeFailed.
-        interrupted: Called when a peer fails during an action, which may be partly done.
+@dataclass(frozen=True)
+class Quorum:
+    """One attempt at a sync point.
 
     Attributes:
-        joiners: The workers that loaded a state at the current sync point.
-        epoch: The fleet's epoch when the sync point began.
-        healed_for: The result of ``expected`` at that time.
+        lineage: The fleet's lineage, after any healing.
     """
 
-    def __init__(
-        self,
-        rounds: SyncDriver,
-        world: SyncPointWorld,
-        progress: TrainingProgress,
-        *,
-        begin: Callable[[Collective], Membership],
-        expected: Callable[[], str],
-        exchanging: Callable[[], None],
-        gathered: Callable[[FleetExchange], None] = lambda _: None,
-        interrupted: Callable[[], None] = lambda: None,
-    ) -> None:
-        self._rounds, self.world, self._progress = rounds, world, progress
-        self._begin, self._expected = begin, expected
-        self._exchanging, self._gathered, self._interrupted = exchanging, gathered, interrupted
-        self._present: SyncPoint | None = None
-        self._exchange: FleetExchange | None = None
-        self.joiners: frozenset[str] = frozenset()
-        self.epoch = 0
-        self.healed_for = ""
+    sync_point: SyncPoint
+    lineage: str
 
     @property
-    def present(self) -> SyncPoint:
-        """The latest sync point."""
-        assert self._present is not None, "no sync point has been opened"
-        return self._present
+    def membership(self) -> Membership:
+        return self.sync_point.membership
 
     @property
-    def exchange(self) -> FleetExchange:
-        """The latest sync point's exchange."""
-        assert self._exchange is not None, "no sync point has been opened"
-        return self._exchange
+    def me(self) -> str:
+        """This worker's name."""
+        return self.membership.names[self.membership.ranks[0]]
+
+    @cached_property
+    def reports(self) -> dict[str, WorkerReport]:
+        """Every member's report. A joiner wrote its own before it loaded the fleet's state."""
+        return WorkerReport.read_all(self.sync_point)
+
+    @cached_property
+    def known(self) -> dict[str, WorkerReport]:
+        """The reports of the members that arrived with the fleet's state."""
+        return {name: one for name, one in self.reports.items() if one.lineage == self.lineage}
+
+    @cached_property
+    def joiners(self) -> frozenset[str]:
+        """The members that have just loaded a state. At a start or a resume, that is all of them."""
+        return frozenset(self.reports.keys() - self.known.keys())
+
+    @cached_property
+    def staying(self) -> list[str]:
+        """The members that train on after this sync point, in rank order."""
+        return [name for name in self.membership.names if name not in self.sync_point.leaving]
 
     @property
-    def known(self) -> list[str]:
-        """The workers that arrived with their own state."""
-        return [name for name in self.present.membership.names if name not in self.joiners]
+    def is_checkpoint_due(self) -> bool:
+        """Whether rank 0 wants to write a checkpoint."""
+        return self.reports[self.membership.names[0]].checkpoint_due
 
-    def meet(self, note: SyncMetadata, *, shrink_only: bool) -> Membership:
-        """Wait until every peer has arrived or failed."""
-        self._present = self.world.meet(note, shrink_only=shrink_only)
-        return self._present.membership
-
-    def run(
-        self,
-        kind: Collective,
-        act: Callable[[FleetExchange], T],
-        prepare: Callable[[], None] | None = None,
-    ) -> T | None:
-        """Open a sync point of ``kind`` and return ``act(exchange)``, retrying after peer failures.
-
-        ``prepare`` runs once the membership is known. The result is None if the peers have moved on and
-        healed this worker into their operation, which stays open.
-
-        Raises:
-            UsageError: Workers with the same state have made different calls.
-        """
-        while True:
-            exchange = None
-            try:
-                exchange = self._gather(kind, prepare)
-                return None if exchange is None else act(exchange)
-            except ExchangeFailed:
-                self.world.settle(None)
-                if exchange is not None:
-                    self._interrupted()
-
-    def _gather(self, kind: Collective, prepare: Callable[[], None] | None) -> FleetExchange | None:
-        membership = self._begin(kind)
-        self.epoch, self.healed_for = self._progress.epoch, self._expected()
-        if self.healed_for not in ("", "open", kind):
-            return None
-        if prepare is not None:
-            prepare()
-        self._exchanging()
-        lineage = self._progress.lineage
-        notes = self.present.notes
-        self.joiners = frozenset(n for n, note in notes.items() if note.get("lineage") != lineage)
-        self._check_kinds()
-        key = f"{membership.token}.{self._progress.commits}"
-        exchange = self._rounds.exchange(self.present, self.joiners, key)
-        me = membership.names[membership.ranks[0]]
-        self._rounds.admit(exchange, self.joiners, is_new=me in self.joiners)
-        self._gathered(exchange)
-        self._exchange = exchange
-        return exchange
-
-    def _check_kinds(self) -> None:
-        kinds = {name: str(self.present.notes[name].get("kind", "open")) for name in self.known}
-        found = {kind: name for name, kind in kinds.items() if kind != "open"}
-        if len(found) > 1:
-            description = " and ".join(f"{name} {_CALLS[kind]}" for kind, name in found.items())
+    def check(self, *, step: int) -> None:
+        """Raise UsageError if workers with the same state made different calls or read different data."""
+        calls = {one.kind: name for name, one in self.known.items() if one.kind != "open"}
+        if len(calls) > 1:
+            description = " and ".join(f"{name} {_CALLS[kind]}" for kind, name in calls.items())
             raise UsageError(
                 f"Workers made different calls: {description}. Call fleet.evaluate and fleet.predict on all "
                 "of them, not inside `if fleet.is_primary`."
             )
+        compare_workers({name: one.data_fingerprint for name, one in self.reports.items()})
+        read = {(one.data_label, one.data_checksum) for one in self.known.values()}
+        if len(read) > len({label for label, _ in read}):
+            raise UsageError(DATA_MISMATCH.format(step=step))
 
-
-def read_int(note: SyncMetadata, key: str) -> int:
-    """Read an integer from sync metadata, defaulting to 0."""
-    value = note.get(key)
-    return value if isinstance(value, int) else 0
+    def check_losses(self, *, step: int) -> None:
+        """Raise DivergedError if no worker has had a finite loss since the last sync point."""
+        if self.known and all(one.diverged for one in self.known.values()):
+            raise DivergedError(
+                f"The loss is not finite at step {step} on all {len(self.known)} workers, in all steps "
+                "since the last sync point. The last good checkpoint is kept. Resume from it with a "
+                "longer warmup, or a smaller lr and keep_lr=False."
+            )

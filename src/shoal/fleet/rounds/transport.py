@@ -12,6 +12,7 @@ from torch import Tensor
 from shoal.control.http import split_address
 from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.errors import ExchangeFailed
+from shoal.fleet.rounds.messages import ReplicaReport
 from shoal.transfer.chain import map_from_publisher, relay, upstream
 from shoal.transfer.client import ConnectionStalled, FetchedSnapshot
 from shoal.transfer.parameter_server import ParameterServerConnection
@@ -206,8 +207,8 @@ class HttpTransport:
             return row
         names = sync_point.membership.names
         before = upstream(line, sync_point.membership.ranks[0])
-        sources = [str(sync_point.notes[names[rank]]["weights"]) for rank in before]
-        first = str(sync_point.notes[names[line[0]]]["weights"])
+        sources = [ReplicaReport.decode(sync_point.notes[names[rank]]).address for rank in before]
+        first = ReplicaReport.decode(sync_point.notes[names[line[0]]]).address
         held = None
         try:
             try:

@@ -1,21 +1,18 @@
-"""Decide when a synchronous round is due, and run it."""
+"""Decide when workers stop for a synchronous round.
+
+A trigger only says when to go to a sync point. Whether the round runs is decided there, from the
+reported step counts, so a late or lost message from the supervisor cannot make workers disagree.
+"""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import Protocol
 
-from shoal.distributed.base import SyncPoint
-from shoal.errors import DivergedError, UsageError
-from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.rounds.events import log_round
-from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.sync_point import SyncPointRunner, read_int
-from shoal.fleet.socket_meter import SocketMeter
-from shoal.sync.asynchronous import check_supports_async
-from shoal.sync.base import SyncRule
+
+DISTANT_SECONDS = 1.0
+"""A stop or a leave cuts a period short once it has lasted this long. Shorter ones end in their round."""
 
 # Periods per lease under total-count, where fast workers exceed the mean.
 _AHEAD = 2
@@ -37,6 +34,11 @@ class SharedStepCounter(Protocol):
         """Whether the target is known to have been reached."""
         ...
 
+    @property
+    def most(self) -> int:
+        """The largest count of any worker that is known."""
+        ...
+
 
 class RoundTrigger(Protocol):
     """Decides when workers stop for a round."""
@@ -47,8 +49,16 @@ class RoundTrigger(Protocol):
         """Return the steps to lease, or ``otherwise`` if the rule has no rounds."""
         ...
 
-    def begin(self, rounds: SyncDriver, key: str, sync_point: SyncPoint) -> None:
-        """Start a period after the sync point that ``key`` identifies."""
+    def begin(self, rounds: SyncDriver, key: str, since: Mapping[str, int]) -> None:
+        """Start the period ``key``, given each staying worker's steps since the last round."""
+        ...
+
+    def call_peers(self, done: int) -> None:
+        """Ask the peers to come to a sync point. This worker has made ``done`` steps of its lease."""
+        ...
+
+    def is_called(self, done: int) -> bool:
+        """Return whether a peer has asked this worker to come, and ``done`` steps are enough."""
         ...
 
     def stepped(self, rounds: SyncDriver, *, is_over: bool) -> None:
@@ -73,12 +83,37 @@ class FixedTrigger:
 
     name = "fixed"
 
+    def __init__(self, connect: Callable[[], SharedStepCounter | None] = lambda: None) -> None:
+        self._connect = connect
+        self._key = ""
+        self._is_listening = False
+
     def lease_steps(self, rounds: SyncDriver, otherwise: int) -> int:
         """Lease up to the next round."""
         return rounds.steps_to_round or otherwise
 
-    def begin(self, rounds: SyncDriver, key: str, sync_point: SyncPoint) -> None:
-        """Do nothing, because the rule counts steps."""
+    def begin(self, rounds: SyncDriver, key: str, since: Mapping[str, int]) -> None:
+        """Remember the period. A short one sends nothing to the supervisor."""
+        self._key = key
+        self._is_listening = False
+
+    def call_peers(self, done: int) -> None:
+        """Post this worker's step. The peers count nothing, so any count reaches the target of 1."""
+        if (counter := self._listen()) is not None:
+            counter.count(done + 1)
+
+    def is_called(self, done: int) -> bool:
+        """Come no earlier than the caller's step, in case this worker's script stops there too."""
+        if (counter := self._listen()) is None:
+            return False
+        return counter.is_due and done + 1 >= counter.most
+
+    def _listen(self) -> SharedStepCounter | None:
+        counter = self._connect()
+        if counter is not None and not self._is_listening:
+            counter.begin_round(self._key, 1)
+            self._is_listening = True
+        return counter
 
     def stepped(self, rounds: SyncDriver, *, is_over: bool) -> None:
         """Do nothing, because the rule counts steps."""
@@ -106,31 +141,35 @@ class TotalCountTrigger:
     def __init__(self, counter: SharedStepCounter | None) -> None:
         self._counter = counter
         self._from = 0
-        self._target = 1
-        self._was_due = False
+        self._target = 0  # until the first period of a rule with rounds
 
     def lease_steps(self, rounds: SyncDriver, otherwise: int) -> int:
         """Lease more than a period, so that fast workers do not run out."""
         period = rounds.rule.period
         return otherwise if period is None else _AHEAD * period
 
-    def begin(self, rounds: SyncDriver, key: str, sync_point: SyncPoint) -> None:
-        """Set the next target, less the steps already made if no round took place."""
+    def begin(self, rounds: SyncDriver, key: str, since: Mapping[str, int]) -> None:
+        """Set the next target, less the steps made since the last round."""
         period = rounds.rule.period
-        names = [n for n in sync_point.membership.names if n not in sync_point.leaving]
         self._from = rounds.since
-        if period is None or not names:
+        if period is None or not since:
             return
-        done = (
-            0 if self._was_due else sum(read_int(sync_point.notes[name], "since") for name in names)
-        )
-        self._target = max(1, period * len(names) - done)
+        self._target = max(1, period * len(since) - sum(since.values()))
         if self._counter is not None:
-            self._counter.begin_round(key, self._target, names)
+            self._counter.begin_round(key, self._target, list(since))
+
+    def call_peers(self, done: int) -> None:
+        """Report the target as reached."""
+        if self._counter is not None and self._target:
+            self._counter.count(self._target)
+
+    def is_called(self, done: int) -> bool:
+        """Return False, because :meth:`is_reached` already covers a call."""
+        return False
 
     def stepped(self, rounds: SyncDriver, *, is_over: bool) -> None:
         """Report the count. A worker that is out of samples forces a sync point to get more."""
-        if self._counter is not None:
+        if self._counter is not None and self._target:
             self._counter.count(self._target if is_over else rounds.since - self._from)
 
     def is_reached(self, rounds: SyncDriver) -> bool:
@@ -145,90 +184,4 @@ class TotalCountTrigger:
         """Check the exact counts reported at the sync point."""
         period = rounds.rule.period
         wanted = 0 if period is None else period * min(before or len(since), len(since))
-        self._was_due = 0 < wanted <= sum(since)
-        return self._was_due
-
-
-def check_trigger(name: str, rule: SyncRule[Any]) -> None:
-    """Raise UsageError if the trigger is unknown or the rule does not support it."""
-    if name not in ("fixed", "total-count", "background"):
-        raise UsageError(f"trigger must be 'fixed', 'total-count' or 'background', got {name!r}.")
-    if name == "background":
-        check_supports_async(rule)
-    if name == "total-count" and rule.needs_lockstep:
-        raise UsageError(
-            f"{type(rule).__name__} needs all workers to make the same number of steps, which "
-            f"trigger={name!r} does not ensure. Use trigger='fixed'."
-        )
-
-
-class RoundRunner:
-    """Runs and logs a round at each sync point where one is due.
-
-    ``workers`` is the number of participants in the last round, or 0 before the first.
-    """
-
-    def __init__(
-        self,
-        rounds: SyncDriver,
-        sync_points: SyncPointRunner,
-        trigger: RoundTrigger,
-        recorder: RunRecorder,
-    ) -> None:
-        self._rounds, self._sync_points = rounds, sync_points
-        self._trigger, self._recorder = trigger, recorder
-        self.meter = SocketMeter(sync_points.world, rounds)
-        self.workers = 0
-        # Steps with samples since the last sync point, and how many had a finite loss.
-        self._tried = self._finite = 0
-
-    @property
-    def has_diverged(self) -> bool:
-        """Whether every loss since the last sync point was non-finite."""
-        return self._tried > 0 == self._finite
-
-    def stepped(self, *, loss: float, samples: int) -> None:
-        """Record a step's loss."""
-        self._tried += samples > 0
-        self._finite += samples > 0 and math.isfinite(loss)
-
-    def begin_period(self) -> None:
-        """Reset the loss counts after a sync point."""
-        self._tried = self._finite = 0
-
-    def check(self, *, step: int) -> None:
-        """Raise DivergedError if no worker has had a finite loss since the last sync point."""
-        notes, known = self._sync_points.present.notes, self._sync_points.known
-        if known and all(notes[name].get("diverged") for name in known):
-            raise DivergedError(
-                f"The loss is not finite at step {step} on all {len(known)} workers, in all steps "
-                "since the last sync point. The last good checkpoint is kept. Resume from it with a "
-                "longer warmup, or a smaller lr and keep_lr=False."
-            )
-
-    def run(self, exchange: FleetExchange, *, step: int) -> bool:
-        """Check for divergence, run the round if it is due, and return whether it ran.
-
-        ExchangeFailed leaves all state unchanged.
-        """
-        self.check(step=step)
-        notes, known = self._sync_points.present.notes, self._sync_points.known
-        since = [read_int(notes[name], "since") for name in known]
-        if not self._trigger.is_due(self._rounds, since, self.workers):
-            return False
-        before = dict(self._rounds.traffic.payload_bytes)
-        events = self._rounds.round(exchange)
-        self.workers = exchange.workers
-        self.meter.look()
-        membership = self._sync_points.present.membership
-        log_round(
-            self._recorder,
-            events,
-            dict(zip(exchange.members, membership.names, strict=True)),
-            payload={
-                link: size - before[link]
-                for link, size in self._rounds.traffic.payload_bytes.items()
-            },
-            is_primary=membership.ranks[0] == 0,
-        )
-        return True
+        return 0 < wanted <= sum(since)

@@ -55,7 +55,7 @@ logger = logging.getLogger(__name__)
 
 _DATA_CHECKSUM = 8
 _SIGNALS = _DATA_CHECKSUM + CHECKSUM_SLOTS
-_FIXED_SLOTS = _SIGNALS + 10
+_FIXED_SLOTS = _SIGNALS + 11
 _SAMPLES, _WEIGHT_LO, _WEIGHT_HI, _LOSS, _NONFINITE, _ABORTED, _SQUARES, _MICRO_BATCHES = range(8)
 _OVERFLOWS = _SQUARES  # Exact sums and noise estimates exclude each other.
 # float32 is exact for integers up to 2**24. Weights travel as two digits, which reach 2**36.

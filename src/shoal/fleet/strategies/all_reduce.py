@@ -11,14 +11,16 @@ from shoal.fleet.progress import GatherMessage, MessageKind, StopPoint
 from shoal.fleet.replica_check import ReplicaCheck
 from shoal.fleet.session import Collective, WorkerSession
 from shoal.fleet.step.checksum import checksums_agree, encode_checksum
+from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import SyncStrategy
 
 # A leave is announced again if another worker fails in the same step.
 _LEAVE_ATTEMPTS = 3
-# Signals in the gradient all-reduce: one per stop point, then the checksum.
+# Signals in the gradient all-reduce: one per stop point, one for a group's round, then the checksum.
 _STOP_POINTS = (StopPoint.IN_EPOCH, StopPoint.BETWEEN_EPOCHS)
-_CHECKSUM = len(_STOP_POINTS)
+ROUND_SIGNAL = len(_STOP_POINTS)
+_CHECKSUM = ROUND_SIGNAL + 1
 
 
 class AllReduceStrategy(SyncStrategy):
@@ -104,20 +106,27 @@ class AllReduceStrategy(SyncStrategy):
         if self.is_epoch_over or progress.stopped:
             return None
         with self._reading():
-            plan = self.source.plan(self.membership)
-            if plan.start == plan.stop and not progress.offset:
-                raise self.source.empty_error()
-        if plan.start == plan.stop:  # resumed with a lower limit or a larger batch
-            session.end_epoch()
-            return None
-        if self._needs_even_split(plan):
-            plan = self.source.batching.split_evenly(plan, progress.position)
+            plan = self._plan_step()
+            if plan.start == plan.stop:
+                self._skip_empty_step()
+                return None
         session.update_total(plan.membership.workers)
         self._open_step(plan)
         session.recorder.check_range(session.executor.rule, plan.global_batch)
         if self.source.batching.policy.name != "advised":  # it reports surplus workers itself
             session.recorder.check_idle(plan, self.source.batching.micro_batch)
         return plan
+
+    def _plan_step(self) -> StepPlan:
+        plan = self.source.plan(self.membership)
+        if plan.start < plan.stop and self._needs_even_split(plan):
+            return self.source.batching.split_evenly(plan, self.progress.position)
+        return plan
+
+    def _skip_empty_step(self) -> None:
+        if not self.progress.offset:
+            raise self.source.empty_error()
+        self.session.end_epoch()  # resumed with a lower limit or a larger batch
 
     def _needs_even_split(self, plan: StepPlan) -> bool:
         """Whether this is a short step of a script whose collectives expect DDP's equal batches."""
@@ -130,6 +139,10 @@ class AllReduceStrategy(SyncStrategy):
 
     def _open_step(self, plan: StepPlan) -> None:
         session, executor = self.session, self.session.executor
+        if not (self.progress.step or session.is_alone):
+            session.enter_collective()
+            self.source.check.compare_with_peers(session.world, plan.membership)
+            session.exit_collective()
         session.open_step(plan)
         if not session.is_alone:
             # A planned leave waits for the catch-up: this may be the only worker with samples.
@@ -148,12 +161,15 @@ class AllReduceStrategy(SyncStrategy):
         self._read_signals()
         if step is None:
             return False
-        session.record_step(step)
-        self.source.reader.release(self.progress.offset)
-        if step.plan.ends_epoch or not self.progress.offset:
-            session.end_epoch()
+        self._record_step(step)
         session.report("compute", step.plan)
         return True
+
+    def _record_step(self, step: CommittedStep) -> None:
+        self.session.record_step(step)
+        self.source.reader.release(self.progress.offset)
+        if step.plan.ends_epoch or not self.progress.offset:
+            self.session.end_epoch()
 
     def _read_signals(self) -> None:
         summed, membership = self.session.executor.summed_signals, self.membership
@@ -161,7 +177,7 @@ class AllReduceStrategy(SyncStrategy):
             return
         if not checksums_agree(summed[_CHECKSUM:], membership.workers):
             self.progress.catch_up_due = self._checksums_differ = True
-        if any(summed[:_CHECKSUM]):
+        if any(summed[:ROUND_SIGNAL]):
             self.progress.stopped = max(p for i, p in enumerate(_STOP_POINTS) if summed[i])
             # Count a commit. A worker that missed the signal is then behind, and healing stops it.
             self.progress.commit(token=membership.token)
@@ -208,7 +224,7 @@ class AllReduceStrategy(SyncStrategy):
             if self.session.is_alone:
                 self.progress.stopped = point
                 break
-            self._open_step(self.source.plan(self.membership))
+            self._open_step(self._plan_step())
             self.session.executor.signals[_STOP_POINTS.index(point)] = 1.0
             self.abort_step()
             self._catch_up()
@@ -225,7 +241,7 @@ class AllReduceStrategy(SyncStrategy):
             self.begin("train")
             if session.source is None or session.is_alone:
                 break
-            self._open_step(self.source.plan(self.membership))
+            self._open_step(self._plan_step())
             self.abort_step()
         session.mark_left()
 

@@ -3,26 +3,32 @@
 Workers wait for each other only at membership changes, epoch boundaries, evaluations and stops. In
 between, each one leases samples from the launcher and runs its own rounds: it moves toward a
 downloaded leader, or pushes to and pulls from a parameter server.
+
+Samples are accounted for as under synchronous rounds. Between sync points, coverage travels in pushes and
+pulls, or under a leader rule in the supervisor's status replies. A checkpoint written at any time thus
+says which samples its weights account for.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from shoal.data.allocator import LostPolicy
+from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.base import Membership
 from shoal.errors import DivergedError, ResumableStop, ShoalError
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.events import resolve_names
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.leases import WorkerLease
+from shoal.fleet.rounds.leases import WorkerLease, step_sizes
+from shoal.fleet.rounds.messages import Message, WorkerReport
 from shoal.fleet.rounds.parameter_server_client import ServerLost
-from shoal.fleet.rounds.remote_leases import RemoteLeaseClient
-from shoal.fleet.rounds.sync_point import read_int
-from shoal.fleet.rounds.trigger import RoundTrigger
+from shoal.fleet.rounds.remote_leases import FreeList, RemoteLeases, wait_for_reply
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
+from shoal.fleet.source import BatchSource
 from shoal.fleet.strategies.local_steps import DEFAULT_PERIOD_STEPS, STATE_KEY, LocalStepStrategy
 from shoal.sync.base import Event
 
@@ -30,6 +36,8 @@ if TYPE_CHECKING:
     from shoal.distributed.elastic.world import ElasticWorld
 
 _FAILOVER_ATTEMPTS = 5
+# Every worker holds a stream's samples in memory from one sync point to the next.
+_STREAM_PERIODS = 8
 
 
 class AsyncRounds(Protocol):
@@ -50,11 +58,11 @@ class AsyncRounds(Protocol):
         """Reset after this worker has loaded a peer's state."""
         ...
 
-    def metadata(self) -> dict[str, object]:
-        """Return metadata for the next sync point."""
+    def report(self) -> Message:
+        """Return a report for the next sync point."""
         ...
 
-    def meet(self, exchange: FleetExchange) -> tuple[Event, ...]:
+    def on_quorum(self, exchange: FleetExchange) -> tuple[Event, ...]:
         """Communicate in a sync point. May raise ExchangeFailed."""
         ...
 
@@ -74,8 +82,8 @@ class AsyncRounds(Protocol):
         """Give a peer the state that only this worker holds, and return whether that worked."""
         ...
 
-    def count_durable(self, drawn: int) -> int:
-        """Count the drawn samples whose updates would survive this worker's failure."""
+    def shared_coverage(self, exchange: FleetExchange) -> Coverage:
+        """Return the coverage of weights that are no worker's replica. May raise ExchangeFailed."""
         ...
 
     def close(self) -> None: ...
@@ -85,29 +93,20 @@ class AsyncStrategy(LocalStepStrategy):
     """Let each worker run its own rounds, with leases that the launcher keeps."""
 
     def __init__(
-        self,
-        session: WorkerSession,
-        *,
-        rounds: SyncDriver,
-        trigger: RoundTrigger,
-        lost: LostPolicy,
-        own: AsyncRounds,
+        self, session: WorkerSession, *, rounds: SyncDriver, lost: LostPolicy, own: AsyncRounds
     ) -> None:
-        super().__init__(session, rounds=rounds, trigger=trigger, lost=lost)
-        self._elastic = world = cast("ElasticWorld", session.world)
-        self._own, self._trigger_name = own, "background"
-        self._leases = RemoteLeaseClient(
-            world.coordination,
-            world.name,
-            self.accounts,
-            self.executor,
-            self.progress,
-            session.recorder,
-            period=rounds.rule.period or DEFAULT_PERIOD_STEPS,
-            lost=lost,
-            timeout_seconds=world.timing.patience_seconds,
-        )
+        super().__init__(session, rounds=rounds, trigger_name="background", lost=lost)
+        self._elastic = cast("ElasticWorld", session.world)
+        self._store = self._elastic.coordination
+        self._own = own
+        self._period = rounds.rule.period or DEFAULT_PERIOD_STEPS
+        self._leases: RemoteLeases | None = None
+        self._members: Sequence[str] = ()  # that continued after the last sync point
         self._departed: frozenset[str] = frozenset()
+        self._shared = EMPTY
+        # The samples that this worker has drawn since the last sync point, and since its last round.
+        self._drawn_samples = 0
+        self._pending = EMPTY
         self._failovers = 0
         session.replica.register(STATE_KEY, self)
 
@@ -119,106 +118,172 @@ class AsyncStrategy(LocalStepStrategy):
             return super().is_writer
         return staying[0] == self._elastic.name
 
-    def state_dict(self) -> dict[str, Any]:
-        return {**super().state_dict(), "mark": self._leases.checkpoint()}
+    def set_source(self, source: BatchSource) -> None:
+        super().set_source(source)
+        source.fix_length()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        lease = self.accounts.lease  # the launcher still counts it as this worker's
         super().load_state_dict(state_dict)
-        self.accounts.lease = None if lease is None or lease.is_over else lease
-        self._leases.restore(state_dict["mark"])
+        self._leases = None
         self._own.forget()
 
+    # Sync points
+
     def _rendezvous(self, kind: Collective) -> Membership:
-        if self._request or self.session.lifecycle is Lifecycle.LEAVING:
+        if self._request != WorkerReport() or self.session.lifecycle is Lifecycle.LEAVING:
             self._elastic.request_sync_point()  # otherwise the peers come at the end of the epoch
         if kind != "output":
             with suppress(ServerLost):  # the sync point then moves the server
-                self._record(self._own.flush(self._leases.members))
-            is_writer = self.session.membership is not None and self.is_writer
-            self._leases.commit_and_refresh(self._own.count_durable, is_writer=is_writer)
+                self._record(self._own.flush(self._members))
+        self._merge_reported()
         return super()._rendezvous(kind)
 
-    def _metadata(self) -> dict[str, object]:
-        samples = {"accounted": self._leases.accounted, "unshared": self._leases.unshared}
-        return {**super()._metadata(), **self._own.metadata(), **samples}
+    def _encode_reports(self, kind: Collective) -> dict[str, object]:
+        return super()._encode_reports(kind) | self._own.report().encode()
+
+    def _list_drawn(self) -> tuple[Coverage, Coverage]:
+        if self._leases is None:
+            return EMPTY, EMPTY
+        return wait_for_reply(self._store.pending(), self._elastic.timing.patience_seconds), EMPTY
 
     def _on_quorum(self, exchange: FleetExchange) -> None:
         super()._on_quorum(exchange)
-        self._record(self._own.meet(exchange))
+        self._record(self._own.on_quorum(exchange))
+        self._shared = self._own.shared_coverage(exchange)
 
     def _exchange(self, exchange: FleetExchange) -> bool:
-        self._runner.check(step=self.progress.step)
+        self.quorum.check_losses(step=self.progress.step)
         self._exchange_outputs(exchange)
         exchange.confirm()
         return True
 
+    def _commit_samples(self) -> None:
+        if self.accounts.reconcile(self.quorum, self.exchange, shared=self._shared):
+            self._publish_accounts()
+        self._leases = None
+
     def _commit_sync_point(self) -> None:
-        sync_point, progress, batching = (
-            self.sync_points.present,
-            self.progress,
-            self.source.batching,
-        )
-        membership, notes = sync_point.membership, sync_point.notes.values()
-        samples = max(read_int(note, "accounted") for note in notes)
-        samples += sum(read_int(note, "unshared") for note in notes)
-        progress.cursor = max(progress.cursor, self._leases.checkpointed_samples, samples)
-        self._commit_samples()
-        progress.step = max(progress.step, *(read_int(note, "step") for note in notes))
-        progress.commit(token=membership.token)
-        self._apply_requests()
-        staying = [name for name in membership.names if name not in sync_point.leaving]
-        global_batch = batching.policy.global_batch(batching.local_batch, max(1, len(staying)))
-        self._leases.begin_period(staying, token=membership.token, global_batch=global_batch)
-        self._departed = sync_point.leaving
-        self._runner.begin_period()
-        self._end_sync_point()
-        if self._elastic.name in staying and not progress.stopped:
-            self._take_lease()
+        super()._commit_sync_point()
+        self._departed = self.quorum.sync_point.leaving
+        self._take_lease()
         if self._own.is_interrupted:
             self._run_round()
-        self._prepare_checkpoint()
+        self._schedule_checkpoint()
+
+    # Samples
+
+    def _count_steps_left(self, workers: int) -> int:
+        # Workers make different numbers of steps, so the limit applies to their mean.
+        source = self.source
+        if source.limit_steps is None:
+            return source.steps_left
+        done, per_step = self.progress.offset, self._global_batch
+        if source.reader.settings.samples_batches:
+            done = len(source.reader.boundaries or [0]) - 1 - len(self._free_batches())
+            per_step = source.batching.count_micro_batches(workers)
+        return max(0, source.limit_steps - done // per_step)
+
+    def _free_batches(self) -> list[tuple[int, int]]:
+        assert self.accounts.ledger is not None
+        return list(self.source.sampled_batches(self.accounts.ledger.free.spans))
+
+    def _list_free(self, workers: int) -> FreeList:
+        source, ledger = self.source, self.accounts.ledger
+        assert ledger is not None
+        if not source.ends_early:
+            return FreeList(ledger.free)
+        steps = self._count_steps_left(workers)
+        if source.reader.settings.samples_batches:
+            count = steps * source.batching.count_micro_batches(workers)
+            batches = list(islice(self._free_batches(), count))
+            return FreeList(Coverage.of(batches), batches)
+        if source.reader.settings.is_stream:
+            steps = min(steps, _STREAM_PERIODS * self._period)
+        return FreeList(
+            ledger.free.slice(0, source.count_next(steps * self._global_batch, workers))
+        )
+
+    def _begin_period(self, workers: int, *, has_steps: bool) -> None:
+        batching, quorum = self.source.batching, self.quorum
+        self._members = quorum.staying
+        self._drawn_samples = 0
+        self._pending = EMPTY
+        self._store.begin_period(self.progress.lineage)
+        self.lease = WorkerLease.empty()
+        has_steps &= quorum.me in quorum.staying and not self.progress.stopped
+        free = self._list_free(workers) if has_steps else FreeList()
+        leased = free.positions.size if self.source.ends_early else 0
+        self.executor.clock.restart(quorum.membership.token, self._global_batch, leased)
+        if not has_steps:
+            return
+        unit = batching.micro_batch if free.batches else 1
+        sizes = step_sizes(-(-self._global_batch // unit), batching.micro_batch // unit, workers)
+        size = max(1, sizes[quorum.staying.index(quorum.me)])
+        self.executor.effective_batch = size * unit
+        self._leases = RemoteLeases(
+            self._store,
+            free,
+            size=size,
+            micro_batch=batching.micro_batch,
+            workers=workers,
+            period=self._period,
+            timeout_seconds=self._elastic.timing.patience_seconds,
+        )
 
     def _take_lease(self) -> None:
         try:
-            self._leases.take(self.source.batching)
+            self.lease = self._leases.take() if self._leases else self.lease
         except ResumableStop:
             self.session.checkpoint_before_stop()
             raise
 
-    def _commit_samples(self, *, together: bool = False) -> None:
-        self._leases.commit_shared()
+    def _merge_reported(self) -> None:
+        """Count the samples that the peers have reported in their rounds, under a leader rule."""
+        if self._leases is not None:
+            self.rounds.coverage |= self._store.trained
 
-    def _prepare_checkpoint(self) -> None:
-        session = self.session
-        # Every worker keeps the lease state current, since any may have to checkpoint alone.
-        if (
-            session.checkpoints is not None
-            and session.last_step
-            and self._leases.refresh_checkpoint()
-        ):
-            self._checkpoint_due = session.is_checkpoint_due and self.is_writer
+    def _schedule_checkpoint(self) -> None:
+        # A leader from an earlier epoch would lose samples that cannot be trained again.
+        leader, ledger = self.rounds.leader_snapshot, self.accounts.ledger
+        is_current = leader is None or ledger is None or leader.coverage.prefix >= ledger.closed
+        self._checkpoint_due = is_current and self.session.is_checkpoint_due and self.is_writer
 
-    def _after_update(self, lease: WorkerLease, samples: int) -> None:
+    # Rounds
+
+    def _after_update(self, lease: WorkerLease, drawn: Coverage) -> None:
         rounds = self.rounds
-        self._leases.record_drawn(samples)
+        self._drawn_samples += drawn.size
+        if self._discards:
+            self._pending |= drawn
+        self._store.record_drawn(self._drawn_samples, self._pending)
         self._record(self._own.apply_arrived())
-        is_due = rounds.is_due
-        if is_due:
+        has_rounds = rounds.rule.period is not None
+        is_due = rounds.is_due if has_rounds else rounds.steps % self._period == 0
+        if is_due and not rounds.averages:
+            self._store.record_trained(rounds.coverage - self._accounted)
+        if is_due and has_rounds:
             self._run_round()
         else:
             rounds.rest()
-            is_due = rounds.rule.period is None and rounds.steps % DEFAULT_PERIOD_STEPS == 0
         if is_due:
-            self._leases.commit_durable(self._own.count_durable)
-        self._leases.prefetch(self.source.batching)
+            self._pending = EMPTY
+            self._merge_reported()
+            # Schedules follow the fleet's sample count. A lone worker's estimate is already exact.
+            if len(self._members) > 1:
+                self.executor.clock.correct(self.progress.cursor + self._store.drawn)
         # Checked after every step, so that the first worker to arrive waits one step at most.
         if self._elastic.is_sync_point_requested:
             self._call_sync_point()
-        elif lease.is_over:
-            self._take_lease()
+        elif self._leases is not None and self.lease is lease:  # unless a failover has replaced it
+            self._leases.prefetch(lease)
+            if lease.is_over:
+                self._take_lease()
         if is_due:
-            self._prepare_checkpoint()
+            self._schedule_checkpoint()
+
+    @property
+    def _accounted(self) -> Coverage:
+        return self.accounts.ledger.accounted if self.accounts.ledger else EMPTY
 
     def _call_sync_point(self) -> None:
         self._catch_up()
@@ -229,7 +294,7 @@ class AsyncStrategy(LocalStepStrategy):
         if self.rounds.rule.center_at == "server":
             self.session.recorder.phase("exchange")  # waiting for the server is not a hang
         try:
-            self._record(self._own.run_round(self._leases.members))
+            self._record(self._own.run_round(self._members))
             self._failovers = 0
         except DivergedError:
             self._checkpoint_after_divergence()
@@ -256,15 +321,8 @@ class AsyncStrategy(LocalStepStrategy):
         if mid_step:
             self.abort_step()
         self._leave_at_sync_point()
-        self._leases.commit()
         if self.world.survivors:
-            self.disconnect()  # returns the rest of the lease
-        else:
-            self._leases.fetch_checkpoint()
-
-    def finalize(self) -> None:
-        super().finalize()
-        self._leases.fetch_checkpoint()
+            self.disconnect()
 
     def disconnect(self) -> None:
         if self.session.lifecycle is not Lifecycle.FINISHED:

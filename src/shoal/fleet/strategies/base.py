@@ -91,10 +91,6 @@ class SyncStrategy(ABC):
     def upcoming(self, plan: StepPlan, index: int) -> Iterable[tuple[int, int]]:
         """Predict the positions that this worker reads after micro-batch ``index``."""
 
-    def global_position(self, position: int) -> int:
-        """Map a plan's position to the run's sample order."""
-        return position
-
     @abstractmethod
     def commit_step(self) -> bool:
         """Apply the open step and return True, or discard it if its collective failed."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -23,7 +23,7 @@ from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.parameter_server_client import ParameterServerClient
 from shoal.fleet.rounds.replica import RoundReplica
 from shoal.fleet.rounds.transport import BroadcastTransport, ChainTransport, HttpTransport
-from shoal.fleet.rounds.trigger import FixedTrigger, TotalCountTrigger, check_trigger
+from shoal.fleet.rounds.trigger import FixedTrigger, TotalCountTrigger
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
@@ -33,6 +33,8 @@ from shoal.fleet.strategies.base import SyncStrategy
 from shoal.fleet.strategies.periodic import PeriodicStrategy
 from shoal.scaling import Rule
 from shoal.sync import AllReduce, SyncRule
+from shoal.sync.asynchronous import check_supports_async
+from shoal.sync.conflicts import Feature, check_features, list_features
 from shoal.transfer.client import BackgroundFetcher
 
 if TYPE_CHECKING:
@@ -60,11 +62,27 @@ class RoundOptions:
         for name, (first, second) in choices.items():
             if (value := getattr(self, name)) not in (first, second):
                 raise UsageError(f"{name} must be {first!r} or {second!r}, got {value!r}.")
-        if self.shards == "fixed" and self.trigger != "fixed":
-            raise UsageError(
-                f"shards='fixed' does not work with trigger={self.trigger!r}, because fast workers would "
-                "finish their shards long before slow ones. Use trigger='fixed'."
-            )
+
+    def check(
+        self, rule: SyncRule[Any], world: World, *, has_groups: bool, also: Iterable[Feature] = ()
+    ) -> None:
+        """Refuse these options if they conflict with the rule, the world or the features ``also``."""
+        is_all_reduce = isinstance(rule, AllReduce)
+        # All-reduce has no rounds for a trigger to apply to.
+        used = {Feature.ALL_REDUCE} if is_all_reduce else list_features(rule, self.trigger)
+        if Feature.BACKGROUND in used:
+            check_supports_async(rule)
+        flags = {
+            Feature.GROUPS: has_groups,
+            Feature.LOCAL_STEPS: not (is_all_reduce or has_groups),
+            Feature.FIXED_SHARDS: self.shards == "fixed",
+            Feature.TORCHRUN: isinstance(world, StaticWorld),
+            Feature.VIRTUAL_WORLD: not hasattr(world, "adjourn"),
+        }
+        used |= {*also, *(feature for feature, is_used in flags.items() if is_used)}
+        if isinstance(world, SingleWorld):  # one worker's statistics are their own mean
+            used.discard(Feature.MEAN_STATISTICS)
+        check_features(used, f"{type(rule).__name__}: ")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,15 +101,12 @@ class StrategyFactory:
     make_session: Callable[[Replica], WorkerSession]
 
     def build(self) -> SyncStrategy:
-        if (link := group_link(self.world)) is not None:
+        link = group_link(self.world)
+        self.options.check(self.rule, self.world, has_groups=link is not None)
+        if link is not None:
             return self._hierarchical(link)
         if not isinstance(self.rule, AllReduce):
             return self._local_steps()
-        if self.options.shards == "fixed":
-            raise UsageError(
-                "shards='fixed' does not work with sync=AllReduce(), whose workers share each step's "
-                "samples. Use a rule such as Leader(), or omit shards."
-            )
         replica = self._replica(Replica, self._executor(self.rule))
         return AllReduceStrategy(self.make_session(replica))
 
@@ -130,11 +145,8 @@ class StrategyFactory:
 
     def _local_steps(self) -> SyncStrategy:
         options = self.options
-        check_local_steps(self.rule, options, self.world)
         world = cast(SyncPointWorld, self.world)
-        elastic = (
-            None if isinstance(world, SingleWorld | StaticWorld) else cast("ElasticWorld", world)
-        )
+        elastic = cast("ElasticWorld", world) if hasattr(world, "advertise") else None
         flat = FlatWeights(self.model)
         clock = LocalProgress(self.progress)
         executor = LocalStepExecutor(self.model, self.optimizer, rule=self.scaling, clock=clock)
@@ -148,14 +160,14 @@ class StrategyFactory:
         rounds.shards = options.shards
         session = self.make_session(replica)
         lost = "again" if options.lost == "again" else "discard"
-        trigger = (
-            TotalCountTrigger(elastic and elastic.coordination)
-            if options.trigger == "total-count"
-            else FixedTrigger()
-        )
         if options.trigger == "background" and elastic is not None:
+            rounds.features.add(Feature.BACKGROUND)
             own = _async_rounds(rounds, elastic)
-            return AsyncStrategy(session, rounds=rounds, trigger=trigger, lost=lost, own=own)
+            return AsyncStrategy(session, rounds=rounds, lost=lost, own=own)
+        if options.trigger == "total-count":
+            trigger = TotalCountTrigger(elastic and elastic.coordination)
+        else:  # the store is only needed to end a long period early
+            trigger = FixedTrigger(lambda: elastic and getattr(elastic.link, "coordination", None))
         return PeriodicStrategy(session, rounds=rounds, trigger=trigger, lost=lost)
 
     def _hierarchical(self, link: GroupLink) -> SyncStrategy:
@@ -163,19 +175,36 @@ class StrategyFactory:
         from shoal.fleet.groups.driver import GroupSyncDriver
         from shoal.fleet.groups.replica import GroupReplica
         from shoal.fleet.groups.representative import GroupRepresentative, InterGroupTraffic
+        from shoal.fleet.groups.samples import GroupSamples
         from shoal.fleet.strategies.hierarchical import HierarchicalStrategy
 
-        check_between_groups(self.rule, self.options)
         flat = FlatWeights(self.model)
         executor, sent = self._executor(AllReduce()), InterGroupTraffic()
         # This driver only holds the rule's state. The representative makes one that communicates.
         rounds = self._driver(GroupSyncDriver, flat, executor, SingleWorld(), sent)
         replica = self._replica(GroupReplica, executor)
         replica.fleet_trained = link.fleet_trained
-        representative = GroupRepresentative(link, rounds, replica, str(flat.flat.device), sent)
+        rounds.shards = self.options.shards
+        rounds.features.add(Feature.GROUPS)
+        trigger = self.options.trigger
+        store = None if trigger == "fixed" else cast("ElasticWorld", self.world).coordination
+        device = str(flat.flat.device)
+        representative = GroupRepresentative(
+            link, rounds, replica, device, sent, store if trigger == "background" else None
+        )
+        retrains = self.options.lost == "again"
+        samples = GroupSamples(
+            rounds, self.progress, group=link.group, groups=link.groups, retrains=retrains
+        )
         session = self.make_session(replica)
         return HierarchicalStrategy(
-            session, rounds=rounds, representative=representative, link=link
+            session,
+            rounds=rounds,
+            representative=representative,
+            link=link,
+            samples=samples,
+            trigger_name=trigger,
+            counter=store if trigger == "total-count" else None,
         )
 
 
@@ -190,56 +219,3 @@ def _async_rounds(rounds: SyncDriver, world: ElasticWorld) -> AsyncRounds:
     return AsyncLeaderFollower(
         rounds, world.coordination, transport.server, fetcher, world.name, transport.count
     )
-
-
-def check_local_steps(rule: SyncRule[Any], options: RoundOptions, world: World) -> None:
-    """Refuse a rule or trigger that cannot run in ``world``."""
-    check_trigger(options.trigger, rule)
-    if not hasattr(world, "adjourn"):
-        raise UsageError(
-            f"{type(rule).__name__} cannot run in a {type(world).__name__}, whose workers share one "
-            "replica. Use `shoal simulate`, or sync=AllReduce()."
-        )
-    if options.trigger != "fixed" and isinstance(world, StaticWorld):
-        raise UsageError(
-            f"trigger={options.trigger!r} needs the launcher's coordination store. Start the workers with "
-            "`shoal run`, or use trigger='fixed'."
-        )
-    if options.trigger != "background" or isinstance(world, SingleWorld):
-        return
-    if rule.statistics_policy == "mean":
-        raise UsageError(
-            "statistics_policy='mean' needs all workers at once, so it does not work with "
-            "trigger='background'. Use 'own' or 'leader'."
-        )
-    if rule.capabilities.groups > 1:
-        raise UsageError(
-            f"With trigger='background' every worker follows the global leader, but {rule!r} has groups. "
-            "Pass groups=1, or use trigger='total-count'."
-        )
-
-
-def check_between_groups(rule: SyncRule[Any], options: RoundOptions) -> None:
-    """Refuse a rule or option that cannot act between groups."""
-    name = type(rule).__name__
-    if isinstance(rule, AllReduce):
-        raise UsageError(
-            "--groups needs a sync rule to act between the groups, but sync is AllReduce(). Pass "
-            "shoal.init(sync=shoal.sync.Leader(...)), or drop --groups."
-        )
-    if rule.capabilities.groups != 1:
-        raise UsageError(
-            f"{name}(groups={rule.capabilities.groups}) does not work with --groups, because groups cannot "
-            f"be nested. Write {name}(groups=1)."
-        )
-    for option in ("shards", "trigger", "lost"):
-        if (value := getattr(options, option)) != getattr(RoundOptions, option):
-            raise UsageError(
-                f"{option}={value!r} does not work with --groups: each group trains all of its own part of "
-                f"an epoch and synchronizes after a fixed number of steps. Omit {option}."
-            )
-    if rule.exchanges_between_rounds or not rule.capabilities.supports_groups:
-        raise UsageError(
-            f"{rule!r} acts in every step, so it does not work with --groups. Use Leader, LocalSGD, "
-            "SlowMo, EASGD, or DiLoCo without fragments and delay."
-        )

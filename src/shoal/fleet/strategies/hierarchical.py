@@ -1,28 +1,39 @@
 """All-reduce inside each group of workers, and a sync rule between the groups.
 
-A group has three inter-group operations: an entry before its first step, a round whenever the rule
-asks for one, and a final exchange. The state that its members share determines which one is due. Rank 0
+A group has four inter-group operations: an entry before its first step, a round whenever the trigger asks
+for one, a sync before it ends an epoch (:mod:`shoal.fleet.groups.samples`), and a final exchange. The
+state that its members share determines which one is due. Rank 0
 runs it in a thread. Meanwhile the group polls it in short collectives, so that nothing times out and
 membership changes are handled. One more collective broadcasts and commits the result.
+
+If rank 0 dies during a round, the group skips it. Its successor repeats any other operation. If another
+member dies, the poll is repeated. Only rank 0 hears of the other groups' steps or of a finished download.
+It tells the members in a step's all-reduce, so that they all see the round as due after the same step.
 """
 
 from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import islice
 from typing import Any, cast
 
 import torch
 from torch import nn
 
-from shoal.data.segment import GroupSegment
+from shoal.data.allocator import Span
+from shoal.data.coverage import Coverage
 from shoal.distributed.base import Membership, SyncPointWorld
 from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
 from shoal.fleet.groups.broadcast import OperationStatus, deserialize_result, poll_operation
 from shoal.fleet.groups.driver import GroupSyncDriver
 from shoal.fleet.groups.link import GroupLink
+from shoal.fleet.groups.messages import GroupReport, InterGroupOp, OperationResult
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
-from shoal.fleet.groups.representative import GroupProgress, GroupRepresentative, InterGroupOp
+from shoal.fleet.groups.representative import GroupRepresentative
+from shoal.fleet.groups.samples import EpochStatus, GroupSamples
 from shoal.fleet.progress import StopPoint
 from shoal.fleet.rounds.events import log_degenerate, log_pull, log_totals
 from shoal.fleet.rounds.output_model import (
@@ -31,11 +42,14 @@ from shoal.fleet.rounds.output_model import (
     Which,
     load_output_model,
 )
+from shoal.fleet.rounds.trigger import SharedStepCounter
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.socket_meter import SocketMeter
 from shoal.fleet.source import BatchSource
+from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import StepPlan
-from shoal.fleet.strategies.all_reduce import AllReduceStrategy
+from shoal.fleet.strategies.all_reduce import ROUND_SIGNAL, AllReduceStrategy
+from shoal.sync.conflicts import Feature, check_features
 from shoal.sync.policies import AuxiliaryState
 
 _log = logging.getLogger(__name__)
@@ -49,7 +63,11 @@ _ERRORS = {"diverged": DivergedError, "usage": UsageError, "other": ShoalError}
 
 
 class HierarchicalStrategy(AllReduceStrategy):
-    """Train one member of a group. To the sync rule, each group is one worker."""
+    """Train one member of a group. To the sync rule, each group is one worker.
+
+    Args:
+        counter: Counts all groups' steps under ``trigger="total-count"``.
+    """
 
     def __init__(
         self,
@@ -58,21 +76,35 @@ class HierarchicalStrategy(AllReduceStrategy):
         rounds: GroupSyncDriver,
         representative: GroupRepresentative,
         link: GroupLink,
+        samples: GroupSamples,
+        trigger_name: str = "fixed",
+        counter: SharedStepCounter | None = None,
     ) -> None:
         super().__init__(session)
         assert isinstance(session.replica, GroupReplica)
-        self.replica, self.rounds = session.replica, rounds
+        self.replica = session.replica
+        self.rounds = rounds
+        self.samples = samples
         self.served: dict[str, OutputModel] = {}
         self._selector = LocalModelSelector(self.served, rounds, session.executor.model)
-        self._representative, self._link = representative, link
+        self._representative = representative
+        self._link = link
+        self._trigger_name = trigger_name
+        self._counter = counter if rounds.rule.period else None
+        self._counted_period = ""
         self._meter = SocketMeter(session.world, rounds)
-        self._segment: GroupSegment | None = None
+        self._step_positions = Coverage()  # of all members, in the step that was planned last
+        self._untrained = Coverage()  # before that step
         # Shared by the group's members.
-        self._samples: int | None = None
-        self._entered = self._ended = False
+        self._epoch_size: int | None = None
+        self._entered = False
+        self._ended = False
+        self._waits = False  # at the end of the last epoch
+        self._is_round_signaled = False
         self._groups: list[int] = []
-        self._cursors: dict[int, int] = {}
-        self._commits, self._lineage = 0, ""
+        self._training_groups = 1
+        self._syncs = 0
+        self._history = ""
         # The lineages at which a poll last found that a peer runs the operation, or that none does.
         self._running_at = self._no_representative_at = ""
         self._final_exchange_pending = False
@@ -88,13 +120,16 @@ class HierarchicalStrategy(AllReduceStrategy):
             "rounds": self.rounds.state_dict(),
             "group": self._link.group,
             "groups": self._link.groups,
-            "samples": self._samples,
+            "samples": self._epoch_size,
             "entered": self._entered,
             "ended": self._ended,
             "present": list(self._groups),
-            "cursors": dict(self._cursors),
-            "held": self._commits,
-            "history": self._lineage,
+            "training": self._training_groups,
+            "waits": self._waits,
+            "signaled": self._is_round_signaled,
+            "accounts": self.samples.state_dict(),
+            "held": self._syncs,
+            "history": self._history,
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -105,15 +140,27 @@ class HierarchicalStrategy(AllReduceStrategy):
                 f"group trains its own part of the data. Pass --groups {groups}, or use a new run directory."
             )
         self.rounds.load_state_dict(state_dict["rounds"])
-        samples = state_dict["samples"]
-        self._samples = None if samples is None else int(samples)
-        self._entered, self._ended = bool(state_dict["entered"]), bool(state_dict["ended"])
+        self._epoch_size = state_dict["samples"]
+        self._entered = bool(state_dict["entered"])
+        self._ended = bool(state_dict["ended"])
         self._groups = [int(group) for group in state_dict["present"]]
-        self._cursors = {int(group): int(at) for group, at in state_dict["cursors"].items()}
-        self._commits, self._lineage = int(state_dict["held"]), str(state_dict["history"])
+        self._training_groups = state_dict.get("training", groups)
+        self._waits = state_dict.get("waits", False)
+        self._is_round_signaled = state_dict.get("signaled", False)
+        self._syncs = int(state_dict["held"])
+        self._history = str(state_dict["history"])
+        if "accounts" in state_dict:
+            self.samples.load_state_dict(state_dict["accounts"])
+        else:
+            cursors = {**state_dict["cursors"], state_dict["group"]: self.progress.cursor}
+            self.samples.migrate_cursors(cursors, self._epoch_size)
 
     def _reset_entry(self) -> None:
-        self._entered = self._ended = False
+        self._entered = False
+        self._ended = False
+        # The resumed script may have more epochs, so the loop decides again whether this one is over.
+        self.samples.status = EpochStatus.TRAINING
+        self._waits = False
 
     @property
     def is_primary(self) -> bool:
@@ -133,12 +180,11 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def set_source(self, source: BatchSource) -> None:
         super().set_source(source)
-        self._segment = source.select_group(self._link.group, self._link.groups)
-        self._samples = self._segment.samples
-
-    def global_position(self, position: int) -> int:
-        assert self._segment is not None
-        return self._segment.position(position)
+        if self.rounds.shards == "fixed":
+            source.check_fixed_shards()
+            source.use_fixed_shards(self._link.groups)
+        source.select_group(self._link.group, self._link.groups)
+        self._epoch_size = source.epoch_size
 
     def begin(self, kind: Collective) -> Membership:
         while True:
@@ -155,10 +201,61 @@ class HierarchicalStrategy(AllReduceStrategy):
                 return
 
     def next_step(self) -> StepPlan | None:
-        plan = super().next_step()
-        if plan is not None:
-            self.rounds.before_step()
+        while (plan := super().next_step()) is None:
+            if self.is_epoch_over or self.progress.stopped:
+                return None
+            self._run_operations("train")
+        self.rounds.before_step()
+        if 0 in plan.membership.ranks and self._should_signal_round():
+            self.session.executor.signals[ROUND_SIGNAL] = 1.0
         return plan
+
+    def _plan_step(self) -> StepPlan:
+        self._untrained = self._list_untrained()
+        plan, self._step_positions = self._cut(self._untrained, self.membership)
+        start, size = self.progress.cursor, self._step_positions.size
+        checksum = self.source.reader.checksum[1]
+        return replace(plan, start=start, stop=start + size, checksum=checksum)
+
+    def _list_untrained(self) -> Coverage:
+        batching = self.source.batching
+        wanted = batching.policy.global_batch(batching.local_batch, self.membership.workers)
+        return self.samples.list_next(self.source, wanted)
+
+    def _cut(self, untrained: Coverage, membership: Membership) -> tuple[StepPlan, Coverage]:
+        """Plan a step over the lowest positions. Also return those of all members."""
+        source, batching = self.source, self.source.batching
+        if source.reader.settings.samples_batches:
+            count = batching.count_micro_batches(membership.workers)
+            batches = list(islice(source.sampled_batches(untrained.spans), count))
+            return batching.plan_batches(0, membership, batches), Coverage.of(batches)
+        plan = batching.plan(0, membership, untrained.size)
+        if plan.stop and self._needs_even_split(plan):
+            plan = batching.split_evenly(plan, 0)
+        spans = tuple(
+            span for piece in plan.micro_batches for span in untrained.slice(*piece).spans
+        )
+        plan = replace(plan, micro_batches=spans, shares=(len(spans),))
+        return plan, untrained.slice(0, plan.stop)
+
+    def upcoming(self, plan: StepPlan, index: int) -> Iterator[Span]:
+        yield from plan.micro_batches[index + 1 :]
+        untrained = self._untrained - self._step_positions
+        for _ in range(self.source.steps_left - 1):
+            plan, positions = self._cut(untrained, plan.membership)
+            if not positions:
+                return
+            untrained -= positions
+            yield from plan.micro_batches
+
+    def _skip_empty_step(self) -> None:
+        is_at_limit = not self.source.steps_left
+        self.samples.status = EpochStatus.AT_LIMIT if is_at_limit else EpochStatus.EXHAUSTED
+        self._waits = not is_at_limit and self.progress.epoch + 1 == self.session.max_epochs
+
+    def _record_step(self, step: CommittedStep) -> None:
+        self.samples.record_step(self._step_positions, cursor=step.plan.start)
+        self.session.record_step(step, samples=self.progress.cursor)
 
     def commit_step(self) -> bool:
         session, rounds = self.session, self.rounds
@@ -172,13 +269,33 @@ class HierarchicalStrategy(AllReduceStrategy):
         samples = step.plan.stop - step.plan.start if step.weight else 0
         rounds.observe(lr=step.lr, loss=step.loss, samples=samples)
         self._ended = False
-        if rounds.is_due:
-            # A worker that joins during the round misses the rest of the loop body.
+        self._is_round_signaled = bool(session.executor.summed_signals[ROUND_SIGNAL])
+        if not self._is_round_due:
+            rounds.rest()
+        with self._reading():
+            if not self._list_untrained():
+                self._skip_empty_step()
+        if self._due_operation() is not None:
+            # A worker that joins during the operation misses the rest of the loop body.
             self.progress.catch_up_due = True
             self._run_operations("open")
-        else:
-            rounds.rest()
         return True
+
+    @property
+    def _is_round_due(self) -> bool:
+        return self._is_round_signaled or (self._counter is None and self.rounds.is_due)
+
+    def _should_signal_round(self) -> bool:
+        """On rank 0, return whether a round must follow the step that begins now."""
+        if (counter := self._counter) is None:
+            return self._representative.has_download
+        if self._counted_period != self._history:
+            self._counted_period = self._history
+            counter.begin_round(
+                self._history, (self.rounds.rule.period or 1) * self._training_groups
+            )
+        counter.count(self.rounds.since + 1)
+        return counter.is_due
 
     # Ending
 
@@ -203,7 +320,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         deadline = time.monotonic() + FINAL_EXCHANGE_TIMEOUT_SECONDS
         while not self._ended and time.monotonic() < deadline:
             attempt = representative.present or representative.start(
-                "end", self.progress.lineage, self._group_progress()
+                self._report("end"), self.progress.lineage
             )
             if attempt.wait(POLL_SECONDS):
                 assert attempt.blob is not None
@@ -222,8 +339,10 @@ class HierarchicalStrategy(AllReduceStrategy):
     def _due_operation(self) -> InterGroupOp | None:
         if not self._entered:
             return "entry"
-        if self.rounds.is_due:
+        if self._is_round_due:
             return "round"
+        if self.samples.status != EpochStatus.TRAINING and not self.progress.stopped:
+            return "epoch"
         is_ending = self.session.lifecycle is Lifecycle.FINISHED
         return "end" if is_ending and not self._ended else None
 
@@ -244,7 +363,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             operation != "round" and lineage == self._no_representative_at
         )
         if membership.ranks[0] == 0 and attempt is None and may_start:
-            attempt = self._representative.start(operation, lineage, self._group_progress())
+            attempt = self._representative.start(self._report(operation), lineage)
         if attempt is None:
             self._running_at = lineage
             self._representative.close()
@@ -266,7 +385,8 @@ class HierarchicalStrategy(AllReduceStrategy):
             session.report("compute")
 
     def _handle_status(self, status: OperationStatus, operation: InterGroupOp) -> None:
-        lineage, self._no_representative_at = self.progress.lineage, ""
+        lineage = self.progress.lineage
+        self._no_representative_at = ""
         if status.blob is not None:
             self._representative.done()
             self._apply(deserialize_result(status.blob))
@@ -274,6 +394,8 @@ class HierarchicalStrategy(AllReduceStrategy):
             return
         elif operation == "round":  # the representative failed, and the result with it
             self.rounds.skip_round()
+            self._is_round_signaled = False
+            self.samples.drop_claims()
             if self.is_writer:
                 self.session.recorder.event({"kind": "lost_round", "step": self.progress.step})
         else:
@@ -282,54 +404,91 @@ class HierarchicalStrategy(AllReduceStrategy):
         self.progress.commit(token=self.membership.token)
         self.replica.keep_expected(lineage)
 
-    def _group_progress(self) -> GroupProgress:
-        return GroupProgress(
+    def _report(self, operation: InterGroupOp) -> GroupReport:
+        ended = self.session.lifecycle in (Lifecycle.FINISHED, Lifecycle.LEFT)
+        return GroupReport(
+            group=self._link.group,
+            operation=operation,
             entered=self._entered,
-            ended=self.session.lifecycle in (Lifecycle.FINISHED, Lifecycle.LEFT),
+            ended=ended,
+            waits=self._waits and operation == "epoch",
+            takes_over=self.samples.takes_over and not ended,
             stopped=bool(self.progress.stopped),
             step=self.progress.step,
-            cursor=self.progress.cursor,
-            held=self._commits,
-            history=self._lineage,
+            epoch=self.progress.epoch,
+            syncs=self._syncs,
+            history=self._history,
         )
 
-    def _apply(self, result: dict[str, Any]) -> None:
+    def _apply(self, result: OperationResult) -> None:
         """Apply an operation's result. Every member gets the same bits."""
-        if "error" in result:
-            raise _ERRORS[str(result["kind"])](str(result["error"]))
-        if "tree" in result:
-            self._load_other_group(result["tree"], is_new=bool(result["is_blank"]))
+        if result.error:
+            kind, text = result.error
+            raise _ERRORS[kind](text)
+        operation = self._due_operation()
+        is_new = not self._entered and not self.progress.step
+        if result.tree is not None:
+            self._load_other_group(result.tree, is_new=is_new)
         else:
             self._load_round(result)
-        recorder, step = self.session.recorder, self.progress.step
-        self._entered = True
-        if result["stopped"] and not self.progress.stopped:
-            self.progress.stopped = StopPoint.IN_EPOCH
-        before, self._groups = self._groups, [int(group) for group in result["groups"]]
-        if len(before) != len(self._groups) and self.is_primary:
-            log_degenerate(recorder, self.rounds, len(self._groups), step, unit="group")
-        for group, at in result["cursors"].items():
-            # A group that restarted reports less than the weights already contain.
-            self._cursors[int(group)] = max(int(at), self._cursors.get(int(group), 0))
-        self._commits, self._lineage = int(result["held"]), str(result["history"])
-        for row in result["events"]:
-            self._record(row, result["payload_by_link"])
+        # A sync at which another group ended its epoch has no round, which then remains due.
+        self._is_round_signaled &= self._counter is not None and self.rounds.since > 0
+        if reports := [GroupReport.decode(values) for values in result.reports]:
+            self._apply_sync(result, reports, ends_epoch=operation == "epoch")
+        if result.tree is not None and self.is_writer and (self.progress.cursor or not is_new):
+            self._log_replacement(is_new=is_new)
+        for row in result.events:
+            self._record(row, dict(result.payload_by_link))
         self._meter.look()
-        if result["is_last"]:
-            self._ended = True
-            for which, state in result["served"].items():
-                self.served[which] = load_output_model(
-                    which, step, state, self.session.executor.model
-                )
-            log_totals(recorder, self.rounds, self._meter, step=step, trigger="fixed")
+        if result.is_last:
+            self._apply_end(result)
+
+    def _apply_sync(
+        self, result: OperationResult, reports: Sequence[GroupReport], *, ends_epoch: bool
+    ) -> None:
+        recorder, progress, samples = self.session.recorder, self.progress, self.samples
+        self._entered = True
+        self._syncs = result.syncs
+        self._history = result.history
+        if any(one.stopped for one in reports) and not progress.stopped:
+            progress.stopped = StopPoint.IN_EPOCH
+        groups_before = len(self._groups)
+        self._groups = [one.group for one in reports]
+        if groups_before != len(reports) and self.is_primary:
+            log_degenerate(recorder, self.rounds, len(reports), progress.step, unit="group")
+        training = [one for one in reports if not (one.ended or one.waits)]
+        self._training_groups = max(1, len(training))
+        has_samples = samples.reconcile(reports, Coverage.decode(result.surviving))
+        # A group that has workers and is still missing may be training the same samples.
+        is_missing = not set(self._groups).issuperset(g for one in reports for g in one.alive)
+        is_unsure = has_samples and ends_epoch and is_missing and not self.rounds.averages
+        if (result.is_split or is_unsure) and self.is_writer:
+            recorder.event({"kind": "partition", "group": self._link.group, "step": progress.step})
+        if has_samples:
+            samples.status = EpochStatus.TRAINING
+        elif ends_epoch and not (self._waits and training and not progress.stopped):
+            samples.end_epoch()
+            self.session.end_epoch()
+
+    def _apply_end(self, result: OperationResult) -> None:
+        recorder, step = self.session.recorder, self.progress.step
+        self._ended = True
+        for which, state in result.served.items():
+            model = self.session.executor.model
+            self.served[which] = load_output_model(cast(Which, which), step, state, model)
+        log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger_name)
+        if self.is_writer and self._is_first_group:
+            used, planned = Coverage.decode(result.surviving).size, self.samples.planned.size
+            lost = planned - used
+            recorder.account(step=step, used=used, discarded=lost, lost=lost, is_due=True)
 
     @torch.no_grad()
-    def _load_round(self, result: dict[str, Any]) -> None:
-        rounds, weights, auxiliary = self.rounds, result["x"], result["beside"]
+    def _load_round(self, result: OperationResult) -> None:
+        rounds, auxiliary = self.rounds, result.auxiliary
         device = rounds.flat.flat.device
-        rounds.load_state_dict(result["rounds"])
-        if weights is not None:
-            rounds.flat.write(weights.to(device).unsqueeze(0))
+        rounds.load_state_dict(result.rounds)
+        if result.weights is not None:
+            rounds.flat.write(result.weights.to(device).unsqueeze(0))
         if auxiliary is not None:
             slow = {
                 name: value if name.endswith("step") else value.to(device)
@@ -339,21 +498,36 @@ class HierarchicalStrategy(AllReduceStrategy):
         self.session.executor.norm.save_baseline()
 
     def _load_other_group(self, tree: dict[str, Any], *, is_new: bool) -> None:
-        group = self._link.group
-        trained = int(tree["extra"][GROUP_STATE]["cursors"].get(group, 0))
-        cursor = self.replica.adopt(tree, group=group, is_new=is_new)
-        self._cursors[int(tree["extra"][GROUP_STATE]["group"])] = int(tree["progress"]["cursor"])
+        """Take another group's weights and coverage, but not its place in the data."""
+        own, waits = self.samples.state_dict(), self._waits
+        self.replica.adopt(tree, group=self._link.group, is_new=is_new)
+        planned = self.samples.planned
+        if is_new:
+            self.samples.enter_epoch()
+        else:
+            self.samples.load_state_dict(own)
+            self.samples.planned |= planned
+        self._waits = waits
         self.session.notify_state_loaded()
-        if not self.is_writer or (is_new and not cursor):
-            return
-        kind = "group_entered" if is_new else "group_replaced"
-        row = {"kind": kind, "group": group, "step": self.progress.step, "samples": cursor}
-        # These weights lack the group's segment since its last sync with their group.
-        row |= {"epoch": self.progress.epoch, "untrained_samples": max(0, cursor - trained)}
-        self.session.recorder.event(row)
+
+    def _log_replacement(self, *, is_new: bool) -> None:
+        progress, size = self.progress, self._epoch_size or 0
+        # Earlier epochs' samples that no weights have. A slower group may still train them.
+        missing = (self.samples.planned - self.samples.surviving).within((0, progress.epoch * size))
+        self.session.recorder.event(
+            {
+                "kind": "group_entered" if is_new else "group_replaced",
+                "group": self._link.group,
+                "step": progress.step,
+                "samples": progress.cursor,
+                "epoch": progress.epoch,
+                "untrained_samples": missing.size,
+            }
+        )
 
     def _record(self, row: dict[str, Any], payload: dict[str, int]) -> None:
-        if not self.is_writer or (row["kind"] in _FLEET_WIDE_EVENTS and not self._is_first_group):
+        is_shared = row["kind"] in _FLEET_WIDE_EVENTS and not row.get("own")
+        if not self.is_writer or (is_shared and not self._is_first_group):
             return
         if row["kind"] == "round":
             sent = {"payload_bytes": sum(payload.values()), "payload_by_link": payload}
@@ -366,9 +540,8 @@ class HierarchicalStrategy(AllReduceStrategy):
         if which in (None, "own"):
             return self.session.executor.model
         if which not in self.served:
-            raise UsageError(
-                f"which={which!r} is not available before the end of fleet.epochs(), because groups "
-                "exchange output models only then. Omit `which` to evaluate this group's model."
+            check_features(
+                {Feature.EARLY_OUTPUT, Feature.GROUPS}, f"which={which!r} is not available. "
             )
         return self.served[which].model
 

@@ -1,38 +1,60 @@
 """What the periodic and asynchronous strategies share: local steps between sync points.
 
-A sync point is a quorum that all-gathers metadata. Workers join, leave and stop there, account for
-their samples and exchange output models. Between two sync points a worker trains its leased samples
-without waiting for any peer.
+A sync point is a quorum that all-gathers each worker's reports (:mod:`shoal.fleet.rounds.messages`).
+Workers join, leave and stop there, account for their samples and exchange output models. Between two sync
+points a worker trains its leased samples without waiting for any peer.
+
+A sync point has three phases. If a peer dies:
+
+1. *Before the quorum*, it is not a member. The ledger frees the samples that only its weights had.
+2. *During the exchange*, the others get ``ExchangeFailed`` and start again with new reports. A round that
+   had completed stays in their weights and in their coverage.
+3. *During the commit*, nothing fails, because the commit does not communicate. A worker that alone saw
+   the exchange fail has not committed, so its lineage differs and the next quorum heals it.
+
+Invariant: workers with the same lineage have the same progress and the same ledger.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable
-from typing import Any, cast
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+from math import isfinite
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import nn
 
 from shoal.control.failover import check_supervisor
 from shoal.data.allocator import LostPolicy
+from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.base import Membership, SyncPointWorld
-from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
+from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError
 from shoal.fleet import consistency
 from shoal.fleet.progress import GatherMessage, MessageKind, StopPoint
+from shoal.fleet.rounds.accounts import SampleAccounts
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.events import log_pull, log_totals
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.leases import PeriodicLeaseClient, WorkerLease, plan_local_step
-from shoal.fleet.rounds.output_model import WHICH, LocalModelSelector, OutputModelCache, Which
-from shoal.fleet.rounds.sync_point import SyncPointRunner, read_int
-from shoal.fleet.rounds.trigger import RoundRunner, RoundTrigger
+from shoal.fleet.rounds.leases import WorkerLease, plan_local_step
+from shoal.fleet.rounds.messages import WorkerReport
+from shoal.fleet.rounds.output_model import (
+    WHICH,
+    LocalModelSelector,
+    OutputModelCache,
+    Which,
+    list_outputs,
+)
+from shoal.fleet.rounds.sync_point import Quorum
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
-from shoal.fleet.source import BatchSource
-from shoal.fleet.step.checksum import DATA_MISMATCH
+from shoal.fleet.socket_meter import SocketMeter
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import SyncStrategy
+
+T = TypeVar("T")
 
 STATE_KEY = "shoal.sync"
 DEFAULT_PERIOD_STEPS = 64
@@ -44,71 +66,59 @@ class LocalStepStrategy(SyncStrategy):
 
     Args:
         lost: what happens to the samples that a failed worker drew since its last sync point.
+
+    Attributes:
+        lease: this worker's samples, or None if it needs a sync point to get some.
+        quorum, exchange: those of the latest sync point.
     """
 
+    quorum: Quorum
+    exchange: FleetExchange
+
     def __init__(
-        self, session: WorkerSession, *, rounds: SyncDriver, trigger: RoundTrigger, lost: LostPolicy
+        self, session: WorkerSession, *, rounds: SyncDriver, trigger_name: str, lost: LostPolicy
     ) -> None:
         super().__init__(session)
         assert isinstance(session.executor, LocalStepExecutor)
-        self.executor, self.rounds = session.executor, rounds
+        self.executor = session.executor
+        self.rounds = rounds
         self.world = cast(SyncPointWorld, session.world)
-        self.sync_points = SyncPointRunner(
-            rounds,
-            self.world,
-            self.progress,
-            begin=self.begin,
-            expected=lambda: session.replica.expected_kind,
-            exchanging=session.enter_collective,
-            gathered=self._on_quorum,
-            interrupted=lambda: self.accounts.record_leader(committed=False),
-        )
-        self.outputs = OutputModelCache(rounds, self.sync_points, self.executor, self.progress)
+        self.outputs = OutputModelCache(rounds, self.executor, self.progress)
+        self.accounts = SampleAccounts(rounds, self.progress, session.recorder)
+        self.lease: WorkerLease | None = None
         self._selector = LocalModelSelector(self.outputs.served, rounds, self.executor.model)
         self._overlay = session.replica.overlay
-        self.accounts = PeriodicLeaseClient(
-            rounds, self.sync_points, self.progress, session.recorder, lost
-        )
-        self._runner = RoundRunner(rounds, self.sync_points, trigger, session.recorder)
-        self._trigger, self._trigger_name = trigger, trigger.name
+        self._meter = SocketMeter(self.world, rounds)
+        self._trigger_name = trigger_name
+        self._discards = lost == "discard"
+        self._global_batch = 1
+        # The epoch of the user's loop, and the fleet's when the latest sync point began.
         self._epoch = 0
-        # What this worker asks of the next sync point, beyond its usual metadata.
-        self._request: dict[str, object] = {}
-        self._is_stale = self._catch_up_due = self._checkpoint_due = False
+        self._quorum_epoch = 0
+        self._request = WorkerReport()  # what this worker asks of the next sync point
+        self._finite_losses: set[bool] = set()  # of the steps since the last sync point
+        self._is_stale = False
+        self._catch_up_due = False
+        self._checkpoint_due = False
         session.settings["sync"] = repr(rounds.rule)
 
     @property
     def rule_driver(self) -> SyncDriver:
         return self.rounds
 
-    def set_source(self, source: BatchSource) -> None:
-        if self.rounds.shards == "fixed":
-            source.check_fixed_shards()
-        if self._trigger_name == "background":
-            source.fix_length('trigger="background"')
-        super().set_source(source)
-
     def state_dict(self) -> dict[str, Any]:
         # A worker that missed the exchange of an output model still takes part in evaluating it.
         evaluating = self.session.replica.announced_kind == "evaluate"
         return {
             "rounds": self.rounds.state_dict(),
-            "round_workers": self._runner.workers,
-            **self.accounts.state_dict(self.session.membership),
+            **self.accounts.state_dict(),
             "served": self.outputs.state_dict() if evaluating else None,
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        was_background = "mark" in state_dict
-        if was_background != (self._trigger_name == "background"):
-            raise UsageError(
-                f"Cannot continue with trigger={self._trigger_name!r}: the state comes from "
-                f"{'background' if was_background else 'synchronous'} rounds, which account for samples "
-                "differently. Use the trigger and the command that started the run."
-            )
         self.rounds.load_state_dict(state_dict["rounds"])
         self.accounts.load_state_dict(state_dict)
-        self._runner.workers = int(state_dict["round_workers"])
+        self.lease = None
         if state_dict["served"] is not None:
             self.outputs.load_state_dict(state_dict["served"])
 
@@ -126,62 +136,98 @@ class LocalStepStrategy(SyncStrategy):
             self.session.replica.forget_expected()
 
     def _rendezvous(self, kind: Collective) -> Membership:
-        # A leaving worker joins whichever kind of sync point comes next.
-        is_leaving = self.session.lifecycle is Lifecycle.LEAVING
-        metadata = self._metadata() | {
-            "kind": "open" if is_leaving else kind,
-            "leaving": is_leaving,
-        }
-        # Every member receives every request, so flags are sent only when set.
-        metadata = {key: value for key, value in metadata.items() if value is not False}
-        return self.sync_points.meet(metadata, shrink_only=kind == "output")
+        sync_point = self.world.meet(self._encode_reports(kind), shrink_only=kind == "output")
+        self.quorum = Quorum(sync_point, self.progress.lineage)
+        return sync_point.membership
 
-    def _metadata(self) -> dict[str, object]:
-        label, checksum = self.source.reader.checksum if self.session.source else ("", 0)
-        return {
-            **self.rounds.metadata(),
-            **self.accounts.metadata(),
-            **self._request,
-            "lineage": self.progress.lineage,
-            "step": self.progress.step,
-            "diverged": self._runner.has_diverged,
-            "checkpoint_due": self.session.is_checkpoint_due,
-            "in_step": self.session.in_step,
-            "stale": self._is_stale,
-            **({"read": label, "crc": checksum} if checksum else {}),
-            "has_loop_state": self.session.replica.has_loop_state or self.rounds.reduces,
-        }
+    def _encode_reports(self, kind: Collective) -> dict[str, object]:
+        session = self.session
+        label, checksum = self.source.reader.checksum if session.source else ("", 0)
+        is_leaving = session.lifecycle is Lifecycle.LEAVING
+        # The leases that are open at the end of a run belong to an epoch that never starts.
+        drawn, returned = (
+            self._list_drawn() if self._discards and kind == "train" else (EMPTY, EMPTY)
+        )
+        report = replace(
+            self._request,
+            kind="open" if is_leaving else kind,  # a leaving worker joins any kind of sync point
+            lineage=self.progress.lineage,
+            step=self.progress.step,
+            in_step=session.in_step,
+            is_leaving=is_leaving,
+            checkpoint_due=session.is_checkpoint_due,
+            diverged=self._finite_losses == {False},
+            is_stale=self._is_stale,
+            has_loop_state=session.replica.has_loop_state or self.rounds.reduces,
+            data_label=label if checksum else "",
+            data_checksum=checksum,
+            data_fingerprint=self.source.check.own
+            if session.source and not self.progress.step
+            else "",
+            drawn=drawn,
+            returned=returned,
+        )
+        return self.rounds.report().encode() | report.encode()
 
-    def _gathered(self, key: str) -> list[object]:
-        """One metadata field of every member that arrived with its own state."""
-        notes = self.sync_points.present.notes
-        return [notes[name].get(key) for name in self.sync_points.known]
+    @abstractmethod
+    def _list_drawn(self) -> tuple[Coverage, Coverage]:
+        """Return :attr:`WorkerReport.drawn` and :attr:`WorkerReport.returned`."""
+
+    def _run_sync_point(
+        self, kind: Collective, act: Callable[[FleetExchange], T], *, binds: bool = False
+    ) -> T | None:
+        """Open a sync point and return ``act(exchange)``, starting again whenever a peer fails.
+
+        The result is None if the peers have moved on and healed this worker into their collective,
+        which stays open. ``binds`` checks the data against the state that healing may have loaded.
+        """
+        session, rounds = self.session, self.rounds
+        while True:
+            try:
+                membership = self.begin(kind)
+                self._quorum_epoch = self.progress.epoch
+                if session.replica.expected_kind not in ("", "open", kind):
+                    return None
+                if binds:
+                    session.bind_source()
+                session.enter_collective()
+                quorum, key = self.quorum, f"{membership.token}.{self.progress.commits}"
+                quorum.check(step=self.progress.step)
+                self.exchange = rounds.exchange(quorum.sync_point, quorum.joiners, key)
+                rounds.admit(self.exchange, quorum.joiners, is_new=quorum.me in quorum.joiners)
+                self._on_quorum(self.exchange)
+                return act(self.exchange)
+            except ExchangeFailed:
+                self.world.settle(None)
+
+    @property
+    def _reports(self) -> Iterable[WorkerReport]:
+        """The reports of the members that came to the latest sync point with the fleet's state."""
+        return self.quorum.known.values()
 
     def _on_quorum(self, exchange: FleetExchange) -> None:
         """Called in every sync point, once all members have arrived."""
-        labels = self._gathered("read")
-        if len(set(zip(labels, self._gathered("crc"), strict=True))) > len(set(labels)):
-            raise UsageError(DATA_MISMATCH.format(step=self.progress.step))
-        if self.session.lifecycle is Lifecycle.LEAVING and "output" in self._gathered("kind"):
+        is_leaving = self.session.lifecycle is Lifecycle.LEAVING
+        if is_leaving and any(report.kind == "output" for report in self._reports):
             raise ShoalError("This worker left the loop while the others evaluate. Disconnecting.")
 
-    def _synchronize(self, **request: object) -> bool | None:
-        """Run one sync point. Return what :meth:`_exchange` did, or None if the peers are elsewhere."""
-        self._request = request
+    def _synchronize(self, request: WorkerReport | None = None) -> bool | None:
+        """Run one sync point. Return what :meth:`_exchange` did, or None if the peers have moved on."""
+        self._request = request or WorkerReport()
         try:
-            done = self.sync_points.run("train", self._exchange, self.session.bind_source)
+            done = self._run_sync_point("train", self._exchange, binds=True)
         except DivergedError:
             self._checkpoint_after_divergence()
             raise
         finally:
-            self._request = {}
-        if self.sync_points.healed_for in ("train", "output", "evaluate"):
+            self._request = WorkerReport()
+        if self.session.replica.expected_kind in ("train", "output", "evaluate"):
             self.session.epochs.follow_peers()
-            self._epoch = self.sync_points.epoch
+            self._epoch = self._quorum_epoch
         if done:
-            step = self.progress.step
+            step, reports = self.progress.step, self._reports
             self._commit_sync_point()
-            if any(self._gathered("evaluates")) or all(self._gathered("leaving")):
+            if any(one.evaluates for one in reports) or all(one.is_leaving for one in reports):
                 self.outputs.advance(step)
         return done
 
@@ -190,35 +236,86 @@ class LocalStepStrategy(SyncStrategy):
         """Communicate in a sync point. Return False if the peers are in the middle of a step."""
 
     def _exchange_outputs(self, exchange: FleetExchange) -> None:
-        self.outputs.share_leader(exchange)
-        wanted: list[Which] = [which for which in WHICH if which in self._gathered("evaluates")]
+        self.outputs.share_leader(self.quorum, exchange)
+        asked = {report.evaluates for report in self._reports}
+        wanted: list[Which] = [which for which in WHICH if which in asked]
         if wanted:
             self.outputs.exchange_models(wanted, exchange)
 
-    @abstractmethod
     def _commit_sync_point(self) -> None:
-        """Account for the samples, end the sync point and take the next lease."""
+        """Account for the samples, take the next lease and end the sync point."""
+        progress, batching, quorum = self.progress, self.source.batching, self.quorum
+        self._commit_samples()
+        progress.step = max([progress.step, *(report.step for report in self._reports)])
+        progress.commit(token=quorum.membership.token)
+        self._apply_requests()
+        self._finite_losses = set()
+        workers = max(1, len(quorum.staying))
+        self._global_batch = batching.policy.global_batch(batching.local_batch, workers)
+        with self._reading():
+            self._begin_period(workers, has_steps=self._advance_epoch(workers))
+        self._end_sync_point()
+
+    @abstractmethod
+    def _commit_samples(self) -> None:
+        """Reconcile the ledger with the sync point's reports, and publish it."""
+
+    def _publish_accounts(self) -> None:
+        is_ending = self.session.lifecycle in (Lifecycle.FINISHED, Lifecycle.LEAVING)
+        self.accounts.publish(is_writer=self.is_writer, is_due=is_ending)
+
+    def _advance_epoch(self, workers: int) -> bool:
+        """End the epoch if its data is used up. Return whether samples may be leased now."""
+        source, progress, ledger = self.source, self.progress, self.accounts.ledger
+        assert ledger is not None
+        if source.ends_early and self.session.lifecycle is Lifecycle.LEAVING:
+            return False  # the data may be why this worker leaves
+        if source.ends_early and progress.offset:
+            is_done = not self._count_steps_left(workers) or source.is_exhausted(workers)
+            source.reader.release(ledger.accounted.prefix % ledger.samples)
+            if source.reader.settings.is_stream:
+                ledger.closed = ledger.accounted.prefix
+            if is_done:
+                ledger.skip_rest()
+                self._publish_accounts()
+        is_over = progress.epoch != self._quorum_epoch
+        if is_over:
+            self.session.end_epoch()
+        if not source.ends_early:
+            return True
+        if is_over or progress.stopped:
+            return False  # the next epoch's data is not read before the script asks for it
+        if source.is_exhausted(1):
+            raise source.empty_error()
+        self.session.update_total(workers)
+        return True
+
+    def _count_steps_left(self, workers: int) -> int:
+        """Count the steps per worker that ``limit_steps`` still allows in this epoch."""
+        return self.source.steps_left
+
+    @abstractmethod
+    def _begin_period(self, workers: int, *, has_steps: bool) -> None:
+        """Set ``lease`` for the time until the next sync point. It is empty unless ``has_steps``."""
 
     def _apply_requests(self) -> None:
         """Act on the stop requests and stale workers that the sync point has reported."""
-        sync_point, joiners = self.sync_points.present, self.sync_points.joiners
-        membership = sync_point.membership
-        points = [read_int(note, "stop") for note in sync_point.notes.values()]
+        quorum, known = self.quorum, self.quorum.known
+        points = [report.stop for report in quorum.reports.values()]
         self.progress.stopped = StopPoint(max(self.progress.stopped, *points))
-        if not any(self._gathered("has_loop_state")):
+        if not any(report.has_loop_state for report in self._reports):
             return
-        stale = {name for name in self.sync_points.known if sync_point.notes[name].get("stale")}
+        stale = {name for name, report in known.items() if report.is_stale}
         behind: set[str] = set()
         if self._trigger_name == "fixed":  # a worker that came early skips to its peers' step
-            steps = {n: read_int(sync_point.notes[n], "step") for n in self.sync_points.known}
-            behind = {name for name, step in steps.items() if step < max(steps.values())}
-        if any(self._gathered("in_step")):
-            behind |= joiners  # their state was taken before the rest of the loop body ran
-        staying = set(membership.names) - sync_point.leaving
+            behind = {name for name, report in known.items() if report.step < self.progress.step}
+        if any(report.in_step for report in self._reports):
+            behind |= quorum.joiners  # their state was taken before the rest of the loop body ran
+        staying = set(quorum.staying)
         # If every worker has missed something, those with the most steps are the best source.
         stale = stale | behind if staying - stale - behind else behind
         self._catch_up_due = bool(staying & stale and staying - stale)
-        self._is_stale = self._catch_up_due and membership.names[membership.ranks[0]] in stale
+        self._is_stale = self._catch_up_due and quorum.me in stale
 
     def _end_sync_point(self) -> None:
         self.world.adjourn()
@@ -251,10 +348,6 @@ class LocalStepStrategy(SyncStrategy):
             self.world.settle(torch.zeros_like(flags))  # membership changes only at sync points
         session.exit_collective()
 
-    def _commit_samples(self, *, together: bool = False) -> None:
-        is_ending = self.session.lifecycle in (Lifecycle.FINISHED, Lifecycle.LEAVING)
-        self.accounts.commit(together=together, is_primary=self.is_writer, is_ending=is_ending)
-
     def _checkpoint_after_divergence(self) -> None:
         """Keep the last leader's model, or this worker's own if it is finite."""
         if self.is_writer and self.progress.step:
@@ -265,10 +358,10 @@ class LocalStepStrategy(SyncStrategy):
 
     def start_epoch(self) -> None:
         self._epoch = self.progress.epoch
-        if self.accounts.lease is None or self.accounts.lease.is_over or self.source.ends_early:
+        if self.lease is None or self.lease.is_over or self.source.ends_early:
             self._synchronize()
             # A worker that joins at an epoch's last sync point has nothing to train in that epoch.
-            self._epoch = self.sync_points.epoch
+            self._epoch = self._quorum_epoch
             self.end_step(checkpoint=True)
         else:
             self.session.bind_source()
@@ -282,7 +375,7 @@ class LocalStepStrategy(SyncStrategy):
         while True:
             if self.world.left:
                 session.exit()
-            lease = self.accounts.lease
+            lease = self.lease
             if lease is None or self.is_epoch_over or self.progress.stopped:
                 return None
             if session.wants_stop:
@@ -290,29 +383,30 @@ class LocalStepStrategy(SyncStrategy):
             elif lease.is_over:
                 self._synchronize()
                 self.end_step(checkpoint=True)
-            else:
+            elif not self._end_period_early(lease):
                 break
         try:
             check_supervisor()  # the next sync point may be minutes away
         except ResumableStop:
             session.checkpoint_before_stop()
             raise
-        self.source.use_fixed_shards(self.accounts.shard_count)
         self.rounds.before_step()
         session.recorder.check_range(self.executor.rule, self.executor.effective_batch)
         return self._open_step(lease)
 
+    def _end_period_early(self, lease: WorkerLease) -> bool:
+        """Go to a sync point if a stop or a leave must not wait for the lease's end. Return whether."""
+        return False
+
     def _open_step(self, lease: WorkerLease) -> StepPlan:
         start = self.executor.clock.cursor
-        plan = plan_local_step(
-            lease, self.membership, start=start, global_batch=self.accounts.global_batch
-        )
+        plan = plan_local_step(lease, self.membership, start=start, global_batch=self._global_batch)
         self.session.open_step(plan)
         return plan
 
     def upcoming(self, plan: StepPlan, index: int) -> Iterable[tuple[int, int]]:
-        assert self.accounts.lease is not None
-        return self.accounts.lease.after(index)
+        assert self.lease is not None
+        return self.lease.after(index)
 
     def commit_step(self) -> bool:
         session = self.session
@@ -323,10 +417,8 @@ class LocalStepStrategy(SyncStrategy):
         session.record_step(step, samples=self.executor.clock.cursor)
         if is_first and self.is_writer:
             log_pull(session.recorder, self.rounds, lr=step.lr, step=self.progress.step)
-        drawn = step.plan.stop - step.plan.start
-        self._count_step(
-            lr=step.lr, loss=step.loss, samples=drawn if step.weight else 0, drawn=drawn
-        )
+        drawn = Coverage.of(step.plan.micro_batches)
+        self._count_step(lr=step.lr, loss=step.loss, drawn=drawn, has_loss=bool(step.weight))
         return True
 
     def run_idle_step(self) -> None:
@@ -339,20 +431,24 @@ class LocalStepStrategy(SyncStrategy):
             return
         executor.abort_locally()
         executor.clock.commit(token="")
-        self._count_step(lr=last.lr if last else executor.base_lrs[0], loss=0.0, samples=0)
+        self._count_step(lr=last.lr if last else executor.base_lrs[0], loss=0.0)
 
-    def _count_step(self, *, lr: float, loss: float, samples: int, drawn: int = 0) -> None:
-        """``samples`` counts those of the ``drawn`` samples that contributed to the loss."""
-        lease = self.accounts.lease
+    def _count_step(
+        self, *, lr: float, loss: float, drawn: Coverage = EMPTY, has_loss: bool = False
+    ) -> None:
+        lease = self.lease
         assert lease is not None
         lease.done += 1
-        self._runner.stepped(loss=loss, samples=samples)
+        samples = drawn.size if has_loss else 0
+        if samples:
+            self._finite_losses.add(isfinite(loss))
+        self.rounds.coverage |= drawn
         self.rounds.observe(lr=lr, loss=loss, samples=samples)
         self._after_update(lease, drawn)
         self.session.report("compute")
 
     @abstractmethod
-    def _after_update(self, lease: WorkerLease, samples: int) -> None:
+    def _after_update(self, lease: WorkerLease, drawn: Coverage) -> None:
         """Run the round or sync point that the step has made due."""
 
     @property
@@ -406,8 +502,7 @@ class LocalStepStrategy(SyncStrategy):
             self._overlay.apply(output)
 
     def _exchange_output(self, which: Which) -> None:
-        if self.outputs.sync_model(which):
-            self.accounts.record_leader(committed=False)
+        if self._run_sync_point("output", partial(self.outputs.exchange_models, (which,))):
             self.progress.commit(token=self.membership.token)
             self._end_sync_point()
 
@@ -417,7 +512,7 @@ class LocalStepStrategy(SyncStrategy):
             return self.executor.model  # replicas are equal
         self._catch_up()
         if not (self.is_epoch_over or self.progress.stopped or self.world.left):
-            if self._synchronize(evaluates=which):
+            if self._synchronize(WorkerReport(evaluates=which)):
                 self._catch_up()
                 return self.outputs.served[which].model
         elif self._is_in_lockstep:
@@ -429,9 +524,9 @@ class LocalStepStrategy(SyncStrategy):
     @property
     def _is_in_lockstep(self) -> bool:
         """Whether every member came to the last sync point from inside the same step."""
-        changed = self.sync_points.joiners or self.sync_points.present.leaving
-        same_step = len(set(self._gathered("step"))) == 1
-        return not changed and same_step and all(self._gathered("in_step"))
+        changed = self.quorum.joiners or self.quorum.sync_point.leaving
+        same_step = len({report.step for report in self._reports}) == 1
+        return not changed and same_step and all(report.in_step for report in self._reports)
 
     def model_for_save(self, which: Which | None) -> nn.Module:
         if which == "own":
@@ -444,7 +539,7 @@ class LocalStepStrategy(SyncStrategy):
     # Stopping and leaving
 
     def stop(self, point: StopPoint) -> None:
-        self._synchronize(stop=int(point))
+        self._synchronize(WorkerReport(stop=int(point)))
         self._catch_up()
 
     def _leave_at_sync_point(self) -> None:
@@ -454,15 +549,18 @@ class LocalStepStrategy(SyncStrategy):
         self.session.mark_left()
         self._show_output()
 
+    def _exchange_final_models(self, exchange: FleetExchange) -> bool:
+        return self.outputs.exchange_models(list_outputs(self.rounds.rule), exchange)
+
     def finalize(self) -> None:
-        if not self.outputs.sync_final_models():
+        if not self._run_sync_point("end", self._exchange_final_models):
             return
         self._commit_samples()
-        self.accounts.lease = None
+        self.lease = None
         self.progress.commit(token=self.membership.token)
         recorder, step = self.session.recorder, self.progress.step
         recorder.phase("user")
-        log_totals(recorder, self.rounds, self._runner.meter, step=step, trigger=self._trigger_name)
+        log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger_name)
         self._end_sync_point()
         self._show_output()
 

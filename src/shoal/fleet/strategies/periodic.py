@@ -3,6 +3,9 @@
 A worker goes to a sync point when a round is due or its lease is used up. There the workers run the
 rule's round if it is due, commit their samples and receive new leases. Under a rule that reduces
 gradients, every step has a sync point between backward and the update.
+
+A stop or a leave does not wait for a distant round. Its worker calls the peers through the supervisor,
+and all run the round early, so that the checkpoint or the survivors have every worker's updates.
 """
 
 from __future__ import annotations
@@ -11,18 +14,23 @@ import logging
 import math
 import threading
 import time
+from functools import partial
+from typing import Any
 
 import torch
 
 from shoal.data.allocator import LostPolicy
-from shoal.errors import DivergedError, ExchangeFailed, ShoalError
+from shoal.data.coverage import EMPTY, Coverage
+from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
+from shoal.fleet.progress import StopPoint
 from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.rounds.events import log_degenerate
+from shoal.fleet.rounds.events import log_degenerate, log_round
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.leases import WorkerLease
-from shoal.fleet.rounds.sync_point import read_int
-from shoal.fleet.rounds.trigger import RoundTrigger
+from shoal.fleet.rounds.leases import LeaseSplit, ShardAssignment, WorkerLease, split_free
+from shoal.fleet.rounds.messages import WorkerReport
+from shoal.fleet.rounds.trigger import DISTANT_SECONDS, RoundTrigger
 from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.source import BatchSource
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.local_steps import DEFAULT_PERIOD_STEPS, STATE_KEY, LocalStepStrategy
 
@@ -38,82 +46,41 @@ class PeriodicStrategy(LocalStepStrategy):
     def __init__(
         self, session: WorkerSession, *, rounds: SyncDriver, trigger: RoundTrigger, lost: LostPolicy
     ) -> None:
-        super().__init__(session, rounds=rounds, trigger=trigger, lost=lost)
-        rounds.can_add_parameters = True
+        super().__init__(session, rounds=rounds, trigger_name=trigger.name, lost=lost)
+        self._trigger = trigger
+        self._shards = ShardAssignment() if rounds.shards == "fixed" else None
+        self._leased = EMPTY  # to all workers, in this period
+        self._merged = EMPTY  # by a round or a step, in this attempt at a sync point
+        self._period_began_at = time.monotonic()
+        self._round_workers = 0  # in the last round
         self._reported_workers = 0
         self._leave_lock = threading.Lock()
         session.replica.register(STATE_KEY, self)
 
-    def _synchronize(self, **request: object) -> bool | None:
-        done = super()._synchronize(**request)
-        if done is False:  # the peers are reducing gradients: contribute none
-            empty = WorkerLease([], size=1, micro_batch=1, steps=1)
-            self.accounts.lease = self.accounts.lease or empty
-            self._open_step(empty)
-            self.run_idle_step()
-        return done
+    def set_source(self, source: BatchSource) -> None:
+        super().set_source(source)
+        if self._shards is not None:
+            source.check_fixed_shards()
 
-    def _exchange(self, exchange: FleetExchange) -> bool:
-        if any(self._gathered("reduces")):
-            return self._is_step_cancelled
-        if self._runner.run(exchange, step=self.progress.step):
-            self.accounts.record_round()
-        self._exchange_outputs(exchange)
-        return True
+    def state_dict(self) -> dict[str, Any]:
+        parts = self._shards and self._shards.state_dict()
+        return {**super().state_dict(), "round_workers": self._round_workers, "parts": parts}
 
-    def _commit_sync_point(self, *, together: bool = False) -> None:
-        """``together``: the sync point contained a step, which used every lease."""
-        sync_point, progress, accounts = self.sync_points.present, self.progress, self.accounts
-        membership = sync_point.membership
-        accounts.begin(self.source.batching.samples)
-        self._commit_samples(together=together)
-        steps = [read_int(sync_point.notes[name], "step") for name in self.sync_points.known]
-        progress.step = max([progress.step, *steps])
-        progress.commit(token=membership.token)
-        self._apply_requests()
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        parts = state_dict.get("parts")
+        if (parts is None) != (self._shards is None):
+            there = "shared" if parts is None else "fixed"
+            raise UsageError(
+                f"The run was started with shards={there!r}, not {self.rounds.shards!r}. Switching would "
+                f"repeat some samples and skip others. Pass shards={there!r}."
+            )
+        super().load_state_dict(state_dict)
+        self._shards = parts and ShardAssignment.from_state(parts)
+        self._round_workers = int(state_dict.get("round_workers", 0))
 
-        with self._reading():
-            local_batch = self._take_lease()
-        leased = accounts.leased_samples if self.source.ends_early else 0
-        self.executor.clock.restart(membership.token, accounts.global_batch, leased)
-        self.executor.effective_batch = (
-            accounts.global_batch if self.rounds.reduces else max(1, local_batch)
-        )
-        self._runner.begin_period()
-        self._trigger.begin(self.rounds, progress.lineage, sync_point)
+    # Rounds
 
-        if membership.workers != self._reported_workers and self.is_writer:
-            log_degenerate(self.session.recorder, self.rounds, membership.workers, progress.step)
-        self._reported_workers = membership.workers
-        self._end_sync_point()
-        is_due = bool(sync_point.notes[membership.names[0]].get("checkpoint_due"))
-        self._checkpoint_due = is_due and self.is_writer
-
-    def _take_lease(self) -> int:
-        """End the epoch if its data is used up, lease the next steps and return the local batch."""
-        source, progress, accounts = self.source, self.progress, self.accounts
-        workers = accounts.staying_workers
-        if source.ends_early and self.session.lifecycle is Lifecycle.LEAVING:
-            return accounts.assign(source, steps=0)  # the data may be why this worker leaves
-        if source.ends_early and progress.offset:
-            is_done = not source.steps_left or source.is_exhausted(workers)
-            source.reader.release(accounts.first_free_offset)
-            if is_done:
-                accounts.skip_rest(is_primary=self.is_writer)
-        is_over = progress.epoch != self.sync_points.epoch
-        if is_over:
-            self.session.end_epoch()
-        steps = self._trigger.lease_steps(self.rounds, DEFAULT_PERIOD_STEPS)
-        if source.ends_early and (is_over or progress.stopped):
-            steps = 0  # the next epoch's data is not read before the script asks for it
-        elif source.ends_early:
-            steps = min(steps, source.steps_left)
-            if source.is_exhausted(1):
-                raise source.empty_error()
-            self.session.update_total(workers)
-        return accounts.assign(source, steps=steps)
-
-    def _after_update(self, lease: WorkerLease, samples: int) -> None:
+    def _after_update(self, lease: WorkerLease, drawn: Coverage) -> None:
         self._trigger.stepped(self.rounds, is_over=lease.is_over)
         is_due = self._trigger.is_reached(self.rounds)
         if not is_due:
@@ -122,33 +89,136 @@ class PeriodicStrategy(LocalStepStrategy):
             if is_due or lease.is_over:
                 self._synchronize()
             return
-        # The sync point of the gradient reduction is still open.
+        # The sync point of the gradient reduction is still open, and the update had all gradients.
+        self._merged = Coverage.union(
+            [self.exchange.coverage, *(r.reducing for r in self._reports)]
+        )
+        self.rounds.coverage |= self._merged
         try:
             if is_due:
-                self._runner.run(self.sync_points.exchange, step=self.progress.step)
+                self._run_round(self.exchange)
         except ExchangeFailed:
             self.world.settle(None)
             self._synchronize()
         else:
-            self._commit_sync_point(together=True)
+            self._commit_sync_point()
 
-    # Rules that reduce gradients
+    def _synchronize(self, request: WorkerReport | None = None) -> bool | None:
+        done = super()._synchronize(request)
+        if done is False:  # the peers are reducing gradients: contribute none
+            empty = WorkerLease.empty(steps=1)
+            self.lease = self.lease or empty
+            self._open_step(empty)
+            self.run_idle_step()
+        return done
+
+    def _on_quorum(self, exchange: FleetExchange) -> None:
+        super()._on_quorum(exchange)
+        self._merged = EMPTY
+
+    def _exchange(self, exchange: FleetExchange) -> bool:
+        if any(report.reduces for report in self._reports):
+            return self._is_step_cancelled
+        self._run_round(exchange)
+        self._exchange_outputs(exchange)
+        return True
+
+    def _run_round(self, exchange: FleetExchange) -> None:
+        """Run and log the round, if it is due. ExchangeFailed leaves all state unchanged."""
+        rounds, membership = self.rounds, self.quorum.membership
+        self.quorum.check_losses(step=self.progress.step)
+        since = [report.since for report in exchange.known.values()]
+        # Workers that were cut short have made different numbers of steps. A round aligns them again.
+        is_early = any(report.is_early for report in self._reports) and any(since)
+        is_early &= exchange.workers > 1 and self._can_run_early
+        if not (is_early or self._trigger.is_due(rounds, since, self._round_workers)):
+            return
+        before = dict(rounds.traffic.payload_bytes)
+        events = rounds.round(exchange)
+        self._merged |= exchange.coverage
+        self._round_workers = exchange.workers
+        self._meter.look()
+        log_round(
+            self.session.recorder,
+            events,
+            dict(zip(exchange.members, membership.names, strict=True)),
+            payload={link: n - before[link] for link, n in rounds.traffic.payload_bytes.items()},
+            is_primary=membership.ranks[0] == 0,
+        )
+
+    # Samples
+
+    def _list_drawn(self) -> tuple[Coverage, Coverage]:
+        return (EMPTY, EMPTY) if self.lease is None else (self._leased, self.lease.undrawn)
+
+    def _commit_samples(self) -> None:
+        ledger = self.accounts.reconcile(self.quorum, self.exchange, shared=self._merged)
+        if ledger is None:
+            return
+        if self._shards is not None and self.quorum.staying:
+            self._shards.assign(self.quorum.staying)
+            self._shards.end_epoch_if_finished(ledger, self._multiple)
+        self._publish_accounts()
+
+    @property
+    def _multiple(self) -> int:
+        return self.source.multiple if self.session.source else 1
+
+    def _begin_period(self, workers: int, *, has_steps: bool) -> None:
+        quorum, rounds = self.quorum, self.rounds
+        split = self._split_samples() if has_steps and quorum.staying else LeaseSplit()
+        has_lease = split.spans and quorum.me in quorum.staying
+        rank = quorum.staying.index(quorum.me) if has_lease else None
+        self.lease = WorkerLease.empty(split.steps) if rank is None else split.lease(rank)
+        self._leased = split.positions
+        leased = self._leased.size if self.source.ends_early else 0
+        self.executor.clock.restart(quorum.membership.token, self._global_batch, leased)
+        local_batch = 1 if rank is None else split.sizes[rank]
+        if split.spans and split.micro_batch is None:  # the sizes count sampled batches
+            local_batch *= self.source.batching.micro_batch
+        self.executor.effective_batch = (
+            self._global_batch if rounds.reduces else max(1, local_batch)
+        )
+
+        reports, has_run = self.exchange.reports, bool(self._merged)
+        since = {name: 0 if has_run else reports[name].since for name in quorum.staying}
+        self._trigger.begin(rounds, self.progress.lineage, since)
+        self._period_began_at = time.monotonic()
+        if quorum.membership.workers != self._reported_workers and self.is_writer:
+            recorder = self.session.recorder
+            log_degenerate(recorder, rounds, quorum.membership.workers, self.progress.step)
+        self._reported_workers = quorum.membership.workers
+        self._checkpoint_due = quorum.is_checkpoint_due and self.is_writer
+
+    def _split_samples(self) -> LeaseSplit:
+        source, ledger, staying = self.source, self.accounts.ledger, self.quorum.staying
+        assert ledger is not None
+        steps = min(self._trigger.lease_steps(self.rounds, DEFAULT_PERIOD_STEPS), source.steps_left)
+        if self._shards is None:
+            return split_free(source, ledger.free, steps=steps, workers=len(staying))
+        batching, multiple = source.batching, self._multiple
+        return self._shards.split(staying, ledger, batching, steps=steps, multiple=multiple)
 
     def _open_step(self, lease: WorkerLease) -> StepPlan:
-        self.executor.reduce = self._reduce_gradients if self.rounds.reduces else None
+        self.source.use_fixed_shards(self._shards.count if self._shards else 0)
+        self.executor.reduce = None
+        if self.rounds.reduces:
+            self.executor.reduce = partial(self._reduce_gradients, Coverage.of(lease.next_step()))
         return super()._open_step(lease)
+
+    # Rules that reduce gradients
 
     @property
     def _is_step_cancelled(self) -> bool:
         """Whether a worker with a lease came to stop or to leave instead of bringing gradients."""
-        return any(self._gathered("stop")) or any(self._gathered("leaving"))
+        return any(report.stop or report.is_leaving for report in self._reports)
 
-    def _reduce_gradients(self, loss: float, samples: float) -> bool:
+    def _reduce_gradients(self, positions: Coverage, loss: float, samples: float) -> bool:
         """Replace the gradients by the rule's reduction, or return False to abort the step."""
         flat, lineage = self.rounds.flat, self.progress.lineage
 
         def reduce(exchange: FleetExchange) -> torch.Tensor | None:
-            if self._is_step_cancelled or not any(self._gathered("reduces")):
+            if self._is_step_cancelled or not any(report.reduces for report in self._reports):
                 return None
             if self.progress.lineage != lineage:
                 return None  # healed: drop this step and take part in the peers' as a joiner does
@@ -157,9 +227,9 @@ class PeriodicStrategy(LocalStepStrategy):
                 gradients.fill_(loss)
             return self.rounds.reduce(exchange, gradients, samples)
 
-        self._request = {"reduces": True}
-        reduced = self.sync_points.run("train", reduce)
-        self._request = {}
+        self._request = WorkerReport(reduces=True, reducing=positions)
+        reduced = self._run_sync_point("train", reduce)
+        self._request = WorkerReport()
         if reduced is None:
             return False
         is_finite = bool(torch.isfinite(reduced).all())
@@ -177,13 +247,42 @@ class PeriodicStrategy(LocalStepStrategy):
     def commit_step(self) -> bool:
         if super().commit_step():
             return True
-        if self._is_step_cancelled and any(self._gathered("reduces")):
+        if self._is_step_cancelled and any(report.reduces for report in self._reports):
             self._commit_sync_point()
         else:
             self._synchronize()
         return False
 
-    # Leaving
+    # Stopping and leaving
+
+    @property
+    def _can_run_early(self) -> bool:
+        """Whether the rule has rounds that do not depend on all workers being at the same step."""
+        return self.rounds.rule.period is not None and not self.rounds.rule.needs_lockstep
+
+    def stop(self, point: StopPoint) -> None:
+        # All workers reach a limit on steps or samples by themselves.
+        if self.session.stop_requested and self.lease is not None and point is StopPoint.IN_EPOCH:
+            self._call_peers(self.lease)
+        super().stop(point)
+
+    def _call_peers(self, lease: WorkerLease) -> None:
+        if self._can_run_early or self.rounds.rule.period is None:
+            self._trigger.call_peers(lease.done)
+
+    def _end_period_early(self, lease: WorkerLease) -> bool:
+        if not lease.done or time.monotonic() - self._period_began_at < DISTANT_SECONDS:
+            return False
+        # Without an early round, workers cannot continue together after different numbers of steps.
+        can_continue = self._can_run_early or self.rounds.rule.period is None
+        # Worlds written for 0.2.0 lack these attributes, and wait for the round.
+        if getattr(self.world, "wants_to_leave" if can_continue else "is_run_stopping", False):
+            self._call_peers(lease)
+        elif not self._trigger.is_called(lease.done):
+            return False
+        self._synchronize(WorkerReport(is_early=True))
+        self.end_step(checkpoint=True)
+        return True
 
     def leave(self, *, mid_step: bool = False) -> None:
         if not mid_step:

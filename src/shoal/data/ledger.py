@@ -1,0 +1,146 @@
+"""Decide from the surviving weights which samples are left to train.
+
+Position ``epoch * samples + offset`` names one sample of one epoch. All workers keep an identical
+:class:`SampleLedger`, and update it at each sync point with the coverage that they report.
+
+Invariant: a position is *used* if surviving weights cover it, *written off* if it has been discarded or
+skipped, and otherwise *free*. Leases only keep two workers from training the same free position before
+the next sync point. They are never stored, so nothing has to be undone when a worker dies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from shoal.data.allocator import Span, take_first
+from shoal.data.coverage import EMPTY, Coverage
+
+
+@dataclass
+class SampleLedger:
+    """What has become of each position, as of the last sync point.
+
+    Attributes:
+        samples: Positions per epoch.
+        accounted: The positions that are used or written off.
+        written_off: The positions that will never be trained.
+        discarded: Samples whose updates were lost, and that are not trained again.
+        skipped: Positions that were never drawn, because their epoch ended early.
+        closed: Lower positions cannot be read again, as their epoch is over or a stream has moved on.
+
+    Example:
+        >>> ledger = SampleLedger(samples=8)
+        >>> ledger.reconcile(Coverage.of([(0, 2), (4, 6)]))  # the worker with 2 to 4 has died
+        >>> ledger.free.spans
+        ((2, 4), (6, 8))
+        >>> ledger.reconcile(Coverage.of([(0, 8)]))
+        >>> ledger.reconcile(Coverage.of([(0, 7)]))  # lost after the epoch's end
+        >>> ledger.epoch, ledger.used, ledger.discarded
+        (1, 7, 1)
+    """
+
+    samples: int
+    accounted: Coverage = EMPTY
+    written_off: Coverage = EMPTY
+    discarded: int = 0
+    skipped: int = 0
+    closed: int = 0
+
+    @property
+    def cursor(self) -> int:
+        """Number of samples used or discarded."""
+        return self.accounted.size - self.skipped
+
+    @property
+    def used(self) -> int:
+        """Number of samples that surviving weights cover."""
+        return self.cursor - self.discarded
+
+    @property
+    def epoch_span(self) -> Span:
+        """Positions of the current epoch."""
+        return self.epoch * self.samples, (self.epoch + 1) * self.samples
+
+    @property
+    def epoch(self) -> int:
+        """The first epoch that has a free position."""
+        return self.accounted.prefix // self.samples
+
+    @property
+    def free(self) -> Coverage:
+        """The current epoch's positions that remain to be trained."""
+        return Coverage.of([self.epoch_span]) - self.accounted
+
+    def reconcile(self, surviving: Coverage, abandoned: Coverage = EMPTY) -> None:
+        """Free what the ``surviving`` weights lack, or discard it if it is closed or ``abandoned``."""
+        self.accounted = surviving | self.written_off
+        self.discard(Coverage.of([(0, self.closed)]) | abandoned)
+
+    def discard(self, positions: Coverage) -> None:
+        """Give up those of the ``positions`` that are free."""
+        self.discarded += self._write_off(positions)
+
+    def skip_rest(self) -> None:
+        """End the epoch without counting its free positions as drawn."""
+        self.skipped += self._write_off(self.free)
+
+    def _write_off(self, positions: Coverage) -> int:
+        missing = positions - self.accounted
+        if missing:
+            self.written_off |= missing
+            self.accounted |= missing
+        self.closed = max(self.closed, self.epoch_span[0])
+        return missing.size
+
+    def state_dict(self) -> dict[str, Any]:
+        """Encode as JSON values."""
+        spans = {"accounted": self.accounted.encode(), "written_off": self.written_off.encode()}
+        return vars(self) | spans
+
+    @classmethod
+    def from_state(cls, values: Mapping[str, Any]) -> SampleLedger:
+        """Invert :meth:`state_dict`."""
+        spans: dict[str, Any] = {
+            key: Coverage.decode(values[key]) for key in ("accounted", "written_off")
+        }
+        return cls(**{**values, **spans})
+
+
+def migrate_leases(
+    values: Mapping[str, Any], *, samples: int | None, epoch: int
+) -> SampleLedger | None:
+    """Convert the lease state of 0.1.0 or 0.2.0. The stored weights cover the result's ``accounted``.
+
+    Those releases counted discarded samples without their positions, so these stay in ``accounted``.
+    """
+    if "mark" in values:
+        return _migrate_background(values["mark"], samples, epoch) if samples else None
+    if (pool := values["pool"]) is None:
+        return None
+    drawn, leases = values["drawn"], pool["leases"]
+    open_spans = [*pool["returned"], *(span for spans in leases.values() for span in spans)]
+    accounted = Coverage.of([(0, pool["mark"])]) - Coverage.of(map(tuple, open_spans))
+    for name, spans in leases.items():
+        accounted |= Coverage.of(take_first(spans, drawn.get(name, 0)))
+    # Samples counted as used that the stored replica or leader was not trained on.
+    lacking = values.get("missed", 0)
+    lacking += sum(n for name, n in values.get("unshared", {}).items() if name not in drawn)
+    return SampleLedger(
+        samples=pool["samples"],
+        accounted=accounted,
+        discarded=pool["discarded"] + lacking,
+        skipped=pool.get("skipped", 0),
+    )
+
+
+def _migrate_background(table: Mapping[str, Any], samples: int, epoch: int) -> SampleLedger:
+    # The table can be older than the weights, whose earlier epochs are complete in any case.
+    accounted = Coverage.of([(0, epoch * samples)])
+    for number, _, high_water, returned in table.get("epochs", []):
+        if number >= epoch:
+            used = Coverage.of([(0, high_water)]) - Coverage.of(map(tuple, returned))
+            first = number * samples
+            accounted |= Coverage.of((first + start, first + stop) for start, stop in used.spans)
+    return SampleLedger(samples=samples, accounted=accounted, discarded=table.get("discarded", 0))

@@ -1,0 +1,288 @@
+"""Decide which samples a group trains.
+
+Each group owns a part of every epoch, and goes through the epochs at its own pace. It trains what no
+surviving weights cover of its own part and of its *claims*. Every inter-group sync computes the claims
+anew: what an empty, ended or advanced group has left of an epoch is split between the groups that are in
+that epoch. A group therefore syncs before it ends an epoch. What is lost after every group has ended its
+epoch counts as discarded.
+
+A group's cursor, which drives its schedules, advances by the size of its part in each epoch. While it has
+claims, the cursor advances by less than the samples that it trains.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from functools import lru_cache
+from typing import Any
+
+from shoal.data.allocator import Span
+from shoal.data.coverage import EMPTY, Coverage
+from shoal.data.order import MAX_SAMPLES
+from shoal.data.segment import GroupSegment
+from shoal.data.shards import shard_span
+from shoal.fleet.groups.messages import GroupReport
+from shoal.fleet.progress import TrainingProgress
+from shoal.fleet.rounds.driver import SyncDriver
+from shoal.fleet.source import BatchSource
+
+# A stream's stripes start short, so that a short stream is split evenly, and grow to keep coverage small.
+_STRIPE_BATCHES = (1, 1024)
+_CYCLES_PER_DOUBLING = 16
+
+
+@dataclass(frozen=True, kw_only=True)
+class EpochParts:
+    """How an epoch is divided. Members share it, because a joiner has not seen the data yet.
+
+    Attributes:
+        first: The position of the epoch's first sample.
+        length: Its samples; ``MAX_SAMPLES`` for a stream that has not ended.
+        cuts: Group g has the offsets ``cuts[g]`` to ``cuts[g + 1]``. Empty for a stream, which has stripes.
+        unit: Claims and stripes are multiples of this. A batch sampler's parts (0) are claimed whole.
+    """
+
+    first: int
+    length: int
+    cuts: Sequence[int]
+    unit: int
+
+    def part(self, group: int, groups: int, horizon: int = MAX_SAMPLES) -> Coverage:
+        """Return a group's positions. Those of a stream end near the offset ``horizon``."""
+        if self.cuts:
+            return Coverage.of([(self.first + self.cuts[group], self.first + self.cuts[group + 1])])
+        stop = min(self.length, 1 << horizon.bit_length())
+        return _stripes(self.first, self.first + stop, self.unit, group, groups)
+
+
+@lru_cache(maxsize=8)
+def _stripes(start: int, stop: int, unit: int, group: int, groups: int) -> Coverage:
+    spans: list[Span] = []
+    shortest, longest = _STRIPE_BATCHES
+    while start < stop:
+        size = unit * min(longest, shortest << min(16, len(spans) // _CYCLES_PER_DOUBLING))
+        spans.append((start + group * size, min(stop, start + (group + 1) * size)))
+        start += groups * size
+    return Coverage.of(spans)
+
+
+class EpochStatus(enum.IntEnum):
+    """Whether a group has samples left in its epoch."""
+
+    TRAINING = 0
+    EXHAUSTED = 1
+    AT_LIMIT = 2
+    """It has made ``limit_steps`` steps."""
+
+
+class GroupSamples:
+    """The samples of one group. All of its members hold the same state.
+
+    Args:
+        retrains: Whether samples whose updates were lost are trained again.
+
+    Attributes:
+        surviving: The coverage of the groups at the last sync.
+        planned: The positions that the run was to train, as far as this group has come.
+    """
+
+    def __init__(
+        self,
+        rounds: SyncDriver,
+        progress: TrainingProgress,
+        *,
+        group: int,
+        groups: int,
+        retrains: bool,
+    ) -> None:
+        self._rounds = rounds
+        self._progress = progress
+        self._group = group
+        self._groups = groups
+        self._retrains = retrains
+        self.status = EpochStatus.TRAINING
+        self.surviving = EMPTY
+        self.planned = EMPTY
+        self._parts: EpochParts | None = None
+        self._unit = 0  # fixed for the run, since all groups must cut the same stripes
+        self._claims = EMPTY
+        self._is_limited = False
+        self._is_full = False  # the cursor is at the epoch's end, which `skipped` holds back
+
+    @property
+    def takes_over(self) -> bool:
+        """Whether this group can train other groups' samples in its epoch."""
+        has_length = self._parts is not None and self._parts.length < MAX_SAMPLES
+        is_shared = self._rounds.shards == "shared"
+        return self._retrains and is_shared and has_length and self.status != EpochStatus.AT_LIMIT
+
+    def _untrained(self, ahead: int = 0) -> Coverage:
+        """Return the positions to train. Those of a stream include at least ``ahead`` more."""
+        if (parts := self._parts) is None:
+            return EMPTY
+        covered = self.surviving | self._rounds.coverage
+        inside = covered.within((parts.first, parts.first + parts.length)).spans
+        reached = inside[-1][1] - parts.first if inside else 0
+        horizon = 2 * reached + 4 * self._groups * (ahead + parts.unit)
+        if parts.length < MAX_SAMPLES:
+            horizon = parts.length
+        return (parts.part(self._group, self._groups, horizon) | self._claims) - covered
+
+    # Steps
+
+    def list_next(self, source: BatchSource, wanted: int) -> Coverage:
+        """Return the positions to train, having read the first ``wanted`` of them from a stream."""
+        reader, parts = source.reader, self._parts or self._divide(source)
+        self._parts = parts
+        self._is_limited = source.limit_steps is not None
+        if not source.steps_left:
+            return EMPTY
+        untrained = self._untrained(wanted)
+        if not untrained:
+            return EMPTY
+        start, stop = untrained.spans[0][0], untrained.slice(0, wanted).spans[-1][1]
+        if not parts.cuts:
+            if self._progress.data.get("offset", 0) > start - parts.first:
+                self._progress.data = {}  # replay the stream for samples that it has passed
+            reader.release(start - parts.first)
+        if (length := reader.available(stop - parts.first)) < stop - parts.first:
+            self._parts = replace(parts, length=length - length % source.multiple)
+            self._claims = self._claims.within((parts.first, parts.first + self._parts.length))
+            return self._untrained()
+        return untrained
+
+    def _divide(self, source: BatchSource) -> EpochParts:
+        reader, groups = source.reader, self._groups
+        first = self._progress.epoch * source.epoch_size
+        self._unit = self._unit or source.batching.micro_batch
+        if reader.settings.is_stream:
+            if not self._progress.offset and source.is_exhausted(1):
+                raise source.empty_error()
+            return EpochParts(first=first, length=MAX_SAMPLES, cuts=(), unit=self._unit)
+        length, unit = source.epoch_size, self._unit
+        if (boundaries := reader.boundaries) is not None:
+            count, unit = len(boundaries) - 1, 0
+            cuts = [boundaries[count * group // groups] for group in range(groups + 1)]
+        elif self._rounds.shards == "fixed":
+            cuts = [0, *(shard_span(group, n=length, parts=groups)[1] for group in range(groups))]
+        elif length < MAX_SAMPLES:
+            cuts = [length * group // groups for group in range(groups + 1)]
+        else:
+            count = reader.available(MAX_SAMPLES) // source.multiple
+            cuts = [count * group // groups * source.multiple for group in range(groups + 1)]
+        if not cuts[-1]:
+            raise source.empty_error()
+        return EpochParts(first=first, length=cuts[-1], cuts=cuts, unit=unit)
+
+    def record_step(self, positions: Coverage, *, cursor: int) -> None:
+        """Add a committed step that began at ``cursor``, and keep the group in its epoch."""
+        progress = self._progress
+        assert progress.samples is not None
+        progress.cursor = cursor
+        room = 0 if self._is_full else progress.samples - progress.offset
+        advance = min(positions.size, room)
+        if progress.samples < MAX_SAMPLES and not self._is_limited:
+            advance = room * positions.size // self._untrained().size
+        self._rounds.coverage |= positions
+        progress.cursor += advance
+        if advance == room and not self._is_full:
+            self._is_full = True
+            progress.skipped -= 1
+
+    # Inter-group syncs
+
+    def reconcile(self, reports: Sequence[GroupReport], surviving: Coverage) -> bool:
+        """Take this group's claims after a sync, and return whether it has samples left."""
+        rounds, parts = self._rounds, self._parts
+        self.planned |= surviving
+        self.surviving = surviving if self._retrains else self.surviving | surviving
+        if not rounds.averages:
+            rounds.coverage |= surviving
+        self._claims = EMPTY
+        epoch = self._progress.epoch
+        takers = sorted({r.group for r in reports if r.takes_over and r.epoch == epoch})
+        if parts is not None and self._group in takers:
+            # A new group starts in the epoch of the group that it copies.
+            busy = {r.group for r in reports if r.is_new or (r.epoch <= epoch and not r.ended)}
+            if not any(r.operation == "epoch" and r.epoch == epoch for r in reports):
+                # A group that has workers will probably be back before its samples are needed.
+                busy |= {g for r in reports for g in r.alive} - {r.group for r in reports}
+            left = [
+                parts.part(group, self._groups) - surviving
+                for group in range(self._groups)
+                if group not in busy
+            ]
+            self._claims = _share(left, takers.index(self._group), len(takers), parts.unit)
+        return self.status != EpochStatus.AT_LIMIT and bool(self._untrained())
+
+    def drop_claims(self) -> None:
+        """Give up the claims after missing a sync, at which others may have taken them."""
+        self._claims = EMPTY
+
+    def end_epoch(self) -> None:
+        """Move the cursor to the next epoch."""
+        progress, parts = self._progress, self._parts
+        assert progress.samples is not None and parts is not None
+        end = (progress.epoch + 1) * progress.samples
+        if not self._is_limited:
+            self.planned |= Coverage.of([(parts.first, parts.first + parts.length)])
+            if progress.samples < MAX_SAMPLES and not self._is_full:
+                progress.cursor += end - progress.position
+        progress.skipped = end - progress.cursor
+        self.enter_epoch()
+
+    def enter_epoch(self) -> None:
+        """Forget what applied to the last epoch, or to the group whose state this one has copied."""
+        self.status = EpochStatus.TRAINING
+        self._parts = None
+        self._claims = EMPTY
+        self._is_full = False
+
+    # State
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "status": int(self.status),
+            "surviving": self.surviving.encode(),
+            "planned": self.planned.encode(),
+            "claims": self._claims.encode(),
+            "parts": self._parts and asdict(self._parts),
+            "unit": self._unit,
+            "is_limited": self._is_limited,
+            "is_full": self._is_full,
+        }
+
+    def load_state_dict(self, values: Mapping[str, Any]) -> None:
+        self.status = EpochStatus(values["status"])
+        self.surviving = Coverage.decode(values["surviving"])
+        self.planned = Coverage.decode(values["planned"])
+        self._claims = Coverage.decode(values["claims"])
+        self._parts = values["parts"] and EpochParts(**values["parts"])
+        self._unit = values["unit"]
+        self._is_limited = values["is_limited"]
+        self._is_full = values["is_full"]
+
+    def migrate_cursors(self, cursors: Mapping[int, int], samples: int | None) -> None:
+        """Convert the state of 0.2.0 or earlier, which has a cursor into each group's part."""
+        self.enter_epoch()
+        covered = EMPTY if samples is None else Coverage.of(self._list_spans(cursors, samples))
+        self._rounds.coverage = self._rounds.server_state.coverage = covered
+        self.surviving = self.planned = covered
+
+    def _list_spans(self, cursors: Mapping[int, int], samples: int) -> Iterator[Span]:
+        for group, cursor in cursors.items():
+            segment = GroupSegment(group=int(group), groups=self._groups, samples=samples)
+            for start in range(0, cursor, segment.size):
+                first = segment.position(start)
+                yield first, first + min(segment.size, cursor - start)
+
+
+def _share(parts: Sequence[Coverage], index: int, takers: int, unit: int) -> Coverage:
+    """Return share ``index`` of the abandoned parts."""
+    if not unit:
+        return Coverage.union(parts[index::takers])
+    left = Coverage.union(parts)
+    units = -(-left.size // unit)
+    return left.slice(units * index // takers * unit, units * (index + 1) // takers * unit)

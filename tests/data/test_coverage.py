@@ -1,0 +1,78 @@
+"""Coverage behaves as a set, and the ledger accounts for every position once."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from shoal.data.coverage import Coverage
+from shoal.data.ledger import SampleLedger, migrate_leases
+
+POSITIONS = st.sets(st.integers(0, 30))
+
+
+def cover(positions):
+    return Coverage.of((position, position + 1) for position in positions)
+
+
+def listed(coverage):
+    return [position for start, stop in coverage.spans for position in range(start, stop)]
+
+
+@given(POSITIONS, POSITIONS, st.integers(0, 35), st.integers(0, 35))
+def test_coverage_is_a_set(one, other, first, last):
+    assert cover(one) | cover(other) == cover(one | other)
+    assert cover(one) - cover(other) == cover(one - other)
+    assert listed(cover(one).slice(first, last)) == sorted(one)[first:last]
+    assert cover(one).within((first, last)) == cover(one & set(range(first, last)))
+    assert (cover(one).size, cover(one).prefix) == (len(one), min(set(range(32)) - one))
+    assert Coverage.decode(cover(one).encode()) == cover(one)
+
+
+@pytest.mark.parametrize("text", ["3", "4-2", "1-2-3", "a-b", "1-2,", "-1-2"])
+def test_malformed_text_is_rejected(text):
+    with pytest.raises(ValueError, match=r"expected ranges|invalid literal"):
+        Coverage.decode(text)
+
+
+@given(st.integers(1, 12), st.lists(st.tuples(POSITIONS, POSITIONS, st.booleans()), max_size=10))
+def test_each_position_is_used_written_off_or_free(samples, turns):
+    """In each turn some free positions are trained, and the updates of others are lost."""
+    ledger, held, given_up = SampleLedger(samples), set(), set()
+    for trained, lost, skips in turns:
+        epoch = ledger.epoch
+        free = listed(ledger.free)
+        held = (held - lost) | {free[index] for index in trained if index < len(free)}
+        ledger.reconcile(cover(held))
+        given_up |= set(range(epoch * samples)) - held
+        if skips:
+            given_up |= set(listed(ledger.free))
+            ledger.skip_rest()
+        ledger = SampleLedger.from_state(json.loads(json.dumps(ledger.state_dict())))
+        assert ledger.epoch >= epoch
+        assert (ledger.used, ledger.discarded + ledger.skipped) == (len(held), len(given_up))
+        assert set(listed(ledger.free)) == set(range(*ledger.epoch_span)) - held - given_up
+
+
+def test_released_periodic_state_keeps_its_counts():
+    pool = {"samples": 20, "mark": 16, "returned": [[2, 4]], "used": 5, "discarded": 1}
+    pool["leases"] = {"w0": [[8, 12]], "w1": [[12, 16]]}
+    state = {"pool": pool, "drawn": {"w0": 3}, "missed": 0, "unshared": {"w0": 1, "w1": 2}}
+    ledger = migrate_leases(state, samples=20, epoch=0)
+    assert ledger.free.spans == ((2, 4), (11, 20))
+    assert (ledger.used, ledger.discarded) == (6, 3)
+
+
+def test_released_background_state_may_be_older_than_its_weights():
+    state = {"mark": {"epochs": [[0, 8, 6, [[2, 3]]]], "used": 4, "discarded": 1}}
+    assert migrate_leases(state, samples=8, epoch=0).free.spans == ((2, 3), (6, 8))
+    later = migrate_leases(state, samples=8, epoch=1)
+    assert (later.free.spans, later.used) == (((8, 16),), 7)
+
+
+def test_the_launcher_can_import_coverage_without_torch():
+    program = "import sys, shoal.data.coverage; assert 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -1,0 +1,104 @@
+"""Modes and kinds of data under ``shoal run``. A worker is lost early, and each sample still trains once."""
+
+import signal
+
+import pytest
+
+from tests.faults.cluster import Cluster, send
+from tests.faults.counting_worker import LIMIT_STEPS, LOCAL_BATCH, SAMPLES
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+
+EPOCHS = 2
+
+
+def start(directory, mode, data="tensor", *, workers=2, event="", step_seconds=0.02):
+    options = [f"--workers=1:{workers}", *["--groups=2"] * ("groups" in mode)]
+    if event:
+        (directory / "events.toml").write_text(f"[[event]]\nat_step = 6\n{event} = 1\n")
+        options += ["--script", str(directory / "events.toml")]
+    cluster = Cluster(directory, mode, *options, epochs=EPOCHS, data=(data, str(step_seconds)))
+    cluster.start(0)
+    return cluster
+
+
+def run(directory, *arguments, **options):
+    cluster = start(directory, *arguments, **options)
+    with cluster.herd:
+        assert cluster.launchers[0].wait(120) == 0, cluster.launchers[0].log
+    return cluster
+
+
+def nightly(*values):
+    return pytest.param(*values, marks=pytest.mark.nightly)
+
+
+@pytest.mark.parametrize(
+    ("mode", "data", "workers", "event"),
+    [
+        ("groups", "tensor", 2, "leave"),
+        ("groups", "stream", 2, "kill"),
+        ("groups", "batch-sampler", 2, "kill"),
+        nightly("groups", "unsized", 2, "kill"),
+        nightly("groups", "stream", 4, ""),
+        ("groups-total-count", "tensor", 4, ""),
+        nightly("groups-shards", "tensor", 2, ""),
+        nightly("leader-groups", "tensor", 2, "kill"),
+        nightly("leader-groups-leaders", "tensor", 2, ""),
+        ("leader-groups-background", "tensor", 4, ""),
+        nightly("leader-groups-background", "tensor", 2, "kill"),
+        ("leader-background-leaders", "tensor", 4, "kill"),
+        ("parameter-server", "stream", 2, "kill"),
+        ("parameter-server", "batch-sampler", 2, "kill"),
+        nightly("parameter-server", "unsized", 2, "kill"),
+    ],
+)
+def test_every_sample_is_trained_once(tmp_path, mode, data, workers, event):
+    cluster = run(tmp_path, mode, data, workers=workers, event=event)
+    summary = cluster.summary()
+    assert cluster.miscounted() == (0, 0)
+    assert (summary["samples_used"], summary["samples_discarded"]) == (EPOCHS * SAMPLES, 0)
+    assert "samples_approximate" not in summary
+    if "leader" in mode and "background" in mode and workers > 2:
+        assert any(row.get("own") for row in cluster.events("round"))
+
+
+@pytest.mark.parametrize(
+    ("mode", "data", "per_epoch"),
+    [
+        ("groups", "limit", 2 * LIMIT_STEPS * LOCAL_BATCH),
+        ("parameter-server", "limit", 2 * LIMIT_STEPS * LOCAL_BATCH),
+        nightly("local-sgd-shards", "limit", 2 * LIMIT_STEPS * LOCAL_BATCH),
+        nightly("local-sgd-shards", "drop-last", 2 * (SAMPLES // 2 // 7) * 7),
+    ],
+)
+def test_epochs_that_end_early(tmp_path, mode, data, per_epoch):
+    cluster = run(tmp_path, mode, data, step_seconds=0)
+    assert cluster.miscounted() == (EPOCHS * (SAMPLES - per_epoch), 0)
+    assert cluster.summary()["samples_used"] == EPOCHS * per_epoch
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("mode", ["groups-discard", "leader-background-discard"])
+def test_discarded_samples_are_those_that_the_weights_lack(tmp_path, mode):
+    cluster = run(tmp_path, mode, event="kill", step_seconds=0.06)
+    assert cluster.miscounted() == (cluster.summary()["samples_discarded"], 0)
+
+
+@pytest.mark.parametrize("how", ["sigterm", "stop"])
+def test_a_stop_does_not_wait_for_a_distant_round(tmp_path, how):
+    """Without the early round, the workers would go on to the end of the epoch."""
+    cluster = start(tmp_path, "distant-rounds", step_seconds=0.4)
+    with cluster.herd:
+        cluster.until_training(0, steps=4)
+        if how == "stop":
+            (tmp_path / "stop").touch()
+        else:
+            send([cluster.launchers[0].pid], signal.SIGTERM)
+        assert cluster.launchers[0].wait(120) == (0 if how == "stop" else 75)
+        assert len(cluster.steps()) * LOCAL_BATCH < SAMPLES
+        (tmp_path / "stop").unlink(missing_ok=True)
+        cluster.start(0)
+        assert cluster.finish(0) == [0]
+    assert len(cluster.steps()) * LOCAL_BATCH >= EPOCHS * SAMPLES
+    assert cluster.miscounted() == (0, 0)

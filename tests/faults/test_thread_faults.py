@@ -1,0 +1,132 @@
+"""Seeded faults under synchronous rounds, in one process. The weights must match the ledger."""
+
+import json
+import random
+from collections import defaultdict, deque
+
+import pytest
+import torch
+
+import shoal
+from shoal import sync
+from shoal.distributed.base import SyncPoint
+from shoal.distributed.single import DONE
+from shoal.errors import ExchangeFailed
+from shoal.testing.meeting import Over
+from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.faults.counting_worker import Counter, CountingOptimizer
+
+SAMPLES, EPOCHS, WORKERS = 44, 2, 5
+RULES = {
+    "local-sgd": sync.LocalSGD(sync_every=3),
+    "warm-up": sync.LocalSGD(sync_every=3, warmup_steps=5),
+    "diloco": sync.DiLoCo(sync_every=3),
+    "downpour": sync.Downpour(sync_every=3),
+    "leader": sync.Leader(sync_every=3),
+}
+
+
+class SyncPointThreadWorld:
+    """Adds sync points and messages to a thread's world. ``shared`` is common to all threads."""
+
+    def __init__(self, world, shared):
+        self._world, self._meeting, self._shared = world, world._meeting, shared
+
+    def __getattr__(self, name):
+        return getattr(self._world, name)
+
+    def meet(self, note, *, shrink_only=False):
+        meeting, number = self._meeting, self.number
+        if not self._open:
+            if meeting.script.kills.get(number, meeting.exchange + 1) <= meeting.exchange:
+                raise Over("killed")
+            self._shared["sent"][f"t{number}"] = json.loads(json.dumps(note)), self._leaving
+        membership = self.start_step(shrink_only=shrink_only)
+        sent = self._shared["gathered"].setdefault(meeting.exchange, dict(self._shared["sent"]))
+        self._leavers = [sent[name][1] for name in membership.names]
+        leaving = frozenset(name for name in membership.names if sent[name][1])
+        return SyncPoint(membership, {name: sent[name][0] for name in membership.names}, leaving)
+
+    def adjourn(self):
+        self.settle(torch.tensor(self._leavers))
+
+    def send(self, tensor, rank):
+        meeting = self._meeting
+        self._shared["mail"][meeting.exchange, self.number, meeting.members[rank]].append(
+            tensor.clone()
+        )
+        meeting.turn.notify_all()
+        return DONE
+
+    def receive(self, tensor, rank):
+        return Receipt(self._meeting, self._shared["mail"], tensor, rank, self.number)
+
+
+class Receipt:
+    def __init__(self, meeting, mail, tensor, rank, number):
+        self._meeting, self._tensor, self._number = meeting, tensor, number
+        self._sender = meeting.members[rank]
+        self._queue = mail[meeting.exchange, self._sender, number]
+
+    def wait(self):
+        meeting = self._meeting
+        meeting.wait(lambda: bool(self._queue) or meeting._gave_up(self._sender), "a message")
+        if not self._queue:
+            meeting.tear(self._number)
+            raise ExchangeFailed("The sender is gone.")
+        self._tensor.copy_(self._queue.popleft())
+
+
+def draw_script(seed):
+    """Worker 0 stays to the end. Two join, two others go, and some alone see an exchange fail."""
+    draw = random.Random(seed)
+    gone = {number: draw.randrange(2, 9) for number in draw.sample(range(1, WORKERS), 2)}
+    kills = {number: at for number, at in gone.items() if draw.random() < 0.7}
+    return ThreadScript(
+        joins={3: draw.randrange(2, 6), 4: draw.randrange(2, 9)},
+        kills=kills,
+        leaves={number: at for number, at in gone.items() if number not in kills},
+        failures={draw.randrange(2, 10): [draw.randrange(WORKERS)] for _ in range(2)},
+    )
+
+
+def train(rule, script, **options):
+    """Return the output model's counts, and the ledger."""
+    shared = {"sent": {}, "gathered": {}, "mail": defaultdict(deque)}
+
+    def worker(world):
+        model = Counter(EPOCHS * SAMPLES)
+        optimizer = CountingOptimizer(model.parameters(), lr=1.0)
+        world = SyncPointThreadWorld(world, shared)
+        with shoal.init(model, optimizer, sync=rule, world=world, **options) as fleet:
+            for _ in fleet.epochs(EPOCHS):
+                for batch in fleet.batches(torch.arange(SAMPLES), local_batch=2):
+                    fleet.backward(model(batch + fleet.epoch * SAMPLES))
+                    fleet.step()
+            trained, served = model.trained.clone(), fleet._strategy.outputs.served
+            if rule.center_at == "server" and served:  # no worker may have pulled the last pushes
+                trained += served["center"].model.trained
+            return trained, model.repeated.clone(), fleet._strategy.accounts.ledger
+
+    results = [one for one in run_workers(WORKERS, worker, script) if not isinstance(one, Ended)]
+    assert all(one[2] == results[0][2] for one in results)
+    return results[0]
+
+
+def check(name, seed):
+    lost = "discard" if seed % 4 == 3 else "again"
+    trained, repeated, ledger = train(RULES[name], draw_script(seed), lost=lost)
+    assert not repeated.any(), seed
+    assert ledger.used + ledger.discarded == EPOCHS * SAMPLES, seed
+    missing = {int(position) for position in (trained <= 0).nonzero()}
+    if name != "leader":  # a leader never receives its followers' updates
+        assert len(missing) == ledger.discarded, seed
+    elif lost == "again":
+        assert not ledger.discarded, seed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RULES)
+def test_weights_have_each_used_sample_once(name):
+    for seed in range(8):
+        check(name, seed)
