@@ -15,6 +15,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from shoal._support.open_files import require_open_files
+from shoal._support.urls import parse_url
 from shoal.control.overrides import RunOverrides
 from shoal.distributed.base import World
 from shoal.distributed.single import SingleWorld
@@ -165,6 +166,10 @@ def init(
         seed = overrides.seed
     if overrides.is_trial:
         run_dir = log_with = None
+    if run_dir and parse_url(run_dir):
+        raise UsageError(
+            "run_dir takes a directory. Omit it, and pass the URL to `shoal run --run-dir`."
+        )
     directory = run_dir or os.environ.get("SHOAL_RUN_DIR")
     if isinstance(scaling, Measured):
         scaling = resolve_advice(scaling, model, optimizers[0], directory)

@@ -34,7 +34,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         "total_samples": summary["samples_expected"],
         "samples_per_second": None,
         "remaining_seconds": None,
-        "goodput": summary.get("goodput"),
+        "goodput": summary["goodput"],
         **_read_checkpoint(run_dir),
         "workers": [],
     }

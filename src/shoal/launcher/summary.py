@@ -9,6 +9,7 @@ from pathlib import Path
 
 from shoal._support.journal import read
 from shoal.launcher.goal import check_goal
+from shoal.launcher.pauses import summarize_pauses
 from shoal.launcher.registry import get_number
 from shoal.launcher.restart_policy import RESUMABLE
 
@@ -64,6 +65,7 @@ def build_summary(
         **({"samples_unverified": unlogged_samples} if unlogged_samples and not account else {}),
         **({"samples_approximate": True} if _has_approximate_counts(events) else {}),
         "loss": last.get("loss"),
+        **summarize_pauses(events, chain),
         "restarts_of_survivors": sum(event.get("survivor") is True for event in events),
         "respawns": sum(event.get("kind") == "respawn" for event in events),
         "events": [_membership(event) for event in events if event.get("kind") in MEMBERSHIP_KINDS],
@@ -133,13 +135,17 @@ def to_json(document: Mapping[str, object]) -> str:
 
 
 def _running_seconds(events: list[dict[str, object]]) -> float:
-    """Sum the durations of all launches, excluding the gaps between them."""
+    """Sum the durations of all launches, and the gaps that ended in a takeover."""
     total, started, latest = 0.0, None, 0.0
+    gap = 0.0
     for event in events:
         now = get_number(event, "time", 0)
         if event.get("kind") == "start":
             total += latest - started if started is not None else 0.0
+            gap = now - latest if started is not None else 0.0
             started = now
+        if event.get("kind") == "takeover":
+            total += gap
         latest = now
     return total + (latest - started if started is not None else 0.0)
 

@@ -94,6 +94,7 @@ def test_each_machine_is_preempted_in_turn_and_then_all_are_killed(create):
     cluster.until_training(0, 1, 2)
     assert cluster.finish(0, 1, 2) == [0, 0, 0]
     assert_exactly_once(cluster)
+    assert cluster.summary()["takeovers"]
     files = [path for path in cluster.directory.rglob("*") if path.is_file()]
     assert not any(key.encode() in p.read_bytes() for p in files for key in (KEY_ID, SECRET))
 
