@@ -27,6 +27,8 @@ os.symlink("appended", "link")
 os.remove("becomes_directory")
 os.mkdir("becomes_directory")
 sqlite3.connect("runs.db").execute("create table runs (id)")
+import tokenizers
+tokenizers.Tokenizer(tokenizers.models.BPE()).save("tokenizer.json")
 os.kill(os.getpid(), 9)
 """
 

@@ -29,8 +29,10 @@ from shoal.launcher.worker_main import after_import
 _NATIVE_WRITERS = (
     ("torch", "save", 1, "f"),
     ("torch.jit", "save", 1, "f"),
+    ("torch.jit", "RecursiveScriptModule.save", 1, "f"),
     ("safetensors.torch", "serialize_file", 1, "filename"),
     ("safetensors.numpy", "serialize_file", 1, "filename"),
+    ("tokenizers", "Tokenizer.save", 1, "path"),
     ("cv2", "imwrite", 0, "filename"),
 )
 # Audit events that add or remove a directory entry, and the positions of its path and dir_fd.
@@ -70,7 +72,9 @@ class FileChangeRecorder:
             after_import(module, functools.partial(self._wrap, *function))
 
     def _wrap(self, name: str, position: int, keyword: str, module: Any) -> None:
-        if (write := getattr(module, name, None)) is None:
+        class_name, _, name = name.rpartition(".")
+        owner = getattr(module, class_name, module)
+        if (write := getattr(owner, name, None)) is None:
             return
 
         @functools.wraps(write)
@@ -79,7 +83,7 @@ class FileChangeRecorder:
             self._audit("open", (path, "w", os.O_WRONLY))
             return write(*arguments, **options)
 
-        setattr(module, name, recorded)
+        setattr(owner, name, recorded)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open":
