@@ -273,7 +273,7 @@ def test_a_sampler_that_fixed_its_share_is_refused():
     assert len(collect(DataLoader(range(8), 4, sampler=Fixed(0, 1)))) == 2
 
 
-class Keyed(Shifted):
+class Keyed:
     def __getitem__(self, key):
         return key[0] * key[1]
 
@@ -281,7 +281,7 @@ class Keyed(Shifted):
 @pytest.mark.parametrize(
     "loader",
     [
-        DataLoader(Keyed(), batch_sampler=[[(1, 2), (2, 2)], [(3, 5), (0, 5)]]),
+        DataLoader(Keyed(), 2, sampler=[(1, 2), (2, 2), (3, 5)]),
         DataLoader({"a": 5, "b": 7}, 2, sampler=["b", "a", "b"]),
         DataLoader(TensorDataset(torch.arange(7)), None, sampler=[[0, 1, 2], [5, 6]]),
     ],
@@ -296,7 +296,39 @@ def test_a_batch_sampler_passed_as_the_sampler_counts_its_samples(scenario, tmp_
     check_parity(lambda: DataLoader(torch.arange(54), None, sampler=sampler), scenario, tmp_path)
 
 
+class Iterations:
+    """Repeats a batch sampler, as the detection libraries' IterationBasedBatchSampler does."""
+
+    def __init__(self, batch_sampler):
+        self.batch_sampler = batch_sampler
+
+    def __iter__(self):
+        for epoch in range(3):
+            self.batch_sampler.sampler.set_epoch(epoch)
+            yield from self.batch_sampler
+
+
+def test_a_wrapped_batch_sampler_gives_the_steps_of_ddp():
+    def loader(rank):
+        batches = BatchSampler(DistributedSampler(range(8), 2, rank), 2, drop_last=False)
+        return DataLoader(range(8), batch_sampler=Iterations(batches))
+
+    ddp = [sorted(torch.cat(step).tolist()) for step in zip(loader(0), loader(1), strict=True)]
+    ours = run_workers(2, lambda world: collect(loader(world.number), init={"world": world}))
+    assert [sorted(a + b) for a, b in zip(*ours, strict=True)] == ddp
+
+
 # Streams
+
+
+def test_a_stream_may_seed_the_global_generators():
+    class Seeding(IterableDataset):
+        def __iter__(self):
+            random.seed(3)
+            return (random.randrange(99) for _ in range(300))
+
+    make = kept(DataLoader(Seeding(), 100))
+    assert trained(make, 1) == plain(make, 1)
 
 
 class Reusing(IterableDataset):

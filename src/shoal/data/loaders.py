@@ -100,7 +100,8 @@ class LoaderSettings:
         if self.indexes_lists:
             return ListIndexed(self.dataset)
         is_container = self.is_loader and isinstance(self.dataset, list | tuple | Mapping)
-        return Members(self.dataset) if is_container else self.dataset
+        is_unsized = self.sampler is not None and not isinstance(self.dataset, Sized)
+        return Members(self.dataset) if is_container or is_unsized else self.dataset
 
     def epoch_sampler(self) -> Any:
         """Return the sampler whose indices this worker needs: those of all ranks, or of its shard."""
@@ -184,8 +185,11 @@ def _unpack(loader: Any) -> LoaderSettings:
         sampler = batches.sampler
         found = replace(found, batch_size=batches.batch_size, drop_last=batches.drop_last)
     else:
-        size = getattr(batches, "batch_size", None)
+        wrapped = getattr(batches, "batch_sampler", None)
+        size = getattr(batches, "batch_size", getattr(wrapped, "batch_size", None))
         return replace(found, sampler=batches, samples_batches=True, batch_size=size)
+    if not (found.is_stream or isinstance(found.dataset, Sized)):
+        return replace(found, sampler=sampler)
     if found.is_stream or (
         type(sampler) is SequentialSampler and len(sampler) == len(found.dataset)
     ):
@@ -242,10 +246,12 @@ def unshard(sampler: Any) -> Any:
         whole.num_replicas, whole.rank = 1, 0
         whole.num_samples = whole.total_size = len(whole.dataset)
         return whole
-    if _count_ranks(inner := getattr(sampler, "sampler", None)) > 1:
-        whole = copy.copy(sampler)
-        whole.sampler = unshard(inner)
-        return whole
+    for name in ("sampler", "batch_sampler"):
+        inner = getattr(sampler, "__dict__", {}).get(name)
+        if inner is not None and inner is not sampler and (joined := unshard(inner)) is not inner:
+            whole = copy.copy(sampler)
+            setattr(whole, name, joined)
+            return whole
     return sampler
 
 

@@ -99,7 +99,8 @@ class Members:
     container: Any
 
     def __len__(self) -> int:
-        return len(self.container)
+        # With a sampler, a DataLoader needs no length, and nothing depends on this one.
+        return len(self.container) if hasattr(self.container, "__len__") else 1
 
     def __getitem__(self, index: int) -> object:
         return self.container[index]

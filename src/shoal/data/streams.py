@@ -246,9 +246,12 @@ class StreamWindow:
             crc = zlib.crc32(b";", self._checksums[-1])
             self._checksums.append(extend_checksum(sample, crc, self._version))
         if (before - 1) // STATE_EVERY_SAMPLES != (self.stop - 1) // STATE_EVERY_SAMPLES:
-            # Seeding here lets a reader that starts from this state draw the same numbers.
-            self._randomness.at(self.stop)
-            if state := self._pass.state_dict():
+            state = self._pass.state_dict()
+            # Seeding here lets a reader that starts from this state draw the same numbers. Other
+            # streams keep any seed that they set themselves, except in an epoch begun by shoal 0.2.
+            if state or self._version == 1:
+                self._randomness.at(self.stop)
+            if state:
                 self._states.append(
                     {"offset": self.stop, "checksum": self._checksums[-1], "state": state}
                 )

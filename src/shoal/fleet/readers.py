@@ -198,6 +198,8 @@ class DatasetReader(EpochReader):
     def fingerprint(self) -> Fingerprint:
         if self.settings.worker_data == "unchecked":
             return Fingerprint(length=self.draws.n, is_computed=True)
+        if not isinstance(self.settings.dataset, Sized):
+            return Fingerprint(length=self.draws.n, samples={}, is_computed=True)
         dataset = self.settings.dataset if self.settings.indexes_lists else self._dataset
         found = fingerprint_dataset(dataset, reads_samples=self._is_comparable)
         self._is_comparable = bool(found.samples)
