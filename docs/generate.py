@@ -1,4 +1,4 @@
-"""Generate cli.md and api.md from help texts and docstrings. ``make docs`` runs this."""
+"""Generate cli.md, api.md and combinations.md from the source. ``make docs`` runs this."""
 
 import inspect
 import pkgutil
@@ -11,6 +11,7 @@ from typing import Any
 import typer
 
 import shoal.cli
+from shoal.sync.conflicts import CONFLICTS
 
 NOTICE = "Generated from the source by `make docs`. Do not edit."
 # A module stands for the classes and functions that it exports.
@@ -127,12 +128,28 @@ def describe_command(path: str, command: Any) -> Iterator[str]:
             yield from describe_command(f"{path} {name}", subcommand)
 
 
+def describe_conflicts() -> Iterator[str]:
+    yield (
+        "[Sync rules](sync-rules.md), triggers, groups and kinds of data work together, except for the "
+        "pairs below. Real runs and the simulator refuse those with this reason and advice."
+    )
+    for title, is_inherent in (("Excluded by definition", True), ("Not implemented", False)):
+        yield f"## {title}"
+        rows = ["| Feature | With | Reason | Instead |", "|---|---|---|---|"]
+        for one in CONFLICTS:
+            if one.is_inherent == is_inherent:
+                others = "; ".join(other.value for other in one.others)
+                rows.append(f"| {one.feature.value} | {others} | {one.reason} | {one.advice} |")
+        yield "\n".join(rows)
+
+
 def render_pages() -> dict[str, str]:
     command = typer.main.get_command(shoal.cli.application())
     _, *exit_codes = format_docstring(shoal.cli.__doc__)
     pages = {
         "cli.md": ["# CLI reference", NOTICE, *exit_codes, *describe_command("shoal", command)],
         "api.md": ["# API reference", NOTICE, *describe_api()],
+        "combinations.md": ["# What combines", NOTICE, *describe_conflicts()],
     }
     return {name: "\n\n".join(blocks) + "\n" for name, blocks in pages.items()}
 

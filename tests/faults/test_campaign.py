@@ -1,4 +1,4 @@
-"""200 seeded fault scripts; see ``campaign.py``."""
+"""Seeded fault scripts; see ``campaign.py``."""
 
 import shutil
 import subprocess
@@ -10,16 +10,21 @@ from shoal._support.journal import read
 from tests.faults.__main__ import ISOLATE
 
 BATCH = 40
+NIGHTLY = [range(first, first + BATCH) for first in range(0, 200, BATCH)]
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("first", range(0, 200, BATCH))
-def test_runs_survive_faults(first, tmp_path, pytestconfig):
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "seeds",
+    [range(200, 216), *(pytest.param(seeds, marks=pytest.mark.nightly) for seeds in NIGHTLY)],
+    ids=str,
+)
+def test_runs_survive_faults(seeds, tmp_path, pytestconfig):
     if not shutil.which("unshare") or subprocess.run([*ISOLATE, "ip", "link"]).returncode:
         pytest.skip("needs iproute2 and permission to create namespaces")
-    seeds = map(str, range(first, first + BATCH))
-    command = [sys.executable, "-m", "tests.faults", tmp_path, *seeds]
+    command = [sys.executable, "-m", "tests.faults", tmp_path, *map(str, seeds)]
     subprocess.run(command, cwd=pytestconfig.rootpath)
     results = read(tmp_path / "results.jsonl")
     assert [result for result in results if "error" in result] == []
-    assert len(results) == BATCH
+    assert len(results) == len(seeds)
