@@ -300,9 +300,10 @@ def _resolve_batch_sizes(
     size = settings.batch_size
     if size is None and local_batch is None and settings.samples_batches:
         sampler = settings.epoch_sampler()
-        if not isinstance(sampler, Sized):
+        if not (isinstance(sampler, Sized) and isinstance(settings.dataset, Sized)):
             raise UsageError(
-                "The batch sampler has no length. Pass its usual size as local_batch=."
+                "The batch sampler or its data set has no length. Pass a batch's usual size as "
+                "local_batch=."
             )
         size = -(-len(settings.dataset) // max(1, len(sampler)))
     local, micro = check_batch_sizes(size if local_batch is None else local_batch, micro_batch)
