@@ -7,6 +7,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.distributed.nn.functional import all_gather
 from torch.nn.parallel import DistributedDataParallel
 
@@ -279,3 +281,10 @@ def test_fleet_gather_works_inside_a_step():
 
     for gathered, count in run_workers(2, worker):
         assert torch.equal(gathered, X[:4]) and count == 4
+
+
+def test_a_sharded_model_is_refused():
+    model = make_model()
+    fully_shard(model, mesh=init_device_mesh("cpu", (1,)))
+    with pytest.raises(shoal.UsageError, match="sharded with FSDP"):
+        start(None, model)
