@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import shoal
-from shoal.sync import AllReduce
+from shoal.sync import AllReduce, LocalSGD
 from shoal.testing.threads import ThreadScript, run_workers
 
 
@@ -92,7 +92,7 @@ def plain_order(epochs):
     return [(e, index) for e in epochs for index in (sampler.set_epoch(e), *sampler)[1:]]
 
 
-@pytest.mark.parametrize("sync", [AllReduce()])
+@pytest.mark.parametrize("sync", [AllReduce(), LocalSGD(sync_every=3)])
 @pytest.mark.parametrize("first", [2, 4])
 def test_start_trains_the_later_epochs_in_their_own_order(first, sync):
     assert train_from(first=first, sync=sync) == plain_order(range(first, 4))

@@ -1,4 +1,4 @@
-"""A worker's client for the collectives that the supervisor serves outside a fleet."""
+"""A worker's client for what the supervisor serves outside a fleet: collectives, and the next fleet."""
 
 from __future__ import annotations
 
@@ -37,9 +37,10 @@ class SetupClient:
 
     def gather(self, payload: bytes) -> list[bytes | None]:
         """Return each rank's payload: None if its worker is gone, and empty if it skipped the call."""
-        chunks: list[list[bytes] | None] = [[] for _ in range(self.size)]
+        chunks: list[list[bytes] | None] = []
         for start in count(0, _CHUNK_BYTES):
             parts = self._gather_chunk(payload[start : start + _CHUNK_BYTES])
+            chunks = chunks or [[] for _ in parts]  # A recorded result may be of fewer workers.
             chunks = [
                 None if part is None or earlier is None else [*earlier, part]
                 for earlier, part in zip(chunks, parts, strict=True)
@@ -54,6 +55,14 @@ class SetupClient:
         while (parts := _call("setup_gather", body)["parts"]) is None:
             pass
         return [None if part is None else base64.b64decode(part) for part in parts]
+
+
+def wait_for_fleet(number: int) -> int:
+    """Wait until the run has reached the script's fleet ``number``, and return the current one."""
+    while (reply := _call("fleet", {"number": number}))["current"] < number:
+        if reply["stopping"]:
+            raise ResumableStop("The run was stopped between two fleets of the script.")
+    return reply["current"]
 
 
 def _call(route: str, body: Mapping[str, object]) -> dict[str, Any]:

@@ -30,6 +30,7 @@ from shoal.fleet.plain_values import make_stateful
 from shoal.fleet.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
 from shoal.fleet.rounds.output_model import Which, check_which
 from shoal.fleet.rounds.score import LossSum, ProbeScorer
+from shoal.fleet.sequence import FinishedWorld
 from shoal.fleet.shard_source import ShardSource
 from shoal.fleet.source import BatchSource, EpochBatches
 from shoal.fleet.strategies.base import SyncStrategy
@@ -42,12 +43,12 @@ Collate = Callable[[list[Any]], Any]
 _OPEN_FLEETS: set[Fleet] = set()
 
 
-def close_fleets_of(model: nn.Module) -> None:
-    """Close the fleets that train parameters of ``model``, whose hooks would reject a new fleet's steps."""
-    parameters = set(model.parameters())
+def close_fleets_of(model: nn.Module | None) -> None:
+    """Close the fleets whose hooks on ``model`` would reject a new fleet's steps, or with None all."""
+    parameters = set(model.parameters()) if model is not None else set()
     for fleet in list(_OPEN_FLEETS):
         reducer = fleet._session.executor.reducer
-        if any(reducer.parameters[i] in parameters for i in reducer.layout):
+        if model is None or any(reducer.parameters[i] in parameters for i in reducer.layout):
             fleet.close()
 
 
@@ -165,6 +166,13 @@ class Fleet:
         """
         if not isinstance(start, Integral) or start < 0:
             raise UsageError(f"start must be an integer of at least 0, got {start!r}.")
+        if start and (
+            "SHOAL_GROUP" in os.environ or "background" in self._replica.settings["sync"]
+        ):
+            raise UsageError(
+                "start= does not work with --groups or background rounds. Continue such a run with "
+                "`shoal run --resume`."
+            )
         self._prepare_loop()
         if total is not None and total < 1:
             raise UsageError(f"fleet.epochs() needs at least 1 epoch, got {total}.")
@@ -172,8 +180,6 @@ class Fleet:
             total, max_steps = None, self._overrides.max_steps
         steps = None if max_steps is None else check_count("max_steps", max_steps)
         self._session.set_limits(epochs=total, steps=steps)
-        if start and self._rounds is not None:
-            raise UsageError("start= needs sync=AllReduce(). Continue other runs with --resume.")
         if self._progress.samples is None:
             self._progress.completed_epochs = int(start)
         return self._loop.epochs(total or math.inf)
@@ -186,7 +192,7 @@ class Fleet:
                 "shoal.init on its model. Train with the fleet that a new shoal.init returns."
             )
         self._earlier_error = getattr(sys, "last_value", None)
-        if self._loop.restart():
+        if not isinstance(self._world, FinishedWorld) and self._loop.restart():
             self._batch_index = None
             if self._reader is not None:  # Ctrl-C also ends loader processes and generators
                 self._reader.close()

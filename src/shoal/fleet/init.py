@@ -42,6 +42,7 @@ from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.recorder import RunRecorder
 from shoal.fleet.run_overrides import EndAtStep, ScaledSchedule, StopAtStep
 from shoal.fleet.scheduler_length import ScheduleLengthCheck, StretchedClock
+from shoal.fleet.sequence import FinishedWorld, sequence
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.combined import combine
 from shoal.fleet.step.device import check_precision, move_to_device, warm_up
@@ -82,6 +83,7 @@ def init(
     """Make this process a worker: alone, under ``shoal run``, or under torchrun.
 
     A fleet that is still open on the same model is closed first, as when a notebook cell runs again.
+    Under ``shoal run`` any earlier fleet is closed, and the workers train the script's fleets in turn.
 
     Args:
         model: moved to ``device``. BatchNorm statistics are averaged over workers. Other buffers
@@ -181,8 +183,10 @@ def init(
     if deterministic and device.type == "cuda":
         # torch reads this once, at the first matrix product on a GPU.
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-    close_fleets_of(model)
+    is_launched = world is None and "SHOAL_CONTROL" in os.environ
+    close_fleets_of(None if is_launched else model)
     world = world if world is not None else _world(device, model)
+    is_finished = isinstance(world, FinishedWorld)
     link = group_link(world)
     if isinstance(policy, Advised) and (link is not None or not isinstance(sync, AllReduce)):
         raise UsageError(
@@ -208,7 +212,7 @@ def init(
         make_session=partial(
             WorkerSession,
             world=world,
-            recorder=_recorder(world, directory),
+            recorder=_recorder(world, None if is_finished else directory),
             checkpoints=checkpoints,
             device=device,
             schedule=checked_schedule,
@@ -242,7 +246,10 @@ def init(
     is_first_group = link is None or link.group == 0
     trackers = ExperimentTrackers(tracker_names, strategy.session, may_purge=is_first_group)
     world.attach(replica)
-    return Fleet(strategy, policy=policy, trackers=trackers)
+    fleet = Fleet(strategy, policy=policy, trackers=trackers)
+    if is_launched:
+        sequence.start(strategy)
+    return fleet
 
 
 def _checkpoints(
@@ -255,6 +262,7 @@ def _checkpoints(
         return None
     place = Path(directory) / "checkpoints"
     place = place if link is None else place / f"group-{link.group}"
+    place = place / f"fleet-{sequence.number}" if sequence.number else place
     checkpoints = Checkpointer(place, every_seconds=every)
     _check_resume(checkpoints, Path(directory), resume)
     return checkpoints
@@ -314,7 +322,7 @@ def _local_gpu(count: int) -> int:
 
 def _world(device: torch.device, model: nn.Module) -> World:
     if "SHOAL_CONTROL" in os.environ:
-        return _join_fleet(device, model)
+        return FinishedWorld() if sequence.enter() else _join_fleet(device, model)
     if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
         from shoal.distributed.static import StaticWorld
 

@@ -152,6 +152,12 @@ class ExitHandler:
         self._writers.add(name)
         self._past_loop.add(name)
 
+    def on_next_fleet(self) -> None:
+        """Forget that training had ended, because the script trains another model."""
+        self._writers.clear()
+        self._past_loop.clear()
+        self._max_commits = -1.0
+
     def expect_model(self) -> None:
         """Record that the run trains, and so has to end with a final model."""
         if not self._past_loop:

@@ -52,6 +52,7 @@ class WorkerRecord:
     exited_at: float | None = None
     code: int | None = None
     join_requests: int = 0
+    fleet: int = 0  # the number of the script's fleet that it is in, or waits for
 
     @property
     def alive(self) -> bool:
@@ -126,6 +127,11 @@ class RowInbox:
                     self._rows.append((name, row))
                     self._seen[name] = index + 1
 
+    def restart(self, name: str) -> None:
+        """Expect a worker's sequence numbers to start at 0 again."""
+        with self._lock:
+            self._seen.pop(name, None)
+
     def drain(self) -> Rows:
         with self._lock:
             rows, self._rows = self._rows, []
@@ -185,6 +191,8 @@ class WorkerRegistry:
         self.stopping = False
         self.finished = False
         self.ever_committed = False
+        self.fleet = 0  # which of the fleets that the script creates in turn is the current one
+        self._target_at_finish = 0
         self._report_triggers: tuple[float | None, float | None] = (None, None)
         self._lost = False
         self._remote_exits: list[WorkerRecord] = []
@@ -436,10 +444,54 @@ class WorkerRegistry:
     def finish(self) -> None:
         """Mark training as complete and dismiss the workers that have not trained yet."""
         with self._changed:
+            if not self.finished:
+                self._target_at_finish = self.target_local
             self.finished = True
             for member in self.alive():
                 if member.commits <= 0:
                     self.request_leave(member.name)
+            self._notify()
+
+    def wait_for_fleet(self, name: str, number: int, seconds: float) -> int:
+        """Wait up to ``seconds`` for the run to reach fleet ``number``, and return the current one."""
+        with self._changed:
+            member = self._members[name]
+            member.fleet = number
+            if number > self.fleet:
+                self._notify()
+                self._changed.wait_for(lambda: self.fleet >= number or self.stopping, seconds)
+            if number < self.fleet:
+                member.connected_at = self._clock()  # passing through a fleet has no time limit
+            elif number == self.fleet and member.closed:
+                member.closed = False
+                self.events.restart(name)
+            return self.fleet
+
+    def is_next_fleet_due(self) -> bool:
+        """Return whether a worker waits for the next fleet, and the current one is complete."""
+        with self._changed:
+            if self.stopping or all(m.fleet <= self.fleet for m in self.alive()):
+                return False
+            trained = [m for m in self._members.values() if m.commits > 0]
+            if any(m.alive and not m.closed for m in trained):
+                return False
+            # If the most advanced worker has failed, its replacement first completes the fleet.
+            most = max((m.commits for m in trained), default=0)
+            return self.finished or all(m.closed for m in trained if m.commits == most)
+
+    def start_next_fleet(self) -> None:
+        """Forget the current fleet's progress, and replace the workers that its end dismissed."""
+        with self._changed:
+            self.fleet += 1
+            if self.finished:
+                self.finished = False
+                self.target_local = self._target_at_finish
+            for member in self._members.values():
+                member.row = {}
+                member.reported_at = None
+                member.at_barrier = False
+                member.join_requests = 0
+            self._barriers[0].reset(len(self.active()), self._clock())
             self._notify()
 
     def stop(self) -> None:

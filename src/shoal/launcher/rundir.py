@@ -298,3 +298,12 @@ def _check_header_safe(token: str, source: str) -> str:
             "copied correctly."
         )
     return token
+
+
+def find_current_fleet(run_dir: Path) -> int:
+    """Return which of the fleets that the script creates in turn the run had reached."""
+    path = run_dir / "events.jsonl"
+    rows = read(path) if path.is_file() else []
+    return max(
+        (int(str(row["number"])) for row in rows if row.get("kind") == "next_fleet"), default=0
+    )

@@ -107,6 +107,7 @@ class ControlHandlers:
         self._handlers: dict[str, Callable[[ConfigTable], Reply]] = {
             "setup_position": self._setup_position,
             "setup_gather": self._setup_gather,
+            "fleet": self._fleet,
             "hello": self._hello,
             "ready": self._ready,
             "announce": self._announce,
@@ -137,6 +138,13 @@ class ControlHandlers:
         key, rank = _short_string(body, "key"), body.require("rank", int)
         payload, names = body.require("payload", str), body.list_of("names", str)
         return {"parts": self._setup.gather(key, rank, payload, names, WATCH_SECONDS)}
+
+    def _fleet(self, body: ConfigTable) -> Reply:
+        name, number = _short_string(body, "name"), body.require("number", int)
+        if not self._registry.is_alive(name):
+            raise HttpError(409, f"No worker named {name!r} is alive in this run.")
+        current = self._registry.wait_for_fleet(name, number, WATCH_SECONDS)
+        return {"current": current, "stopping": self._registry.stopping}
 
     def _hello(self, body: ConfigTable) -> Reply:
         self._check_versions(body)

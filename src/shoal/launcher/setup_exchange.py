@@ -64,7 +64,7 @@ class SetupExchange:
             if rank in parts:
                 result.append(parts[rank])
             elif worker is not None and worker.alive:
-                if not _has_moved_on(worker, is_setup=not names):
+                if not self._has_moved_on(worker, parts, names):
                     return
                 result.append("")
             elif not names and self._expects_replacement():
@@ -91,6 +91,11 @@ class SetupExchange:
         is_ending = registry.stopping or registry.finished
         return not is_ending and len(registry.active()) < self._wanted()
 
-
-def _has_moved_on(worker: WorkerRecord, *, is_setup: bool) -> bool:
-    return is_setup and worker.at_barrier
+    def _has_moved_on(
+        self, worker: WorkerRecord, parts: dict[int, str], names: Sequence[str]
+    ) -> bool:
+        """Return whether a worker waits for a fleet that the callers have yet to create."""
+        callers = (self._registry.get(names[rank]) for rank in parts if rank < len(names))
+        if not names:
+            return worker.at_barrier
+        return any(caller is not None and caller.fleet < worker.fleet for caller in callers)

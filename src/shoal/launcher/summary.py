@@ -15,7 +15,8 @@ from shoal.launcher.restart_policy import RESUMABLE
 
 Row = Mapping[str, object]
 MEMBERSHIP_KINDS = ("join", "leave", "kill")
-NEW_STARTS = ("start", "fleet_lost")  # after these, all workers load a checkpoint
+# After these, all workers load a checkpoint or start another model.
+NEW_STARTS = ("start", "fleet_lost", "next_fleet")
 
 
 def build_summary(

@@ -257,6 +257,7 @@ class Supervisor:
                 script_sha256=self._script.sha256,
                 **config.shared_fields,
             )
+            self.registry.fleet = rundir.find_current_fleet(config.run_dir)
             if config.takeover:
                 self._outputs.record("takeover", address=self._resources.address)
             elif self.registry.by_machine:
@@ -289,7 +290,14 @@ class Supervisor:
         self._resources.lease.check()
         now = time.monotonic()
         self._handle_signals()
+        # Ask first: all events of the fleet that ends are then among those handled next.
+        is_next_fleet_due = self.registry.is_next_fleet_due()
         self._handle_events()
+        if is_next_fleet_due:
+            self.registry.start_next_fleet()
+            self._finish_logged = False
+            self._exits.on_next_fleet()
+            self._outputs.record("next_fleet", number=self.registry.fleet)
         self._reserve_workers()
         self._reap(now)
         self._log_emptied_groups()

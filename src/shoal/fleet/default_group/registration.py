@@ -20,6 +20,7 @@ from shoal.fleet.default_group.backend import BACKEND, ElasticDefaultGroup
 from shoal.fleet.default_group.overrides import disable_ddp, override_torch
 from shoal.fleet.default_group.peers import FleetPeers, Peers, SetupPeers, find_caller
 from shoal.fleet.loop import TrainingLoop
+from shoal.fleet.sequence import FinishedWorld, sequence
 
 _log = logging.getLogger(__name__)
 
@@ -191,8 +192,11 @@ def detach(loop: TrainingLoop) -> None:
         membership = session.membership
         if state.group is None or membership is None or "SHOAL_CONTROL" not in os.environ:
             continue
-        if session.has_left and session.is_alone:  # The run is past this fleet.
+        prefix = f"after-{sequence.number}"
+        if isinstance(session.world, FinishedWorld):  # The calls that follow it are recorded.
+            client = SetupClient(prefix)
+            state.outside = SetupPeers(client.rank, client.size, client.gather)
             continue
         is_member = not (session.has_left or session.is_alone)
-        gather = SetupClient(membership.token, membership.names).gather if is_member else None
+        gather = SetupClient(prefix, membership.names).gather if is_member else None
         state.outside = SetupPeers(*fleet.position(), gather)

@@ -128,7 +128,6 @@ class StepExecutor:
         self.overflowed = False
         self.launched = False
         self.on_wait: Callable[[bool], None] = lambda waiting: None
-        self.on_close: Callable[[], None] = lambda: None
         self._buffers_start = _FIXED_SLOTS + len(self.reducer.parameters)
         self._norm_start = self._buffers_start + self.buffers.slots
         self._flags_start = self._norm_start + self.norm.slots
@@ -357,7 +356,6 @@ class StepExecutor:
 
     def close(self) -> None:
         """Remove everything that was installed on the model and the optimizer."""
-        self.on_close()
         self.reducer.close()
         self.managed_optimizer.close()
         self._overrides.remove_all()

@@ -1,0 +1,72 @@
+"""Number the fleets that one script creates in turn under ``shoal run``, such as folds or stages.
+
+Every worker runs the script from its start, so the n-th fleet that joins is the same on all of them. The
+supervisor knows which one is current. A replacement or a resumed worker passes through the earlier
+ones alone: each loads its final checkpoint, trains nothing and writes nothing.
+"""
+
+from __future__ import annotations
+
+import os
+
+from shoal.control.setup_client import wait_for_fleet
+from shoal.distributed.single import SingleWorld
+from shoal.errors import ResumableStop, UsageError
+from shoal.fleet.strategies.base import SyncStrategy
+
+
+class FinishedWorld(SingleWorld):
+    """The world of a fleet that other workers have trained and closed."""
+
+    @property
+    def survivors(self) -> int:
+        """At least one, so that this worker is not the primary."""
+        return 1
+
+
+class FleetSequence:
+    """The fleets of this process. One that never joined does not count.
+
+    Attributes:
+        number: The latest fleet's, counted from 0.
+    """
+
+    def __init__(self) -> None:
+        self.number = 0
+        self._has_joined = False
+
+    def enter(self) -> bool:
+        """Wait until the run has reached the script's next fleet, and return whether it is past it."""
+        self.number += self._has_joined
+        self._has_joined = False
+        if self.number and "SHOAL_GROUP" in os.environ:
+            raise UsageError(
+                "A run with --groups trains one fleet, but the script called shoal.init again. Start "
+                "a run for each model, or omit --groups."
+            )
+        try:
+            return wait_for_fleet(self.number) > self.number
+        except (KeyError, ResumableStop):
+            if self.number:
+                raise
+            return False  # The first connection explains what is wrong with the environment.
+
+    def start(self, strategy: SyncStrategy) -> None:
+        """Count the new fleet once it joins. If it is finished, load its final state now."""
+        session = strategy.session
+        session.on_membership_change.append(self._count)
+        if not isinstance(session.world, FinishedWorld):
+            return
+        if session.checkpoints is None or session.checkpoints.newest_step() < 0:
+            raise UsageError(
+                f"The run is past fleet {self.number} of the script, and this machine has no checkpoint "
+                "of it. To add a machine after a script's first fleet, share the run directory."
+            )
+        session.begin("open")
+        session.mark_left()
+
+    def _count(self) -> None:
+        self._has_joined = True
+
+
+sequence = FleetSequence()
