@@ -160,7 +160,7 @@ def _count_runs(table: Table) -> int:
 
 def _write_steps(path: Path, searches: Sequence[JobResult]) -> None:
     """Write the table that ``shoal study import`` reads."""
-    columns = ("curve", "global_batch", "steps", "lr", "momentum")
+    columns: list[str] = ["curve", "global_batch", "steps", "lr", "momentum"]
     with path.open("w", newline="", encoding="utf-8") as file:
         writer = csv.DictWriter(file, columns, extrasaction="ignore")
         writer.writeheader()

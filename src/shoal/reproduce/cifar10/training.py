@@ -193,7 +193,7 @@ def train_growing(experiment: Table, settings: Table, work: Path) -> dict[str, A
         except DivergedError:
             return {"curves": {"val": []}, "error": 100.0, "test_error": 100.0, "spike": None}
     steps = load_run(run).steps
-    spike = spikes(np.array(steps.loss, float)[:, None], np.array(steps.workers))
+    spike = spikes(np.array(steps.loss, float)[:, None], np.array(steps.workers, np.int64))
     return _summarize_scores(run, experiment["metric"]) | {"spike": float(spike[0])}
 
 
