@@ -51,6 +51,7 @@ for epoch in fleet.epochs(4):
     open("last.txt", "w").write("trial")
 open("final.txt", "w").write("saved")
 """
+LIGHTNING = Path(__file__).parents[2] / "examples" / "lightning_digits.py"
 X = torch.randn(1280, 32, generator=torch.Generator().manual_seed(1))
 Y = X.sum(1) + 0.3 * torch.randn(1280, generator=torch.Generator().manual_seed(2))
 (GOAL, _) = list_goals("loss<0.3")
@@ -136,8 +137,9 @@ def test_unusable_goal_stops_after_one_trial(server, goal, message):
             "omits sync=",
         ),
         ("def", "Cannot read the script"),
+        (LIGHTNING.read_text(), "framework's trainer"),
     ],
-    ids=["plain", "error", "local steps", "syntax"],
+    ids=["plain", "error", "local steps", "syntax", "adapter"],
 )
 def test_script_that_cannot_be_studied(server, source, message):
     Path("train.py").write_text(source)

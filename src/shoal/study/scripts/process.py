@@ -172,8 +172,8 @@ class TrialProcess:
             batch = self._request.overrides.global_batch
             raise UsageError(
                 f"{self._request.command[0]} ended before step {step:,} of a trial"
-                f"{f' at global batch {batch}' if batch else ''}. It must train with shoal.init or an "
-                "adapter until shoal ends its loop. Its last output:\n" + "\n".join(lines)
+                f"{f' at global batch {batch}' if batch else ''}. It must train with shoal.init "
+                "until shoal ends its loop. Its last output:\n" + "\n".join(lines)
             ) from None
         self.step = step
         if report.facts:

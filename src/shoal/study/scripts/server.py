@@ -22,7 +22,6 @@ from shoal.control.overrides import OVERRIDES_VARIABLE
 from shoal.errors import DivergedError, ShoalError
 from shoal.launcher.worker_main import after_import, run_as_main, seed_generators
 from shoal.study.scripts.process import ORIGINALS_VARIABLE, TrialReport, TrialRequest
-from shoal.study.scripts.trainers import adapt_trainers
 
 
 def serve(connection: Connection) -> None:
@@ -84,7 +83,6 @@ def _run_trial(request: TrialRequest, channel: Connection) -> None:
         TrialFleet.install(module, request, channel, environment)
 
     after_import("shoal.fleet.init", install)
-    adapt_trainers()
     if originals := os.environ.get(ORIGINALS_VARIABLE):
         FileChangeRecorder(Path(originals), Path(originals), lambda path: None).install()
     seed_generators(request.start_seed)

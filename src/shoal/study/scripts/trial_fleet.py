@@ -6,6 +6,7 @@ import math
 import os
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from multiprocessing.connection import Connection
@@ -24,7 +25,6 @@ from shoal.fleet.training_step import TrainingStep
 from shoal.fleet.weights import load_model_state
 from shoal.launcher.goal import name_metric
 from shoal.scaling.schedules import linear_decay
-from shoal.study.scripts import trainers
 from shoal.study.scripts.process import BranchStart, Command, TrialReport, TrialRequest
 
 Evaluate = Callable[[], Mapping[str, float]]
@@ -54,6 +54,13 @@ class TrialFleet(Fleet):
         init.Fleet = cls
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
+        callers = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None)]
+        if any(name.startswith("shoal.integrations.") for name in callers):
+            # A trainer plans its accumulation and schedules for its own batch size and length.
+            raise UsageError(
+                "Studies and probes cannot vary the batch size of a framework's trainer. Import its "
+                "logs with `shoal study import`, or describe its model and data as a Workload."
+            )
         super().__init__(*arguments, **options)
         if self._rounds is not None or TrialFleet._exists:
             raise UsageError(
@@ -125,8 +132,6 @@ class TrialFleet(Fleet):
     def _begin(self) -> None:
         if self._request.branch is not None:
             self._load_branch(self._request.branch)
-        elif trainers.validate is not None:
-            self._repeat = trainers.validate
         self._wait()
 
     def _wait(self) -> None:
