@@ -27,6 +27,7 @@ class Run:
         with shoal.init(
             self.model, self.optimizer, world=world, batch_policy="constant:8", **options
         ) as self.fleet:
+            self.after_init()
             self.fleet.register("meter", self.meter)
             for epoch in self.fleet.epochs(2):
                 for x, y in self.fleet.batches(classes(48), local_batch=4):
@@ -37,6 +38,9 @@ class Run:
                 self.after_epoch(epoch)
 
     def build(self):
+        pass
+
+    def after_init(self):
         pass
 
     def after_step(self, step):
@@ -131,6 +135,8 @@ def test_a_copy_of_weights_that_rank_zero_replaces_gets_a_warning(registered, ca
     class Target(Run):
         def build(self):
             self.model[0].weight.data += self.number * (1 + registered)
+
+        def after_init(self):
             self.target = copy.deepcopy(self.model)
             if registered:
                 self.meter = self.target

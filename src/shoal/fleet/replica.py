@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import sys
 import uuid
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -109,6 +110,9 @@ class Replica:
         self._initially_nonfinite: list[str] = []
         self._initially_pruned = list_pruned(self._model)
         self._has_trainable_of_run = True
+        # Every parameter refers to its class, so this count changes when the script copies a module.
+        self._parameter_count = sys.getrefcount(torch.nn.Parameter)
+        self._may_be_copied: bool | None = None
         self._is_training = False
         self._staging: StagingBuffers | None = None
         # State that arrived before the training loop began, and the model's version counters then.
@@ -173,6 +177,8 @@ class Replica:
 
     def position(self) -> Position:
         """Return how far this state has advanced, for choosing a worker to heal from."""
+        if self._may_be_copied is None:
+            self._may_be_copied = sys.getrefcount(torch.nn.Parameter) != self._parameter_count
         offer = -1
         if self.progress.commits < 0 and self._checkpoints is not None:
             offer = self._checkpoints.newest_step()
@@ -438,7 +444,12 @@ class Replica:
         if from_peer:
             _check_same_settings(self.settings, state["settings"])
         missing_groups = self._find_missing_groups(state)
-        if from_peer and progress.commits < 0 and not state["progress"]["step"]:
+        if (
+            from_peer
+            and self._may_be_copied
+            and progress.commits < 0
+            and not state["progress"]["step"]
+        ):
             self._warn_about_copies(state["model"])
         load_model_state(self._model, state["model"], state.get("model_metadata"))
         load_masked(self._model, state.get("masked", {}))
