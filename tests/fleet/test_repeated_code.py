@@ -115,3 +115,30 @@ def test_the_length_of_a_cache_stays_with_its_worker():
         return model.length
 
     assert run_workers(2, run, ThreadScript(joins={1: 2})) == [6, 4]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("samples", [24, 25])
+@pytest.mark.parametrize("evaluate", [False, True])
+@pytest.mark.parametrize("exchange", [1, 2, 3, 4])
+def test_a_worker_that_is_healed_across_an_epoch_s_end_runs_the_next_top(
+    exchange, evaluate, samples
+):
+    def run(world=None):
+        model, epochs = classifier(), []
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with shoal.init(model, optimizer, world=world, batch_policy="constant:12") as fleet:
+            for epoch in fleet.epochs(3):
+                epochs.append(epoch)
+                model[0].weight.data.mul_(0.5)
+                for x, y in fleet.batches(classes(samples), local_batch=6):
+                    fleet.backward(F.cross_entropy(model(x * (epoch + 1)), y))
+                    fleet.step()
+                if evaluate:
+                    fleet.evaluate(DATA, accuracy)
+                model[0].bias.data.mul_(0.5)
+                optimizer.param_groups[0]["lr"] *= 0.5
+        return model.state_dict(), epochs
+
+    found = run_workers(2, run, ThreadScript(failures={exchange: {1}}))
+    torch.testing.assert_close(found, [run()] * 2)

@@ -191,13 +191,10 @@ def test_changes_between_epochs_survive_a_join(kind, join):
 
 def test_a_worker_that_missed_the_change_does_not_train_the_old_data():
     def worker(world):
-        try:
-            return trained(changing("indices"), 2, init={"world": world}, local_batch=2)
-        except shoal.ShoalError as error:
-            return str(error)
+        return trained(changing("indices"), 2, init={"world": world}, local_batch=2)
 
     first, second = run_workers(2, worker, ThreadScript(failures={2: [1]}))
-    assert sorted(first[1]) == list(range(1, 13)) and "missed the start of epoch 1" in second
+    assert second[1] and sorted(first[1] + second[1]) == list(range(1, 13))
 
 
 # Samplers

@@ -42,6 +42,7 @@ class GlobalGenerators:
         self._accelerator = None if device.type == "cpu" else torch.get_device_module(device)
         self._loop_keys: GeneratorKeys | None = None
         self._epoch_keys = _NO_KEYS
+        self._epoch: int | None = None
         self._ended_loops = 0
 
     def start_loop(self) -> None:
@@ -53,13 +54,21 @@ class GlobalGenerators:
         if epoch:
             self._seed(self._loop_keys, epoch, 0, _EPOCH_START)
 
-    def start_batches(self, *, in_body: bool) -> None:
+    def start_batches(self, epoch: int | None) -> None:
         """Read the keys again, since the top of the epoch's body may have seeded the generators.
 
-        Without ``fleet.epochs`` a joiner cannot reproduce that state, so the first keys stay.
+        ``epoch`` is None without ``fleet.epochs``. A joiner then cannot reproduce that state, so the
+        first keys stay.
         """
         self._loop_keys = self._loop_keys or self._read_keys()
-        self._epoch_keys = self._read_keys() if in_body else self._loop_keys
+        self._epoch_keys = self._loop_keys if epoch is None else self._read_keys()
+        self._epoch = epoch
+
+    def follow(self, epoch: int | None) -> None:
+        """Take the keys of an epoch that this worker was healed into without running its top."""
+        if epoch is not None and epoch != self._epoch:
+            self.start_epoch(epoch)
+            self.start_batches(epoch)
 
     def start_micro_batch(self, position: int) -> None:
         self._seed(_NO_KEYS, self._progress.epoch, position, _MICRO_BATCH)

@@ -49,6 +49,7 @@ class TrainingLoop:
         self._objects_at_stop: dict[str, Any] = {}
         self._is_checked = False
         self.session.on_step.append(self._check_storable)
+        self.session.on_state_loaded.append(self._prepare_to_undo_if_behind)
         self.restarts = 0
         self._has_warned = False
         self.write_error = ""
@@ -84,7 +85,7 @@ class TrainingLoop:
         may_repeat = has_body and (session.last_step is None or earlier_limits == progress.limits)
         while self._is_member(total) and progress.completed_epochs < total and not progress.stopped:
             epoch = session.epochs.enter()
-            if may_repeat:
+            if may_repeat and self._before_repeat is None:
                 self._prepare_to_undo(epoch)
             may_repeat = has_body and session.last_step is None
             self._generators.start_epoch(epoch)
@@ -114,8 +115,16 @@ class TrainingLoop:
         if has_trained or replica.begun_epoch == epoch or replica.expected_kind == "train":
             with session.recorder.busy():
                 self._before_repeat = progress.step, replica.save_script_state()
-            if session.last_step is not None:  # a loaded state has arranged that already
+            # A joiner's or a resumed run's rates have arranged that already.
+            if session.last_step is not None or session.epochs.is_behind:
                 self._rates.hold(epoch)
+
+    def _prepare_to_undo_if_behind(self) -> None:
+        """A healed worker still has to run the rest of its body, and the top of the peers' epoch."""
+        session, epoch = self.session, self.session.progress.completed_epochs
+        is_behind = session.epochs.is_behind and session.replica.begun_epoch == epoch
+        if is_behind and self._has_body and not self._in_epoch:
+            self._prepare_to_undo(epoch)
 
     def restart(self) -> bool:
         """Prepare a new loop after Ctrl-C, an error or ``break``, and return whether there was one.
@@ -185,6 +194,7 @@ class TrainingLoop:
             return None
         while (plan := strategy.next_step()) is not None:
             session.epochs.follow_cursor()
+            self._generators.follow(session.epochs.current)
             self._update_rates(plan.global_batch)
             session.report("compute", plan)
             if plan.micro_batches:
@@ -205,7 +215,7 @@ class TrainingLoop:
         self._undo_repeat()
         if session.epochs.current is not None:
             session.replica.begun_epoch = session.epochs.current
-        self._generators.start_batches(in_body=session.epochs.current is not None)
+        self._generators.start_batches(session.epochs.current)
         self.strategy.set_source(source)
         if not session.epochs.start_batches() or session.progress.stopped:
             # The epoch was trained before a resume. All workers know that without communicating.
@@ -234,6 +244,7 @@ class TrainingLoop:
             self._rates.search()
         self._rates.end_batches(session.epochs.current)
         self._generators.end_batches()
+        self._prepare_to_undo_if_behind()
         if progress.stopped is StopPoint.IN_EPOCH and progress.epoch == session.epochs.current:
             self._checkpoint_stopped_epoch()
         session.recorder.phase("user")

@@ -65,6 +65,11 @@ class EpochTracker:
         self._has_batches = self._exhausted = False
         return self.current
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether this worker has received the state of peers that are in a later loop body."""
+        return self.current is not None and self.current < self._progress.completed_epochs
+
     def follow_peers(self) -> None:
         """Move to the epoch of the state that this worker has just received."""
         if self.current is not None:

@@ -95,8 +95,14 @@ class AllReduceStrategy(SyncStrategy):
         session, progress = self.session, self.progress
         if self.is_epoch_over or progress.stopped:
             return None
+        evaluations = session.replica.evaluation.calls
         self.begin("train")
         expected = session.replica.expected_kind
+        is_behind = expected == "train" and session.epochs.is_behind
+        if is_behind and session.replica.evaluation.calls == evaluations:
+            # Run the code between the epochs, which may change the data. It cannot need the peers,
+            # since they have evaluated nothing. The loop undoes what it does to the loaded state.
+            return None
         if expected == "train":
             self._epoch = progress.epoch  # healed after an absence, possibly in a later epoch
         if expected in ("train", "evaluate"):
