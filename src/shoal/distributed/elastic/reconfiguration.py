@@ -244,6 +244,8 @@ class ReconfigurationProtocol:
 
     def needs_blocking_quorum(self, workers: int) -> bool:
         """Start a wanted quorum in the background, or return True if that keeps failing."""
+        if self._rendezvous.is_below_minimum:  # a worker was lost in an evaluation
+            return True
         if not self._wanted or self._background is not None:
             return False
         if self._attempts >= _ATTEMPTS:

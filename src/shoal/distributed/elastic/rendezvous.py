@@ -77,6 +77,7 @@ class Rendezvous:
         self._busy_peer = ""
         self._announce_at = 0.0
         self._min_workers = min_workers
+        self.is_below_minimum = False
         self._coordinator = QuorumClient(link, timing)
         self._resources = GroupResources(link.advertise, device, timing)
         self.server = StateServer(link.advertise, link.token, timing.transfer_idle_seconds)
@@ -170,7 +171,10 @@ class Rendezvous:
             if peers is not None:
                 # Workers that are present but not admitted do not count as missing.
                 here, peers = peers, select_members(request, peers)
-                refused = rejection_reason(request.name, peers, self._min_workers)
+                # An evaluation admits no replacement, so it has to end without one.
+                is_evaluating = any(peer.shrink_only for peer in peers.values())
+                minimum = 1 if is_evaluating else self._min_workers
+                refused = rejection_reason(request.name, peers, minimum)
                 is_awaited = False
                 if not refused and (
                     note or monotonic() - missing_since < timing.missing_peer_seconds
@@ -196,6 +200,7 @@ class Rendezvous:
                             # Every joiner so far is now a member or will repeat its request.
                             self.joins_seen = self._link.joins()
                         self.notes = {name: peer.note for name, peer in peers.items()}
+                        self.is_below_minimum = len(peers) < self._min_workers
                         self.restore_status()
                         return healing
                 elif refused != last_reason:
