@@ -3,9 +3,11 @@
 import json
 import os
 import shutil
+import sqlite3
 import struct
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -106,6 +108,20 @@ def test_one_run_continues_through_a_kill_of_the_primary_and_resumes(tmp_path):
     rolled_back = [[step, 2] for step in range(5, 9)]
     assert logged["tensorboard"] == kept
     assert sorted(logged["mlflow"]) == sorted(logged["wandb"]) == sorted(kept + rolled_back)
+
+
+@pytest.mark.slow
+def test_mlflow_gets_names_that_it_would_reject(tmp_path):
+    env = {k: v for k, v in os.environ.items() if not k.startswith("MLFLOW_")}
+    script = (
+        "from tests.fleet.test_trackers import train\n"
+        "with train(run_dir='run', log_with='mlflow') as fleet: fleet.log({'acc@1': 0.5})"
+    )
+    env |= {"MLFLOW_DISABLE_TELEMETRY": "true", "PYTHONPATH": str(Path(__file__).parents[2])}
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=env, check=True)
+    with closing(sqlite3.connect(tmp_path / "run/mlflow.db")) as database:
+        rows = database.execute("select value from metrics where key = 'acc_1'").fetchall()
+    assert rows == [(0.5,)]
 
 
 def test_a_failing_tracker_warns_once_and_the_values_are_kept(tmp_path, caplog):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+import re
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -89,7 +90,10 @@ class MlflowWriter:
         from mlflow.entities import Metric
 
         now = int(time.time() * 1000)
-        self._client.log_batch(self._id, [Metric(*item, now, step) for item in values.items()])
+        # MLflow rejects a whole batch for one name with another character, such as acc@1.
+        names = (re.sub(r"[^\w\-. :/]", "_", name) for name in values)
+        pairs = zip(names, values.values(), strict=True)
+        self._client.log_batch(self._id, [Metric(*pair, now, step) for pair in pairs])
 
     def close(self, *, failed: bool) -> None:
         self._client.set_terminated(self._id, "FAILED" if failed else "FINISHED")
