@@ -94,6 +94,28 @@ def seed_generators(seed: int) -> None:
     after_import("torch", lambda module: module.manual_seed(torch_seed))
 
 
+def hide_ranks_from_accelerate(module: Any) -> None:
+    """Keep Accelerate from taking ``LOCAL_RANK`` for a sign of torchrun and opening a process group.
+
+    The variable itself has to stay, because scripts choose their GPU by it.
+    """
+    initialize = module.PartialState.__init__
+
+    def initialize_alone(state: Any, *args: Any, **kwargs: Any) -> None:
+        # shoal.init_process_group() exports WORLD_SIZE, which Accelerate reads in the same way.
+        hidden = {n: os.environ.pop(n) for n in ("LOCAL_RANK", "WORLD_SIZE") if n in os.environ}
+        try:
+            initialize(state, *args, **kwargs)
+        finally:
+            os.environ.update(hidden)
+        if state.device.type == "cuda" and state.device.index is None:
+            torch = sys.modules["torch"]
+            state.device = torch.device("cuda", int(hidden.get("LOCAL_RANK", 0)))
+            torch.cuda.set_device(state.device)
+
+    module.PartialState.__init__ = initialize_alone
+
+
 def expected_exit_code(error: BaseException) -> int | None:
     """Return the exit code of an expected error, or None if the error needs a traceback."""
     for kind in type(error).__mro__:
@@ -170,6 +192,7 @@ def main(script: str, arguments: list[str]) -> int:
     """Run the script and return the exit code. ``SystemExit`` propagates."""
     die_with_parent()
     ignore_output_errors()
+    after_import("accelerate.state", hide_ranks_from_accelerate)
     if seed := os.environ.get(START_SEED_VARIABLE):
         seed_generators(int(seed))
     sys.argv = [script, *arguments]
