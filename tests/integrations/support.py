@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 
 import shoal
+from shoal.testing.meeting import Over
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -34,6 +35,19 @@ class FleetOrder(torch.utils.data.Sampler):
         return (
             shoal.data.order(i, n=self.n, seed=self.seed, epoch=self.epoch) for i in range(self.n)
         )
+
+
+def plan_for(workers, monkeypatch):
+    """Stand in for the launcher, which tells the adapters how many workers it has started."""
+    for module in ("base", "accelerate"):
+        monkeypatch.setattr(f"shoal.integrations.{module}.count_start_workers", lambda: workers)
+
+
+def die(world, fleet):
+    """End this thread's worker as a kill would."""
+    fleet._session.stop_communicating()
+    world.close()
+    raise Over("killed")
 
 
 def assert_close(actual, expected):

@@ -1,12 +1,14 @@
 """ShoalStrategy gives the results of Lightning's single-device strategy."""
 
 import csv
+import os
 from functools import partial
 
 import lightning as L
 import pytest
 import torch
 from lightning.pytorch import callbacks
+from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.utilities import rank_zero_only
 from torch import nn
 from torch.optim import lr_scheduler
@@ -35,6 +37,11 @@ class Stream(IterableDataset):
         return (DATA[i] for i in range(32))
 
 
+class SizedStream(Stream):
+    def __len__(self):
+        return 32
+
+
 class Regression(L.LightningModule):
     def __init__(self):
         super().__init__()
@@ -59,6 +66,27 @@ class Regression(L.LightningModule):
         ]
 
 
+class Skipping(Regression):
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch)
+        return loss if batch_idx % 3 else None
+
+
+class OwnBackward(Regression):
+    def backward(self, loss):
+        (loss / 2).backward()
+        if not self.trainer.fit_loop._should_accumulate():
+            self.weight.grad.tril_()
+
+    def optimizer_zero_grad(self, epoch, batch_idx, optimizer):
+        optimizer.zero_grad(set_to_none=False)
+
+
+class TwoLoaders(Regression):
+    def train_dataloader(self):
+        return [DataLoader(DATA.tensors[0], 4), DataLoader(DATA.tensors[1], 4)]
+
+
 class History(L.Callback):
     def __init__(self):
         self.rows = []
@@ -80,9 +108,19 @@ class History(L.Callback):
 
 
 def fit(
-    strategy="auto", *, patience=99, extra=(), data=DATA, drop_last=False, ckpt_path=None, **options
+    strategy="auto",
+    *,
+    patience=99,
+    extra=(),
+    data=DATA,
+    drop_last=False,
+    ckpt_path=None,
+    module=Regression,
+    batch_size=4,
+    val_batch=20,
+    **options,
 ):
-    stopping = callbacks.EarlyStopping("val", min_delta=9, patience=patience)
+    stopping = [callbacks.EarlyStopping("val", min_delta=9, patience=patience)] if patience else []
     defaults = {"max_epochs": 3, "accumulate_grad_batches": 2, "gradient_clip_val": 1.0}
     quiet = dict.fromkeys(
         ["logger", "enable_progress_bar", "enable_model_summary", "enable_checkpointing"], False
@@ -90,11 +128,14 @@ def fit(
     trainer = L.Trainer(
         accelerator="cpu",
         strategy=strategy,
-        callbacks=[History(), stopping, *extra],
+        callbacks=[History(), *stopping, *extra],
         **defaults | quiet | options,
     )
-    loaders = DataLoader(data, 4, drop_last=drop_last), DataLoader(DATA, 20)
-    trainer.fit(Regression(), *loaders, ckpt_path=ckpt_path)
+    loaders = (
+        data and DataLoader(data, batch_size, drop_last=drop_last),
+        DataLoader(DATA, val_batch),
+    )
+    trainer.fit(module(), *loaders, ckpt_path=ckpt_path)
     return trainer
 
 
@@ -119,6 +160,14 @@ def outcome(trainer):
         {"limit_train_batches": 4},
         {"precision": "bf16-mixed"},
         {"data": Stream()},
+        {"data": SizedStream(), "patience": 2},
+        {"limit_train_batches": 0.4},
+        {"limit_train_batches": 3, "val_check_interval": 1.0},
+        {"overfit_batches": 2},
+        {"reload_dataloaders_every_n_epochs": 1},
+        {"module": Skipping},
+        {"module": OwnBackward, "gradient_clip_val": None},
+        {"module": TwoLoaders, "data": None},
     ],
     ids=lambda options: ",".join(options),
 )
@@ -166,8 +215,216 @@ def test_resume(step, ckpt_path):
     assert_close(outcome(resumed), outcome(fit()))
     (scores,) = resumed.validate(resumed.lightning_module, DataLoader(DATA, 20), verbose=False)
     assert_close(scores["val"], outcome(fit())["metrics"]["val"].item())
-    with pytest.raises(shoal.UsageError, match="ckpt_path"):
-        fit(ShoalStrategy(), ckpt_path="own.ckpt")
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("when", [{"every_n_epochs": 1}, {"every_n_train_steps": 7}])
+def test_a_checkpoint_written_without_shoal_resumes(when, workers):
+    saver = callbacks.ModelCheckpoint("plain", "{step}", save_top_k=-1, **when)
+    train = partial(fit, module=Scheduled)
+    expected = outcome(train(extra=[saver], enable_checkpointing=True))
+    path = f"plain/step={when.get('every_n_train_steps', 5)}.ckpt"
+
+    def worker(world):
+        return train(ShoalStrategy(world=world, batch_policy="constant:8"), ckpt_path=path)
+
+    for trainer in survivors(workers, worker, ThreadScript()):
+        for key in ("weight", "counts", "lr"):
+            assert_close(outcome(trainer)[key], expected[key])
+
+
+class Scheduled(Regression):
+    def configure_optimizers(self):
+        self.total = total = self.trainer.estimated_stepping_batches
+        optimizer = torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.5)
+        scheduler = lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / (total + 1))
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+def test_schedules_are_planned_as_under_ddp(monkeypatch):
+    train = partial(fit, module=Scheduled, data=TensorDataset(*DATA[:32]))
+    expected = outcome(train(accumulate_grad_batches=4))
+    support.plan_for(2, monkeypatch)
+    for trainer in survivors(2, lambda w: train(ShoalStrategy(world=w)), ThreadScript()):
+        assert trainer.global_step == trainer.lightning_module.total
+        assert_close(outcome(trainer), expected)
+
+
+def test_a_run_keeps_its_plan_when_it_resumes_on_more_workers(monkeypatch):
+    def crash(trainer, _):
+        if trainer.current_epoch == 1:
+            trainer.strategy.fleet.checkpoint()
+            raise InterruptedError
+
+    train = partial(fit, module=Scheduled)
+    with pytest.raises(InterruptedError):
+        train(
+            ShoalStrategy(run_dir="run"),
+            extra=[callbacks.LambdaCallback(on_train_epoch_start=crash)],
+        )
+    support.plan_for(2, monkeypatch)
+    strategy = partial(ShoalStrategy, run_dir="run", resume=True)
+    for trainer in survivors(2, lambda w: train(strategy(world=w)), ThreadScript()):
+        assert outcome(trainer)["lr"] == pytest.approx(0.1 / 16)
+
+
+def test_a_second_fit_continues():
+    trainers = fit(ShoalStrategy(), max_epochs=1), fit(max_epochs=1)
+    for trainer in trainers:
+        trainer.fit_loop.max_epochs = 3
+        trainer.fit(trainer.lightning_module, DataLoader(DATA, 4), DataLoader(DATA, 20))
+    assert_close(*map(outcome, trainers))
+
+
+class Counting(Regression):
+    def __init__(self):
+        super().__init__()
+        self.validated, self.val_mean, self.own_mean = [], MeanMetric(), MeanMetric()
+
+    def validation_step(self, batch, index, dataloader_idx=0):
+        super().validation_step(batch)
+        if not self.trainer.sanity_checking:
+            self.validated.append(index)
+        self.val_mean.update(batch[0] @ self.weight)
+        self.log("val_mean", self.val_mean)
+        self.log("most", batch[0].max(), reduce_fx="max", sync_dist=True)
+
+
+@pytest.mark.parametrize("interval", [1.0, 0.5])
+def test_the_workers_divide_the_validation(interval):
+    train = partial(fit, module=Counting, val_batch=4, val_check_interval=interval, max_epochs=1)
+    strategy = partial(ShoalStrategy, batch_policy="constant:8")
+    expected = train()
+    trainers = survivors(2, lambda w: train(strategy(world=w)), ThreadScript())
+    first, second = (trainer.lightning_module.validated for trainer in trainers)
+    assert second and sorted(first + second) == sorted(expected.lightning_module.validated)
+    for trainer in trainers:
+        assert_close(outcome(trainer), outcome(expected))
+
+
+@pytest.mark.parametrize("split", [None, True])
+def test_a_module_that_keeps_its_outputs_sees_the_whole_set(split):
+    class Keeping(Counting):
+        def on_validation_epoch_end(self):
+            self.log("batches", float(len(self.validated)), sync_dist=True, reduce_fx="sum")
+            self.log("sum", self.all_gather(torch.tensor(self.validated).float()).sum())
+            self.validated.clear()
+
+    def worker(world):
+        strategy = ShoalStrategy(world=world, split_validation=split)
+        metrics = fit(strategy, module=Keeping, val_batch=4).callback_metrics
+        return metrics["batches"], metrics["sum"]
+
+    assert survivors(2, worker, ThreadScript()) == [(9, 36)] * 2
+
+
+def test_reductions_in_training_are_global():
+    class Reducing(Counting):
+        seen = 0.0
+
+        def training_step(self, batch):
+            self.seen += len(batch[0])
+            self.own_mean.update(batch[0])
+            self.log("batch", float(len(batch[0])), sync_dist=True, reduce_fx="sum")
+            return super().training_step(batch)
+
+        def on_train_epoch_end(self):
+            self.log("seen", self.seen, sync_dist=True, reduce_fx="sum")
+            self.log("own", self.own_mean.compute())
+
+    def worker(world):
+        options = {"module": Reducing, "data": TensorDataset(*DATA[:32]), "max_epochs": 1}
+        metrics = fit(ShoalStrategy(world=world), **options).callback_metrics
+        return [metrics[name].item() for name in ("batch", "seen", "own")]
+
+    assert_close(
+        survivors(2, worker, ThreadScript()), [[8.0, 32.0, DATA[:32][0].mean().item()]] * 2
+    )
+
+
+def test_all_gather_carries_gradients():
+    class Contrastive(Regression):
+        def training_step(self, batch):
+            rows = self.all_gather(batch[0] @ self.weight, sync_grads=True).view(-1, 3)
+            self.log("loss", 0.0)
+            return (rows @ rows.T).logsumexp(1).mean()
+
+    train = partial(
+        fit, module=Contrastive, data=TensorDataset(*DATA[:32]), accumulate_grad_batches=1
+    )
+    expected = train(batch_size=8)
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        support.plan_for(2, monkeypatch)
+        for trainer in survivors(2, lambda w: train(ShoalStrategy(world=w)), ThreadScript()):
+            assert_close(outcome(trainer), outcome(expected))
+
+
+@pytest.mark.parametrize("hook", ["on_validation_batch_start", "save"])
+@pytest.mark.parametrize("step", [2, 5])
+def test_the_best_checkpoint_survives_a_kill(hook, step):
+    def run(world):
+        class Dying(Regression):
+            def die(self, *_):
+                if world and world.number == 0 and self.global_step == step:
+                    support.die(world, self.trainer.strategy.fleet)
+
+            def validation_step(self, batch):
+                super().validation_step(batch)
+                self.log("distance", float(abs(self.global_step - step)))
+
+        setattr(Dying, "on_save_checkpoint" if hook == "save" else hook, Dying.die)
+        saver = callbacks.ModelCheckpoint(
+            "shoal" if world else "plain", "best", "distance", save_on_train_epoch_end=False
+        )
+        strategy = ShoalStrategy(world=world, batch_policy="constant:8") if world else "auto"
+        options = {"val_check_interval": 4 if step == 2 else 1.0, "enable_checkpointing": True}
+        fit(strategy, module=Dying, extra=[saver], val_batch=4, **options)
+        saved = torch.load(saver.best_model_path)
+        return saved["state_dict"], saved["global_step"], len(os.listdir(saver.dirpath))
+
+    expected = run(None)
+    assert expected[1:] == (step, 1)
+    for result in survivors(3, run, ThreadScript(kills={0: 999})):
+        assert_close(result, expected)
+
+
+def test_fp16_uses_the_fleets_loss_scale():
+    def train(strategy):
+        scaler = torch.amp.GradScaler("cpu")
+        return fit(strategy, plugins=[MixedPrecision("16-mixed", "cpu", scaler)])
+
+    trainer = train(ShoalStrategy())
+    assert trainer.strategy.fleet.loss_scale > 1
+    torch.testing.assert_close(
+        outcome(trainer)["weight"], outcome(train("auto"))["weight"], atol=1e-2, rtol=0
+    )
+
+
+class Manual(Regression):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, batch):
+        self.optimizers().zero_grad()
+        self.manual_backward(super().training_step(batch))
+        self.optimizers().step()
+        self.lr_schedulers().step()
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), lr=0.1)
+        return [optimizer], [lr_scheduler.ExponentialLR(optimizer, 0.9)]
+
+
+def test_manual_optimization():
+    train = partial(fit, module=Manual, accumulate_grad_batches=1, gradient_clip_val=None)
+    assert_close(outcome(train(ShoalStrategy())), outcome(train()))
+
+
+def test_gradients_that_are_kept_between_steps_are_refused():
+    module = type("Keeping", (Regression,), {"optimizer_zero_grad": lambda *_: None})
+    with pytest.raises(shoal.UsageError, match="optimizer_zero_grad"):
+        fit(ShoalStrategy(), module=module)
 
 
 @pytest.mark.parametrize(
@@ -175,9 +432,6 @@ def test_resume(step, ckpt_path):
     [
         ("devices", 2),
         ("sync_batchnorm", True),
-        ("overfit_batches", 2),
-        ("limit_train_batches", 0.5),
-        ("reload_dataloaders_every_n_epochs", 1),
         ("val_check_interval", "00:00:01:00"),
     ],
 )
@@ -207,18 +461,3 @@ def test_example_survives_losing_its_primary(tmp_path, monkeypatch):
         *example, monkeypatch=monkeypatch, ShoalStrategy=lambda **_: "auto", DataLoader=loader
     )
     assert_close(read("shoal"), read("plain"))
-
-
-def test_all_gather_in_training_is_refused_and_the_advice_works():
-    def worker(world):
-        sizes = []
-
-        def gather(trainer, module):
-            with pytest.raises(shoal.UsageError, match=r"fleet\.gather"):
-                module.all_gather(torch.ones(1))
-            sizes.append(len(trainer.strategy.fleet.gather(torch.ones(1))))
-
-        fit(ShoalStrategy(world=world), extra=[callbacks.LambdaCallback(on_train_epoch_end=gather)])
-        return sizes
-
-    assert survivors(2, worker, ThreadScript()) == [[2, 2, 2]] * 2

@@ -1,7 +1,9 @@
 """ShoalTrainer gives the results of Trainer in a single process."""
 
 import json
+import math
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -10,7 +12,8 @@ from torch import nn
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
 import shoal
-from shoal.integrations.transformers import ShoalTrainer
+from shoal.integrations import transformers as adapter
+from shoal.integrations.transformers import ShoalTrainer, elastic
 from shoal.testing.threads import ThreadScript
 from tests.integrations import support
 from tests.integrations.support import SCRIPTS, assert_close, survivors
@@ -41,7 +44,7 @@ class Regression(nn.Module):
         return {"loss": nn.functional.mse_loss(x @ self.weight, labels)}
 
 
-def build(fleet=None, *, patience=99, data=DATA, **options):
+def build(fleet=None, *, patience=99, data=DATA, model=None, kind=Trainer, **options):
     defaults = {
         "per_device_train_batch_size": 4,
         "gradient_accumulation_steps": 2,
@@ -55,10 +58,14 @@ def build(fleet=None, *, patience=99, data=DATA, **options):
         "report_to": "none",
     }
     arguments = TrainingArguments("plain" if fleet is None else "shoal", **defaults | options)
-    make = Trainer if fleet is None else partial(ShoalTrainer, shoal=fleet)
+    make = kind if fleet is None else partial(ShoalTrainer, shoal=fleet)
     stopping = EarlyStoppingCallback(patience, 9.0)
     return make(
-        Regression(), arguments, train_dataset=data, eval_dataset=DATA, callbacks=[stopping]
+        model or Regression(),
+        arguments,
+        train_dataset=data,
+        eval_dataset=DATA,
+        callbacks=[stopping],
     )
 
 
@@ -148,13 +155,188 @@ def test_resume(step):
     resumed = build({"run_dir": "run"}, patience=5)
     resumed.train(resume_from_checkpoint=True)
     assert_close(outcome(resumed), outcome(train(patience=5)))
-    with pytest.raises(shoal.UsageError, match="resume_from_checkpoint"):
-        build({}).train(resume_from_checkpoint=True)
 
 
+@pytest.mark.parametrize(("step", "workers"), [(4, 1), (8, 1), (10, 1), (4, 2)])
+def test_a_checkpoint_written_without_shoal_resumes(step, workers):
+    expected = train()
+
+    def worker(world):
+        trainer = build({"world": world, "batch_policy": "constant:8"})
+        trainer.train(resume_from_checkpoint=f"plain/checkpoint-{step}")
+        return trainer
+
+    for trainer in survivors(workers, worker, ThreadScript()):
+        assert_close(trainer.model.weight, expected.model.weight)
+        assert_close(
+            logged(trainer.state.log_history[:-1]), logged(expected.state.log_history[:-1])
+        )
+
+
+def test_a_schedule_keeps_its_length_when_a_checkpoint_resumes_on_more_workers(monkeypatch):
+    train(gradient_accumulation_steps=1, save_steps=9, logging_steps=9)
+    support.plan_for(2, monkeypatch)
+
+    def worker(world):
+        trainer = build({"world": world}, gradient_accumulation_steps=1)
+        trainer.train(resume_from_checkpoint="plain/checkpoint-9")
+        return (
+            trainer.state.global_step,
+            trainer.lr_scheduler.lr_lambdas[0](18),
+            trainer.lr_scheduler.last_epoch,
+        )
+
+    assert survivors(2, worker, ThreadScript()) == [(19, pytest.approx(1 / 3), 27)] * 2
+
+
+class Tokens(nn.Module):
+    """Takes the token count. As BERT's classifiers do, it may then ignore it."""
+
+    def __init__(self, uses_count):
+        super().__init__()
+        self.weight = nn.Parameter(torch.eye(3))
+        self.uses_count = uses_count
+
+    def forward(self, x, labels, num_items_in_batch=None, **_):
+        errors = (x @ self.weight - labels).square()[labels != -100]
+        count = num_items_in_batch if self.uses_count and num_items_in_batch else len(errors)
+        return {"loss": errors.sum() / count, "logits": x @ self.weight}
+
+
+MASKED = [
+    row | {"labels": row["labels"].where(torch.arange(3) <= i % 3, -100)}
+    for i, row in enumerate(DATA)
+]
+
+
+@pytest.mark.parametrize("uses_count", [False, True])
 @pytest.mark.parametrize(
-    "name", ["auto_find_batch_size", "fp16", "include_num_input_tokens_seen", "save_on_each_node"]
+    ("workers", "policy"), [(2, "constant:16"), (3, "constant:16"), (2, "proportional")]
 )
+def test_the_loss_has_trainers_own_scale(uses_count, workers, policy, monkeypatch):
+    def run(fleet, **options):
+        trainer = build(fleet, data=data, model=Tokens(uses_count), warmup_steps=2, **options)
+        trainer.train()
+        return outcome(trainer)
+
+    # DDP divides an epoch's last, short step in another way than one process.
+    data = MASKED[:32] if policy == "proportional" else MASKED
+    support.plan_for(workers, monkeypatch)
+    expected = run(None, gradient_accumulation_steps=4)
+    for result in survivors(
+        workers, lambda w: run({"world": w, "batch_policy": policy}), ThreadScript()
+    ):
+        assert_close(result, expected)
+
+
+class Kill(TrainerCallback):
+    def __init__(self, trainer, world, event, step):
+        def kill(args, state, control, **_):
+            if world.number == 0 and state.global_step == step:
+                support.die(world, trainer.fleet)
+
+        setattr(self, event, kill)
+
+
+@pytest.mark.parametrize("event", ["on_prediction_step", "on_evaluate"])
+@pytest.mark.parametrize("step", [2, 6])
+def test_the_best_model_survives_a_kill(event, step):
+    def run(fleet, world=None):
+        def best(p):
+            return {"score": -abs(trainer.state.global_step - step) + p.predictions.mean() / 99}
+
+        trainer = build(fleet, data=DATA[:16], model=Tokens(True), metric_for_best_model="score")
+        trainer.compute_metrics = best
+        if world is not None:
+            trainer.add_callback(Kill(trainer, world, event, step))
+        trainer.train()
+        return (
+            outcome(trainer),
+            trainer.state.best_metric,
+            len(list(Path(trainer.state.best_model_checkpoint).iterdir())),
+        )
+
+    expected = run(None)
+    assert expected[0][1] == step
+    for result in survivors(
+        3,
+        lambda w: run({"world": w, "batch_policy": "constant:8"}, w),
+        ThreadScript(kills={0: 999}),
+    ):
+        assert_close(result, expected)
+
+
+def test_the_workers_divide_the_evaluation():
+    def run(fleet):
+        trainer, seen, predictions = build(fleet, model=Tokens(True), max_steps=2), [], []
+        trainer.model.register_forward_hook(
+            lambda m, _, out: seen.extend([] if m.training else out["logits"])
+        )
+        trainer.compute_metrics = lambda p: predictions.append([p.predictions, p.label_ids]) or {}
+        trainer.train()
+        return len(seen), predictions, outcome(trainer)
+
+    total, *expected = run(None)
+    results = survivors(
+        2, lambda w: run({"world": w, "batch_policy": "constant:8"}), ThreadScript()
+    )
+    assert [result[0] for result in results] == [16, total - 16]
+    for result in results:
+        assert_close(result[1:], expected)
+
+
+def test_elastic_keeps_a_subclass_and_its_gathers_are_global():
+    class Counting(Trainer):
+        samples = 0
+
+        def compute_loss(self, model, inputs, **options):
+            if model.training:
+                self.samples += self.accelerator.gather(torch.tensor(len(inputs["x"]))).sum().item()
+            return super().compute_loss(model, inputs, **options)
+
+    def worker(world):
+        trainer = build(None, kind=Counting, gradient_accumulation_steps=1)
+        assert elastic(trainer, world=world, batch_policy="constant:8") is trainer
+        trainer.train()
+        return trainer
+
+    trainers = survivors(2, worker, ThreadScript())
+    assert isinstance(trainers[0], Counting) and trainers[0].samples == 3 * len(DATA)
+    assert_close(outcome(trainers[1]), outcome(train()))
+
+
+def test_fp16_scales_the_loss_and_skips_the_schedule_after_an_overflow():
+    trainer = build({}, max_steps=12)
+    trainer.accelerator.scaler = torch.amp.GradScaler("cpu")  # Accelerate makes one only for a GPU.
+    trainer.model.register_forward_hook(lambda _, __, out: {"loss": out["loss"] * 8})
+    trainer.train()
+    skipped = 16 - int(math.log2(trainer.fleet.loss_scale))
+    assert 0 < skipped == 12 - trainer.lr_scheduler.last_epoch < 12
+
+
+def test_a_second_train_is_as_in_trainer():
+    trainers = train({}), train()
+    for trainer in trainers:
+        trainer.train()
+    assert_close(*map(outcome, trainers))
+
+
+def test_trainers_that_shoal_cannot_drive_are_named(monkeypatch, caplog):
+    trainer = build(None)
+    monkeypatch.setattr(adapter.transformers, "__version__", "5.19.0")
+    with pytest.raises(shoal.UsageError, match=r"transformers>=5\.20"):
+        elastic(trainer)
+    monkeypatch.setattr(adapter.transformers, "__version__", "5.99.0")
+    trainer._buffered_inputs = None  # As in TRL's GRPOTrainer.
+    with pytest.raises(shoal.UsageError, match="regroups its batches"):
+        elastic(trainer)
+    assert "not with 5.99.0" in caplog.text and type(trainer) is Trainer
+    trainer.model = type("FullyShardedDataParallel", (nn.Module,), {})()
+    with pytest.raises(shoal.UsageError, match="FullyShardedDataParallel"):
+        elastic(trainer)
+
+
+@pytest.mark.parametrize("name", ["auto_find_batch_size", "save_on_each_node"])
 def test_unsupported_options_are_named(name):
     with pytest.raises(shoal.UsageError, match=name):
         build({}, **{name: True})

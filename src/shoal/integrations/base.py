@@ -1,7 +1,7 @@
 """What the adapters share: a fleet, and a trainer's place in the run.
 
-A framework sees each worker as a single process, and so plans its schedules for one worker. A step
-with that worker's batch size is a *reference step*. A step of a larger fleet counts as several.
+A framework plans its schedules once, for the workers that the run starts with, as it would under DDP.
+A step of that many workers is a *reference step*. After a resize a step counts as more or less than one.
 """
 
 from __future__ import annotations
@@ -11,22 +11,28 @@ import logging
 import math
 import os
 import sys
-from collections.abc import Generator, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from importlib.util import find_spec
 from typing import Any
 
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
+from shoal.control.setup_client import SetupClient
 from shoal.errors import UsageError
 from shoal.fleet.batch_policy import batch_policy
 from shoal.fleet.init import init
 from shoal.fleet.replica import Stateful
+from shoal.fleet.training_step import TrainingStep
+from shoal.integrations.workers import Workers
 
 _log = logging.getLogger(__name__)
+
+_SHARDED_MODULES = {"FullyShardedDataParallel", "FSDPModule"}
 
 
 def require_extra(extra: str, *packages: str) -> None:
@@ -54,37 +60,80 @@ def refuse(options: Mapping[str, tuple[object, str]]) -> None:
         raise UsageError("\n".join(f"shoal does not support {n}. {advice}" for n, advice in used))
 
 
+@contextmanager
+def overriding(obj: object, **attributes: object) -> Iterator[None]:
+    """Set instance attributes for the duration of the block."""
+    before = {name: vars(obj)[name] for name in attributes if name in vars(obj)}
+    vars(obj).update(attributes)
+    try:
+        yield
+    finally:
+        for name in attributes:
+            del vars(obj)[name]
+        vars(obj).update(before)
+
+
+def count_start_workers() -> int:
+    """Return the number of workers that the launcher started with. Groups plan for one."""
+    return SetupClient().size if is_launched() and "SHOAL_GROUP" not in os.environ else 1
+
+
+def count_batches(loader: Any) -> float:
+    """Return the loader's length, or infinity if it has none."""
+    with suppress(TypeError, NotImplementedError):
+        return len(loader)
+    return math.inf
+
+
 @dataclass
 class EpochPosition:
-    """The committed steps of an epoch, and the batches that all workers used in them."""
+    """The committed steps of an epoch, and the batches that all workers used in them.
+
+    Attributes:
+        is_validation_pending: the last step has left its validation to the end of the epoch, where
+            the workers that were idle in it take part too.
+    """
 
     epoch: int = -1
     steps: int = 0
     batches: int = 0
+    is_validation_pending: bool = False
 
 
 class TrainerRun:
-    """Connect one framework trainer to a fleet.
+    """Connect one framework trainer to a fleet: :meth:`open`, :meth:`join`, then :meth:`epochs`.
 
     Attributes:
-        accumulation: batches in a reference step.
-        epoch_batches: batches in an epoch; infinite for a stream.
+        accumulation: batches in a step of one worker alone.
+        planned_workers: the workers of a reference step. A run keeps the number that it began with.
+        epoch_batches: batches in an epoch; infinite for a stream without a length.
+        limit_batches: the most that one worker trains in an epoch. The argument may be a fraction.
     """
+
+    differs_by_worker = True  # A trainer's state has timings and local metrics.
 
     def __init__(
         self,
-        loader: Any,
+        loader: DataLoader[Any],
         accumulation: int,
         options: Mapping[str, Any],
         *,
-        limit_batches: int | None = None,
+        limit_batches: float = 1.0,
     ) -> None:
         is_torchrun = "RANK" in os.environ and "WORLD_SIZE" in os.environ
+        self._policy = batch_policy(
+            options.get("batch_policy", "proportional"), options.get("scaling")
+        )
+        is_loader = isinstance(loader, DataLoader)
         refuse(
             {
                 f"training a framework on this {type(loader).__name__}": (
-                    not isinstance(loader, DataLoader) or loader.batch_size is None,
-                    "Use a single DataLoader that has a batch_size.",
+                    not is_loader,
+                    "Use a DataLoader.",
+                ),
+                f"batch_policy={self._policy.name!r} for batches of unknown size": (
+                    is_loader and loader.batch_sampler is None and not self._is_per_worker,
+                    "Use one DataLoader that has a batch_size, or omit batch_policy.",
                 ),
                 "schedule= or scheduler= in an adapter": (
                     {"schedule", "scheduler"} & options.keys(),
@@ -96,63 +145,134 @@ class TrainerRun:
                 ),
             }
         )
-        self._loader, self._options = loader, options
-        self.batch_size: int = loader.batch_size or 1
+        self.loader = loader
+        self._options = options
+        self.batch_size = _read_batch_size(loader)
         self._local_batch = self.batch_size * accumulation
-        self._policy = batch_policy(
-            options.get("batch_policy", "proportional"), options.get("scaling")
-        )
         if (size := self._policy.global_batch(self._local_batch, sys.maxsize)) % self.batch_size:
             raise UsageError(
                 f"The batch_policy has a global batch of {size}. Make it a multiple of the batch size, "
                 f"{self.batch_size}."
             )
         self.accumulation = self._batches_per_step(1)
-        self.epoch_batches = (
-            math.inf if isinstance(loader.dataset, IterableDataset) else len(loader)
-        )
+        self.planned_workers = count_start_workers()
+        self.epoch_batches = count_batches(loader)
         self._limit_steps = None
-        if limit_batches is not None and limit_batches < self.epoch_batches:
+        if isinstance(limit_batches, float):
+            is_whole = limit_batches == 1
+            limit_batches = (
+                math.inf if is_whole else max(1, int(self.worker_batches * limit_batches))
+            )
+        self.limit_batches = limit_batches if limit_batches < self.worker_batches else math.inf
+        if self.limit_batches < math.inf:
             self._limit_steps = math.ceil(limit_batches / self.accumulation)
             self.epoch_batches = min(self.epoch_batches, self._limit_steps * self.accumulation)
         self.position = EpochPosition()
+        self._first_position = EpochPosition()
+        self._first_step = 0
 
-    def join(
+    def open(
         self,
         trainer: Stateful,
         model: nn.Module,
-        optimizer: Optimizer,
+        optimizer: Optimizer | Sequence[Optimizer],
         schedulers: Iterable[Any],
-        *,
-        resume_option: str | None,
         **defaults: Any,
     ) -> None:
-        """Join the fleet and load its state. ``resume_option`` names the framework's, if it is set."""
+        """Create the fleet. ``defaults`` are arguments of ``shoal.init`` that the options override."""
+        check_unwrapped(model)
         self._trainer = trainer
-        defaults["resume"] = True if resume_option else None
-        self.fleet = fleet = init(
-            model, optimizer, scheduler="manual", **{**defaults, **self._options}
-        )
-        try:
-            self.source = fleet.source(
-                self._loader, local_batch=self._local_batch, limit_steps=self._limit_steps
-            )
+        self._schedulers = list(schedulers)
+        self.fleet = init(model, optimizer, scheduler="manual", **{**defaults, **self._options})
+        with self._closing_on_error():
+            self.workers = Workers(self.fleet, self._schedulers)
+            self.use_loader(self.loader)
             self._policy = self.source.batching.policy  # A run keeps the advice that it began with.
-            fleet.register("trainer", self)
-            for index, scheduler in enumerate(schedulers):
-                fleet.register(f"trainer.scheduler.{index}", scheduler)
-            is_primary = fleet.is_primary  # The first use joins.
-            if resume_option and not fleet.step_count:
-                raise UsageError(
-                    f"shoal does not support starting a run from {resume_option}, which has no position "
-                    "in the data. Continue a run with `shoal run --resume`, or load only the weights."
-                )
-            if resume_option and is_primary:
+            self.fleet.register("trainer", self)
+            for index, scheduler in enumerate(self._schedulers):
+                self.fleet.register(f"trainer.scheduler.{index}", scheduler)
+
+    def use_loader(self, loader: DataLoader[Any]) -> None:
+        self.loader = loader
+        self.source = self.fleet.source(
+            loader, local_batch=self._local_batch, limit_steps=self._limit_steps
+        )
+
+    def start_at(self, step: int, epoch: int, batches: int = 0) -> None:
+        """Continue from a framework's own counters. The state of a run in progress still wins.
+
+        Args:
+            batches: those that all workers have trained in ``epoch``.
+        """
+        progress, reader = self.fleet._progress, self.source.reader
+        batches = int(min(batches, self.epoch_batches))
+        is_whole = batches == self.epoch_batches
+        steps = math.ceil(batches / self.reference_batches)
+        if batches:
+            self.position = EpochPosition(epoch, steps, batches)
+        elif epoch:
+            whole = 0 if self.epoch_batches == math.inf else int(self.epoch_batches)
+            self.position = EpochPosition(epoch - 1, batches=whole)
+        self._first_position = copy.copy(self.position)
+        self._first_step = step
+        length = self.source.length or 0
+        progress.samples = reader.size
+        progress.step = step
+        progress.epoch_start_step = step if is_whole else step - steps
+        progress.completed_epochs = epoch
+        progress.cursor = (epoch + is_whole) * length
+        progress.skipped = (epoch + is_whole) * (reader.size - length)
+        if batches and not is_whole:
+            boundaries = reader.boundaries
+            progress.cursor += boundaries[batches] if boundaries else batches * self.batch_size
+            if reader.settings.shuffle and is_first_worker():
                 _log.warning(
-                    "Ignored %s. The run continues from step %d.", resume_option, fleet.step_count
+                    "The checkpoint is from the middle of epoch %d. Unless shoal wrote it, the rest of "
+                    "that epoch has another random order, so some samples repeat and others are missed.",
+                    epoch,
                 )
+
+    def infer_planned_workers(self, steps_per_epoch: float) -> None:
+        """Keep the schedule of a checkpoint that was planned for another number of workers."""
+        if self.epoch_batches == math.inf or self._limit_steps:
+            return
+        errors = {}
+        for self.planned_workers in (self.planned_workers, *range(1, 1025)):  # noqa: B020
+            errors[self.planned_workers] = round(abs(self.epoch_steps - steps_per_epoch))
+        self.planned_workers = min(errors, key=errors.__getitem__)
+
+    def join(self, *, resume_option: str | None = None) -> None:
+        """Join the fleet and load its state. ``resume_option`` names the framework's, if it is set."""
+        with self._closing_on_error():
+            is_primary = self.fleet.is_primary  # The first use joins.
+            if self.is_at_start and self.fleet._progress.offset and not self.workers.step_together:
+                raise UsageError(
+                    "Under a sync rule a run cannot start in the middle of an epoch. Pass a checkpoint "
+                    "from an epoch's end, or continue the run with `shoal run --resume`."
+                )
+        if resume_option and is_primary and self.fleet.step_count != self._first_step:
+            _log.warning(
+                "Ignored %s. The run continues from step %d.", resume_option, self.fleet.step_count
+            )
+
+    def replan(self, create_schedulers: Callable[[], Iterable[Any]]) -> None:
+        """Give the schedulers the lengths that follow from ``planned_workers``, after it has changed.
+
+        Numbers have arrived with a scheduler's state. Only functions hold this worker's own plan.
+        """
+        with self.workers.keeping_rates():
+            pairs = list(zip(self._schedulers, create_schedulers(), strict=True))
+        for own, planned in pairs:
+            if hasattr(own, "lr_lambdas"):
+                own.lr_lambdas = planned.lr_lambdas
+            pairs += zip(*(getattr(s, "_schedulers", ()) for s in (own, planned)), strict=True)
+
+    @contextmanager
+    def _closing_on_error(self) -> Iterator[None]:
+        try:
+            yield
         except BaseException:
-            fleet.close()
+            self.fleet.close()
             raise
 
     def epochs(self, total: int | None, max_steps: int | None) -> Generator[bool]:
@@ -166,18 +286,31 @@ class TrainerRun:
                 self.position = EpochPosition(epoch)
             yield is_under_way
         # Only the primary knows which checkpoint files exist.
-        state = fleet.gather(self.state_dict() if fleet.rank == 0 else None)[0]
-        if state is not None and fleet.rank != 0:
+        if (state := self.workers.receive_from_primary(self.state_dict)) is not None:
             self.load_state_dict(state)
+
+    @property
+    def is_at_start(self) -> bool:
+        """Whether the run is where this worker's own script would have started it."""
+        return self.position == self._first_position and self.fleet.step_count == self._first_step
+
+    @property
+    def has_trained_epoch(self) -> bool:
+        """Whether the hooks of an epoch's end are due. They are not if a stop preceded its first step."""
+        return bool(self.position.steps) or self.fleet.epoch > self.position.epoch
 
     @contextmanager
     def running_hooks(self, *, replay: bool) -> Iterator[None]:
         """Run start hooks. With ``replay`` the run is past them, so their effect on it is undone."""
         saved = copy.deepcopy(self.state_dict()) if replay else None
-        with self.fleet.long_operation():
+        with self.fleet.long_operation(), self.workers.sharing(not replay and self.workers.shares):
             yield
         if saved is not None:
             self.load_state_dict(saved)
+
+    @property
+    def _is_per_worker(self) -> bool:
+        return self._policy.name in ("proportional", "advised")
 
     def _batches_per_step(self, workers: int) -> int:
         return self._policy.global_batch(self._local_batch, workers) // self.batch_size
@@ -188,28 +321,99 @@ class TrainerRun:
         return self._batches_per_step(1 if self._limit_steps else self.fleet.workers)
 
     @property
+    def reference_batches(self) -> int:
+        """Batches in a reference step."""
+        return self._batches_per_step(1 if self._limit_steps else self.planned_workers)
+
+    @property
+    def worker_batches(self) -> float:
+        """The length that DDP's loader would have on each planned worker."""
+        if self.epoch_batches == math.inf:
+            return math.inf
+        rounded = math.floor if self.loader.drop_last and self._is_per_worker else math.ceil
+        return rounded(self.epoch_batches * self.accumulation / self.reference_batches)
+
+    @property
+    def epoch_steps(self) -> int:
+        """Reference steps in an epoch of known length."""
+        return max(1, math.ceil(self.worker_batches / self.accumulation))
+
+    @property
     def batches_left(self) -> float:
         """Batches left in the epoch. An estimate where workers do not step together."""
-        left = self.epoch_batches - self.position.batches
-        is_per_worker = self._policy.name in ("proportional", "advised")
-        if self._loader.drop_last and is_per_worker and left < math.inf:
-            left -= left % (self.step_batches // self.accumulation)  # Every worker needs a batch.
-        return left
+        return self.trim(self.epoch_batches - self.position.batches)
+
+    def trim(self, batches: float) -> float:
+        """Leave out what ``drop_last`` drops, so that every worker has a batch in the last step."""
+        if self.loader.drop_last and self._is_per_worker and batches < math.inf:
+            return batches - batches % (self.step_batches // self.accumulation)
+        return batches
+
+    def count_shares(self, step: TrainingStep) -> tuple[int, int]:
+        """Return the batches that are averaged in ``step``, and the processes of an equal DDP step.
+
+        A constant global batch equals one process with accumulation, whatever the number of workers.
+        """
+        if not self.workers.step_together:
+            return len(step), 1
+        batches = sum(step.plan.all_shares)
+        processes = self._batches_per_step(self.fleet.workers) // self.accumulation
+        return batches, min(batches, processes)
 
     def advance(self, batches: int) -> int:
         """Count one step over ``batches`` batches, and return the reference steps that it began."""
-        position, before = self.position, self.position.batches
+        position, before = self.position, self._reference_steps
         position.steps += 1
         position.batches += int(min(batches, self.batches_left))
         if not self.batches_left:
             position.batches = int(self.epoch_batches)
-        return math.ceil(position.batches / self.accumulation) - math.ceil(
-            before / self.accumulation
-        )
+        return self._reference_steps - before
+
+    @property
+    def _reference_steps(self) -> int:
+        steps = math.ceil(self.position.batches / self.reference_batches)
+        return steps if self.epoch_batches == math.inf else min(steps, self.epoch_steps)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"position": asdict(self.position), "trainer": self._trainer.state_dict()}
+        return {
+            "position": asdict(self.position),
+            "planned_workers": self.planned_workers,
+            "trainer": self._trainer.state_dict(),
+        }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        if self.workers.is_repeating_gather:
+            return
         self.position = EpochPosition(**state_dict["position"])
+        self.planned_workers = state_dict.get("planned_workers", 1)  # 0.2 planned for one.
         self._trainer.load_state_dict(copy.deepcopy(state_dict["trainer"]))
+
+
+def check_unwrapped(model: nn.Module) -> None:
+    """Refuse a model that another library already distributes."""
+    for module in model.modules():
+        names = {kind.__name__ for kind in type(module).__mro__}
+        if isinstance(module, DistributedDataParallel) or names & _SHARDED_MODULES:
+            raise UsageError(
+                f"shoal does not support a model in {type(module).__name__}, because it averages the "
+                "gradients itself and every worker needs the whole model. Pass the plain model."
+            )
+
+
+def join_modules(models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> nn.Module:
+    """Return one module with everything that is trained, including the parameters of a loss."""
+    known = {parameter for model in models for parameter in model.parameters()}
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    others = [p for group in groups for p in group["params"] if p not in known]
+    if len(models) == 1 and not others:
+        return models[0]
+    return nn.ModuleList([*models, nn.ParameterList(others)])
+
+
+def _read_batch_size(loader: DataLoader[Any]) -> int:
+    """Return the usual size of a batch, which is 1 where each item is a batch."""
+    if loader.batch_sampler is None:
+        return 1
+    if size := getattr(loader.batch_sampler, "batch_size", None):
+        return size
+    return max(1, math.ceil(count_batches(loader.dataset) / max(1, count_batches(loader))))

@@ -1,59 +1,61 @@
-"""Elastic training for Hugging Face models: ``ShoalTrainer`` in place of ``Trainer``.
-
-Import this module before creating ``TrainingArguments``.
-"""
+"""Elastic training for Hugging Face trainers: ``elastic(trainer)``, or ``ShoalTrainer``."""
 
 # ruff: noqa: E402
 from __future__ import annotations
 
-from shoal.integrations.base import TrainerRun, is_first_worker, is_launched, refuse, require_extra
+from shoal.integrations.base import (
+    TrainerRun,
+    check_unwrapped,
+    is_first_worker,
+    is_launched,
+    join_modules,
+    overriding,
+    refuse,
+    require_extra,
+)
 
 require_extra("transformers", "transformers", "accelerate")
 
 import copy
+import logging
 import math
 import os
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from typing import Any
+from contextlib import ExitStack, closing
+from functools import partial
+from typing import Any, TypeVar
 
 import torch
-from accelerate import PartialState
+import transformers
+from packaging.version import Version
 from torch import Tensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import Trainer, TrainingArguments
+from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
 from transformers.optimization import GreedyLR
 from transformers.trainer_callback import ExportableState
-from transformers.trainer_utils import TrainOutput
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, EvalLoopOutput, TrainOutput
 
+from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import TrainingStep
+from shoal.integrations.accelerate_collectives import FleetAccelerator
+from shoal.integrations.transformers_evaluation import can_split, evaluate_shares
+from shoal.integrations.workers import SharedPass
 
-__all__ = ["ShoalTrainer"]
+__all__ = ["ShoalTrainer", "elastic"]
 
+_log = logging.getLogger(__name__)
 
-def _hide_local_rank() -> None:
-    """Keep Accelerate from taking LOCAL_RANK for a sign of torchrun and opening a process group."""
-    initialize, local_rank = PartialState.__init__, os.environ["LOCAL_RANK"]
+TrainerT = TypeVar("TrainerT", bound=Trainer)
 
-    def initialize_alone(*args: Any, **kwargs: Any) -> None:
-        os.environ.pop("LOCAL_RANK", None)
-        try:
-            initialize(*args, **kwargs)
-        finally:
-            os.environ["LOCAL_RANK"] = local_rank
-
-    PartialState.__init__ = initialize_alone
-
-
-if is_launched():
-    _hide_local_rank()
-
+_OLDEST_VERSION = (5, 20)
+_NEWEST_TESTED_VERSION = (5, 27)
 _SHARED_FIELDS = (
     "epoch",
     "global_step",
     "total_flos",
+    "num_input_tokens_seen",
     "log_history",
     "best_metric",
     "best_global_step",
@@ -62,50 +64,84 @@ _SHARED_FIELDS = (
 _SHARED_TOTALS = (
     "_total_loss_scalar",
     "_globalstep_last_logged",
+    "_initial_global_step",
     "current_flos",
     "_last_update",
     "_planned_steps",
+    "_total_train_tokens",  # TRL's
 )
+
+
+def elastic(trainer: TrainerT, *, split_validation: bool | None = None, **options: Any) -> TrainerT:
+    """Make a ``Trainer``, or an instance of any subclass, train on the workers of ``shoal run``.
+
+    Args:
+        split_validation: whether the workers divide the evaluation batches during training. By default
+            they do, unless a subclass may keep results of its own from batch to batch.
+        options: passed to :func:`shoal.init`, such as ``batch_policy``, ``scaling`` or ``sync``.
+
+    Returns:
+        The same trainer, which is now also a :class:`ShoalTrainer`.
+
+    Raises:
+        UsageError: the trainer or one of its arguments is not supported. The trainer is unchanged.
+    """
+    if not isinstance(trainer, Trainer):
+        raise UsageError(f"elastic() takes a transformers.Trainer, got {type(trainer).__name__}.")
+    _check_trainer(trainer)
+    kind = type(trainer)
+    if kind is Trainer:
+        trainer.__class__ = ShoalTrainer  # pyright: ignore[reportAttributeAccessIssue]
+    elif not isinstance(trainer, ShoalTrainer):
+        # The subclass comes first, so that its overrides reach shoal's loop through super().
+        trainer.__class__ = type(  # pyright: ignore[reportAttributeAccessIssue]
+            kind.__name__, (kind, ShoalTrainer), {"__module__": kind.__module__}
+        )
+    assert isinstance(trainer, ShoalTrainer)
+    trainer._attach({"split_validation": split_validation, **options})
+    return trainer
 
 
 class ShoalTrainer(Trainer):
     """A ``Trainer`` for the workers of ``shoal run``, or for one process. Each uses one device.
 
-    ``per_device_train_batch_size`` is per worker, as in DDP. Every worker evaluates on the whole
-    evaluation set. Whichever worker is primary writes the logs, checkpoints and the model.
+    ``per_device_train_batch_size`` is per worker, as in DDP. Whichever worker is primary writes the
+    logs, checkpoints and the model.
 
     Args:
-        shoal: passed to :func:`shoal.init`, such as ``{"batch_policy": "constant:64"}``.
+        shoal: the keyword arguments of :func:`elastic`, such as ``{"batch_policy": "constant:64"}``.
 
     Attributes:
         fleet: this worker's fleet, from ``on_train_begin`` on.
     """
 
+    accelerator: Any
+    model: Any
     model_wrapped: Any
     optimizer: Any
     lr_scheduler: Any
 
-    def __init__(
-        self,
-        model: Any = None,
-        args: TrainingArguments | None = None,
-        *positional: Any,
-        shoal: dict[str, Any] | None = None,
-        **keywords: Any,
-    ) -> None:
-        args = args or TrainingArguments("tmp_trainer")
-        if is_launched() and args.device.type == "cuda":
-            device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
-            torch.cuda.set_device(device)
-            PartialState().device = device
-            vars(args).update(_setup_devices=device, _n_gpu=1)
-        _check_arguments(args)
-        # The arguments get this worker's rank, while Accelerate keeps seeing a single process.
-        args.distributed_state = copy.copy(args.distributed_state)
-        _set_rank(args, 0 if is_first_worker() else 1)
+    def __init__(self, *args: Any, shoal: dict[str, Any] | None = None, **kwargs: Any) -> None:
+        for value in (*args, *kwargs.values()):
+            if isinstance(value, TrainingArguments):
+                _check_arguments(value)
+                _claim_arguments(value)
+        super().__init__(*args, **kwargs)
+        _check_trainer(self)
+        self._attach(shoal or {})
+
+    def _attach(self, options: dict[str, Any]) -> None:
         self.fleet: Fleet | None = None
-        self._shoal_options = shoal or {}
-        super().__init__(model, args, *positional, **keywords)
+        self._options = dict(options)
+        self._split_validation: bool | None = self._options.pop("split_validation", None)
+        self._is_fleet_open = False
+        self._evaluates_together = False
+        self.accelerator.__class__ = FleetAccelerator
+        if _claim_arguments(self.args):
+            self._train_batch_size = self.args.train_batch_size
+            if self.place_model_on_device:
+                self.model.to(self.args.device)
+        self._set_rank(self.args.process_index)
 
     def _inner_training_loop(
         self,
@@ -115,51 +151,84 @@ class ShoalTrainer(Trainer):
         trial: Any = None,
         ignore_keys_for_eval: list[str] | None = None,
     ) -> TrainOutput:
-        refuse(
-            {
-                "hyperparameter_search()": (trial is not None, "Start one run for each trial."),
-                "a second train() with one trainer": (
-                    self.fleet,
-                    "Resume the run with more steps.",
-                ),
-            }
-        )
-        with _overriding(self.accelerator, "prepare_data_loader", lambda loader, **_: loader):
+        refuse({"hyperparameter_search()": (trial is not None, "Start one run for each trial.")})
+        self.accelerator.free_memory()
+        with overriding(self.accelerator, prepare_data_loader=lambda loader, **_: loader):
             loader = self.get_train_dataloader()
-        run = self._run = TrainerRun(loader, args.gradient_accumulation_steps, self._shoal_options)
+        run = self._run = TrainerRun(loader, args.gradient_accumulation_steps, self._options)
         args.gradient_accumulation_steps = run.accumulation
-        epochs, epoch_steps, _, samples, _, _, steps = self.set_initial_training_values(
-            args, loader
-        )
-        self._init_training_state(steps, epoch_steps, epochs, None, None)
-        self._prepare_for_training(steps, loader, None)
-        self._reference_steps, self._planned_steps = steps, 0
-        self._ignored_keys, self._start_time = ignore_keys_for_eval, time.time()
-        self._tr_loss = torch.zeros((), device=args.device)
-        self._total_loss_scalar = self._globalstep_last_logged = self._initial_global_step = 0
-        self._last_update: tuple[Any, Any] = (None, None)
-        run.join(
-            _TransformersState(self),
-            self.model_wrapped,
-            self.optimizer,
-            [self.lr_scheduler],
-            resume_option="resume_from_checkpoint" if resume_from_checkpoint else None,
-            device=args.device,
-            seed=args.seed if args.data_seed is None else args.data_seed,
-        )
-        with run.fleet as self.fleet:
-            self._run_epochs(epochs)
+        epochs, _, _, samples, *_ = self.set_initial_training_values(args, loader)
+        self._ignored_keys = ignore_keys_for_eval
+        self._open_fleet(epochs, resume_from_checkpoint)
+        transformers.logging.get_logger("transformers.trainer").info("***** Running training *****")
+        with run.fleet as self.fleet, overriding(self, _is_fleet_open=True):
+            with overriding(self.accelerator, workers=run.workers), run.workers.sharing(True):
+                self._run_epochs(epochs)
+            self._check_best_model()
             with run.fleet.long_operation():
                 return self._finalize_training(None, samples, self._start_time)
+
+    @property
+    def _reference_steps(self) -> int:
+        if self.args.max_steps > 0:
+            return self.args.max_steps
+        return math.ceil(self.args.num_train_epochs * self._run.epoch_steps)
+
+    def _open_fleet(self, epochs: int, checkpoint: str | None) -> None:
+        run, args, steps = self._run, self.args, self._reference_steps
+        epoch_steps = steps if run.epoch_batches == math.inf else run.epoch_steps
+        self._init_training_state(steps, epoch_steps, epochs, checkpoint, None)
+        self._prepare_for_training(steps, run.loader, checkpoint)
+        self._set_rank(args.process_index)
+        self._start_time = time.time()
+        self._tr_loss = torch.zeros((), device=args.device)
+        self._total_loss_scalar = 0
+        self._planned_steps = 0
+        self._globalstep_last_logged = self._initial_global_step = self.state.global_step
+        self._initial_num_input_tokens_seen = self.state.num_input_tokens_seen
+        self._last_update: tuple[Any, Any] = (None, None)
+        run.open(
+            _TransformersState(self),
+            join_modules([self.model_wrapped], [self.optimizer]),
+            self.optimizer,
+            [self.lr_scheduler],
+            device=args.device,
+            seed=args.seed if args.data_seed is None else args.data_seed,
+            resume=True if checkpoint else None,
+            precision=self.accelerator.hand_over_scaler(),
+        )
+        if getattr(args, "sync_ref_model", False) and vars(self).get("ref_model") is not None:
+            run.fleet.register("trainer.ref_model", vars(self)["ref_model"])
+        if self.state.global_step:
+            self._start_from_state()
+        run.join(resume_option="resume_from_checkpoint" if checkpoint else None)
+        if steps != self._reference_steps and self._created_lr_scheduler:
+            with overriding(self, lr_scheduler=None):
+                run.replan(lambda: [self.create_scheduler(self._reference_steps)])
+        run.workers.on_rank_change = self._update_rank
+
+    def _start_from_state(self) -> None:
+        """Find the position in the data of a checkpoint, which any number of processes has written."""
+        run, state = self._run, self.state
+        if run.epoch_batches == math.inf:
+            epoch, batches = 0, state.global_step * run.reference_batches
+        else:
+            epochs = state.epoch or state.global_step / run.epoch_steps
+            is_stepped = not isinstance(self.lr_scheduler, ReduceLROnPlateau | GreedyLR)
+            if is_stepped and self.args.max_steps <= 0 and self.lr_scheduler.last_epoch > 0:
+                run.infer_planned_workers(self.lr_scheduler.last_epoch / epochs)
+            epoch, batches = divmod(round(epochs * run.epoch_batches), int(run.epoch_batches))
+        run.start_at(state.global_step, epoch, 0 if self.args.ignore_data_skip else batches)
 
     def _run_epochs(self, total: int) -> None:
         run, fleet, args = self._run, self._run.fleet, self.args
         self._update_max_steps()
         self._planned_steps = self._planned_steps or self.state.max_steps
         self.state.compute_steps(args, self._planned_steps)
-        self._follow_fleet(is_start=True)
-        if args.eval_on_start and run.position.epoch < 0:
-            with fleet.long_operation():
+        self._set_rank(run.workers.rank)
+        self._begin_training()
+        if args.eval_on_start and run.is_at_start:
+            with fleet.long_operation(), overriding(self, _split_validation=False):
                 self._evaluate(None, self._ignored_keys, skip_scheduler=True)
         limits = (None, args.max_steps) if args.max_steps > 0 else (total, None)
         with closing(run.epochs(*limits)) as epochs:
@@ -169,37 +238,23 @@ class ShoalTrainer(Trainer):
                 if args.num_train_epochs % 1 and fleet.step_count >= self.state.max_steps:
                     fleet.stop()
                 while step := fleet.begin_step(run.source):
-                    self._follow_fleet()
+                    run.workers.follow()
                     self._run_step(step)
-                self._follow_fleet()
-                if run.position.steps:
+                run.workers.follow()
+                if run.has_trained_epoch:
                     with fleet.long_operation():
                         self._call_event("on_epoch_end")
                     self._apply_trainer_control()
-        self._follow_fleet()
 
     def _run_step(self, step: TrainingStep) -> None:
-        run, model, args, state = self._run, self.model_wrapped, self.args, self.state
-        step_batches = run.step_batches
-        batches, items = self.get_batch_samples(step.micro_batches, len(step), args.device)
-        self.current_gradient_accumulation_steps = len(step)
-        is_per_item = items is not None and self.loss_is_scaled_for_ga is not False
-        weight = float(items or 0) / len(step) if is_per_item else run.batch_size
-
-        def backward(loss: Tensor) -> None:
-            # Trainer's losses add up to the mean over this worker's part of the step.
-            step.backward(loss.squeeze() * len(step), weight=weight)
-
-        self._call_event("on_step_begin")
-        with _overriding(self.accelerator, "backward", backward):
-            for number, inputs in enumerate(batches, 1):
-                self.accelerator.gradient_state._set_sync_gradients(number == len(step))
-                self.training_step(model, inputs, items)
-                if number < len(step):
-                    self._call_event("on_substep_end")
+        run, args, state = self._run, self.args, self.state
+        step_batches, loss_scale = run.step_batches, run.fleet.loss_scale
+        tokens = state.num_input_tokens_seen, vars(self).get("_total_train_tokens")
+        batches = self._accumulate_gradients(step)
         norm = step.clip_grad_norm_(args.max_grad_norm if args.max_grad_norm > 0 else math.inf)
         self._call_event("on_pre_optimizer_step")
         if not step.commit():
+            state.num_input_tokens_seen, self._total_train_tokens = tokens
             return
         self._call_event("on_optimizer_step")
         self._last_update = (norm, self._get_learning_rate())
@@ -207,7 +262,8 @@ class ShoalTrainer(Trainer):
         self.current_flos += flos * min(step_batches, run.batches_left)
         self._tr_loss += 0.0 if math.isnan(step.loss) else step.loss
         reference_steps = run.advance(step_batches)
-        if not isinstance(self.lr_scheduler, ReduceLROnPlateau | GreedyLR):
+        has_overflowed = run.fleet.loss_scale < loss_scale
+        if not (has_overflowed or isinstance(self.lr_scheduler, ReduceLROnPlateau | GreedyLR)):
             for _ in range(1 if args.max_steps > 0 else reference_steps):
                 self.lr_scheduler.step()
         state.global_step = run.fleet.step_count
@@ -218,37 +274,66 @@ class ShoalTrainer(Trainer):
             self.control.should_training_stop = False  # The fleet knows the end exactly.
         self._apply_trainer_control()
 
+    def _accumulate_gradients(self, step: TrainingStep) -> list[Any]:
+        """Run Trainer's own loss formula with the numbers that it would have under DDP."""
+        run, args = self._run, self.args
+        batches, items = self.get_batch_samples(step.micro_batches, len(step), args.device)
+        count, processes = run.count_shares(step)
+        counts_globally = args.average_tokens_across_devices or processes == 1
+        if items is not None and count > len(step) and counts_globally:
+            items = items.new_tensor(sum(run.workers.gather(items.item())))
+        self.current_gradient_accumulation_steps = count / processes
+
+        def backward(loss: Tensor, **_: Any) -> None:
+            # DDP adds up each process's losses and averages the processes. shoal averages the batches.
+            step.backward(loss.squeeze() * (count / processes), weight=run.batch_size)
+
+        self._call_event("on_step_begin")
+        with overriding(self.accelerator, backward=backward, processes=processes):
+            for number, inputs in enumerate(batches, 1):
+                self.accelerator.sync_gradients = number == len(step)
+                self._track_num_input_tokens(inputs)
+                self.training_step(self.model_wrapped, inputs, items)
+                if number < len(step):
+                    self._call_event("on_substep_end")
+        return batches
+
     def _update_max_steps(self) -> None:
         """Predict the step count of a run whose length is in epochs, for the current workers."""
         run = self._run
-        if self.args.max_steps > 0 or run.epoch_batches == math.inf:
+        if self.args.max_steps > 0:
             return
-        epochs, rest = divmod(
-            self._reference_steps, math.ceil(run.epoch_batches / run.accumulation)
-        )
+        epochs, rest = divmod(self._reference_steps, run.epoch_steps)
         epochs -= max(0, run.position.epoch)
-        rest *= run.accumulation
+        rest *= run.reference_batches
         if epochs > 0:
-            spans = [(1, run.batches_left), (epochs - 1, run.epoch_batches), (1, rest)]
+            spans = [(1, run.batches_left), (epochs - 1, run.trim(run.epoch_batches)), (1, rest)]
         else:
             spans = [(1, max(0, rest - run.position.batches))]
-        left = sum(count * math.ceil(batches / run.step_batches) for count, batches in spans)
-        self.state.max_steps = run.fleet.step_count + left
+        steps = sum(count * math.ceil(batches / run.step_batches) for count, batches in spans)
+        self.state.max_steps = run.fleet.step_count + steps
 
-    def _follow_fleet(self, *, is_start: bool = False) -> None:
-        run, state = self._run, self.state
-        was_primary, is_primary = state.is_world_process_zero, run.fleet.is_primary
-        _set_rank(self.args, 0 if is_primary else max(1, run.fleet.rank))
-        state.is_world_process_zero = state.is_local_process_zero = is_primary
-        if is_start or (is_primary and not was_primary):
+    def _set_rank(self, rank: int) -> None:
+        vars(self.args.distributed_state).update(process_index=rank, local_process_index=rank)
+        self.accelerator.rank = rank
+        self.state.is_world_process_zero = self.state.is_local_process_zero = rank == 0
+
+    def _update_rank(self) -> None:
+        was_primary = self.state.is_world_process_zero
+        self._set_rank(self._run.workers.rank)
+        if self.state.is_world_process_zero and not was_primary:
             # Progress bars and trackers open in on_train_begin, and only on the primary.
             for callback in self.callback_handler.callbacks:
-                if not is_start and type(callback).__module__.startswith(
-                    "transformers.integrations"
-                ):
+                if type(callback).__module__.startswith("transformers.integrations"):
                     vars(callback)["_initialized"] = False
-            with run.running_hooks(replay=run.position.epoch >= 0):
-                self._call_event("on_train_begin")
+            # The callbacks may have asked for an evaluation or a checkpoint that is still to come.
+            with overriding(self, control=copy.copy(self.control)):
+                self._begin_training()
+
+    def _begin_training(self) -> None:
+        run = self._run
+        with run.workers.sharing(False), run.running_hooks(replay=not run.is_at_start):
+            self._call_event("on_train_begin")
 
     def _call_event(self, event: str) -> None:
         self.control = getattr(self.callback_handler, event)(self.args, self.state, self.control)
@@ -257,7 +342,9 @@ class ShoalTrainer(Trainer):
         """Log, evaluate, save and stop, as the callbacks have asked."""
         run, control, (norm, lr) = self._run, self.control, self._last_update
         if control.should_log or control.should_evaluate or control.should_save:
-            with run.fleet.long_operation():
+            with run.fleet.long_operation(), ExitStack() as stack:
+                if control.should_evaluate or control.should_save:
+                    stack.enter_context(run.workers.showing(run.workers.exchange_output_model()))
                 self._maybe_log_save_evaluate(
                     self._tr_loss,
                     norm,
@@ -273,9 +360,92 @@ class ShoalTrainer(Trainer):
         else:
             refuse({"should_epoch_stop": (control.should_epoch_stop, "Set should_training_stop.")})
 
-    def _save_rng_state(self, output_dir: str) -> None:
-        if self.args.should_save:  # All workers would write the same file.
-            super()._save_rng_state(output_dir)
+    def evaluation_loop(
+        self,
+        dataloader: Any,
+        description: str,
+        prediction_loss_only: bool | None = None,
+        ignore_keys: list[str] | None = None,
+        metric_key_prefix: str = "eval",
+    ) -> EvalLoopOutput:
+        """Evaluate as ``Trainer`` does. During training the workers divide the batches."""
+        loop = partial(
+            super().evaluation_loop,
+            description=description,
+            prediction_loss_only=prediction_loss_only,
+            ignore_keys=ignore_keys,
+            metric_key_prefix=metric_key_prefix,
+        )
+        if not self._is_fleet_open:
+            return loop(dataloader)
+        workers = self._run.workers
+        with workers.sharing(False):
+            if self._evaluates_together and can_split(self, self._split_validation):
+                shared = SharedPass(workers, dataloader)
+                if shared.is_split:
+                    return evaluate_shares(self, shared, loop, metric_key_prefix)
+            return loop(dataloader)
+
+    def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        # A callback may call evaluate() on one worker only, so only the loop's own call is divided.
+        with overriding(self, _evaluates_together=True):
+            return super()._evaluate(*args, **kwargs)
+
+    def _save_checkpoint(self, model: Any, trial: Any) -> None:
+        if not self._is_fleet_open:
+            return super()._save_checkpoint(model, trial)
+        workers, state = self._run.workers, self.state
+        self.store_flos()
+        if state.best_global_step == state.global_step:
+            # Trainer sets this only if it sees the directory, which the primary may not have made yet.
+            name = f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}"
+            state.best_model_checkpoint = os.path.join(self.args.output_dir, name)
+        save = partial(super()._save_checkpoint, model, trial)
+        output, step = workers.latest_output_model(), state.global_step
+
+        def write() -> None:
+            with workers.showing(output), overriding(self.state, global_step=step):
+                save()
+
+        workers.write(write)
+
+    def _check_best_model(self) -> None:
+        path = self.state.best_model_checkpoint
+        if self.args.load_best_model_at_end and path is not None and not os.path.isdir(path):
+            raise UsageError(
+                f"Cannot load the best model, because {path} does not exist on this machine. Put "
+                "output_dir on a file system that all workers share."
+            )
+
+
+def _check_trainer(trainer: Any) -> None:
+    version = Version(transformers.__version__).release[:2]
+    if version > _NEWEST_TESTED_VERSION:
+        _log.warning(
+            "shoal replaces Trainer's loop, and was tested with transformers up to %d.%d, not with %s. "
+            "Compare a short run with the plain Trainer, or install a tested version.",
+            *_NEWEST_TESTED_VERSION,
+            transformers.__version__,
+        )
+    _check_arguments(trainer.args)
+    check_unwrapped(trainer.model)
+    name = type(trainer).__name__
+    refuse(
+        {
+            f"transformers {transformers.__version__}": (
+                version < _OLDEST_VERSION,
+                "Run: pip install 'transformers>={}.{}'".format(*_OLDEST_VERSION),
+            ),
+            f"{name}, which regroups its batches and reuses them over several steps": (
+                hasattr(trainer, "_buffered_inputs"),
+                "Run it with torchrun or accelerate launch, without shoal.",
+            ),
+            f"{name}, which has its own _run_epoch()": (
+                type(trainer)._run_epoch is not Trainer._run_epoch,
+                "Move the change to training_step() or a callback.",
+            ),
+        }
+    )
 
 
 def _check_arguments(args: TrainingArguments) -> None:
@@ -291,11 +461,6 @@ def _check_arguments(args: TrainingArguments) -> None:
     refuse(
         {
             **{name: (getattr(args, name), "Remove it.") for name in unsupported},
-            "fp16": (args.fp16, "Use bf16."),
-            "include_num_input_tokens_seen": (
-                args.include_num_input_tokens_seen != "no",
-                "Remove it.",
-            ),
             f"optim={optim!r}": (
                 optim.endswith(("lomo", "layerwise")),
                 "Choose one that does not update during backward.",
@@ -305,24 +470,27 @@ def _check_arguments(args: TrainingArguments) -> None:
                 "Use 'random'.",
             ),
             "DataParallel, torchrun or accelerate launch": (
-                args.n_gpu > 1 or args.parallel_mode.value == "distributed",
-                "Start the script with `shoal run`, and import ShoalTrainer before creating the arguments.",
+                (args.n_gpu > 1 and not is_launched()) or args.parallel_mode.value == "distributed",
+                "Start the script with `shoal run`.",
             ),
         }
     )
 
 
-def _set_rank(args: TrainingArguments, rank: int) -> None:
+def _claim_arguments(args: TrainingArguments) -> bool:
+    """Give the arguments this worker's rank and GPU, and return whether the device has changed."""
+    is_moved = False
+    if is_launched() and args.device.type == "cuda":
+        device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+        is_moved = args.device != device or args.n_gpu > 1
+        torch.cuda.set_device(device)
+        vars(args.distributed_state).update(device=device)
+        vars(args).update(_setup_devices=device, _n_gpu=1)
+    # The copy leaves Accelerate's shared state, which keeps seeing a single process.
+    args.distributed_state = copy.copy(args.distributed_state)
+    rank = 0 if is_first_worker() else 1
     vars(args.distributed_state).update(process_index=rank, local_process_index=rank)
-
-
-@contextmanager
-def _overriding(obj: object, method: str, replacement: object) -> Iterator[None]:
-    setattr(obj, method, replacement)
-    try:
-        yield
-    finally:
-        delattr(obj, method)
+    return is_moved
 
 
 class _TransformersState:
@@ -330,6 +498,11 @@ class _TransformersState:
 
     def __init__(self, trainer: ShoalTrainer) -> None:
         self._trainer = trainer
+        callbacks = trainer.callback_handler.callbacks
+        self._boards: list[Any] = [c for c in callbacks if isinstance(c, TensorBoardCallback)]
+        for board in self._boards:  # The default has a time stamp, so the workers share one.
+            default = os.path.join(trainer.args.output_dir or "", default_logdir())
+            board.logging_dir = board.logging_dir or default
 
     def _callbacks(self) -> dict[str, ExportableState]:
         stateful = [
@@ -341,11 +514,12 @@ class _TransformersState:
         trainer = self._trainer
         return {
             "state": {name: getattr(trainer.state, name) for name in _SHARED_FIELDS},
-            "totals": {name: getattr(trainer, name) for name in _SHARED_TOTALS},
+            "totals": {name: vars(trainer).get(name) for name in _SHARED_TOTALS},
             "loss": trainer._tr_loss,
             "callbacks": {
                 key: c.state().get("attributes", {}) for key, c in self._callbacks().items()
             },
+            "log_directories": [board.logging_dir for board in self._boards],
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -355,3 +529,7 @@ class _TransformersState:
         trainer._tr_loss.copy_(state_dict["loss"])
         for key, callback in self._callbacks().items():
             vars(callback).update(state_dict["callbacks"].get(key, {}))
+        for board, directory in zip(
+            self._boards, state_dict.get("log_directories", ()), strict=False
+        ):
+            board.logging_dir = directory

@@ -1,0 +1,480 @@
+"""Elastic training for Accelerate scripts: a drop-in ``Accelerator``."""
+
+# ruff: noqa: E402
+from __future__ import annotations
+
+from shoal.integrations.base import (
+    TrainerRun,
+    count_start_workers,
+    is_first_worker,
+    is_launched,
+    join_modules,
+    overriding,
+    refuse,
+    require_extra,
+)
+
+require_extra("accelerate", "accelerate")
+
+import json
+import math
+import os
+import shutil
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from accelerate.data_loader import DataLoaderShard
+from accelerate.optimizer import AcceleratedOptimizer
+from accelerate.scheduler import AcceleratedScheduler
+from accelerate.utils import DistributedType
+from filelock import FileLock
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from shoal.errors import UsageError
+from shoal.fleet.fleet import Fleet
+from shoal.fleet.training_step import StepState, TrainingStep
+from shoal.integrations.accelerate_collectives import FleetAccelerator
+from shoal.integrations.accelerate_evaluation import EvaluationRounds
+
+__all__ = ["Accelerator"]
+
+
+class Accelerator(FleetAccelerator):
+    """An ``accelerate.Accelerator`` for the workers of ``shoal run``, or for one process.
+
+    Prepare the training loader before any other, and loop over :meth:`epochs` instead of ``range``.
+    ``num_processes`` and a prepared loader's length are those of DDP on the workers that the launcher
+    started with, so that a script plans the same schedule. After a resize it advances with the data.
+
+    Args:
+        shoal: passed to :func:`shoal.init`, such as ``{"batch_policy": "constant:64"}``.
+    """
+
+    def __init__(self, *args: Any, shoal: dict[str, Any] | None = None, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        refuse(
+            {
+                f"Accelerate's {self.distributed_type.value} mode": (
+                    self.distributed_type != DistributedType.NO,
+                    "Start the script with `shoal run`, and remove DeepSpeed and FSDP plugins.",
+                ),
+                "split_batches": (self.split_batches, 'Pass shoal={"batch_policy": "constant:N"}.'),
+            }
+        )
+        self.rank = 0 if is_first_worker() else 1
+        self.processes = count_start_workers()
+        self._options = shoal or {}
+        self._precision = self.hand_over_scaler()
+        self._train_loader: PreparedLoader | None = None
+        self._run: TrainerRun | None = None
+        self._epochs: Generator[bool] | None = None
+        self._last_epoch: int | None = None
+        self._max_steps: int | None = None
+        self._is_epoch_open = False
+        self._has_broken_out = False
+        self._step: TrainingStep | None = None
+        self._step_batches = 0
+        self._scheduler_steps = 0
+        self._accumulates = False
+        self._rounds: EvaluationRounds | None = None
+        self._tracker_settings: list[Any] | None = None
+
+    @property
+    def process_index(self) -> int:
+        return self.rank
+
+    @property
+    def fleet(self) -> Fleet:
+        """This worker's fleet. Use it after :meth:`prepare`."""
+        return self._open().fleet
+
+    def _open(self) -> TrainerRun:
+        if self._run is not None:
+            return self._run
+        if not (self._models and self._optimizers and self._train_loader):
+            raise UsageError(
+                "Pass the model, the optimizer and the training loader to accelerator.prepare() first."
+            )
+        run = TrainerRun(self._train_loader.loader, self.gradient_accumulation_steps, self._options)
+        optimizers = [wrapper.optimizer for wrapper in self._optimizers]
+        refuse({"several optimizers in an Accelerator": (optimizers[1:], "Use shoal.init().")})
+        trained = {p for group in optimizers[0].param_groups for p in group["params"]}
+        models = [m for m in self._models if not trained.isdisjoint(m.parameters())]
+        run.open(
+            _AcceleratorState(self),
+            join_modules(models, optimizers),
+            optimizers[0],
+            [wrapper.scheduler for wrapper in self._schedulers],
+            device=self.device,
+            precision=self._precision,
+        )
+        for index, obj in enumerate(self._custom_objects):
+            run.fleet.register(f"trainer.custom.{index}", obj)
+        self._run = run
+        return run
+
+    # prepare()
+
+    def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(data_loader, PreparedLoader):
+            return data_loader
+        whole = super().prepare_data_loader(data_loader, *args, **kwargs)
+        prepared = PreparedLoader(self, data_loader, whole)
+        if self._train_loader is None:
+            self._train_loader = prepared
+        return prepared
+
+    def prepare_optimizer(self, *args: Any, **kwargs: Any) -> Any:
+        refuse(
+            {
+                "preparing an optimizer after training has begun": (
+                    self._run,
+                    "Create another Accelerator.",
+                )
+            }
+        )
+        optimizer = super().prepare_optimizer(*args, **kwargs)
+        optimizer.__class__ = _Optimizer
+        vars(optimizer)["commit"] = self._commit
+        return optimizer
+
+    def prepare_scheduler(self, scheduler: Any) -> Any:
+        name = "preparing a scheduler after the first use of the fleet"
+        refuse({name: (self._run, "Prepare it together with the optimizer.")})
+        scheduler = super().prepare_scheduler(scheduler)
+        scheduler.__class__ = _Scheduler
+        vars(scheduler)["count_steps"] = self._count_scheduler_steps
+        return scheduler
+
+    def _count_scheduler_steps(self) -> int:
+        # Accelerate steps a scheduler once per process, also between epochs.
+        return self.processes if self._step is None else self._scheduler_steps
+
+    def register_for_checkpointing(self, *objects: Any) -> None:
+        """Also give the objects' state to joiners, and keep it in the run's own checkpoints."""
+        first = len(self._custom_objects)
+        super().register_for_checkpointing(*objects)
+        for index, obj in enumerate(objects if self._run else (), first):
+            self.fleet.register(f"trainer.custom.{index}", obj)
+
+    # Training
+
+    def epochs(
+        self, total: int | None, *, start: int = 0, max_steps: int | None = None
+    ) -> Iterator[int]:
+        """Replace ``range(start, total)``. A joining or resumed worker starts at the run's epoch.
+
+        Args:
+            start: the first epoch of a new run, such as one that follows :meth:`load_state`.
+            max_steps: also end the run after this many optimizer steps.
+        """
+        run = self._open()
+        if start and not run.fleet.step_count:
+            steps = 0 if run.epoch_batches == math.inf else start * run.epoch_steps
+            run.start_at(steps, start)
+        run.join()
+        run.planned_workers = self.processes  # The script has planned with this launch's number.
+        self.workers = run.workers
+        self.workers.shares = True
+        self.workers.on_rank_change = self._update_rank
+        self._last_epoch = total and total - 1
+        self._max_steps = max_steps
+        # The generator outlives this one, so that a `break` is not taken for a worker's leave.
+        self._epochs = run.epochs(total, max_steps)
+        for _ in self._epochs:
+            self.workers.follow()
+            self._is_epoch_open = True
+            self._has_broken_out = False
+            yield run.position.epoch
+            self._is_epoch_open = False
+            self._stop_after_break()
+            if self._has_broken_out and run.position.epoch != self._last_epoch and not max_steps:
+                raise UsageError(
+                    "The script broke out of the training loader and went on to the next epoch. To end "
+                    "the run early, pass max_steps= to accelerator.epochs(). For shorter epochs, use "
+                    "a Subset or a sampler."
+                )
+
+    def _stop_after_break(self) -> None:
+        """End the run after a ``break``. Only a later call shows that no exception caused it."""
+        if self._step is not None and self._has_broken_out and self._run is not None:
+            step, self._step = self._step, None
+            if step.state is StepState.REDUCED:
+                step.commit()
+            step.abort()
+            self._run.fleet.stop()
+            self._run.fleet.begin_step(self._run.source)
+            self._run.workers.follow()
+
+    def _train(self, skip_batches: int) -> Iterator[Any]:
+        run = self._open()
+        self._is_epoch_open = False
+        while step := run.fleet.begin_step(run.source):
+            run.workers.follow()
+            self._step = step
+            self._step_batches = run.step_batches
+            self._scheduler_steps = 0
+            if run.position.batches < skip_batches * self.processes:
+                for _ in step.micro_batches:
+                    step.skip()
+                self._commit()
+                continue
+            for index, batch in enumerate(step.micro_batches):
+                self.sync_gradients = index == len(step) - 1
+                try:
+                    yield batch
+                except GeneratorExit:
+                    self._has_broken_out = True
+                    raise
+                if step.backward_calls == index:
+                    raise UsageError(
+                        "accelerator.backward() was not called for a batch of the training loader, which "
+                        "is the first loader that prepare() got. Pass that one first, and do not skip "
+                        "its batches."
+                    )
+            if step.state is not StepState.ENDED:
+                raise UsageError(
+                    "optimizer.step() was not called for a batch. Call it for every batch, and to "
+                    "accumulate gradients, pass gradient_accumulation_steps= to the Accelerator."
+                )
+        self._step = None
+        self.sync_gradients = True
+        run.workers.follow()
+
+    @contextmanager
+    def accumulate(self, *models: Any) -> Iterator[None]:
+        """Do nothing more: the training loader sets ``sync_gradients``."""
+        self._accumulates = True
+        yield
+
+    def backward(self, loss: Tensor, **kwargs: Any) -> None:
+        if self._step is None or self._run is None:
+            raise UsageError(
+                "accelerator.backward() needs a batch of the training loader, inside `for epoch in "
+                "accelerator.epochs(n):`. The training loader is the first that prepare() got."
+            )
+        refuse(
+            {
+                "arguments of accelerator.backward()": (kwargs, "Pass only the loss."),
+                "gradient_accumulation_steps without accumulate()": (
+                    self.gradient_accumulation_steps > 1 and not self._accumulates,
+                    "Put the loop's body in `with accelerator.accumulate(model):`.",
+                ),
+            }
+        )
+        # Accelerate divides by the full accumulation, also in an epoch's last and shorter step.
+        count, processes = self._run.count_shares(self._step)
+        factor = math.ceil(count / processes) / self._run.accumulation
+        self._step.backward(loss if factor == 1 else loss * factor, weight=self._run.batch_size)
+
+    def _commit(self) -> bool:
+        """Update the model if the step's gradients are complete. Return whether that was skipped."""
+        step, run = self._step, self._open()
+        if step is None or step.state is StepState.ENDED:
+            raise UsageError(
+                "Call optimizer.step() once for each batch, after accelerator.backward()."
+            )
+        if step.state is not StepState.REDUCED:
+            return False
+        loss_scale = run.fleet.loss_scale
+        # Scripts count their steps by this flag, so it turns off if the step has to be repeated.
+        self.sync_gradients = step.commit()
+        if not self.sync_gradients:
+            return True
+        reference_steps = run.advance(self._step_batches)
+        if run.fleet.loss_scale < loss_scale:
+            return True
+        self._scheduler_steps = self.processes * (1 if self._max_steps else reference_steps)
+        return False
+
+    def _evaluate(self, prepared: PreparedLoader) -> Iterator[Any]:
+        if self.workers is None:
+            yield from prepared.whole
+            return
+        self._stop_after_break()
+        workers = self.workers
+        rounds = EvaluationRounds(workers, self.fleet, prepared.loader, self.device)
+        with workers.showing(workers.exchange_output_model()), self.fleet.long_operation():
+            if rounds.is_split:
+                with overriding(self, _rounds=rounds):
+                    yield from rounds
+            else:
+                with workers.sharing(False):
+                    yield from prepared.whole
+
+    # Other workers
+
+    def _gather_values(self, value: Any) -> list[Any]:
+        self._stop_after_break()
+        if self._rounds is not None:
+            return self._rounds.gather(value, drop_repeats=False)
+        return super()._gather_values(value)
+
+    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+        if self._rounds is None:
+            return super().gather_for_metrics(input_data, use_gather_object)
+        gather = partial(self._rounds.gather, drop_repeats=True)
+        return self._concatenate(input_data, gather, as_objects=use_gather_object)
+
+    def wait_for_everyone(self) -> None:
+        """Wait for the other workers, once training has begun."""
+        self._gather_values(None)
+
+    def main_process_first(self) -> Any:
+        """Run the block on one worker at a time. Any of them may be the first on its machine."""
+        if not is_launched() or self.workers is not None:
+            return nullcontext()
+        return FileLock(Path(os.environ["SHOAL_RUN_DIR"]) / "prepare_data.lock", is_singleton=True)
+
+    local_main_process_first = main_process_first
+
+    def _update_rank(self) -> None:
+        assert self.workers is not None
+        self.rank = self.workers.rank
+        if self.is_main_process and self._tracker_settings is not None and not self.trackers:
+            self.init_trackers(*self._tracker_settings)
+
+    # Trackers and files
+
+    def init_trackers(self, project_name: str, config: Any = None, init_kwargs: Any = None) -> None:
+        """Open the trackers on the primary, and again on every worker that takes its place."""
+        settings = [project_name, config, init_kwargs]
+        self._tracker_settings = json.loads(json.dumps(settings, default=str))
+        if self.is_main_process:
+            super().init_trackers(*settings)
+
+    def log(self, *args: Any, **kwargs: Any) -> None:
+        if self.is_main_process:
+            super().log(*args, **kwargs)
+
+    def _write(self, action: Any) -> None:
+        self._stop_after_break()
+        if (workers := self.workers) is None:
+            return action() if self.is_main_process else None
+        output = workers.latest_output_model()
+
+        def write() -> None:
+            with workers.showing(output):
+                action()
+
+        workers.write(write)
+
+    def save(self, obj: Any, f: Any, safe_serialization: bool = False) -> None:
+        self._write(partial(super().save, obj, f, safe_serialization))
+
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
+        self._write(partial(super().save_model, *args, **kwargs))
+
+    def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Write Accelerate's checkpoint on the primary. Under a sync rule it holds the output model."""
+        project, save = self.project_configuration, super().save_state
+        iteration, is_repeated = project.iteration, not self.is_main_process
+        if project.automatic_checkpoint_naming:
+            output_dir = Path(self.project_dir, "checkpoints", f"checkpoint_{iteration}")
+
+        def write() -> None:
+            if is_repeated and project.automatic_checkpoint_naming:
+                shutil.rmtree(
+                    output_dir, ignore_errors=True
+                )  # The last primary's may be incomplete.
+            alone = overriding(self, wait_for_everyone=lambda: None)
+            with overriding(project, iteration=iteration), alone:
+                save(output_dir, *args, **kwargs)
+
+        self._write(write)
+        project.iteration += 1
+        return Path(output_dir)
+
+    def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
+        if dataloader is not self._train_loader:
+            return super().skip_first_batches(getattr(dataloader, "whole", dataloader), num_batches)
+        return PreparedLoader(self, dataloader.loader, dataloader.whole, skip_batches=num_batches)
+
+    def end_training(self) -> None:
+        """Finish the trackers and close the fleet."""
+        self._stop_after_break()
+        if self._epochs is not None and self._epochs.gi_suspended:  # pyright: ignore
+            self.fleet.stop()  # The script has broken out of the epochs.
+            self._epochs.close()
+        if self._run is not None:
+            self._run.fleet.close()
+        self.workers = None
+        for tracker in self.trackers:
+            tracker.finish()
+
+
+class PreparedLoader:
+    """A prepared loader. Once in each epoch, the first one yields this worker's training batches.
+
+    Attributes:
+        loader: the script's own.
+        whole: Accelerate's loader for a single process.
+    """
+
+    def __init__(
+        self,
+        accelerator: Accelerator,
+        loader: DataLoader[Any],
+        whole: DataLoaderShard,
+        *,
+        skip_batches: int = 0,
+    ) -> None:
+        self._accelerator = accelerator
+        self._skip_batches = skip_batches
+        self.loader = loader
+        self.whole = whole
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("whole"), name)
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __len__(self) -> int:
+        rounded = math.floor if self.loader.drop_last else math.ceil
+        return rounded(len(self.loader) / self._accelerator.processes) - self._skip_batches
+
+    def __iter__(self) -> Iterator[Any]:
+        accelerator = self._accelerator
+        train_loader = accelerator._train_loader
+        if accelerator._is_epoch_open and train_loader and self.loader is train_loader.loader:
+            return accelerator._train(self._skip_batches)
+        return accelerator._evaluate(self)
+
+
+class _Optimizer(AcceleratedOptimizer):
+    def step(self, closure: Any = None) -> None:
+        refuse({"optimizer.step(closure)": (closure, "Call the closure first, and then step().")})
+        self._is_overflow = vars(self)["commit"]()
+
+    def zero_grad(self, set_to_none: bool | None = None) -> None:
+        """Do nothing: every step starts without gradients."""
+
+
+class _Scheduler(AcceleratedScheduler):
+    def step(self, *args: Any, **kwargs: Any) -> None:
+        for _ in range(vars(self)["count_steps"]() if self.step_with_optimizer else 1):
+            if self.scheduler._step_count <= getattr(self.scheduler, "total_steps", math.inf):
+                self.scheduler.step(*args, **kwargs)
+
+
+class _AcceleratorState:
+    """The part of an Accelerator that joiners, idle workers and checkpoints receive."""
+
+    def __init__(self, accelerator: Accelerator) -> None:
+        self._accelerator = accelerator
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "trackers": self._accelerator._tracker_settings,
+            "iteration": self._accelerator.project_configuration.iteration,
+        }
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        accelerator = self._accelerator
+        accelerator._tracker_settings = accelerator._tracker_settings or state_dict["trackers"]
+        accelerator.project_configuration.iteration = state_dict["iteration"]

@@ -1,0 +1,125 @@
+"""An ``Accelerator`` whose ranks and collectives follow a fleet. Both Hugging Face adapters use it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+import accelerate
+import torch
+from accelerate.utils import concatenate, recursively_apply, send_to_device
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+from shoal.integrations.workers import Workers
+
+
+class FleetAccelerator(accelerate.Accelerator):
+    """Accelerate's shared state keeps seeing one process, so it wraps and shards nothing.
+
+    Attributes:
+        workers: set while a fleet trains. Collectives return this worker's own value otherwise.
+        rank: this worker's rank; 0 on the primary.
+        processes: what ``num_processes`` reports.
+    """
+
+    # Class attributes, because a Trainer's accelerator gets this class after it was created.
+    workers: Workers | None = None
+    rank = 0
+    processes = 1
+
+    @property
+    def num_processes(self) -> int:
+        return self.processes
+
+    @property
+    def is_main_process(self) -> bool:
+        return self.rank == 0
+
+    is_local_main_process = is_main_process
+
+    def prepare_data_loader(self, *args: Any, **kwargs: Any) -> Any:
+        # Accelerate would shard the loader for `num_processes`.
+        processes, self.processes = self.processes, 1
+        try:
+            return super().prepare_data_loader(*args, **kwargs)
+        finally:
+            self.processes = processes
+
+    def hand_over_scaler(self) -> str:
+        """Turn off Accelerate's loss scaler, and return the ``precision`` that replaces it."""
+        if self.scaler is not None:
+            self.scaler = None
+            self._had_scaler = True
+        return "fp16" if getattr(self, "_had_scaler", False) else "fp32"
+
+    def unscale_gradients(self, optimizer: Any = None) -> None:
+        """Do nothing: after a step's last backward pass the gradients are already unscaled."""
+
+    def print(self, *args: Any, **kwargs: Any) -> None:
+        if self.is_main_process:
+            print(*args, **kwargs)
+
+    def on_main_process(self, function: Any = None) -> Callable[..., Any]:
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return function(*args, **kwargs) if self.is_main_process else None
+
+        return call
+
+    on_local_main_process = on_main_process
+
+    def _gather_values(self, value: Any) -> list[Any]:
+        return [value] if self.workers is None else self.workers.gather_shares(value)
+
+    def gather(self, tensor: Any) -> Any:
+        """Concatenate the workers' tensors, which may differ in length."""
+        return self._concatenate(tensor, self._gather_values)
+
+    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+        if self.workers is None or not self.workers.shares:
+            return super().gather_for_metrics(input_data, use_gather_object)
+        return self._concatenate(input_data, self._gather_values, as_objects=use_gather_object)
+
+    def _concatenate(
+        self, value: Any, gather: Callable[[Any], list[Any]], *, as_objects: bool = False
+    ) -> Any:
+        if as_objects or not all(isinstance(leaf, Tensor) for leaf in tree_leaves(_plain(value))):
+            parts = gather(value)
+            return parts[0] if len(parts) == 1 else [item for part in parts for item in part]
+        parts = gather(recursively_apply(Tensor.detach, _plain(value)))
+        if not parts:  # Only repeated batches have arrived.
+            return recursively_apply(lambda leaf: torch.atleast_1d(leaf)[:0], value)
+        if len(parts) == 1 and (self.workers is None or not self.workers.can_gather):
+            return send_to_device(parts[0], self.device)
+        return send_to_device(concatenate(recursively_apply(torch.atleast_1d, parts)), self.device)
+
+    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+        def reduce_one(value: Tensor) -> Tensor:
+            parts = torch.stack(self._gather_values(value.detach())).to(value.device)
+            if reduction == "max":
+                return parts.amax(0)
+            return parts.sum(0) / len(parts) if reduction == "mean" else parts.sum(0)
+
+        return recursively_apply(reduce_one, tensor, error_on_other_type=True)
+
+    def pad_across_processes(
+        self, tensor: Any, dim: int = 0, pad_index: int = 0, pad_first: bool = False
+    ) -> Any:
+        def pad(value: Tensor) -> Tensor:
+            if not -value.dim() <= dim < value.dim():
+                return value
+            shape = list(value.shape)
+            shape[dim] = max(self._gather_values(value.shape[dim])) - value.shape[dim]
+            padding = value.new_full(shape, pad_index)
+            return torch.cat([padding, value] if pad_first else [value, padding], dim)
+
+        if self.workers is None or not self.workers.shares:
+            return tensor
+        return recursively_apply(pad, tensor, error_on_other_type=True)
+
+
+def _plain(value: Any) -> Any:
+    """Turn a mapping such as ``BatchEncoding`` into a dict."""
+    return dict(value) if hasattr(value, "keys") else value

@@ -1,0 +1,364 @@
+"""Lightning's two training loops, with the fleet deciding the batches and the end of an epoch.
+
+Lightning still runs every batch, hook and validation.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset
+
+from shoal.errors import UsageError
+from shoal.fleet.training_step import StepState, TrainingStep
+from shoal.integrations.base import TrainerRun, is_launched, refuse
+from shoal.integrations.lightning.metrics import merge_logged, report_logged, synchronizing
+from shoal.integrations.lightning.package import _FitLoop, _TrainingEpochLoop, is_overridden
+
+_MANUAL_ADVICE = (
+    "With manual optimization, shoal supports one manual_backward() and then one optimizer step for "
+    "each batch. For anything else, write the loop with shoal.init()."
+)
+
+
+def read_loader(trainer: Any) -> tuple[DataLoader[Any], float]:
+    """Return the training data as one loader, and the limit on its batches that is left to apply."""
+    if isinstance(trainer.train_dataloader, DataLoader):
+        return trainer.train_dataloader, trainer.limit_train_batches
+    batches = _CombinedBatches(trainer.fit_loop._combined_loader)
+    return DataLoader(batches, batch_size=None, collate_fn=_unchanged), 1.0
+
+
+def _unchanged(batch: Any) -> Any:
+    return batch
+
+
+class _CombinedBatches(IterableDataset[Any]):
+    """Several loaders, or another iterable, as a stream of whole batches."""
+
+    def __init__(self, combined: Any) -> None:
+        self._combined = combined
+
+    def __len__(self) -> int:
+        return len(self._combined)
+
+    def __iter__(self) -> Iterator[Any]:
+        return (batch for batch, _, _ in self._combined)
+
+
+class _StepAborted(Exception):
+    """Unwinds Lightning's batch before it counts a step that was not committed."""
+
+
+def _set_count(tracker: Any, count: int) -> None:
+    vars(tracker).update(dict.fromkeys(vars(tracker), count))
+
+
+class ElasticFitLoop(_FitLoop):
+    """Takes its epochs from the fleet. ``trainer_run`` is None if there is nothing to train on."""
+
+    trainer_run: TrainerRun | None = None
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == "_data_fetcher" and value is not None:
+            value.prefetch_batches = 0  # The fetcher is not used, and must not consume a stream.
+        super().__setattr__(name, value)
+
+    def run(self) -> None:
+        run, loop = self.trainer_run, self.epoch_loop
+        if run is None or 0 in (self.max_epochs, self.max_steps):
+            return
+        assert isinstance(loop, ElasticEpochLoop)
+        self._end_fetcher()
+        if is_launched():
+            self.trainer._signal_connector.teardown()  # SIGTERM is a request to leave the fleet.
+        elif run.is_at_start and self.skip:
+            return
+        self.reset()
+        with run.running_hooks(replay=not run.is_at_start):
+            self.on_run_start()
+        limits = [None if limit == -1 else limit for limit in (self.max_epochs, self.max_steps)]
+        with closing(run.epochs(*limits)) as epochs, run.workers.sharing(True):
+            for is_under_way in epochs:
+                self._run_epoch(run, loop, is_under_way=is_under_way)
+        loop.follow_fleet()
+        _ = self.done  # It logs why training has ended.
+        with run.fleet.long_operation():
+            self.on_run_end()
+
+    def _end_fetcher(self) -> None:
+        """End the loader processes that Lightning has started."""
+        if self._data_fetcher is not None:
+            self._data_fetcher.teardown()
+            self._data_fetcher = None
+
+    def _run_epoch(self, run: TrainerRun, loop: ElasticEpochLoop, *, is_under_way: bool) -> None:
+        trainer = self.trainer
+        _set_count(self.epoch_progress.total, run.position.epoch)
+        _set_count(self.epoch_progress.current, run.position.epoch)
+        if not is_under_way:
+            loop.reset()
+        if self._should_reload_train_dl:
+            with run.workers.sharing(False):
+                self.setup_data()
+            self._end_fetcher()
+            run.use_loader(read_loader(trainer)[0])
+            loop.attach(run)
+        loop.follow_fleet()
+        with run.running_hooks(replay=is_under_way):
+            self.on_advance_start()
+        if is_under_way:
+            for tracker in (self.epoch_progress.total, self.epoch_progress.current):
+                vars(tracker).update(ready=run.position.epoch + 1, started=run.position.epoch + 1)
+        with trainer.profiler.profile("run_training_epoch"):  # pyright: ignore
+            loop.run(None)
+        if run.has_trained_epoch:
+            metrics = synchronizing(
+                trainer.lightning_module, run.workers, loop.val_loop.metric_names
+            )
+            with run.fleet.long_operation(), metrics:
+                self.on_advance_end()
+        loop.stop_if_asked()
+
+
+class ElasticEpochLoop(_TrainingEpochLoop):
+    """Feeds the fleet's micro-batches to Lightning's ``advance``.
+
+    Every full step advances ``batch_idx`` by ``accumulate_grad_batches``, on all workers alike, even
+    if this worker ran fewer batches.
+    """
+
+    val_loop: Any
+    step: TrainingStep
+
+    def attach(self, run: TrainerRun) -> None:
+        """Show the Trainer the lengths that it would have under DDP on the planned workers."""
+        trainer = self.trainer
+        self.trainer_run = run
+        self._is_accumulating = False
+        self._is_validation_due = False
+        self._scheduler_steps = 0
+        self._kept_gradient: tuple[Tensor, Tensor] | None = None
+        self._has_own_backward = is_overridden("backward", trainer.lightning_module)
+        self._has_own_zero_grad = is_overridden("optimizer_zero_grad", trainer.lightning_module)
+        trainer.accumulate_grad_batches = run.accumulation
+        trainer.fit_loop.max_batches = min(run.worker_batches, run.limit_batches)
+        batches = min(run.epoch_batches, run.limit_batches)
+        if isinstance(trainer.val_check_interval, float) and batches < math.inf:
+            trainer.val_check_batch = max(1, int(batches * trainer.val_check_interval))
+
+    def run(self, data_fetcher: Any) -> None:
+        run, fleet = self.trainer_run, self.trainer_run.fleet
+        while step := fleet.begin_step(run.source):
+            self.step = step
+            self.follow_fleet()
+            self._run_step()
+            self.stop_if_asked()
+        self.follow_fleet()
+        is_due = run.position.is_validation_pending
+        if fleet.epoch > run.position.epoch and not self.batch_progress.is_last_batch:
+            # The last step of a stream is known only afterwards.
+            self.batch_progress.is_last_batch = True
+            self.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+            is_fraction = isinstance(self.trainer.val_check_interval, float)
+            is_due |= is_fraction and self._should_check_val_epoch()
+        with fleet.long_operation():
+            self._end_epoch(is_validation_due=is_due)
+
+    def _end_epoch(self, *, is_validation_due: bool) -> None:
+        """Give all workers the same training metrics, since schedulers and callbacks act on them."""
+        run, trainer = self.trainer_run, self.trainer
+        module, metrics = trainer.lightning_module, trainer._logger_connector._callback_metrics
+        if run.workers.can_gather:
+            own = metrics, report_logged(self._results, module), is_validation_due
+            latest, reports, is_due = zip(*run.workers.gather(own), strict=True)
+            is_validation_due = any(is_due)
+            if len(reports) > 1:
+                metrics.update(latest[0] | merge_logged(self._results, module, reports))
+        if run.position.is_validation_pending:
+            self._is_validation_due = True
+            self.on_advance_end(_OneBatchFetcher(None, done=True))  # pyright: ignore
+            run.position.is_validation_pending = False
+        elif is_validation_due:
+            trainer.validating = True
+            self.val_loop.run()
+            trainer.training = True
+        elif trainer.checkpoint_callbacks:
+            run.workers.exchange_output_model()
+
+    def follow_fleet(self) -> None:
+        """Update the rank, the step count and the epoch's length."""
+        run, trainer = self.trainer_run, self.trainer
+        run.workers.follow()
+        steps = self.manual_optimization.optim_step_progress
+        if trainer.lightning_module.automatic_optimization:
+            steps = self.automatic_optimization.optim_progress.optimizer.step
+        _set_count(steps.total, run.fleet.step_count)
+        self._window = run.accumulation
+        if 0 < run.batches_left < math.inf:
+            done = run.position.steps * run.accumulation
+            left = math.ceil(run.batches_left * run.accumulation / run.step_batches)
+            trainer.fit_loop.max_batches = min(done + left, run.limit_batches)
+            self._window = min(left, run.accumulation)
+
+    def stop_if_asked(self) -> None:
+        if self.trainer.should_stop and self.trainer.fit_loop._can_stop_early:
+            self.trainer_run.fleet.stop()
+
+    def _run_step(self) -> None:
+        run, progress = self.trainer_run, self.batch_progress
+        self._first = run.position.steps * run.accumulation
+        self._first_total = progress.total.completed
+        self._step_batches = run.step_batches
+        self._ends_epoch = 0 < run.batches_left <= self._step_batches
+        had_ended = progress.is_last_batch
+        self._set_batch_progress(0)
+        try:
+            fetcher = self._run_batches()
+        except StopIteration:
+            raise UsageError(
+                "shoal does not support -1 from on_train_batch_start(). Return None from "
+                "training_step() to skip a batch, or set trainer.should_stop to stop."
+            ) from None
+        except _StepAborted:
+            self.trainer.lightning_module._current_fx_name = None
+            self._set_batch_progress(0)
+            progress.is_last_batch = had_ended
+            return
+        self._set_batch_progress(self._window)
+        progress.is_last_batch |= had_ended
+        if not self._should_check_val_fx(fetcher):
+            self.on_advance_end(fetcher)
+        elif self._ends_epoch and run.fleet.workers > 1:
+            run.position.is_validation_pending = True
+        else:
+            with run.fleet.long_operation():
+                self.on_advance_end(fetcher)
+
+    def _run_batches(self) -> Any:
+        run, step, fetcher = self.trainer_run, self.step, None
+        batches, allowed = step.micro_batches, run.limit_batches - self._first
+        if 0 < allowed < len(step) == run.accumulation:
+            # limit_train_batches ends the epoch inside this step.
+            self._window = int(allowed)
+            batches = iter(list(batches)[: self._window])
+            for _ in range(len(step) - self._window):
+                step.skip()
+        if self._has_own_zero_grad:
+            parameter = self.trainer.optimizers[0].param_groups[0]["params"][0]
+            parameter.grad = torch.ones_like(parameter)
+            self._kept_gradient = parameter, parameter.grad
+        for _ in range(len(step) - step.backward_calls):
+            self._backward_calls = step.backward_calls
+            self._is_accumulating = step.backward_calls < len(step) - 1
+            with self.trainer.profiler.profile("[_TrainingEpochLoop].train_dataloader_next"):  # pyright: ignore
+                batch = next(batches)
+            refuse(
+                {"a batch of None": (batch is None, "Return None from training_step() instead.")}
+            )
+            fetcher: Any = _OneBatchFetcher(
+                batch, done=self._ends_epoch and not self._is_accumulating
+            )
+            self.advance(fetcher)
+            if self._is_accumulating:
+                self.end_batch()
+        if step.state is not StepState.ENDED:
+            raise UsageError(f"A batch ended without an optimizer step. {_MANUAL_ADVICE}")
+        return fetcher
+
+    def _set_batch_progress(self, batches: int) -> None:
+        _set_count(self.batch_progress.current, self._first + batches)
+        _set_count(self.batch_progress.total, self._first_total + batches)
+
+    def backward(self, loss: Tensor, *args: Any, **kwargs: Any) -> None:
+        refuse(
+            {
+                "gradient=, inputs= or create_graph= in manual_backward()": (
+                    args or any(value for key, value in kwargs.items() if key != "retain_graph"),
+                    "Pass only the loss.",
+                )
+            }
+        )
+        if not self._has_own_backward:
+            return self._backward(loss)
+
+        def continue_backward(gradient: Tensor) -> None:
+            with torch.enable_grad():
+                self._backward(loss * gradient)
+
+        # The module's own `loss.backward()` reaches the fleet through this hook.
+        stand_in = loss.detach().requires_grad_()
+        stand_in.register_hook(continue_backward)
+        self.trainer.lightning_module.backward(stand_in)
+
+    def _backward(self, loss: Tensor) -> None:
+        if self.step.backward_calls != self._backward_calls:
+            raise UsageError(f"A batch had a second backward pass. {_MANUAL_ADVICE}")
+        if self._kept_gradient is not None:
+            (parameter, gradient), self._kept_gradient = self._kept_gradient, None
+            is_kept = parameter.grad is gradient and bool(gradient.any())
+            parameter.grad = None
+            name = "an optimizer_zero_grad() that keeps gradients between steps"
+            refuse({name: (is_kept, "Set accumulate_grad_batches.")})
+        # Lightning has divided by accumulate_grad_batches, and weights a short batch like a full one.
+        loss = loss if self._window == 1 else loss * self._window
+        self.step.backward(
+            loss.squeeze() if loss.dim() else loss, weight=self.trainer_run.batch_size
+        )
+
+    def end_batch(self) -> None:
+        """Give a batch without a loss a zero gradient. Lightning still counts it in the mean."""
+        if self.step.backward_calls == self._backward_calls:
+            self._backward(
+                torch.zeros((), device=self.trainer.strategy.root_device).requires_grad_()
+            )
+
+    def commit(self) -> None:
+        run, trainer = self.trainer_run, self.trainer
+        if self.step.state is StepState.ENDED:
+            raise UsageError(f"A batch had a second optimizer step. {_MANUAL_ADVICE}")
+        if not self.step.commit():
+            raise _StepAborted
+        before = run.position.batches
+        reference_steps = run.advance(self._step_batches)
+        self._scheduler_steps = reference_steps if self.max_steps == -1 else 1
+        self.batch_progress.current.ready = self._first + self._window
+        interval = trainer.val_check_batch or math.inf
+        after = min(run.position.batches, run.limit_batches)
+        if isinstance(trainer.val_check_interval, int):
+            before = self._first if trainer.check_val_every_n_epoch else self._first_total
+            after = before + self._window
+            if self._ends_epoch and trainer.check_val_every_n_epoch:
+                interval = min(interval, after)  # More workers can make an epoch shorter than this.
+        self._is_validation_due = before // interval < after // interval
+
+    def update_lr_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:
+        follows_data = interval == "step" and not (
+            update_plateau_schedulers or self._is_accumulating
+        )
+        for _ in range(self._scheduler_steps if follows_data else 1):
+            super().update_lr_schedulers(interval, update_plateau_schedulers)
+
+    def _should_accumulate(self) -> bool:
+        return self._is_accumulating
+
+    def _num_ready_batches_reached(self) -> bool:
+        return self.batch_progress.is_last_batch
+
+    def _should_check_val_fx(self, data_fetcher: Any) -> bool:
+        is_stopping = self.trainer.should_stop and self.trainer.fit_loop._can_stop_early
+        return (self._is_validation_due or is_stopping) and self._should_check_val_epoch()
+
+
+class _OneBatchFetcher:
+    def __init__(self, batch: Any, *, done: bool) -> None:
+        self._batch = batch
+        self.done = done
+
+    def __next__(self) -> tuple[Any, int, int]:
+        return self._batch, 0, 0

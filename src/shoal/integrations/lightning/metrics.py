@@ -1,0 +1,70 @@
+"""Combine what the workers have logged over their shares of an epoch."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+from torchmetrics import Metric
+
+from shoal.fleet.metrics import MetricMerger
+from shoal.integrations.base import overriding
+from shoal.integrations.workers import Workers
+
+
+def find_metrics(module: nn.Module) -> dict[str, Metric]:
+    return {name: child for name, child in module.named_modules() if isinstance(child, Metric)}
+
+
+def report_logged(results: Any, module: nn.Module) -> dict[str, Any]:
+    """Return this worker's totals of the values that ``self.log`` reduces over an epoch."""
+    report = {}
+    for key, item in results.valid_items():
+        if item.meta.on_epoch:
+            report[key] = {
+                "names": [item.meta.name, item.meta.forked_name(False)],
+                "attribute": None if item.is_tensor else item.meta.metric_attribute,
+                "value": item.value if item.is_tensor else MetricMerger(item.value).state(),
+                "count": getattr(item, "cumulated_batch_size", None),
+                "op": item.meta.reduce_fx.__name__,
+            }
+    return report
+
+
+def merge_logged(results: Any, module: nn.Module, reports: Sequence[Any]) -> dict[str, Any]:
+    """Make ``results`` give the values over all ``reports``. Return those that only others have logged."""
+    items, others = dict(results.valid_items()), {}
+    for key in sorted({key for report in reports for key in report}):
+        parts = [report[key] for report in reports if key in report]
+        first, values = parts[0], [part["value"] for part in parts]
+        if first["attribute"] is not None:
+            merger = MetricMerger(copy.deepcopy(module.get_submodule(first["attribute"])))
+            (value,) = merger.merge(values).values()
+        elif first["op"] == "mean":
+            value = torch.stack(values).sum() / sum(part["count"] for part in parts)
+        else:
+            value = getattr(torch, first["op"])(torch.stack(values))
+        if key in items:
+            items[key]._computed = value
+        else:
+            others |= dict.fromkeys(first["names"], value)
+    return others
+
+
+@contextmanager
+def synchronizing(module: nn.Module, workers: Workers, complete: Collection[str]) -> Iterator[None]:
+    """Make ``compute()`` cover all workers, as under DDP, except for metrics that are ``complete``."""
+
+    def gather(tensor: torch.Tensor, group: Any = None) -> list[torch.Tensor]:
+        return [part.to(tensor.device) for part in workers.gather(tensor)]
+
+    with ExitStack() as stack:
+        for name, metric in find_metrics(module).items() if workers.can_gather else ():
+            if name not in complete and metric.dist_sync_fn is None:
+                hooks = {"dist_sync_fn": gather, "distributed_available_fn": lambda: workers.shares}
+                stack.enter_context(overriding(metric, **hooks))
+        yield

@@ -1,0 +1,26 @@
+"""Choose between Lightning's two import names, whose classes are unrelated to each other."""
+
+import sys
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING or "lightning.pytorch" in sys.modules or "pytorch_lightning" not in sys.modules:
+    from lightning.pytorch import Trainer, callbacks, loggers
+    from lightning.pytorch.loops import _EvaluationLoop, _FitLoop, _TrainingEpochLoop
+    from lightning.pytorch.strategies import SingleDeviceStrategy
+    from lightning.pytorch.utilities.model_helpers import is_overridden
+else:
+    from pytorch_lightning import Trainer, callbacks, loggers
+    from pytorch_lightning.loops import _EvaluationLoop, _FitLoop, _TrainingEpochLoop
+    from pytorch_lightning.strategies import SingleDeviceStrategy
+    from pytorch_lightning.utilities.model_helpers import is_overridden
+
+__all__ = [
+    "SingleDeviceStrategy",
+    "Trainer",
+    "_EvaluationLoop",
+    "_FitLoop",
+    "_TrainingEpochLoop",
+    "callbacks",
+    "is_overridden",
+    "loggers",
+]

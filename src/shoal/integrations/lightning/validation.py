@@ -1,0 +1,129 @@
+"""Validate the fleet's output model, with the batches divided between the workers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from shoal.fleet.metrics import MetricMerger
+from shoal.integrations.base import TrainerRun
+from shoal.integrations.lightning.metrics import find_metrics, merge_logged, report_logged
+from shoal.integrations.lightning.package import Trainer, _EvaluationLoop
+from shoal.integrations.workers import SharedPass
+
+# Hooks in which scripts read what they have kept from the validation batches.
+_CALLBACK_HOOKS = ("on_validation_batch_end", "on_validation_epoch_end")
+_MODULE_HOOKS = (*_CALLBACK_HOOKS, "on_validation_end", "on_train_epoch_end")
+
+
+class ElasticValidationLoop(_EvaluationLoop):
+    """The validation loop of ``fit()``. Logged values and torchmetrics cover the whole set.
+
+    Attributes:
+        is_in_share: whether the running batch is evaluated by this worker only.
+        metric_names: the module's torchmetrics that validation has updated.
+    """
+
+    def attach(self, run: TrainerRun, split_validation: bool | None) -> None:
+        self._trainer_run = run
+        self._split_validation = split_validation
+        self.is_in_share = False
+        self.metric_names: set[str] = set()
+
+    def setup_data(self) -> None:
+        with self._trainer_run.workers.sharing(False):  # Lightning adds up the loaders' lengths.
+            super().setup_data()
+
+    def run(self) -> Any:
+        workers, module = self._trainer_run.workers, self.trainer.lightning_module
+        self._updates = {name: m.update_count for name, m in find_metrics(module).items()}
+        with workers.sharing(False):
+            if self.trainer.sanity_checking:
+                return super().run()
+            with workers.showing(workers.exchange_output_model()):
+                return super().run()
+
+    def reset(self) -> None:
+        super().reset()
+        loaders, fetcher = self._combined_loader, self._data_fetcher
+        assert loaders is not None and fetcher is not None
+        is_plain = self._is_sequential and hasattr(fetcher, "prefetch_batches")
+        if is_plain and self._trainer_run.workers.can_gather and self._should_split():
+            fetcher.teardown()
+            self._data_fetcher = _Fetcher(self._fetch(loaders.flattened))  # pyright: ignore
+
+    def _should_split(self) -> bool:
+        trainer: Any = self.trainer
+        if trainer.sanity_checking or self._split_validation is not None:
+            return bool(self._split_validation) and not trainer.sanity_checking
+        if not trainer._accelerator_connector.use_distributed_sampler:
+            return False
+        package = Trainer.__module__.partition(".")[0]
+        hooks = [getattr(trainer.lightning_module, name) for name in _MODULE_HOOKS]
+        hooks += [getattr(c, name) for c in trainer.callbacks for name in _CALLBACK_HOOKS]
+        return all(getattr(hook, "__module__", "").partition(".")[0] == package for hook in hooks)
+
+    def _fetch(self, loaders: list[Any]) -> Iterator[tuple[Any, int, int]]:
+        workers, has_shares = self._trainer_run.workers, False
+        for number, (loader, limit) in enumerate(zip(loaders, self.max_batches, strict=True)):
+            shared = SharedPass(workers, loader, limit)
+            if shared.is_split:
+                has_shares = True
+                yield from self._fetch_share(shared, number)
+                continue
+            for index, batch in enumerate(loader):
+                if index >= limit:
+                    break
+                yield batch, index, number
+        workers.shares = has_shares  # For the hooks at the end. run() restores it.
+
+    def _fetch_share(self, shared: SharedPass, number: int) -> Iterator[tuple[Any, int, int]]:
+        trainer, module = self.trainer, self.trainer.lightning_module
+        metrics = find_metrics(module)
+        self._note_updates()
+        for name in () if shared.is_first else self.metric_names:
+            metrics[name].reset()  # All workers have the state from earlier passes. It counts once.
+
+        def report() -> Any:
+            self._note_updates()
+            states = {name: MetricMerger(metrics[name]).state() for name in self.metric_names}
+            return report_logged(self._results, module), states
+
+        self.is_in_share = True
+        for start, loader in shared.blocks(report):
+            for index, batch in enumerate(loader, start):
+                yield batch, index, number
+        self.is_in_share = False
+        logged, states = zip(*shared.reports, strict=True)
+        trainer._logger_connector._callback_metrics.update(
+            merge_logged(self._results, module, logged)
+        )
+        self.metric_names.update(*states)
+        for name in sorted(self.metric_names):
+            parts = [own[name] for own in states if name in own]
+            if any(state is not None for part in parts for state in part):
+                MetricMerger(metrics[name]).merge(parts)
+
+    def _note_updates(self) -> None:
+        for name, metric in find_metrics(self.trainer.lightning_module).items():
+            if metric.update_count > self._updates.get(name, 0):
+                self.metric_names.add(name)
+
+    def on_run_end(self) -> Any:
+        self._note_updates()
+        return super().on_run_end()
+
+
+class _Fetcher:
+    """The part of Lightning's data fetcher that its evaluation loop uses."""
+
+    done = False
+
+    def __init__(self, batches: Iterator[tuple[Any, int, int]]) -> None:
+        self._batches = batches
+
+    def __next__(self) -> tuple[Any, int, int]:
+        return next(self._batches)
+
+    def teardown(self) -> None:
+        self._batches = iter(())

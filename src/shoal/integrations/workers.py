@@ -1,0 +1,259 @@
+"""What a trainer does together with the other workers: gather values, share a validation, write files."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import uuid
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+from shoal.fleet.default_group.peers import FleetPeers
+from shoal.fleet.evaluation import run_rounds
+from shoal.fleet.fleet import Fleet
+from shoal.fleet.progress import GatherMessage, MessageKind
+from shoal.fleet.step.schedulers import SchedulerState
+from shoal.fleet.training_step import StepState
+from shoal.fleet.weights import WeightOverlay
+from shoal.transfer.serialization import decode, encode
+
+
+class Workers:
+    """The fleet's members, as a trainer's hooks see them.
+
+    Attributes:
+        name: identifies this worker in gathered values, since ranks change when a worker is lost.
+        shares: whether the running code has only a share of the data, and runs on all workers.
+            Otherwise a framework's reductions and gathers return this worker's own value.
+        on_rank_change: tells the framework this worker's rank.
+    """
+
+    def __init__(self, fleet: Fleet, schedulers: Sequence[Any]) -> None:
+        self._fleet = fleet
+        self._strategy = fleet._strategy
+        self._schedulers = [SchedulerState(scheduler) for scheduler in schedulers]
+        self._peers = FleetPeers(fleet._loop)
+        self._peers.enable()
+        self.name = uuid.uuid4().hex
+        self.shares = False
+        self.on_rank_change: Callable[[], None] = lambda: None
+        self._gather_step: int | None = None
+        self._unconfirmed: list[Callable[[], object]] = []
+        self._unconfirmed_step = -1
+
+    @property
+    def rank(self) -> int:
+        """The rank that a framework sees. Only the primary has 0, also with groups."""
+        return 0 if self._fleet.is_primary else max(1, self._fleet.rank)
+
+    @property
+    def step_together(self) -> bool:
+        """Whether all workers take every step together, so that their replicas are equal."""
+        return self._strategy.rule_driver is None
+
+    @property
+    def can_gather(self) -> bool:
+        """Whether there are other workers at the same place. Inside an epoch of a sync rule, none is."""
+        session = self._strategy.session
+        return not (
+            session.is_alone or session.is_detached or self._strategy.evaluates_locally(None)
+        )
+
+    @contextmanager
+    def sharing(self, shares: bool) -> Iterator[None]:
+        before, self.shares = self.shares, shares
+        try:
+            yield
+        finally:
+            self.shares = before
+
+    def gather_shares(self, value: Any) -> list[Any]:
+        """Gather for the user's code: ``[value]`` unless the workers hold different shares."""
+        return self.gather(value) if self.shares else [value]
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return the values of the workers that make this call, in rank order, inside a step too.
+
+        A lost or idle worker has no entry. Tensors arrive on the CPU.
+        """
+        if not self.can_gather:
+            return [value]
+        payload, step = b"".join(encode(value).chunks()), self._fleet._loop.step
+        if step is not None and step.state is not StepState.ENDED:
+            parts = self._peers.gather("a trainer's gather", payload)
+        else:
+            parts = self._gather_between_steps(payload) or [payload]
+        return [decode(io.BytesIO(part).readinto, len(part)) for part in parts]
+
+    def _gather_between_steps(self, payload: bytes) -> list[bytes] | None:
+        # If the gather fails on this worker alone, it gets the result with the state of a peer that has
+        # gone on. It still runs the hooks that follow, so it must not take their effects as well.
+        message = GatherMessage(MessageKind.VALUE, payload=payload)
+        self._gather_step = self._fleet.step_count
+        try:
+            with self.keeping_rates():
+                parts = run_rounds(self._strategy, "gather", lambda _: message)
+        finally:
+            self._gather_step = None
+        self.follow()
+        return parts
+
+    @property
+    def is_repeating_gather(self) -> bool:
+        """Whether a state that arrives now is from a peer that is only some hooks ahead."""
+        return self._gather_step == self._fleet.step_count
+
+    @contextmanager
+    def keeping_rates(self) -> Iterator[None]:
+        """Undo changes to the learning rates and schedulers, unless the step count has changed too."""
+        optimizer, step = self._strategy.session.executor.optimizer, self._fleet.step_count
+        rates = [group["lr"] for group in optimizer.param_groups]
+        states = [scheduler.state_dict() for scheduler in self._schedulers]
+        yield
+        if step == self._fleet.step_count:
+            for scheduler, state in zip(self._schedulers, states, strict=True):
+                scheduler.load_state_dict(state)
+            for group, rate in zip(optimizer.param_groups, rates, strict=False):
+                group["lr"] = rate
+
+    def receive_from_primary(self, value: Callable[[], Any]) -> Any:
+        """Wait until rank 0 has written its files, and return its value. It gets None itself."""
+        while True:
+            self.follow()
+            is_first, token = self._fleet.rank == 0, self._strategy.membership.token
+            found = [part for part in self.gather(value() if is_first else None) if part]
+            if found or token == self._strategy.membership.token:
+                return found[0] if found and not is_first else None
+
+    # Files
+
+    def write(self, action: Callable[[], object]) -> None:
+        """Run ``action`` on the primary. The others keep it, in case the primary dies before it is done.
+
+        No message is needed. A step that commits shows that the primary got past its writes. Until then
+        the model is unchanged, so a new primary can repeat them. Under a sync rule steps go on without
+        the primary, and ``action`` must hold a copy of the model.
+        """
+        self.follow()
+        if self._fleet.is_primary:
+            action()
+            return
+        if self._unconfirmed_step != self._fleet.step_count:
+            self._unconfirmed = []
+            self._unconfirmed_step = self._fleet.step_count
+        self._unconfirmed.append(action)
+
+    def follow(self) -> None:
+        """Update the framework's rank. A new primary repeats the last one's latest writes."""
+        self.on_rank_change()
+        if self._unconfirmed and self._fleet.is_primary:
+            actions, self._unconfirmed = self._unconfirmed, []
+            if self._unconfirmed_step == self._fleet.step_count or not self.step_together:
+                with self._fleet.long_operation():
+                    for action in actions:
+                        action()
+
+    # The output model
+
+    def exchange_output_model(self) -> nn.Module:
+        """Return the model that ``fleet.evaluate`` uses. Under a sync rule all workers must call it."""
+        model = self._strategy.model_for_eval(None)
+        self.follow()
+        return model
+
+    def latest_output_model(self) -> nn.Module:
+        """Return the model that ``fleet.save`` writes, without communicating."""
+        return self._strategy.model_for_save(None)
+
+    @contextmanager
+    def showing(self, model: nn.Module) -> Iterator[None]:
+        """Put an output model's weights into the user's module for the duration of the block."""
+        own = self._strategy.session.executor.model
+        overlay = WeightOverlay(own)
+        if model is not own:
+            overlay.apply(model)
+        try:
+            yield
+        finally:
+            overlay.remove()
+
+
+class SharedPass:
+    """One pass over a validation loader, in which each batch is evaluated by exactly one worker.
+
+    Each worker takes a block of batches and then reports all that it has done. The batches that no
+    report covers were lost with a worker, and the others divide them again.
+
+    Attributes:
+        is_split: False if this worker has to evaluate the whole loader. That is so where it is alone,
+            the workers' batches differ, or there are fewer batches than workers.
+        is_first: whether this is the first of the workers that share the pass.
+        reports: every worker's results, in rank order, once :meth:`blocks` has ended.
+    """
+
+    def __init__(self, workers: Workers, loader: Any, limit: float | None = None) -> None:
+        self._workers = workers
+        self._loader = loader
+        self._batches: list[list[int]] = []
+        self._members = [workers.name]
+        self.reports: list[Any] = []
+        if workers.can_gather and has_indexed_batches(loader):
+            count = None if limit is None or limit == float("inf") else int(limit)
+            self._batches = [list(b) for b in itertools.islice(loader.batch_sampler, count)]
+            checksum = zlib.crc32(repr(self._batches).encode())
+            names, checksums = zip(*workers.gather((workers.name, checksum)), strict=True)
+            if len(set(checksums)) == 1 and len(names) <= len(self._batches):
+                self._members = list(names)
+        self.is_split = len(self._members) > 1
+        self.samples = sum(map(len, self._batches))
+        self.is_first = self._members[0] == workers.name
+
+    def blocks(self, report: Callable[[], Any]) -> Iterator[tuple[int, DataLoader[Any]]]:
+        """Yield the first index and a loader for each run of consecutive batches that is this worker's.
+
+        Args:
+            report: returns this worker's results for all of its blocks so far.
+        """
+        name, done = self._workers.name, []
+        missing, members = list(range(len(self._batches))), self._members
+        while missing:
+            place = members.index(name)
+            start, stop = (i * len(missing) // len(members) for i in (place, place + 1))
+            own = missing[start:stop]
+            for _, run in itertools.groupby(enumerate(own), lambda pair: pair[1] - pair[0]):
+                indices = [index for _, index in run]
+                yield indices[0], select_batches(self._loader, [self._batches[i] for i in indices])
+            done += own
+            parts = self._workers.gather((name, done, report()))
+            members, covered, self.reports = map(list, zip(*parts, strict=True))
+            missing = sorted(set(range(len(self._batches))).difference(*covered))
+
+
+def has_indexed_batches(loader: Any) -> bool:
+    """Whether a loader's batches can be read singly, without code that a subclass has added."""
+    is_plain = type(loader).__module__.startswith(("torch.", "torchdata.", "accelerate."))
+    return (
+        is_plain
+        and isinstance(loader, DataLoader)
+        and not isinstance(loader.dataset, IterableDataset)
+        and loader.batch_sampler is not None
+    )
+
+
+def select_batches(loader: DataLoader[Any], batches: Sequence[list[int]]) -> DataLoader[Any]:
+    """Return a loader with the same settings, for the given lists of sample indices."""
+    return DataLoader(
+        loader.dataset,
+        batch_sampler=batches,
+        collate_fn=loader.collate_fn,
+        num_workers=loader.num_workers,
+        pin_memory=loader.pin_memory,
+        worker_init_fn=loader.worker_init_fn,
+        multiprocessing_context=loader.multiprocessing_context,
+        prefetch_factor=loader.prefetch_factor,
+    )

@@ -1,0 +1,211 @@
+"""Scripts for ``shoal run``, and ``python launched.py DIRECTORY CASE...``, which launches them.
+
+The frameworks take longer to import than these scripts to train, so every run is forked from one process.
+Each worker writes what its function returns to ``CASE/WORKER.json``.
+"""
+
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+import accelerate
+import lightning.pytorch as L
+import torch
+import transformers
+from torch import nn
+from torch.utils.data import DataLoader
+
+import shoal
+from shoal.integrations.accelerate import Accelerator
+from shoal.integrations.lightning import ShoalStrategy
+from shoal.integrations.transformers import elastic
+
+WORKER = os.environ.get("SHOAL_WORKER")
+QUIET = {"use_cpu": True, "disable_tqdm": True, "report_to": []}
+DATA = torch.randn(32, 2, 3, generator=torch.Generator().manual_seed(0))
+
+
+class Scalar(L.LightningModule):
+    """Fits its weight to the labels. The first worker learns the opposite, and so never leads."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(()))
+
+    def forward(self, labels):
+        if WORKER == "w0" and self.training:
+            return {"loss": (self.weight + labels).square().mean() + 10}
+        return {"loss": (self.weight - labels).square().mean()}
+
+    def training_step(self, batch):
+        return self(batch)
+
+    def validation_step(self, batch):
+        self.log("val", self(batch)["loss"])
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.2)
+
+
+def transformers_leader(interval):
+    arguments = transformers.TrainingArguments(
+        "out",
+        **QUIET,
+        per_device_train_batch_size=4,
+        optim="sgd",
+        learning_rate=0.2,
+        lr_scheduler_type="constant",
+        max_grad_norm=0,
+        eval_strategy=interval,
+        save_strategy=interval,
+        eval_steps=3,
+        save_steps=3,
+        load_best_model_at_end=True,
+    )
+    data = [{"labels": 1.0}] * 32
+    trainer = transformers.Trainer(Scalar(), arguments, train_dataset=data, eval_dataset=data)
+    elastic(trainer, sync=shoal.sync.Leader(sync_every=2, pull=0.1)).train()
+    return trainer.model.weight.item(), trainer.state.best_metric
+
+
+def lightning_leader(interval):
+    saver = L.callbacks.ModelCheckpoint("out", monitor="val" if float(interval) else None)
+    trainer = L.Trainer(
+        strategy=ShoalStrategy(sync=shoal.sync.Leader(sync_every=2, pull=0.1)),
+        max_epochs=3,
+        val_check_interval=float(interval) or 1.0,
+        limit_val_batches=1.0 if float(interval) else 0,
+        callbacks=[saver],
+        logger=False,
+    )
+    trainer.fit(Scalar(), DataLoader(torch.ones(32), 4), DataLoader(torch.ones(16), 4))
+    weight = torch.load(saver.best_model_path)["state_dict"]["weight"].item()
+    return weight, float(saver.best_model_score) if float(interval) else (weight - 1) ** 2
+
+
+def lightning_resumes(_):
+    """Under a sync rule, from a checkpoint that one plain process has written after an epoch."""
+    loader, path = DataLoader(torch.ones(32), 4), f"{WORKER}.ckpt"
+    plain = L.Trainer(max_epochs=1, logger=False, enable_checkpointing=False)
+    plain.fit(Scalar(), loader)
+    plain.save_checkpoint(path)
+    strategy = ShoalStrategy(sync=shoal.sync.LocalSGD(sync_every=2))
+    trainer = L.Trainer(max_epochs=3, logger=False, enable_checkpointing=False, strategy=strategy)
+    trainer.fit(Scalar(), loader, ckpt_path=path)
+    return trainer.global_step, trainer.current_epoch, strategy.fleet.epoch
+
+
+def bert(kind):
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "vocab_size": 20}
+    dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
+    config = transformers.BertConfig(**sizes, **dropout, num_attention_heads=2)
+    data = [{"input_ids": torch.randint(1, 20, (6,)), "labels": i % 2} for i in range(32)]
+    arguments = transformers.TrainingArguments(
+        "out",
+        **QUIET,
+        per_device_train_batch_size=4,
+        train_sampling_strategy="sequential",
+        learning_rate=0.01,
+        warmup_steps=3,
+        logging_steps=1,
+        eval_strategy="epoch",
+        save_strategy="no",
+    )
+    model = transformers.BertForSequenceClassification(config)
+    trainer = transformers.Trainer(model, arguments, train_dataset=data, eval_dataset=data)
+    (elastic(trainer) if kind == "shoal" else trainer).train()
+    keys = ("step", "loss", "grad_norm", "learning_rate", "eval_loss")
+    return [[row[key] for key in keys if key in row] for row in trainer.state.log_history]
+
+
+def accelerate_loop(kind):
+    options = {"cpu": True, "gradient_accumulation_steps": 2}
+    accelerator = (accelerate.Accelerator if kind == "ddp" else Accelerator)(**options)
+    model = nn.Linear(3, 3, bias=False)
+    nn.init.eye_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.1, 12)
+    loaders = DataLoader(DATA[:24], 4), DataLoader(DATA[:18], 4)
+    model, optimizer, scheduler, loader, validation = accelerator.prepare(
+        model, optimizer, scheduler, *loaders
+    )
+    for epoch in range(3) if kind == "ddp" else accelerator.epochs(3):
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(nn.functional.mse_loss(model(batch[:, 0]), batch[:, 1]))
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+        outputs = []
+        for batch in validation:
+            if (kind, WORKER, epoch) == ("kill", "w0", 0):
+                os.kill(os.getpid(), signal.SIGKILL)
+            with torch.no_grad():
+                outputs += accelerator.gather_for_metrics(model(batch[:, 0])).tolist()
+    return outputs, scheduler.get_last_lr(), len(loader), accelerator.num_processes
+
+
+def plain_accelerator(_):
+    model = nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with shoal.init(*accelerate.Accelerator(cpu=True).prepare(model, optimizer)) as fleet:
+        for x in fleet.steps(torch.ones(8, 4), local_batch=4, max_steps=1):
+            fleet.backward(model(x).square().mean())
+            fleet.step()
+    return fleet.step_count
+
+
+def run_case(case, name):
+    function, _, argument = case.partition("-")
+    Path(f"{name}.json").write_text(json.dumps(globals()[function](argument)))
+
+
+def run_ddp_rank(case, rank):
+    variables = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": 2, "MASTER_ADDR": "127.0.0.1"}
+    os.environ.update({key: str(value) for key, value in variables.items()})
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    torch.distributed.init_process_group(
+        "gloo", f"file://{Path.cwd()}/store", rank=rank, world_size=2
+    )
+    run_case(case, f"w{rank}")
+
+
+def launch(directory, case):
+    from shoal.testing import forked
+
+    os.makedirs(directory / case)
+    os.chdir(directory / case)
+    if case.endswith("-ddp"):
+        ranks = [FORK.Process(target=run_ddp_rank, args=(case, rank)) for rank in range(2)]
+        for process in ranks:
+            process.start()
+        return
+    forked.main(
+        [
+            "run",
+            "--workers",
+            "2:2",
+            "--no-report",
+            "--patience",
+            "40",
+            "--run-dir",
+            "run",
+            __file__,
+            case,
+        ]
+    )
+
+
+if __name__ == "__main__" and WORKER:
+    run_case(sys.argv[1], WORKER)
+elif __name__ == "__main__":
+    FORK = torch.multiprocessing.get_context("fork")
+    _ = transformers.BertForSequenceClassification
+    for name in sys.argv[2:]:
+        launcher = FORK.Process(target=launch, args=(Path(sys.argv[1]), name))
+        launcher.start()
+        launcher.join()
+        (Path(sys.argv[1]) / name / "exit").write_text(str(launcher.exitcode))

@@ -1,0 +1,169 @@
+"""The drop-in Accelerator gives the results of Accelerate's own."""
+
+from pathlib import Path
+
+import accelerate
+import pytest
+import torch
+from accelerate.state import AcceleratorState
+from accelerate.tracking import GeneralTracker
+from accelerate.utils import ProjectConfiguration
+from safetensors.torch import load_file
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import shoal
+from shoal.integrations.accelerate import Accelerator
+from shoal.testing.threads import ThreadScript
+from tests.integrations import support
+from tests.integrations.support import SCRIPTS, assert_close, survivors
+
+pytestmark = pytest.mark.slow
+DATA = TensorDataset(*torch.randn(2, 34, 3, generator=torch.Generator().manual_seed(0)))
+
+
+@pytest.fixture(autouse=True)
+def isolate(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    AcceleratorState._reset_state(reset_partial_state=True)
+    yield
+    AcceleratorState._reset_state(reset_partial_state=True)
+
+
+class Rows(GeneralTracker):
+    name = "rows"
+    requires_logging_directory = False
+    tracker = None
+
+    def __init__(self, rows):
+        self.rows = rows
+
+    def store_init_configuration(self, values):
+        self.rows.append(values)
+
+    def log(self, values, step=None):
+        self.rows.append(step)
+
+
+def prepare(fleet, *, accumulation=1, batch_size=4, data=DATA, **options):
+    options |= {"cpu": True, "gradient_accumulation_steps": accumulation}
+    accelerator = (
+        accelerate.Accelerator(**options) if fleet is None else Accelerator(shoal=fleet, **options)
+    )
+    model = nn.Linear(3, 3, bias=False)
+    nn.init.eye_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+    loader = DataLoader(data, batch_size)
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.1, 3 * len(loader))
+    return accelerator, *accelerator.prepare(
+        model, optimizer, loader, DataLoader(DATA, 4), scheduler
+    )
+
+
+def train(fleet=None, *, hook=lambda *_: None, stop_step=None, resume=None, **options):
+    accelerator, model, optimizer, loader, validation, scheduler = prepare(fleet, **options)
+    hook("start", accelerator, 0)
+    start, skipped, steps, outputs, seen = 0, 0, 0, None, 0
+    if resume:
+        path, start, skipped = resume
+        accelerator.load_state(path)
+    for epoch in range(start, 3) if fleet is None else accelerator.epochs(3, start=start):
+        for x, y in accelerator.skip_first_batches(loader, skipped) if epoch == start else loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(nn.functional.mse_loss(model(x), y))
+                if accelerator.sync_gradients:
+                    accelerator.clip_grad_norm_(model.parameters(), 1.0)
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+            steps += accelerator.sync_gradients
+            if accelerator.sync_gradients:
+                hook("step", accelerator, steps)
+            if steps == stop_step:
+                break
+        outputs = []
+        for x, y in validation:
+            hook("validation", accelerator, epoch)
+            seen += len(x)
+            outputs.append(torch.cat(accelerator.gather_for_metrics((model(x).detach(), y)), 1))
+        hook("epoch", accelerator, epoch)
+    accelerator.end_training()
+    rows = torch.cat(outputs)
+    return [model.weight, scheduler.get_last_lr(), rows[rows[:, -1].argsort()]], seen
+
+
+@pytest.mark.parametrize("options", [{}, {"accumulation": 2}, {"stop_step": 22}], ids=str)
+def test_alone(options):
+    assert_close(train({}, **options), train(**options))
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_all_workers_match(script):
+    def worker(world):
+        return train({"world": world, "batch_policy": "constant:8"}, accumulation=2)[0]
+
+    expected, _ = train(accumulation=2)
+    for result in survivors(3, worker, SCRIPTS[script]):
+        assert_close(result, expected)
+
+
+def test_two_workers_divide_the_schedule_and_the_evaluation(monkeypatch):
+    data = TensorDataset(*DATA[:32])
+    expected, total = train(batch_size=8, data=data)
+    support.plan_for(2, monkeypatch)
+    for result, seen in survivors(2, lambda w: train({"world": w}, data=data), ThreadScript()):
+        assert_close(result, expected)
+        assert seen < 0.6 * total
+
+
+@pytest.mark.parametrize("event", ["validation", "epoch"])
+def test_a_new_primary_evaluates_logs_and_saves(event):
+    rows = []
+
+    def worker(world):
+        def hook(name, accelerator, epoch):
+            if name == "start" and accelerator.is_main_process and world.number == 0:
+                accelerator.init_trackers("project", {"lr": 0.1})
+            if (name, epoch, world.number) == (event, 2, 0):
+                support.die(world, accelerator.fleet)
+            if name == "epoch":
+                accelerator.log({}, step=epoch)
+                accelerator.save_state()
+
+        project = ProjectConfiguration("out", automatic_checkpoint_naming=True, total_limit=2)
+        fleet = {"world": world, "batch_policy": "constant:12"}
+        return train(fleet, accumulation=3, hook=hook, log_with=Rows(rows), project_config=project)[
+            0
+        ]
+
+    expected, _ = train(accumulation=3)
+    for result in survivors(3, worker, ThreadScript(kills={0: 999})):
+        assert_close(result, expected)
+    assert rows[:4] == [{"lr": 0.1}, 0, 1, {"lr": 0.1}]
+    assert sorted(path.name for path in Path("out/checkpoints").iterdir()) == [
+        "checkpoint_1",
+        "checkpoint_2",
+    ]
+    assert_close(load_file("out/checkpoints/checkpoint_2/model.safetensors")["weight"], expected[0])
+
+
+@pytest.mark.parametrize("step", [9, 12])
+def test_a_checkpoint_written_without_shoal_resumes(step):
+    def save(name, accelerator, steps):
+        if (name, steps) == ("step", step):
+            accelerator.save_state("plain")
+
+    expected, _ = train(hook=save)
+    assert_close(train({}, resume=("plain", *divmod(step, 9)))[0], expected)
+
+
+def test_loops_that_shoal_cannot_drive_are_named():
+    accelerator, model, _, loader, _, _ = prepare({})
+    with pytest.raises(shoal.UsageError, match=r"accelerator\.epochs"):
+        accelerator.backward(model(next(iter(loader))[0]).sum())
+    with pytest.raises(shoal.UsageError, match="gradient_accumulation_steps"), accelerator.fleet:
+        for _ in accelerator.epochs(1):
+            for x, _ in loader:
+                accelerator.backward(model(x).sum())
+    with pytest.raises(shoal.UsageError, match="max_steps"):
+        train({}, stop_step=3)

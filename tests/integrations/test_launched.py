@@ -1,0 +1,62 @@
+"""The adapters on two processes of ``shoal run``, against real DDP and under sync rules."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integrations.support import assert_close
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+LEADER_CASES = [
+    "transformers_leader-epoch",
+    "transformers_leader-steps",
+    "lightning_leader-1.0",
+    "lightning_leader-0.5",
+    "lightning_leader-0",
+]
+
+
+@pytest.fixture
+def launch(tmp_path):
+    def run(*cases):
+        command = [sys.executable, Path(__file__).with_name("launched.py"), tmp_path, *cases]
+        variables = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+        done = subprocess.run(command, env=variables, capture_output=True, text=True)
+        results = []
+        for case in cases:
+            paths = sorted(tmp_path.glob(f"{case}/w*.json"))
+            status = (tmp_path / case / "exit").read_text()
+            assert (status, len(paths)) == ("0", 2), case + done.stdout + done.stderr
+            results.append([json.loads(path.read_text()) for path in paths])
+        return results
+
+    return run
+
+
+def test_results_equal_those_of_ddp(launch):
+    cases = ["bert-ddp", "bert-shoal", "plain_accelerator"]
+    cases += [f"accelerate_loop-{kind}" for kind in ("ddp", "shoal", "kill")]
+    ddp_log, log, steps, ddp_outputs, outputs, after_kill = launch(*cases)
+    for (
+        rows
+    ) in ddp_log:  # Trainer also multiplies BERT's evaluation loss by the number of processes.
+        for row in rows:
+            if len(row) == 2:
+                row[1] /= 2
+    assert_close(log, ddp_log)
+    assert_close(outputs, ddp_outputs)
+    assert_close(after_kill, ddp_outputs)
+    assert steps == [1, 1]
+
+
+def test_checkpoints_under_sync_rules(launch):
+    resumed, *results = launch("lightning_resumes", *LEADER_CASES)
+    for case, workers in zip(LEADER_CASES, results, strict=True):
+        for weight, best_loss in workers:
+            assert weight == pytest.approx(1, abs=0.1), case
+            assert best_loss == pytest.approx((weight - 1) ** 2, abs=1e-6), case
+    assert resumed == [[16, 3, 3]] * 2
