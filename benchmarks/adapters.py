@@ -1,5 +1,7 @@
 """Time a step through each adapter against the framework's own DDP, on two workers.
 
+The group ``validation`` times Lightning's validation on two workers against one.
+
 Both jobs stay alive and take turns: a worker waits on a socket before each block of steps.
 """
 
@@ -23,8 +25,9 @@ from benchmarks.launch import environment, shoal_run, stop_process
 from benchmarks.models import LAYERS, LOCAL_BATCH, data, mlp
 from benchmarks.pairing import paired
 
-GROUPS = ("lightning", "transformers")
+GROUPS = ("lightning", "transformers", "accelerate", "validation")
 SIZE, WORKERS, BLOCK_STEPS, WARMUP_PAIRS = "351k", 2, 20, 2
+VALIDATION_BATCHES = 400
 
 
 def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
@@ -32,7 +35,8 @@ def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
 
 
 def compare(framework: str, pairs: int) -> dict[str, object]:
-    seconds: dict[str, list[float]] = {"shoal": [], "ddp": []}
+    peer = "alone" if framework == "validation" else "ddp"
+    seconds: dict[str, list[float]] = {"shoal": [], peer: []}
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         jobs, links = [], {}
         for side in seconds:
@@ -41,7 +45,8 @@ def compare(framework: str, pairs: int) -> dict[str, object]:
             server.settimeout(120)
             jobs.append(start_job(framework, path, (pairs + WARMUP_PAIRS) * BLOCK_STEPS + 1))
             stack.callback(stop_process, jobs[-1])
-            links[side] = [stack.enter_context(server.accept()[0]) for _ in range(WORKERS)]
+            workers = 1 if side == "alone" else WORKERS
+            links[side] = [stack.enter_context(server.accept()[0]) for _ in range(workers)]
         for pair in range(pairs + WARMUP_PAIRS):
             for side in sorted(seconds, reverse=bool(pair % 2)):
                 for link in links[side]:
@@ -49,11 +54,13 @@ def compare(framework: str, pairs: int) -> dict[str, object]:
                 seconds[side].append(
                     max(struct.unpack("d", link.recv(8))[0] for link in links[side])
                 )
-        for link in links["shoal"] + links["ddp"]:
+        for link in links["shoal"] + links[peer]:
             link.close()
         for job in jobs:
             job.wait(60)
     ours, theirs = (values[WARMUP_PAIRS:] for values in seconds.values())
+    if framework == "validation":
+        return paired(f"validation_{SIZE}", "s", ours, theirs, peer="one worker").as_dict()
     return paired(
         f"{framework}_{SIZE}", "s per step", ours, theirs, peer=f"{framework} DDP"
     ).as_dict()
@@ -61,9 +68,10 @@ def compare(framework: str, pairs: int) -> dict[str, object]:
 
 def start_job(framework: str, path: Path, steps: int) -> subprocess.Popen[bytes]:
     script = [__file__, framework, str(path), str(steps)]
-    if path.name == "shoal":
+    if path.name != "ddp":
+        workers = 1 if path.name == "alone" else WORKERS
         options = ["--no-report", "--hang-seconds", "300"]
-        return shoal_run(*options, *script, directory=path.with_name("run"), workers=WORKERS)
+        return shoal_run(*options, *script, directory=path.with_suffix(".run"), workers=workers)
     command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={WORKERS}"]
     command += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     variables = environment({"GLOO_SOCKET_IFNAME": "lo"})
@@ -136,11 +144,72 @@ def train_transformers(model, optimizer, dataset, path: Path) -> None:
     trainer(model, arguments, train_dataset=dataset, optimizers=(optimizer, None)).train()
 
 
+def train_accelerate(model, optimizer, dataset, path: Path) -> None:
+    import accelerate
+
+    from shoal.integrations.accelerate import Accelerator
+
+    is_shoal = path.name == "shoal"
+    accelerator = (Accelerator if is_shoal else accelerate.Accelerator)(cpu=True)
+    loader = DataLoader(dataset, LOCAL_BATCH, shuffle=True)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    for _ in accelerator.epochs(1) if is_shoal else range(1):
+        for batch in loader:
+            accelerator.backward(model(**batch)["loss"])
+            optimizer.step()
+            optimizer.zero_grad()
+    accelerator.end_training()
+
+
+def time_validation(path: Path, passes: int) -> None:
+    import lightning
+
+    from shoal.integrations.lightning import ShoalStrategy
+
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            return cross_entropy(self.net(batch[0]), batch[1])
+
+        def validation_step(self, batch):
+            self.log("loss", self.training_step(batch))
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=0.01)
+
+    class Timer(lightning.Callback):
+        def on_validation_start(self, *_):
+            link.recv(1)
+            self.start = time.perf_counter()
+
+        def on_validation_end(self, *_):
+            link.sendall(struct.pack("d", time.perf_counter() - self.start))
+
+    module = Module()
+    module.net = mlp(LAYERS[SIZE])
+    dataset = StackDataset(*data(LAYERS[SIZE][0], VALIDATION_BATCHES * LOCAL_BATCH))
+    with socket.socket(socket.AF_UNIX) as link:
+        link.connect(str(path))
+        lightning.Trainer(
+            strategy=ShoalStrategy(),
+            accelerator="cpu",
+            max_epochs=passes,
+            limit_train_batches=1,
+            num_sanity_val_steps=0,
+            callbacks=[Timer()],
+            logger=False,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+        ).fit(module, DataLoader(dataset, LOCAL_BATCH), DataLoader(dataset, LOCAL_BATCH))
+
+
 def run_worker(framework: str, path: Path, steps: int) -> None:
+    if framework == "validation":
+        return time_validation(path, steps // BLOCK_STEPS)
     x, labels = data(LAYERS[SIZE][0], steps * WORKERS * LOCAL_BATCH)
     model = TimedModel(path)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    train = train_lightning if framework == "lightning" else train_transformers
+    trainers = (train_lightning, train_transformers, train_accelerate)
+    train = trainers[GROUPS.index(framework)]
     train(model, optimizer, StackDataset(x=x, labels=labels), path)
 
 
