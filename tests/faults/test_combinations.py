@@ -43,6 +43,7 @@ def nightly(*values):
         nightly("groups", "stream", 4, ""),
         ("groups-total-count", "tensor", 4, ""),
         nightly("groups-shards", "tensor", 2, ""),
+        nightly("groups-sync-norm", "tensor", 4, ""),
         nightly("leader-groups", "tensor", 2, "kill"),
         nightly("leader-groups-leaders", "tensor", 2, ""),
         ("leader-groups-background", "tensor", 4, ""),

@@ -1,5 +1,6 @@
-"""Lease sample positions to workers and track what becomes of each position.
+"""Arithmetic on spans of sample positions, and the simulator's leases.
 
+The simulator sees every worker's state, so it tracks positions directly, without :mod:`.coverage`.
 A worker draws its leased positions in order. They count as *used* once it commits them at a sync
 round. When a worker is released, its undrawn positions become free, and its drawn but uncommitted
 (*pending*) ones are either *discarded* or freed too. At all times,
@@ -137,11 +138,6 @@ class SampleAllocator:
             self.free[-1:-1] = freed  # The last span holds the positions that were never leased.
         else:
             self.free = merge_spans([*self.free, *freed])
-
-    def discard(self, within: Span) -> None:
-        """Discard the free positions inside ``within``."""
-        self.discarded += span_length(clip_spans(self.free, within))
-        self._remove(within)
 
     def _remove(self, span: Span) -> None:
         outside = [(0, span[0]), (span[1], END)]

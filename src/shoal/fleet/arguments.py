@@ -97,24 +97,13 @@ def _check_optimizer(optimizer: object, model: nn.Module) -> None:
         )
 
 
-def check_sync(sync: object, *, deterministic: bool, batch_norm: str) -> SyncRule[Any]:
-    """Return the run's sync rule, after checking the settings that need equal replicas."""
+def check_sync(sync: object) -> SyncRule[Any]:
+    """Return the run's sync rule."""
     if sync is None:
         return AllReduce()
     if not isinstance(sync, SyncRule):
         raise UsageError(
             f"sync must be a rule from shoal.sync, such as Leader(sync_every=64), got {sync!r}."
-        )
-    name = type(sync).__name__
-    if deterministic and not isinstance(sync, AllReduce):
-        raise UsageError(
-            f"deterministic=True makes the sum of all gradients exact, but {name} has no such sum. Use "
-            "sync=AllReduce()."
-        )
-    if batch_norm == "sync" and not isinstance(sync, AllReduce):
-        raise UsageError(
-            f'batch_norm="sync" needs workers that step together, which they do not under {name}. Use '
-            '"worker" or "ghost:N".'
         )
     return sync
 

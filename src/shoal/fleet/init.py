@@ -50,7 +50,8 @@ from shoal.fleet.step.norm import check_batch_norm
 from shoal.fleet.strategies.factory import RoundOptions, StrategyFactory
 from shoal.fleet.trackers import ExperimentTrackers, check_trackers
 from shoal.scaling import Measured, Rule, Schedule, Unscaled
-from shoal.sync import AllReduce, SyncRule
+from shoal.sync import SyncRule
+from shoal.sync.conflicts import Feature
 
 
 def init(
@@ -154,7 +155,7 @@ def init(
         scheduler_steps = check_count("scheduler_steps", scheduler_steps)
         if not schedulers:
             raise UsageError("Got scheduler_steps= without a scheduler. Also pass scheduler=.")
-    sync = check_sync(sync, deterministic=deterministic, batch_norm=batch_norm)
+    sync = check_sync(sync)
     options = RoundOptions(trigger=trigger, wire=wire, lost=lost, shards=shards)
     overrides = RunOverrides.from_environment()
     if overrides.lr_factor is not None:
@@ -188,11 +189,13 @@ def init(
     world = world if world is not None else _world(device, model)
     is_finished = isinstance(world, FinishedWorld)
     link = group_link(world)
-    if isinstance(policy, Advised) and (link is not None or not isinstance(sync, AllReduce)):
-        raise UsageError(
-            'A study measures all-reduce training, so batch_policy="advised" does not hold for another '
-            "sync rule or --groups. Omit them, or choose another batch policy."
-        )
+    features = {
+        Feature.ADVISED: isinstance(policy, Advised),
+        Feature.DETERMINISTIC: deterministic,
+        Feature.SYNC_BATCH_NORM: batch_norm == "sync",
+    }
+    also = [feature for feature, is_used in features.items() if is_used]
+    options.check(sync, world, has_groups=link is not None, also=also)
     checkpoints = _checkpoints(directory, link, checkpoint_seconds, resume)
     check_batch_norm(batch_norm, world)
     move_to_device(model, optimizer, device)

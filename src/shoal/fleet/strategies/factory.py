@@ -101,9 +101,7 @@ class StrategyFactory:
     make_session: Callable[[Replica], WorkerSession]
 
     def build(self) -> SyncStrategy:
-        link = group_link(self.world)
-        self.options.check(self.rule, self.world, has_groups=link is not None)
-        if link is not None:
+        if (link := group_link(self.world)) is not None:
             return self._hierarchical(link)
         if not isinstance(self.rule, AllReduce):
             return self._local_steps()
