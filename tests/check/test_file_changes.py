@@ -4,15 +4,19 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from shoal.check.file_changes import undo_changes
 
-SCRIPT = """
+RECORD = """
 import os, shutil, sqlite3, sys
 from pathlib import Path
 from shoal.check.file_changes import FileChangeRecorder
 
 originals = Path(sys.argv[1])
 FileChangeRecorder(originals, originals, print).install()
+"""
+SCRIPT = """
 Path("link").write_text("through the link")
 with open("appended", "a") as file:
     file.write("more")
@@ -29,7 +33,6 @@ os.mkdir("becomes_directory")
 sqlite3.connect("runs.db").execute("create table runs (id)")
 import tokenizers
 tokenizers.Tokenizer(tokenizers.models.BPE()).save("tokenizer.json")
-os.kill(os.getpid(), 9)
 """
 
 
@@ -40,18 +43,72 @@ def describe(directory):
     }
 
 
-def test_the_changes_of_a_killed_process_are_undone(tmp_path):
+@pytest.fixture
+def project(tmp_path):
     project = tmp_path / "project"
-    originals = tmp_path / "originals"
-    originals.mkdir()
     for name in ("target", "appended", "truncated", "becomes_directory", "best/a/b", "moved/c"):
         (project / name).parent.mkdir(parents=True, exist_ok=True)
         (project / name).write_text(name)
     (project / "link").symlink_to("target")
-    before = describe(project)
+    return project
+
+
+def run_and_kill(project, script, **variables):
+    """Return the directory of the originals."""
+    originals = project.parent / "originals"
+    originals.mkdir()
     environment = {name: value for name, value in os.environ.items() if name != "TMPDIR"}
-    command = [sys.executable, "-c", SCRIPT, str(originals)]
-    assert subprocess.run(command, cwd=project, env=environment).returncode == -9
+    command = [sys.executable, "-c", f"{RECORD}{script}\nos.kill(os.getpid(), 9)", str(originals)]
+    assert subprocess.run(command, cwd=project, env=environment | variables).returncode == -9
+    return originals
+
+
+def assert_undone(project, script, **variables):
+    before = describe(project)
+    originals = run_and_kill(project, script, **variables)
     assert describe(project) != before
     undo_changes(originals)
     assert describe(project) == before
+
+
+def test_the_changes_of_a_killed_process_are_undone(project):
+    assert_undone(project, SCRIPT)
+
+
+def test_files_that_became_hard_links_of_each_other_get_their_own_contents_back(project):
+    # timm's CheckpointSaver links the best checkpoint to the last one.
+    script = """
+Path("draft").write_text("new")
+os.replace("draft", "appended")
+os.remove("truncated")
+os.link("appended", "truncated")
+"""
+    assert_undone(project, script)
+
+
+def test_writes_through_hard_links_are_undone(project):
+    os.link(project / "appended", project / "twin")
+    script = """
+os.link("truncated", "alias")
+for name in ("alias", "appended", "twin"):
+    Path(name).write_text(f"new {name}")
+"""
+    assert_undone(project, script)
+
+
+def test_undoing_does_not_delete_files_behind_a_new_link(project):
+    script = """
+os.mkdir("latest")
+Path("latest/c").write_text("new")
+shutil.rmtree("latest")
+os.symlink("moved", "latest")
+"""
+    assert_undone(project, script)
+
+
+def test_an_original_is_kept_if_a_directory_with_unknown_files_has_its_name(project):
+    originals = run_and_kill(project, 'os.remove("target"); os.mkdir("target")')
+    (project / "target" / "by_another_program").touch()
+    with pytest.raises(IsADirectoryError):
+        undo_changes(originals)
+    assert "target" in [file.read_text() for file in originals.iterdir()]

@@ -1,8 +1,8 @@
 """Record the files that a script changes, and undo the changes afterwards.
 
-Before a process first changes a path, it stores what was there: ``KEY.json`` names the path and its
-kind, and ``KEY`` is the copy of a file or link. The JSON file is written last, so a worker that dies
-in between has changed nothing. Workers share the directory and take turns through a lock.
+Before a process first changes a path, it stores what was there: ``KEY.json`` names the path, its kind,
+its inode and the time, and ``KEY`` is the copy of a file or link. The JSON file is written last, so a worker
+that dies in between has changed nothing. Workers share the directory and take turns through a lock.
 
 Python's audit events show all changes made through Python. Writers in native code are seen only if
 they are listed in ``_NATIVE_WRITERS``.
@@ -19,6 +19,7 @@ import os
 import shutil
 import sys
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -103,6 +104,8 @@ class FileChangeRecorder:
                     self._keep(path)
                     self._keep(target / path.relative_to(source), is_write=not path.is_dir())
             elif event in _ENTRY_EVENTS:
+                if event == "os.link":  # a write through the new name changes the source too
+                    self._keep(Path(os.path.realpath(_entry(arguments[0], arguments[2]))))
                 self._keep(_entry(*(arguments[i] for i in _ENTRY_EVENTS[event])))
             elif isinstance(arguments[0], str | bytes | os.PathLike):
                 self._keep(Path(os.path.realpath(os.fsdecode(arguments[0]))), is_write=True)
@@ -126,7 +129,8 @@ class FileChangeRecorder:
                 copy.unlink(missing_ok=True)
                 shutil.copy2(path, copy, follow_symlinks=False)
             draft = copy.with_suffix(".draft")
-            draft.write_text(json.dumps({"path": str(path), "kind": kind}))
+            entry = {"path": str(path), "kind": kind, "inode": _inode(path), "time": time.time_ns()}
+            draft.write_text(json.dumps(entry))
             draft.rename(copy.with_suffix(".json"))
 
 
@@ -139,20 +143,27 @@ def undo_changes(originals: Path) -> None:
         OSError: a file cannot be restored. ``originals`` then still holds it.
     """
     entries = {file: json.loads(file.read_text()) for file in originals.glob("*.json")}
-    kept = sorted((Path(entry["path"]), entry["kind"], file) for file, entry in entries.items())
-    for path, kind, _ in reversed(kept):  # a directory's content first
+    kept = sorted((Path(entry["path"]), file, entry) for file, entry in entries.items())
+    for path, _, entry in reversed(kept):  # a directory's content first
+        if os.path.realpath(path.parent) != str(path.parent):
+            continue  # a new link has replaced its directory, so this is another file
         now = _kind(path)
-        if now == "directory" and kind != now:
+        if now == "directory" and entry["kind"] != now:
             with contextlib.suppress(OSError):
                 path.rmdir()
-        elif now == "link" or (now == "file" and kind != now):
-            path.unlink()
-    for path, kind, file in kept:
-        copy = file.with_suffix("")
-        if kind == "directory":
+        elif now == "link" or (now == "file" and _inode(path) != entry["inode"]):
+            path.unlink()  # a replaced file may be a hard link, so it must not be written to
+    for path, _, entry in kept:
+        if entry["kind"] == "directory":
             path.mkdir(exist_ok=True)
-        elif kind == "link" or (kind == "file" and _version(path) != _version(copy)):
-            shutil.copy2(copy, path, follow_symlinks=False)
+    # Of several hard links to one file, the one that was kept first has the original content.
+    for path, file, entry in sorted(kept, key=lambda row: -row[2]["time"]):
+        copy = file.with_suffix("")
+        if entry["kind"] == "link" or (
+            entry["kind"] == "file" and _version(path) != _version(copy)
+        ):
+            shutil.copyfile(copy, path, follow_symlinks=False)  # copy2 would write into a directory
+            shutil.copystat(copy, path, follow_symlinks=False)
         file.unlink()
         copy.unlink(missing_ok=True)
 
@@ -168,6 +179,10 @@ def _kind(path: Path) -> str:
     tests = {"link": os.path.islink, "directory": os.path.isdir, "file": os.path.isfile}
     other = "special" if os.path.lexists(path) else "absent"
     return next((kind for kind, test in tests.items() if test(path)), other)
+
+
+def _inode(path: Path) -> int | None:
+    return path.stat().st_ino if _kind(path) == "file" else None
 
 
 def _version(path: Path) -> tuple[int, int] | None:
