@@ -12,6 +12,7 @@ from torch import nn
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
 import shoal
+from shoal.control.overrides import RunOverrides
 from shoal.integrations import transformers as adapter
 from shoal.integrations.transformers import ShoalTrainer, elastic
 from shoal.testing.threads import ThreadScript
@@ -107,6 +108,11 @@ def outcome(trainer):
 )
 def test_alone(options):
     assert_close(outcome(train({}, **options)), outcome(train(**options)))
+
+
+def test_the_launchers_global_batch_sets_the_accumulation(monkeypatch):
+    monkeypatch.setenv("SHOAL_OVERRIDES", json.dumps(RunOverrides(global_batch=16).to_dict()))
+    assert_close(outcome(train({})), outcome(train(gradient_accumulation_steps=4)))
 
 
 def test_stream():

@@ -22,9 +22,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from shoal.control.overrides import RunOverrides
 from shoal.control.setup_client import SetupClient
 from shoal.errors import UsageError
-from shoal.fleet.batch_policy import batch_policy
+from shoal.fleet.batch_policy import Constant, batch_policy
 from shoal.fleet.init import init
 from shoal.fleet.replica import Stateful
 from shoal.fleet.training_step import TrainingStep
@@ -124,6 +125,8 @@ class TrainerRun:
         self._policy = batch_policy(
             options.get("batch_policy", "proportional"), options.get("scaling")
         )
+        if (global_batch := RunOverrides.from_environment().global_batch) is not None:
+            self._policy = Constant(global_batch)
         is_loader = isinstance(loader, DataLoader)
         refuse(
             {

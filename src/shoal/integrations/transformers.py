@@ -121,12 +121,22 @@ class ShoalTrainer(Trainer):
     optimizer: Any
     lr_scheduler: Any
 
-    def __init__(self, *args: Any, shoal: dict[str, Any] | None = None, **kwargs: Any) -> None:
-        for value in (*args, *kwargs.values()):
+    def __init__(
+        self,
+        model: Any = None,
+        args: TrainingArguments | None = None,
+        *positional: Any,
+        shoal: dict[str, Any] | None = None,
+        **keywords: Any,
+    ) -> None:
+        for value in (args, *positional):
             if isinstance(value, TrainingArguments):
                 _check_arguments(value)
                 _claim_arguments(value)
-        super().__init__(*args, **kwargs)
+        if positional or not isinstance(args, TrainingArguments | None):
+            super().__init__(model, args, *positional, **keywords)
+        else:  # The next base class may have another second parameter, as DPOTrainer has.
+            super().__init__(model, args=args, **keywords)
         _check_trainer(self)
         self._attach(shoal or {})
 

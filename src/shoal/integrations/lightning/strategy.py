@@ -228,8 +228,8 @@ class ShoalStrategy(SingleDeviceStrategy):
                 self._override(
                     callback, file_exists=partial(self._file_exists, callback.file_exists)
                 )
-        self._update_rank(is_training=False)
-        run.workers.on_rank_change = self._update_rank
+        self.update_rank(is_training=False)
+        run.workers.on_rank_change = self.update_rank
 
     def _configure_schedulers_again(self) -> list[Any]:
         module = self._loop.trainer.lightning_module
@@ -241,7 +241,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         vars(module).update(held)
         return schedulers
 
-    def _update_rank(self, *, is_training: bool = True) -> None:
+    def update_rank(self, *, is_training: bool = True) -> None:
         """Follow the fleet's ranks. A new primary takes over the logs and the progress bar."""
         assert self._workers is not None
         was_primary = self.is_global_zero
