@@ -404,7 +404,8 @@ class TrainingLoop:
                 )
             if self._objects_at_stop:
                 state = state or session.replica.snapshot(share_frozen=True)
-                state["extra"] |= self._objects_at_stop
+                extra: Any = state["extra"]
+                extra.update(self._objects_at_stop)
             if not self._is_checkpointed:
                 session.write_checkpoint(wait=True, state=state)
         self._is_checkpointed = False
