@@ -1,8 +1,10 @@
 """Whatever a script does to files through Python is undone."""
 
 import os
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
@@ -112,3 +114,14 @@ def test_an_original_is_kept_if_a_directory_with_unknown_files_has_its_name(proj
     with pytest.raises(IsADirectoryError):
         undo_changes(originals)
     assert "target" in [file.read_text() for file in originals.iterdir()]
+
+
+@pytest.mark.parametrize("name", ["runs.db", "file:runs.db?mode=rwc"])
+def test_sqlite_does_not_replay_the_log_of_a_killed_process(project, name):
+    with closing(sqlite3.connect(project / "runs.db")) as database:
+        database.executescript("pragma journal_mode=wal; create table runs (id)")
+    script = f"""
+database = sqlite3.connect({name!r}, uri=True)
+database.executescript("insert into runs values (1)")
+"""
+    assert_undone(project, script)

@@ -23,6 +23,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 from shoal.launcher.worker_main import after_import
 
@@ -107,10 +108,23 @@ class FileChangeRecorder:
                 if event == "os.link":  # a write through the new name changes the source too
                     self._keep(Path(os.path.realpath(_entry(arguments[0], arguments[2]))))
                 self._keep(_entry(*(arguments[i] for i in _ENTRY_EVENTS[event])))
+            elif event == "sqlite3.connect":
+                self._keep_database(os.fsdecode(arguments[0]))
             elif isinstance(arguments[0], str | bytes | os.PathLike):
                 self._keep(Path(os.path.realpath(os.fsdecode(arguments[0]))), is_write=True)
         finally:
             self._thread.is_recording = False
+
+    def _keep_database(self, name: str) -> None:
+        """Keep SQLite's logs too. It would apply those of a killed worker to the restored file."""
+        if name.startswith("file:"):
+            uri = urlsplit(name)
+            if "mode=ro" in uri.query.split("&"):
+                return
+            name = unquote(uri.path)
+        path = os.path.realpath(name)
+        for suffix in ("", "-journal", "-wal", "-shm") if name not in ("", ":memory:") else ():
+            self._keep(Path(path + suffix), is_write=not suffix)
 
     def _keep(self, path: Path, *, is_write: bool = False) -> None:
         if "__pycache__" in path.parts or any(map(path.is_relative_to, self._ignored)):
