@@ -125,3 +125,12 @@ database = sqlite3.connect({name!r}, uri=True)
 database.executescript("insert into runs values (1)")
 """
     assert_undone(project, script)
+
+
+def test_a_cache_variable_does_not_exempt_the_project(project):
+    assert_undone(project, 'Path("target").write_text("new")', HF_HOME=str(project.parent))
+
+
+def test_a_cache_inside_the_project_is_kept(project):
+    undo_changes(run_and_kill(project, 'Path("moved/c").write_text("new")', HF_HOME="moved"))
+    assert (project / "moved" / "c").read_text() == "new"

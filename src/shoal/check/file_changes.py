@@ -63,7 +63,9 @@ class FileChangeRecorder:
         self._scratch = scratch.resolve()
         self._on_write = on_write
         caches = [Path.home() / ".cache", *filter(None, map(os.environ.get, _CACHE_VARIABLES))]
-        self._ignored = [Path(path).resolve() for path in ("/dev", "/proc", "/sys", *caches)]
+        ignored = [Path(path).resolve() for path in ("/dev", "/proc", "/sys", *caches)]
+        # With HF_HOME=/workspace or TORCH_HOME=., the cache also holds the user's project.
+        self._ignored = [path for path in ignored if not Path.cwd().is_relative_to(path)]
         self._written: set[Path] = set()
         self._thread = threading.local()
 
