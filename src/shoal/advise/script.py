@@ -17,8 +17,8 @@ from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.scaling.measured import TrainingAdvice, interpolate_lr
 from shoal.study.scripts.process import BranchStart, TrialRequest, TrialServer, undoing_writes
-from shoal.study.scripts.script import StudiedScript
 from shoal.study.spec import StudySpec
+from shoal.study.studied_script import StudiedScript
 
 # The prediction is a median, so half of the seeds need more steps however narrow its interval is.
 SEED_MARGIN = 1.5

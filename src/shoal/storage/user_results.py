@@ -385,7 +385,7 @@ def _parse_number(row: Row, name: str) -> float:
     except ValueError:
         raise UsageError(
             f"{row[0]}: {name} is {reprlib.repr(row[1][name])}. Write a number with a decimal "
-            "point, or ignore the column with --drop-column."
+            f"point, or {'ignore the column with --drop-column' if '/' in name else 'empty the cell'}."
         ) from None
     limits = {"lr": math.inf, "momentum": 1, "step_scale": 1e15}
     if (name in limits and not 0 <= value < limits[name]) or (name == "step_scale" and not value):

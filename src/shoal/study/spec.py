@@ -16,7 +16,7 @@ from shoal._support.config import error_context
 from shoal.errors import UsageError
 from shoal.scaling import schedules
 from shoal.study.grid import Grid
-from shoal.study.scripts.script import StudiedScript
+from shoal.study.studied_script import StudiedScript
 from shoal.trials.curve_spec import SCRIPT, CurveSpec
 from shoal.trials.records import Budget, Goal, SearchKey, hardest
 from shoal.trials.schedule import SCHEDULE_PARAMETERS

@@ -13,7 +13,7 @@ from torch import Tensor
 from shoal.control.overrides import RunOverrides
 from shoal.engines.contract import SavedTrial
 from shoal.study.scripts.process import TrialProcess, TrialRequest, TrialServer
-from shoal.study.scripts.script import StudiedScript
+from shoal.study.studied_script import StudiedScript
 from shoal.trials.records import Evaluation, Goal, Measured, SearchKey, Trial
 
 STEP_LOSS = "train/step_loss"

@@ -20,8 +20,8 @@ from shoal.study.analysis.results import StudyAnalysis
 from shoal.study.grid import Grid
 from shoal.study.scripts.engine import ScriptTrial
 from shoal.study.scripts.process import TrialRequest, TrialServer
-from shoal.study.scripts.script import StudiedScript, fingerprint_files
 from shoal.study.spec import StudySpec
+from shoal.study.studied_script import StudiedScript, fingerprint_files
 from shoal.trials.curve_spec import SCRIPT, CurveSpec
 from shoal.trials.records import Budget, Goal
 from shoal.trials.space import Log, Space
