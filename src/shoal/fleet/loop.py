@@ -439,7 +439,14 @@ class TrainingLoop:
                 elif session.lifecycle is Lifecycle.ACTIVE and session.stop_requested:
                     self._stop_between_epochs(math.inf)
                     self._finish()
+                elif session.lifecycle is Lifecycle.ACTIVE and session.last_step is not None:
+                    self._end_own_loop()
                 if self._results_pending:
                     self._write_results()
         session.stop_communicating()  # generators that are discarded later must not communicate
         self.step = self._state_at_leave = None
+
+    def _end_own_loop(self) -> None:
+        """Tell the launcher that no final model is due: only ``epochs``, ``steps`` and ``stop`` write one."""
+        if "SHOAL_CONTROL" in os.environ:
+            self.session.world.event({"kind": "loop_end", "model_error": ""})

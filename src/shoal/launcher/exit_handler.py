@@ -170,7 +170,8 @@ class ExitHandler:
         """Record that a worker's training loop has ended.
 
         Args:
-            model_error: Empty if the worker wrote the final model, and None if that was not its task.
+            model_error: Empty if the worker wrote the final model or the script's loop has none, and
+                None if writing it was another worker's task.
         """
         self._past_loop.add(name)
         if model_error:
