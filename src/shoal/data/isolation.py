@@ -2,6 +2,7 @@
 
 Reading a sample can advance an iterator, a generator, a file position or a queue. A fork isolates
 only private memory, so the child also gives up everything that it shares with the training process.
+Native code that opens a file by name, such as HDF5, raises no audit event and is not stopped.
 """
 
 from __future__ import annotations
@@ -24,7 +25,11 @@ import torch
 
 from shoal._support.processes import die_with_parent, release_descriptors
 
-_REFUSED_EVENTS = frozenset({"socket.connect", "os.remove", "os.rename", "os.mkdir"})
+_REFUSED_EVENTS = frozenset(
+    {"os.remove", "os.rename", "os.rmdir", "os.truncate", "os.link", "os.symlink"}
+    | {"socket.connect", "sqlite3.connect"}
+    | {"subprocess.Popen", "os.system", "os.exec", "os.posix_spawn"}
+)
 
 
 def run_isolated(function: Callable[[], bytes], *, timeout_seconds: float) -> bytes | None:
@@ -58,7 +63,9 @@ def _run_child(function: Callable[[], bytes], sender: Any, parent: int) -> NoRet
         die_with_parent(parent)
         _detach_descriptors(keep=sender.fileno())
         _protect_shared_memory()
-        sys.addaudithook(_refuse_side_effects)
+        sys.dont_write_bytecode = True
+        sys.addaudithook(_exit_before_side_effects)
+        vars(torch._C)["PyTorchFileWriter"] = lambda *_: os._exit(0)  # torch.save has no event
         torch.set_num_threads(1)  # as in DataLoader's processes: the thread pool was not forked
         sender.send_bytes(function())
     finally:
@@ -92,7 +99,9 @@ def _protect_shared_memory() -> None:
             libc.mprotect(ctypes.c_void_p(start), ctypes.c_size_t(stop - start), mmap.PROT_READ)
 
 
-def _refuse_side_effects(event: str, arguments: tuple[Any, ...]) -> None:
+def _exit_before_side_effects(event: str, arguments: tuple[Any, ...]) -> None:
+    """Exit rather than raise: a data set may catch the error and return a substitute sample."""
     opens_to_write = event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)
-    if opens_to_write or event in _REFUSED_EVENTS:
-        raise PermissionError(f"{event} is not allowed while shoal compares the data.")
+    makes_directory = event == "os.mkdir" and not os.path.isdir(arguments[0])
+    if opens_to_write or makes_directory or event in _REFUSED_EVENTS:
+        os._exit(0)
