@@ -1,0 +1,25 @@
+"""A failing seed is reduced by ``python -m tests.differential.compare SEED SEED``."""
+
+import pytest
+
+from tests.differential.compare import compare
+from tests.differential.script import Case
+
+# The scripts call schedulers and loaders in ways that torch only warns about.
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+QUICK_SEEDS = 120
+LONG_SEEDS = 3000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(QUICK_SEEDS))
+def test_script_gives_the_plain_result(seed):
+    compare(Case.draw(seed))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("first", range(QUICK_SEEDS, LONG_SEEDS, 20))
+def test_more_scripts_give_the_plain_result(first, subtests):
+    for seed in range(first, first + 20):
+        with subtests.test(seed=seed):
+            compare(Case.draw(seed))
