@@ -1,4 +1,4 @@
-"""Time to a fixed validation accuracy on two hosts joined by a 100 Mbit/s link.
+"""Time to a fixed validation accuracy on two hosts at 100 Mbit/s, or on four at 10 Mbit/s.
 
 The runs of a pair start from the same weights. The clock excludes start-up and evaluation.
 The targets are at most 0.2 times DDP's time and at most that of torchft's DiLoCo.
@@ -20,29 +20,28 @@ import shoal
 from benchmarks.launch import running, scratch_directory
 from benchmarks.pairing import alternate, measured, paired
 from benchmarks.slow_link.hosts import ADDRESSES, INTERFACE, linked_hosts
-from benchmarks.slow_link.methods import METHODS, REFERENCE
+from benchmarks.slow_link.methods import METHODS
 
-GROUPS = tuple(name for name in METHODS if name != REFERENCE)
+GROUPS = tuple(name for name, method in METHODS.items() if name != method.reference)
 ACCURACY = 0.88
-MEGABITS_PER_SECOND = 100
 TIMEOUT_SECONDS = 600
 
 
 def run(groups: Sequence[str], *, quick: bool, pairs: int | None = None) -> list[dict[str, object]]:
+    references = sorted({METHODS[name].reference for name in groups})
     with scratch_directory() as out:
         save_data(out)
         results = alternate(
-            [REFERENCE, *groups],
+            [*references, *groups],
             pairs or (1 if quick else 5),
             lambda name, seed: time_to_accuracy(out, name, seed),
         )
     unit = f"seconds to {ACCURACY:.0%} accuracy"
     seconds = {name: [one["seconds"] for one in runs] for name, runs in results.items()}
-    ours = seconds[REFERENCE]
-    rows = [measured(REFERENCE, unit, ours, _describe(results[REFERENCE]))]
+    rows = [measured(name, unit, seconds[name], _describe(results[name])) for name in references]
     for name in groups:
         peer = f"{METHODS[name].system}, {_describe(results[name])}"
-        rows.append(paired(name, unit, ours, seconds[name], peer=peer))
+        rows.append(paired(name, unit, seconds[METHODS[name].reference], seconds[name], peer=peer))
     return [row.as_dict() for row in rows]
 
 
@@ -62,12 +61,20 @@ def time_to_accuracy(
     # Every system gets the same allocator settings.
     variables["GLIBC_TUNABLES"] = ""
     roles = (["--bind", ADDRESSES[0], "--port", "7000"], ["--join", f"{ADDRESSES[0]}:7000"])
-    with linked_hosts(MEGABITS_PER_SECOND) as hosts, ExitStack() as stack:
+    method = METHODS[name]
+    with linked_hosts(method.workers, method.megabits_per_second) as hosts, ExitStack() as stack:
         processes = []
         for rank, host in enumerate(hosts):
             command = [*host, sys.executable]
-            if METHODS[name].system == "shoal":
-                command += ["-m", "shoal", "run", *roles[rank], "--run-dir", f"{out}/run-{rank}"]
+            if method.system == "shoal":
+                command += [
+                    "-m",
+                    "shoal",
+                    "run",
+                    *roles[rank > 0],
+                    "--run-dir",
+                    f"{out}/run-{rank}",
+                ]
                 command += [] if rank else ["--no-report", "--max-restarts", "0"]
             command += [str(Path(__file__).with_name("worker.py")), f"--method={name}"]
             command += [

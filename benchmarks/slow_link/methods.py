@@ -1,4 +1,4 @@
-"""The compared methods. Their settings were chosen in pilot runs on seeds from 100 up."""
+"""The compared methods. Those at 100 Mbit/s were tuned in pilot runs on seeds from 100 up."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from shoal import sync
 class Method:
     """A system and its settings. The baselines read their algorithm's settings from ``rule``.
 
-    ``evaluate_every`` counts steps, and is a multiple of the rule's period.
+    ``evaluate_every`` counts steps, and is a multiple of the rule's period. ``reference`` names the
+    method of shoal's that this one is compared with.
     """
 
     system: Literal["shoal", "ddp", "torchft"]
@@ -21,6 +22,9 @@ class Method:
     local_batch: int = 128
     lr: float = 1e-3
     evaluate_every: int = 100
+    workers: int = 2
+    megabits_per_second: int = 100
+    reference: str = "diloco_bf16"  # shoal's fastest in the pilot runs
 
 
 _DILOCO = sync.DiLoCo(sync_every=100, outer_lr=0.7, outer_momentum=0.5)
@@ -38,5 +42,10 @@ METHODS = {
     "ddp_powersgd": Method("ddp", _POWERSGD, local_batch=512, lr=2e-3, evaluate_every=12),
     "ddp": Method("ddp", sync.AllReduce(), local_batch=1024, lr=4e-3, evaluate_every=4),
 }
-REFERENCE = "diloco_bf16"
-"""shoal's fastest method in the pilot runs. Every other method is compared with it."""
+# The same settings on four workers at 10 Mbit/s. They have not been tuned for this link.
+METHODS |= {
+    f"{name}_10mbit": replace(
+        METHODS[name], workers=4, megabits_per_second=10, reference="leader_bf16_10mbit"
+    )
+    for name in ("leader_bf16", "torchft_overlap")
+}

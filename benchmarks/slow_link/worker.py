@@ -1,4 +1,4 @@
-"""One of two workers that train an MLP on Fashion-MNIST until it reaches an accuracy.
+"""One of the workers that train an MLP on Fashion-MNIST until it reaches an accuracy.
 
 Each trainer is a generator that yields once when it is ready, and then after every step. It yields
 the weights to evaluate, or None for those of its replica.
@@ -28,20 +28,21 @@ from shoal.control.supervisor_client import connect
 from shoal.distributed.elastic.world import ElasticWorld
 
 Samples = tuple[Tensor, Tensor]
-WORKERS = len(ADDRESSES)
 MAX_SAMPLES = 1_100_000
 
 
 def train_shoal(
     method: Method, model: nn.Module, optimizer: torch.optim.Optimizer, train: Samples, seed: int
 ) -> Iterator[None]:
-    # The default world would start training before the second host has joined.
-    world = ElasticWorld(connect(), min_workers=WORKERS)
+    # The default world would start training before the other hosts have joined.
+    world = ElasticWorld(connect(), min_workers=method.workers)
     fleet = shoal.init(model, optimizer, sync=method.rule, wire=method.wire, seed=seed, world=world)
     batches = fleet.steps(train, local_batch=method.local_batch, max_samples=2 * MAX_SAMPLES)
     for step, (x, y) in enumerate(batches):
-        if fleet.workers != WORKERS:
-            raise RuntimeError(f"Expected {WORKERS} workers at step {step}, got {fleet.workers}.")
+        if fleet.workers != method.workers:
+            raise RuntimeError(
+                f"Expected {method.workers} workers at step {step}, got {fleet.workers}."
+            )
         if step == 0:
             yield
         fleet.backward(cross_entropy(model(x), y))
@@ -72,14 +73,14 @@ def train_torchft(
 
     rank, rule, url = dist.get_rank(), method.rule, [""]
     if rank == 0:
-        _lighthouse, url[0] = start_lighthouse(ADDRESSES[0], min_replicas=WORKERS)
+        _lighthouse, url[0] = start_lighthouse(ADDRESSES[0], min_replicas=method.workers)
     dist.broadcast_object_list(url)
     outer = torch.optim.SGD(
         model.parameters(), rule.outer_lr, rule.outer_momentum, nesterov=rule.nesterov
     )
     with (
         torchft_manager(
-            url[0], ADDRESSES[rank], rank, min_replica_size=WORKERS, use_async_quorum=False
+            url[0], ADDRESSES[rank], rank, min_replica_size=method.workers, use_async_quorum=False
         ) as manager,
         DiLoCo(
             manager,
@@ -105,7 +106,9 @@ def _plain_loop(
     method: Method, model: nn.Module, optimizer: torch.optim.Optimizer, train: Samples, seed: int
 ) -> Iterator[None]:
     yield
-    for x, y in sharded_batches(train, method.local_batch, dist.get_rank(), WORKERS, seed=seed):
+    for x, y in sharded_batches(
+        train, method.local_batch, dist.get_rank(), method.workers, seed=seed
+    ):
         optimizer.zero_grad()
         cross_entropy(model(x), y).backward()
         optimizer.step()
@@ -117,7 +120,7 @@ TRAINERS = {"shoal": train_shoal, "ddp": train_ddp, "torchft": train_torchft}
 
 @torch.no_grad()
 def evaluate(model: nn.Module, weights: dict[str, Tensor] | None, validation: Samples) -> float:
-    """Return rank 0's accuracy on both ranks."""
+    """Return rank 0's accuracy on all ranks."""
     x, y = validation
     accuracy = torch.zeros((), dtype=torch.float64)
     if dist.get_rank() == 0:
@@ -146,12 +149,16 @@ def main() -> None:
     train, validation = torch.load(out.parent / "data.pt")
     model = mlp(LAYERS["1m"], arguments.seed)
     optimizer = torch.optim.AdamW(model.parameters(), lr=method.lr, fused=True)
-    dist.init_process_group("gloo", f"file://{out}/store", rank=arguments.rank, world_size=WORKERS)
+    dist.init_process_group(
+        "gloo", f"file://{out}/store", rank=arguments.rank, world_size=method.workers
+    )
     trainer = TRAINERS[method.system](method, model, optimizer, train, arguments.seed)
     next(trainer)
     dist.barrier()
     seconds, steps, accuracy, bytes_before = 0.0, 0, 0.0, sent_bytes()
-    while accuracy < arguments.accuracy and steps * WORKERS * method.local_batch < MAX_SAMPLES:
+    while (
+        accuracy < arguments.accuracy and steps * method.workers * method.local_batch < MAX_SAMPLES
+    ):
         started = time.perf_counter()
         *_, weights = itertools.islice(trainer, method.evaluate_every)
         steps += method.evaluate_every
