@@ -1,5 +1,6 @@
 """Time a step through each adapter against the framework's own DDP, on two workers.
 
+The group ``collective`` times a raw loop with an all-reduce in its loss against the same under DDP.
 The group ``validation`` times Lightning's validation on two workers against one.
 
 Both jobs stay alive and take turns: a worker waits on a socket before each block of steps.
@@ -19,13 +20,13 @@ from pathlib import Path
 
 import torch
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, StackDataset
+from torch.utils.data import DataLoader, DistributedSampler, StackDataset
 
 from benchmarks.launch import environment, shoal_run, stop_process
 from benchmarks.models import LAYERS, LOCAL_BATCH, data, mlp
 from benchmarks.pairing import paired
 
-GROUPS = ("lightning", "transformers", "accelerate", "validation")
+GROUPS = ("lightning", "transformers", "accelerate", "collective", "validation")
 SIZE, WORKERS, BLOCK_STEPS, WARMUP_PAIRS = "351k", 2, 20, 2
 VALIDATION_BATCHES = 400
 
@@ -161,6 +162,31 @@ def train_accelerate(model, optimizer, dataset, path: Path) -> None:
     accelerator.end_training()
 
 
+def train_collective(model, optimizer, dataset, path: Path) -> None:
+    """Train a raw DDP loop that divides its loss by a count over all ranks, as DETR does."""
+    import torch.distributed as dist
+
+    import shoal
+
+    if is_shoal := path.name == "shoal":
+        shoal.init_process_group()
+    dist.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(model)
+    loader = DataLoader(dataset, LOCAL_BATCH, sampler=DistributedSampler(dataset))
+    fleet = shoal.init(model, optimizer) if is_shoal else None
+    for _ in fleet.epochs(1) if fleet else range(1):
+        for batch in fleet.batches(loader) if fleet else loader:
+            loss, count = model(**batch)["loss"], torch.ones(1)
+            dist.all_reduce(count)
+            if fleet:
+                fleet.backward(loss / count.item())
+                fleet.step()
+            else:
+                (loss / count.item()).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+
 def time_validation(path: Path, passes: int) -> None:
     import lightning
 
@@ -208,7 +234,7 @@ def run_worker(framework: str, path: Path, steps: int) -> None:
     x, labels = data(LAYERS[SIZE][0], steps * WORKERS * LOCAL_BATCH)
     model = TimedModel(path)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    trainers = (train_lightning, train_transformers, train_accelerate)
+    trainers = (train_lightning, train_transformers, train_accelerate, train_collective)
     train = trainers[GROUPS.index(framework)]
     train(model, optimizer, StackDataset(x=x, labels=labels), path)
 
