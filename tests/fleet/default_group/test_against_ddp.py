@@ -103,6 +103,7 @@ for x in fleet.steps(data, local_batch=4, max_steps=8, shuffle=False):
     dist.all_gather(gathered, x)
     fleet.backward((model(x).square().mean() + model(torch.cat(gathered)).mean()) / total)
     fleet.step()
+    dist.all_reduce(total)  # The survivor makes this call alone, below the minimum of workers.
 torch.save([start, dist.get_rank(), model.state_dict()], sys.argv[1] + os.environ["SHOAL_WORKER"])
 """
 
