@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from shoal.errors import UsageError
+from shoal.fleet.sequence import sequence
 from shoal.fleet.session import WorkerSession
 
 _log = logging.getLogger(__name__)
@@ -53,6 +54,8 @@ class TensorBoardWriter:
         from torch.utils.tensorboard import SummaryWriter
 
         path = run.directory / "tensorboard" if run.directory else Path("runs", run.id)
+        # The steps of a script's later fleets start at 0 again, and would purge the earlier ones.
+        path = path / f"fleet-{sequence.number}" if sequence.number else path
         self._writer = SummaryWriter(str(path), purge_step=run.purge_step)
 
     def write(self, values: dict[str, float], step: int) -> None:
