@@ -200,21 +200,25 @@ class GroupSamples:
         self.surviving = surviving if self._retrains else self.surviving | surviving
         if not rounds.averages:
             rounds.coverage |= surviving
+        earlier = self._claims
         self._claims = EMPTY
         epoch = self._progress.epoch
         takers = sorted({r.group for r in reports if r.takes_over and r.epoch == epoch})
         if parts is not None and self._group in takers:
             # A new group starts in the epoch of the group that it copies.
             busy = {r.group for r in reports if r.is_new or (r.epoch <= epoch and not r.ended)}
-            if not any(r.operation == "epoch" and r.epoch == epoch for r in reports):
-                # A group that has workers will probably be back before its samples are needed.
-                busy |= {g for r in reports for g in r.alive} - {r.group for r in reports}
+            # A missing group that has workers will probably be back before its samples are needed.
+            missing = {group for r in reports for group in r.alive} - {r.group for r in reports}
+            if any(r.operation == "epoch" and r.epoch == epoch for r in reports):
+                missing = set[int]()
             left = [
                 parts.part(group, self._groups) - surviving
                 for group in range(self._groups)
-                if group not in busy
+                if group not in busy | missing
             ]
             self._claims = _share(left, takers.index(self._group), len(takers), parts.unit)
+            if missing:  # it may be training its share of the last split, so do not split again
+                self._claims = earlier - (earlier - Coverage.union(left))
         return self.status != EpochStatus.AT_LIMIT and bool(self._untrained())
 
     def drop_claims(self) -> None:
