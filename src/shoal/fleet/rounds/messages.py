@@ -97,7 +97,7 @@ class WorkerReport(Message):
         is_stale: Whether it has missed a run of the loop body.
         has_loop_state: Whether that matters, because the body changes registered objects.
         data_label, data_checksum: What it last read. Equal labels must have equal checksums.
-        data_fingerprint: That of its data set, before the run's first step.
+        data_fingerprint: That of its data set, until the first sync point after a step.
         drawn, returned: Under ``lost="discard"``, positions that some worker may have drawn, and those
             of them that this worker has not.
     """

@@ -100,6 +100,7 @@ class LocalStepStrategy(SyncStrategy):
         self._is_stale = False
         self._catch_up_due = False
         self._checkpoint_due = False
+        self._has_compared_data = False
         session.settings["sync"] = repr(rounds.rule)
 
     @property
@@ -148,6 +149,9 @@ class LocalStepStrategy(SyncStrategy):
         drawn, returned = (
             self._list_drawn() if self._discards and kind == "train" else (EMPTY, EMPTY)
         )
+        # The run's first sync point can open before the script has passed its data, so the next
+        # one compares it too. A worker that comes later compares its data with the state it loads.
+        compares_data = not (self._has_compared_data or self.progress.completed_epochs)
         report = replace(
             self._request,
             kind="open" if is_leaving else kind,  # a leaving worker joins any kind of sync point
@@ -161,9 +165,7 @@ class LocalStepStrategy(SyncStrategy):
             has_loop_state=session.replica.has_loop_state or self.rounds.reduces,
             data_label=label if checksum else "",
             data_checksum=checksum,
-            data_fingerprint=self.source.check.own
-            if session.source and not self.progress.step
-            else "",
+            data_fingerprint=self.source.check.own if session.source and compares_data else "",
             drawn=drawn,
             returned=returned,
         )
@@ -193,6 +195,7 @@ class LocalStepStrategy(SyncStrategy):
                 session.enter_collective()
                 quorum, key = self.quorum, f"{membership.token}.{self.progress.commits}"
                 quorum.check(step=self.progress.step)
+                self._has_compared_data |= quorum.reports[quorum.me].step > 0
                 self.exchange = rounds.exchange(quorum.sync_point, quorum.joiners, key)
                 rounds.admit(self.exchange, quorum.joiners, is_new=quorum.me in quorum.joiners)
                 self._on_quorum(self.exchange)
