@@ -10,6 +10,7 @@ import shoal
 from shoal.reproduce.jobs import JobPool
 from shoal.reproduce.leader.comparison import ComparisonSettings, open_cache, run_comparison
 from tests.release import scenarios
+from tests.release.programs import train
 from tests.release.scenarios import FIXTURES
 
 
@@ -59,6 +60,20 @@ def test_checkpoint_resumes(release, mode, workers):
     unpack(f"run_{mode}", release)
     expected = load_result("resumed_runs", release)[f"{mode}-{workers}"]
     assert_matches(scenarios.resume_training(mode, workers), expected)
+
+
+@pytest.mark.parametrize(
+    ("release", "mode"), [("0.1.0", "allreduce"), ("0.2.0", "leader"), ("0.2.0", "loader")]
+)
+def test_first_resume_compares_the_values_of_the_data(release, mode, monkeypatch, caplog):
+    unpack(f"run_{mode}", release)
+    x, y, index = train.make_data()
+    with monkeypatch.context() as patch:
+        patch.setattr(train, "make_data", lambda: (x + 1, y, index))
+        with pytest.raises(shoal.UsageError, match="it has other values at the resume"):
+            train.train(mode, resume=True)
+    train.train(mode, resume=True)
+    assert "cannot be compared" not in caplog.text
 
 
 @pytest.mark.processes

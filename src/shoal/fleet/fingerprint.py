@@ -164,11 +164,17 @@ class DataCheck:
         if self._is_verified:
             self._record()
 
-    def verify(self, take: Callable[[], Fingerprint | None], *, resumed: bool) -> None:
+    def verify(
+        self,
+        take: Callable[[], Fingerprint | None],
+        match_legacy: Callable[[], bool | None],
+        *,
+        resumed: bool,
+    ) -> None:
         """Raise UsageError if this worker has joined or resumed a run that has other data."""
         self._update(take)
         if self._latest is not None and not self._is_verified and self._progress.step:
-            self._compare(self._latest, resumed=resumed)
+            self._compare(self._latest, match_legacy, resumed=resumed)
         self._is_verified = True
         self._record()
 
@@ -211,20 +217,30 @@ class DataCheck:
                 progress.sets_differ = True
         progress.fingerprint = self.own
 
-    def _compare(self, own: Fingerprint, *, resumed: bool) -> None:
+    def _compare(
+        self, own: Fingerprint, match_legacy: Callable[[], bool | None], *, resumed: bool
+    ) -> None:
         progress = self._progress
         event = f"the {'resume' if resumed else 'join'} at step {progress.step}"
         run = Fingerprint.decode(progress.fingerprint) if progress.fingerprint else None
-        difference = run and own.find_difference(run)
-        if run is None or not difference:
-            if resumed and own.samples is not None and not (run and run.samples and own.samples):
+        if run is not None:
+            difference = own.find_difference(run)
+            has_values = bool(run.samples and own.samples)
+            is_earlier = run.epoch != own.epoch
+        else:
+            matches = match_legacy()
+            difference = "it has other values" if matches is False else None
+            has_values = matches is not None
+            is_earlier = not progress.offset
+        if not difference:
+            if resumed and own.samples is not None and not has_values:
                 _log.warning(
                     "The data set's values cannot be compared with those that this run has trained "
                     "on. Make sure that they are the same."
                 )
             return
         # An earlier epoch's fingerprint proves nothing about data that may follow the epoch.
-        if run.epoch != own.epoch and (own.is_computed or progress.sets_differ or not resumed):
+        if is_earlier and (own.is_computed or progress.sets_differ or not resumed):
             _log.warning(
                 "The data set changed at %s: %s. That is expected only if the script changes it "
                 "between epochs.",

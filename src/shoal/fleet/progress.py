@@ -132,6 +132,7 @@ class TrainingProgress:
         completed_epochs: epochs whose loop body has ended.
         row: hash chain over training steps, for merging the workers' metrics.
         fingerprint: of the training set, encoded; empty if it has none.
+        legacy_fingerprint: the one in a checkpoint of shoal 0.1 or 0.2, until ``fingerprint`` is set.
         sets_differ: whether the training set has changed between epochs.
         workers: members of the last collective.
         stopped: whether ``fleet.stop`` has taken effect. A resume clears it.
@@ -151,6 +152,7 @@ class TrainingProgress:
     completed_epochs: int = 0
     row: str = ""
     fingerprint: str = ""
+    legacy_fingerprint: list[float] = field(default_factory=list[float])
     sets_differ: bool = False
     workers: int = 0
     stopped: StopPoint = StopPoint.NONE
@@ -211,6 +213,7 @@ class TrainingProgress:
             "bodies": self.completed_epochs,
             "row": self.row,
             "fingerprint": self.fingerprint,
+            "mark": [] if self.fingerprint else list(self.legacy_fingerprint),
             "sets_differ": self.sets_differ,
             "workers": self.workers,
             "stopped": int(self.stopped),
@@ -237,6 +240,7 @@ class TrainingProgress:
         self.completed_epochs = self.epoch if values["format"] == 1 else int(values["bodies"])
         self.row = str(values["row"])
         self.fingerprint = str(values.get("fingerprint", ""))
+        self.legacy_fingerprint = [float(value) for value in values.get("mark", ())]
         self.sets_differ = bool(values.get("sets_differ", False))
         self.workers = int(values.get("workers", 0))
         self.stopped = StopPoint(values.get("stopped", 0))

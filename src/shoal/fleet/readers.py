@@ -42,6 +42,7 @@ from shoal.data.streams import (
 )
 from shoal.errors import ShoalError, UsageError
 from shoal.fleet.fingerprint import Fingerprint, fingerprint_dataset
+from shoal.fleet.legacy_fingerprint import match_legacy_fingerprint
 from shoal.fleet.progress import TrainingProgress
 from shoal.transfer.serialization import copy_to_host
 
@@ -100,6 +101,10 @@ class EpochReader(ABC):
 
     def fingerprint(self) -> Fingerprint | None:
         """Summarize the data, unless checksums of what is read cover it."""
+        return None
+
+    def match_legacy_fingerprint(self) -> bool | None:
+        """Whether this is the data of a checkpoint of shoal 0.1 or 0.2, or None if that is unknown."""
         return None
 
     def release(self, offset: int) -> None:  # noqa: B027 - optional hook
@@ -204,6 +209,12 @@ class DatasetReader(EpochReader):
         found = fingerprint_dataset(dataset, reads_samples=self._is_comparable)
         self._is_comparable = bool(found.samples)
         return found
+
+    def match_legacy_fingerprint(self) -> bool | None:
+        stored = self.progress.legacy_fingerprint
+        if not stored or self.settings.worker_data != "same":
+            return None
+        return match_legacy_fingerprint(self._dataset, stored)
 
     @property
     def length(self) -> int:
