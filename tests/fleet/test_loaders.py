@@ -37,6 +37,30 @@ class UnevenBatches:
         return (self.random.sample(range(54), self.random.randint(1, 7)) for _ in range(13))
 
 
+class EndlessSampler:
+    def __init__(self, sampler):
+        self.sampler = sampler
+
+    def __iter__(self):
+        for _ in range(100):  # enough for any test, and a failing one does not run out of memory
+            yield from self.sampler
+
+
+class MultiEpochsLoader(DataLoader):
+    """Keeps one iterator for all epochs, as the loaders of timm and YOLO do."""
+
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        vars(self)["batch_sampler"] = EndlessSampler(self.batch_sampler)
+        self.iterator = super().__iter__()
+
+    def __len__(self):
+        return len(self.batch_sampler.sampler)
+
+    def __iter__(self):
+        return (next(self.iterator) for _ in range(len(self)))
+
+
 def table():
     return pytest.importorskip("datasets").Dataset.from_dict({"id": IDS.tolist()})
 
@@ -48,6 +72,7 @@ LOADERS = {
     "subset": lambda: DataLoader(IDS, 4, sampler=SubsetRandomSampler(range(9, 50), seeded())),
     "distributed": lambda: DataLoader(IDS, 4, sampler=DistributedSampler(IDS, 1, 0)),
     "batch_sampler": lambda: DataLoader(IDS, batch_sampler=UnevenBatches()),
+    "endless": lambda: MultiEpochsLoader(IDS, 4, sampler=SubsetRandomSampler(range(50), seeded())),
     "collate": lambda: DataLoader(tuple(IDS[:, None]), 4, collate_fn=torch.cat),
     "datasets": lambda: DataLoader(table(), 4, shuffle=True, generator=seeded()),
 }

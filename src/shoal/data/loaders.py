@@ -161,9 +161,14 @@ def _warn_about_iter(kind: type) -> None:
 
 
 def _unpack(loader: Any) -> LoaderSettings:
-    if not _iterates_as_in_torch(loader):
-        _warn_about_iter(type(loader))
     context, batches = loader.multiprocessing_context, loader.batch_sampler
+    sampler = loader.sampler
+    if _repeats_forever(loader, batches):
+        batches = batches.sampler
+    elif _repeats_forever(loader, sampler):
+        sampler = sampler.sampler
+    elif not _iterates_as_in_torch(loader):
+        _warn_about_iter(type(loader))
     found = LoaderSettings(
         dataset=loader.dataset,
         collate=None if loader.collate_fn is default_collate else loader.collate_fn,
@@ -175,11 +180,10 @@ def _unpack(loader: Any) -> LoaderSettings:
         worker_init_fn=loader.worker_init_fn,
         multiprocessing_context=context and context.get_start_method(),
     )
-    if batches is None and isinstance(loader.sampler, BatchSampler):
-        found = replace(found, sampler=loader.sampler, samples_batches=True, indexes_lists=True)
-        return replace(found, batch_size=loader.sampler.batch_size, collate=loader.collate_fn)
+    if batches is None and isinstance(sampler, BatchSampler):
+        found = replace(found, sampler=sampler, samples_batches=True, indexes_lists=True)
+        return replace(found, batch_size=sampler.batch_size, collate=loader.collate_fn)
     if batches is None:
-        sampler = loader.sampler
         found = replace(found, batch_size=1, collate=_ConvertItem(loader.collate_fn))
     elif isinstance(batches, BatchSampler) and _iterates_as_in_torch(batches):
         sampler = batches.sampler
@@ -197,6 +201,17 @@ def _unpack(loader: Any) -> LoaderSettings:
     if is_permutation(sampler, found.dataset) and getattr(sampler, "generator", None) is None:
         return replace(found, shuffle=True)
     return replace(found, sampler=sampler)
+
+
+def _repeats_forever(loader: Any, sampler: Any) -> bool:
+    """Recognize the loaders of timm and YOLO, which keep their processes by repeating their sampler.
+
+    Their ``__iter__`` ends an epoch after one pass of the sampler inside the endless one.
+    """
+    inner = getattr(sampler, "sampler", None)
+    if not isinstance(inner, Sized) or isinstance(sampler, Sized) or _iterates_as_in_torch(loader):
+        return False
+    return type(loader).__len__ is not DataLoader.__len__ and len(loader) == len(inner)
 
 
 def is_permutation(sampler: Any, dataset: Sized) -> bool:
