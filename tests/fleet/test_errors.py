@@ -45,6 +45,11 @@ def lazy() -> dict[str, Any]:
     return {"model": model, "optimizer": torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=0.1)}
 
 
+def sparse() -> dict[str, Any]:
+    model = nn.ParameterDict({"graph": torch.eye(2).to_sparse()})
+    return {"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=0.1)}
+
+
 INIT: dict[str, tuple[Callable[[], dict[str, Any]], str]] = {
     "batch_size": (lambda: {"batch_size": 4}, r"batch_size=4 .*local_batch=.*reference_batch="),
     "unknown": (lambda: {"worker": 4}, r"no argument worker"),
@@ -64,6 +69,7 @@ INIT: dict[str, tuple[Callable[[], dict[str, Any]], str]] = {
     ),
     "frozen": (frozen, "no parameter requires a gradient"),
     "lazy": (lazy, "weight has no shape yet.*Run one batch"),
+    "sparse": (sparse, "graph has the layout torch.sparse_coo.*dense parameter"),
     "refused": (
         lambda: with_optimizer(
             lambda m: torch.optim.AdamW(m.parameters()),

@@ -51,6 +51,12 @@ def check_model(model: object) -> None:
         raise UsageError(
             f"Parameter {lazy[0]} has no shape yet. Run one batch through the model before shoal.init()."
         )
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and parameter.layout != torch.strided:
+            raise UsageError(
+                f"Parameter {name} has the layout {parameter.layout}, which shoal, like DDP, cannot "
+                "synchronize. Make its values a dense parameter, and build the sparse tensor in forward."
+            )
 
 
 def check_optimizers(
