@@ -1,64 +1,154 @@
-"""Carry numbers that training changes in plain attributes, such as an EMA's ``updates``.
+"""Carry what training changes in plain attributes, such as an EMA's ``updates``.
 
 ``state_dict`` leaves them out, and DDP never needs to copy them. A joiner, an idle worker or a resumed
-run would count from the start. Numbers that do not change stay as the script built them.
+run would count from the start. Attributes that do not change stay as the script built them.
 """
+
+# The attributes of the user's objects are untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownMemberType=false, reportUnknownArgumentType=false
 
 from __future__ import annotations
 
+import json
+import random
+import zlib
 from collections.abc import Container, Mapping
+from typing import Any
 
+import numpy as np
+import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
-Numbers = dict[str, int | float]
+Values = dict[str, Any]
+
+_GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 
 
 class ChangedAttributes:
-    """Tracks the ``int`` and ``float`` attributes of several objects, by the objects' names."""
+    """Tracks the numbers, generators and modes of several objects, by the objects' names."""
 
     def __init__(self) -> None:
         self._owners: dict[str, object] = {}
-        self._initial: dict[str, Numbers] = {}
-        self._loaded: dict[str, Numbers] = {}
+        self._initial: dict[str, Values] = {}
+        self._initial_draws: dict[str, dict[str, int]] = {}
+        self._initial_modes: dict[str, bool] = {}
+        self._loaded: dict[str, Values] = {}
+        self._modes: dict[str, bool] | None = None
+        self._modes_epoch = 0
 
     def watch(self, name: str, owner: object, *, saved: Container[str] = ()) -> None:
         """Track ``owner`` from its present values on, except for attributes that are ``saved`` anyway."""
         self._owners[name] = owner
+        own = getattr(owner, "__dict__", None)
+        scopes = [] if own is None else [*map(vars, reversed(type(owner).__mro__)), own]
         self._initial[name] = {
             key: value
-            for key, value in getattr(owner, "__dict__", {}).items()
+            for scope in scopes
+            for key, value in scope.items()
             if _is_number(value) and key not in saved and key.lstrip("_") not in saved
         }
+        self._initial_draws[name] = {
+            key: _checksum(_read_generator(generator))
+            for key, generator in _list_generators(owner).items()
+        }
+        if isinstance(owner, nn.Module):
+            self._initial_modes[name] = owner.training
         self._apply(name)
 
     def watch_model(self, model: nn.Module) -> None:
         for name, module in model.named_modules():
             self.watch(f"model.{name}", module)
 
-    def state_dict(self) -> dict[str, Numbers]:
+    def record_modes(self, epoch: int) -> None:
+        """Note which modules have switched between ``train()`` and ``eval()``, once per epoch.
+
+        Call it as the batches begin. At other times the script may be in the middle of an evaluation.
+        """
+        if self._modes is None or epoch != self._modes_epoch:
+            self._modes_epoch = epoch
+            self._modes = {
+                name: not initial
+                for name, initial in self._initial_modes.items()
+                if getattr(self._owners[name], "training", initial) != initial
+            }
+
+    def state_dict(self) -> dict[str, Values]:
         state = dict(self._loaded)
         for name, owner in self._owners.items():
-            carried = state.pop(name, ())
-            changed = {
+            carried = state.pop(name, {})
+            changed: Values = {
                 key: value
                 for key, initial in self._initial[name].items()
                 if _is_number(value := vars(owner).get(key))
                 if value != initial or key in carried
             }
-            if changed and not _may_hold_cache(owner):
+            if changed and _may_hold_cache(owner):
+                changed = {}
+            for key, initial in self._initial_draws[name].items():
+                if isinstance(generator := vars(owner).get(key), _GENERATORS):
+                    changed[key] = [initial, _read_generator(generator)]
+            mode = carried.get("training") if self._modes is None else self._modes.get(name)
+            if mode is not None:
+                changed["training"] = mode
+            if changed:
                 state[name] = changed
         return state
 
-    def load_state_dict(self, state: Mapping[str, Numbers]) -> None:
+    def load_state_dict(self, state: Mapping[str, Values]) -> None:
         """Load the values now, or for an object that is not watched yet, when it is."""
         self._loaded = dict(state)
         for name in self._owners:
             self._apply(name)
 
     def _apply(self, name: str) -> None:
+        owner = self._owners[name]
         for key, value in self._loaded.get(name, {}).items():
-            if key in self._initial[name]:
-                vars(self._owners[name])[key] = value
+            if isinstance(value, list):
+                # A generator that the script seeded per worker has to stay different.
+                if self._initial_draws[name].get(key) == value[0]:
+                    _write_generator(vars(owner)[key], value[1])
+            elif key in self._initial[name]:
+                vars(owner)[key] = value
+            elif key == "training" and isinstance(owner, nn.Module) and self._modes is None:
+                owner.training = value  # a worker that has trained has made the switch itself
+
+
+def list_tensor_attributes(optimizer: Optimizer) -> Values:
+    """Return the tensors that an optimizer keeps outside its ``state``, such as Ranger's slow weights."""
+    shared = {p.data_ptr() for g in optimizer.param_groups for p in g["params"] if _is_dense(p)}
+
+    def holds_only_tensors(value: object) -> bool:
+        if type(value) is dict and all(isinstance(key, str | int) for key in value):
+            value = list(value.values())
+        if isinstance(value, list | tuple):
+            return (
+                type(value) in (list, tuple) and bool(value) and all(map(holds_only_tensors, value))
+            )
+        return type(value) is Tensor and _is_dense(value) and value.data_ptr() not in shared
+
+    attributes = vars(optimizer).items()
+    return {
+        key: value for key, value in attributes if key != "defaults" and holds_only_tensors(value)
+    }
+
+
+@torch.no_grad()
+def load_tensors(own: Any, saved: Any, device: torch.device) -> Any:
+    """Return ``saved`` in the tensors of ``own``. Where those are missing, make new ones on ``device``."""
+    if isinstance(saved, Tensor):
+        if isinstance(own, Tensor) and (own.shape, own.dtype) == (saved.shape, saved.dtype):
+            return own.copy_(saved)
+        return saved.to(device, copy=True)
+    if isinstance(saved, dict):
+        old = own if isinstance(own, dict) else {}
+        return {key: load_tensors(old.get(key), value, device) for key, value in saved.items()}
+    old = dict(enumerate(own)) if isinstance(own, list | tuple) else {}
+    return type(saved)(load_tensors(old.get(i), value, device) for i, value in enumerate(saved))
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    return type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
 
 
 def _is_number(value: object) -> bool:
@@ -71,3 +161,41 @@ def _may_hold_cache(owner: object) -> bool:
         owner._non_persistent_buffers_set
         or any(isinstance(v, Tensor) for v in vars(owner).values())
     )
+
+
+def _list_generators(owner: object) -> Values:
+    """Leave out the global generators and those that may shuffle data, which shoal advances itself."""
+    if not isinstance(owner, nn.Module | Optimizer) or hasattr(type(owner), "train_dataloader"):
+        return {}
+    shared = (torch.default_generator, vars(np.random.mtrand)["_rand"])
+    return {
+        key: value
+        for key, value in vars(owner).items()
+        if type(value) in _GENERATORS and value not in shared
+    }
+
+
+def _read_generator(generator: Any) -> str:
+    if isinstance(generator, torch.Generator):
+        return generator.get_state().numpy().tobytes().hex()
+    if isinstance(generator, random.Random):
+        return json.dumps(generator.getstate())
+    is_legacy = isinstance(generator, np.random.RandomState)
+    state = generator.get_state(legacy=False) if is_legacy else generator.bit_generator.state
+    return json.dumps(state, default=lambda array: array.tolist())
+
+
+def _write_generator(generator: Any, text: str) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.set_state(torch.frombuffer(bytearray.fromhex(text), dtype=torch.uint8))
+    elif isinstance(generator, random.Random):
+        version, words, normal = json.loads(text)
+        generator.setstate((version, tuple(words), normal))
+    elif isinstance(generator, np.random.RandomState):
+        generator.set_state(json.loads(text))
+    else:
+        generator.bit_generator.state = json.loads(text)
+
+
+def _checksum(text: str) -> int:
+    return zlib.crc32(text.encode())

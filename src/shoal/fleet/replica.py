@@ -428,6 +428,7 @@ class Replica:
     def check_batching(self, own: dict[str, Any]) -> None:
         """Raise UsageError if this worker joined mid-epoch with other batch sizes than its peers."""
         self.begin_training()
+        self._attributes.record_modes(self.begun_epoch)
         if self._peers_batching is not None and self.progress.offset:
             _check_same_settings(own, self._peers_batching)
         self._batching, self._peers_batching = own, None
@@ -537,6 +538,7 @@ class Replica:
     def _find_missing_groups(self, state: Mapping[str, Any]) -> list[list[int]]:
         """Check the optimizer, and return the groups that the run has added and this worker has not."""
         optimizer, managed = self.executor.optimizer, self.executor.managed_optimizer
+        managed.match_removals(state["optimizer"])
         count = len(state["optimizer"]["param_groups"])
         sizes = [len(group["params"]) for group in optimizer.param_groups]
         missing = state.get("added_groups", [])[len(sizes) - count :] if len(sizes) < count else []

@@ -6,12 +6,14 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from itertools import compress
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from shoal.errors import UsageError
+from shoal.fleet.attributes import ChangedAttributes, list_tensor_attributes, load_tensors
 from shoal.fleet.step.combined import list_wrapped, split
 from shoal.fleet.step.device import match_strides
 from shoal.fleet.step.packing import StatePacker, is_plain
@@ -20,6 +22,9 @@ from shoal.fleet.step.rates import LearningRates, write_rate
 _NAMES = "parameter_names"
 _SCALED_RATES = "_shoal_scaled_rates"
 """Notes on an optimizer which rates still include a closed fleet's schedule, for the next fleet."""
+_ATTRIBUTES = "changed_attributes"
+_TENSORS = "tensor_attributes"
+_REMOVED = "removed_parameters"
 _OWN_LAYOUT = "own_layout"
 """Holds a state dict that does not have torch's layout."""
 
@@ -50,8 +55,11 @@ class ManagedOptimizer:
         self._add_param_group = [part.add_param_group for part in self._parts]
         self._layers = list_wrapped(self._parts)
         self._packer = StatePacker(self._layers, parameters)
+        self._initial_parameters = [p for g in optimizer.param_groups for p in g["params"]]
+        self._attributes = ChangedAttributes()
         self._hooks = []
-        for layer in self._layers:
+        for number, layer in enumerate(self._layers):
+            self._attributes.watch(str(number), layer)
             # A wrapper that skips Optimizer.__init__ has no hooks of its own.
             if "_optimizer_step_pre_hooks" in vars(layer):
                 self._hooks.append(layer.register_step_pre_hook(self._reject_direct_step))
@@ -120,7 +128,30 @@ class ManagedOptimizer:
                 "The optimizer's state refers to itself, so shoal cannot store it. Leave that "
                 "reference out in the optimizer's state_dict()."
             ) from None
-        return packed | {"param_groups": groups, _NAMES: self._group_names()}
+        return packed | {"param_groups": groups, _NAMES: self._group_names()} | self._list_omitted()
+
+    def _list_omitted(self) -> dict[str, Any]:
+        """Return the state that the optimizer's own ``state_dict`` does not describe."""
+        tensors = map(list_tensor_attributes, self._layers)
+        held = {p for group in self._optimizer.param_groups for p in group["params"]}
+        omitted = {
+            _ATTRIBUTES: self._attributes.state_dict(),
+            _TENSORS: {number: found for number, found in enumerate(tensors) if found},
+            _REMOVED: [
+                self.names[p] for p in self._initial_parameters if self.names and p not in held
+            ],
+        }
+        return {key: value for key, value in omitted.items() if value}
+
+    def match_removals(self, saved: Mapping[str, Any]) -> None:
+        """Take out the parameters that the run has taken out of its groups, as some freezing code does."""
+        removed = set(saved.get(_REMOVED, ()))
+        for group in self._optimizer.param_groups if removed else ():
+            is_kept = [self.names.get(p) not in removed for p in group["params"]]
+            for parameter in set(group["params"]) - set(compress(group["params"], is_kept)):
+                self._optimizer.state.pop(parameter, None)
+            for key in {"params", "param_names"} & group.keys():
+                group[key] = list(compress(group[key], is_kept))
 
     def state_by_name(self) -> dict[str, Any]:
         """Return :meth:`state_dict` in a form that does not depend on the order of the parameters."""
@@ -167,7 +198,8 @@ class ManagedOptimizer:
             keep_dtypes: If False, tensors take their parameter's dtype, as in torch.
         """
         optimizer = self._optimizer
-        state = self._packer.unpack(dict(saved))
+        own_keys = (_ATTRIBUTES, _TENSORS, _REMOVED)
+        state = self._packer.unpack({k: v for k, v in saved.items() if k not in own_keys})
         groups, names = state["param_groups"], state.pop(_NAMES, [])
         for indices in missing:
             number = len(optimizer.param_groups)
@@ -192,6 +224,11 @@ class ManagedOptimizer:
             for layer in self._layers:
                 stack.enter_context(_loading(layer, keep_dtypes=keep_dtypes))
             optimizer.load_state_dict(state.get(_OWN_LAYOUT, state))
+        self._attributes.load_state_dict(saved.get(_ATTRIBUTES, {}))
+        for number, layer in enumerate(self._layers):
+            for key, value in saved.get(_TENSORS, {}).get(number, {}).items():
+                own = vars(layer).get(key)
+                vars(layer)[key] = load_tensors(own, value, self._parameters[0].device)
         self._needs_strides = True
 
     def _match_by_name(self, groups: list[dict[str, Any]], names: list[list[str]]) -> None:

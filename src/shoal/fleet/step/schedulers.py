@@ -17,10 +17,16 @@ from shoal.fleet.step.plan import StepPlan
 
 def is_scheduler(obj: object) -> bool:
     """Recognize the schedulers of torch, transformers, timm and Accelerate, which share no base class."""
+    return _looks_like_scheduler(obj) and _has_state_dict(obj)
+
+
+def _looks_like_scheduler(obj: object) -> bool:
     kind = type(obj)
-    return any("Scheduler" in base.__name__ for base in kind.__mro__) and all(
-        hasattr(kind, name) for name in ("step", "state_dict", "load_state_dict")
-    )
+    return any("Scheduler" in base.__name__ for base in kind.__mro__) and hasattr(kind, "step")
+
+
+def _has_state_dict(obj: object) -> bool:
+    return hasattr(type(obj), "state_dict") and hasattr(type(obj), "load_state_dict")
 
 
 def unwrap_scheduler(scheduler: Any) -> Any:
@@ -37,7 +43,9 @@ def find_schedulers(optimizers: Sequence[object]) -> list[Any]:
     if attributes := [h for h in holders if type(h) is dict and "optimizer" in h]:
         holders += gc.get_referrers(*attributes)
     found = {
-        id(h): h for h in holders if is_scheduler(h) and getattr(h, "optimizer", None) in optimizers
+        id(h): h
+        for h in holders
+        if _looks_like_scheduler(h) and getattr(h, "optimizer", None) in optimizers
     }
     nested = {id(inner) for outer in found.values() for inner in getattr(outer, "_schedulers", ())}
     return [scheduler for key, scheduler in found.items() if key not in nested]
@@ -116,7 +124,7 @@ class SchedulerState:
     """A scheduler's state as plain data. Functions and other objects stay as the script built them."""
 
     def __init__(self, scheduler: Any) -> None:
-        self._scheduler = scheduler
+        self._scheduler = scheduler if hasattr(scheduler, "state_dict") else _Numbers(scheduler)
 
     def state_dict(self) -> dict[str, Any]:
         return _to_plain(self._scheduler.state_dict())
@@ -126,6 +134,19 @@ class SchedulerState:
         own = self._scheduler.state_dict()
         if not states_equal(_to_plain(own), state_dict):
             self._scheduler.load_state_dict(_from_plain(state_dict, own))
+
+
+class _Numbers:
+    """The state of a scheduler that has no ``state_dict``."""
+
+    def __init__(self, scheduler: object) -> None:
+        self._attributes: dict[str, Any] = getattr(scheduler, "__dict__", {})
+
+    def state_dict(self) -> dict[str, Any]:
+        return {key: v for key, v in self._attributes.items() if isinstance(v, int | float)}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._attributes.update(state_dict)
 
 
 def _is_data(value: object) -> bool:
