@@ -84,7 +84,7 @@ class Accelerator(FleetAccelerator):
         self._tracker_settings: list[Any] | None = None
 
     @property
-    def process_index(self) -> int:
+    def process_index(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
         return self.rank
 
     @property

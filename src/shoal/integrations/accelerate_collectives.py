@@ -30,14 +30,14 @@ class FleetAccelerator(accelerate.Accelerator):
     processes = 1
 
     @property
-    def num_processes(self) -> int:
+    def num_processes(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
         return self.processes
 
     @property
     def is_main_process(self) -> bool:
         return self.rank == 0
 
-    is_local_main_process = is_main_process
+    is_local_main_process = is_main_process  # pyright: ignore[reportIncompatibleMethodOverride]
 
     def prepare_data_loader(self, *args: Any, **kwargs: Any) -> Any:
         # Accelerate would shard the loader for `num_processes`.

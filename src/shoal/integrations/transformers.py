@@ -23,7 +23,7 @@ import os
 import time
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import torch
 import transformers
@@ -89,7 +89,7 @@ def elastic(trainer: TrainerT, *, split_validation: bool | None = None, **option
     if not isinstance(trainer, Trainer):
         raise UsageError(f"elastic() takes a transformers.Trainer, got {type(trainer).__name__}.")
     _check_trainer(trainer)
-    kind = type(trainer)
+    kind = cast(Any, type(trainer))
     if kind is Trainer:
         trainer.__class__ = ShoalTrainer  # pyright: ignore[reportAttributeAccessIssue]
     elif not isinstance(trainer, ShoalTrainer):
@@ -291,7 +291,8 @@ class ShoalTrainer(Trainer):
         count, processes = run.count_shares(step)
         counts_globally = args.average_tokens_across_devices or processes == 1
         if items is not None and count > len(step) and counts_globally:
-            items = items.new_tensor(sum(run.workers.gather(items.item())))
+            own = torch.as_tensor(items)
+            items = own.new_tensor(sum(run.workers.gather(own.item())))
         self.current_gradient_accumulation_steps = count / processes
 
         def backward(loss: Tensor, **_: Any) -> None:
@@ -409,7 +410,7 @@ class ShoalTrainer(Trainer):
         if state.best_global_step == state.global_step:
             # Trainer sets this only if it sees the directory, which the primary may not have made yet.
             name = f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}"
-            state.best_model_checkpoint = os.path.join(self.args.output_dir, name)
+            state.best_model_checkpoint = os.path.join(self.args.output_dir or "", name)
         save = partial(super()._save_checkpoint, model, trial)
         output, step = workers.latest_output_model(), state.global_step
 

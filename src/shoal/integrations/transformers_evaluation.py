@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import reduce
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -73,13 +73,13 @@ def evaluate_shares(
     if trainer.compute_metrics is not None and predictions is not None and labels is not None:
         wanted = losses if "loss" in args.include_for_metrics else None
         scores = trainer.compute_metrics(EvalPrediction(predictions, labels, inputs, wanted))
-        for name, value in denumpify_detensorize(scores).items():
+        for name, value in cast(Any, denumpify_detensorize(scores)).items():
             metrics[name if name.startswith(f"{prefix}_") else f"{prefix}_{name}"] = value
     if losses is not None:
         is_finite = np.isfinite(losses)
         is_filtered = args.logging_nan_inf_filter and is_finite.any()
         metrics[f"{prefix}_loss"] = (losses[is_finite] if is_filtered else losses).mean().item()
-    return EvalLoopOutput(predictions, labels, metrics, shared.samples)
+    return EvalLoopOutput(cast(Any, predictions), labels, metrics, shared.samples)
 
 
 def _concatenate(parts: list[Any], is_joined: bool) -> Any:

@@ -5,12 +5,16 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING or "lightning.pytorch" in sys.modules or "pytorch_lightning" not in sys.modules:
     from lightning.pytorch import Trainer, callbacks, loggers
-    from lightning.pytorch.loops import _EvaluationLoop, _FitLoop, _TrainingEpochLoop
+    from lightning.pytorch.loops.evaluation_loop import _EvaluationLoop
+    from lightning.pytorch.loops.fit_loop import _FitLoop
+    from lightning.pytorch.loops.training_epoch_loop import _TrainingEpochLoop
     from lightning.pytorch.strategies import SingleDeviceStrategy
     from lightning.pytorch.utilities.model_helpers import is_overridden
 else:
     from pytorch_lightning import Trainer, callbacks, loggers
-    from pytorch_lightning.loops import _EvaluationLoop, _FitLoop, _TrainingEpochLoop
+    from pytorch_lightning.loops.evaluation_loop import _EvaluationLoop
+    from pytorch_lightning.loops.fit_loop import _FitLoop
+    from pytorch_lightning.loops.training_epoch_loop import _TrainingEpochLoop
     from pytorch_lightning.strategies import SingleDeviceStrategy
     from pytorch_lightning.utilities.model_helpers import is_overridden
 
