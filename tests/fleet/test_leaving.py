@@ -471,3 +471,28 @@ def test_worker_joins_at_the_final_barrier() -> None:
             assert results[2][0] == 72 and results[2][1][-1] == results[0][1][-1]
             ends.add(len(results[2][1]))
     assert ends == {1, 2}
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("exchange", range(1, 7))
+def test_a_stop_finishes_the_code_that_follows_an_evaluation(tmp_path, workers, exchange):
+    data = torch.arange(48)
+
+    def work(world, resume=False):
+        model = Counter(48)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        options = {"batch_policy": "constant:8", "run_dir": tmp_path, "resume": resume}
+        with shoal.init(model, optimizer, world=world, **options) as fleet:
+            means = fleet.register("means", [])
+            for batch in fleet.steps(data, local_batch=4, max_steps=6):
+                fleet.backward(model(batch))
+                if fleet.step():
+                    scores = fleet.evaluate(
+                        data, lambda m, b: {"n": (b.sum(), len(b))}, local_batch=16
+                    )
+                    means.append(scores["n"])
+        return means
+
+    script = ThreadScript(leaves=dict.fromkeys(range(workers), exchange))
+    assert run_workers(workers, work, script) == [Ended("left", 75)] * workers
+    assert run_workers(1, lambda world: work(world, resume=True)) == [[23.5] * 6]

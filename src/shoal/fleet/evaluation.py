@@ -109,8 +109,6 @@ class Evaluator:
 
     def _run(self, compute: Callable[[int, int], bytes]) -> list[bytes] | None:
         total, chunk = self._data.n, self._data.chunk
-        if self._is_local:
-            return [compute(start, min(total, start + chunk)) for start in range(0, total, chunk)]
 
         def message(index: int) -> GatherMessage:
             start = min(total, self._session.replica.evaluation.cursor + index * chunk)
@@ -118,7 +116,11 @@ class Evaluator:
             payload = compute(start, stop) if start < stop else b""
             return GatherMessage(MessageKind.CHUNK, start, stop, total, payload)
 
-        return run_rounds(self._strategy, "evaluate", message)
+        if not self._is_local:
+            parts = run_rounds(self._strategy, "evaluate", message)
+            if parts is not None or not self._session.owes_rest_of_step:
+                return parts
+        return [compute(start, min(total, start + chunk)) for start in range(0, total, chunk)]
 
 
 def gather_values(strategy: SyncStrategy, value: Any) -> list[Any]:
@@ -191,10 +193,13 @@ def run_rounds(
         message: computes the contribution of the n-th worker that takes part.
 
     Returns:
-        None if the other workers are already past the call.
+        None if the other workers are already past the call, or have all left during an evaluation.
     """
     session = strategy.session
     replica, state = session.replica, session.replica.evaluation
+    may_end_alone = call == "evaluate"
+    if may_end_alone and session.owes_rest_of_step:
+        return None
     try:
         membership = strategy.begin("evaluate")
         if replica.expected_kind == "evaluate":
@@ -214,6 +219,8 @@ def run_rounds(
                 pairs = zip(membership.names, messages, strict=True)
                 absent = {name for name, m in pairs if m.kind != own[0].kind}
             session.end_collective(flags)
+            if may_end_alone and session.owes_rest_of_step:
+                break
             if state.calls == calls:
                 membership = strategy.begin("evaluate")
     except Exception as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import logging
 from collections.abc import Callable
 from typing import Any, Literal, NoReturn
 
@@ -24,6 +25,8 @@ from shoal.scaling.schedules import Schedule
 
 Collective = Literal["train", "evaluate", "output", "catch_up", "end", "open"]
 """What a collective is for. ``output`` exchanges an output model, and ``open`` joins any other kind."""
+
+_log = logging.getLogger(__name__)
 
 
 class Lifecycle(enum.Enum):
@@ -301,9 +304,26 @@ class WorkerSession:
             "skip samples. Handle the error inside the data set or the metric, or let the worker exit."
         )
 
+    @property
+    def owes_rest_of_step(self) -> bool:
+        """Whether all workers have left, and this one has yet to finish the code after a step.
+
+        It writes the last checkpoint, and a resume does not run that code again.
+        """
+        is_last = self.world.left and not self.has_left and self.world.survivors == 0
+        return (
+            self.in_step and is_last and self.membership is not None and 0 in self.membership.ranks
+        )
+
     def exit(self) -> NoReturn:
         """End the process after a leave that the launcher or a signal asked for."""
         assert self.membership is not None
+        if self.owes_rest_of_step:
+            _log.warning(
+                "The run stops inside a collective that follows step %d. The rest of the code after that "
+                "step does not run, not even after a resume.",
+                self.progress.step,
+            )
         self.lifecycle = Lifecycle.LEFT
         is_last = self.world.survivors == 0
         if is_last and self.membership.ranks[0] == 0:
