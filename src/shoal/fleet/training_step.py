@@ -39,9 +39,10 @@ class TrainingStep:
     """
 
     def __init__(
-        self, strategy: SyncStrategy, plan: StepPlan, generators: GlobalGenerators
+        self, strategy: SyncStrategy, plan: StepPlan, generators: GlobalGenerators | None = None
     ) -> None:
-        self._generators = generators
+        session = strategy.session
+        self._generators = generators or GlobalGenerators(session.progress, session.device)
         self._strategy, self._session, self._plan = strategy, strategy.session, plan
         self._fetched = 0
         self.backward_calls = 0

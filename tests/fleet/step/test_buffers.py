@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -135,7 +136,8 @@ def test_a_constant_buffer_is_not_sent() -> None:
     plain = shapes(lambda seed: classifier(seed=seed))
     constant = shapes(Constant)
     assert [kind for _, kind in plain] == [kind for _, kind in constant]
-    assert constant[0][0][0] - plain[0][0][0] == 1, "one mark in the header"
+    sent = [sum(math.prod(shape) for shape, _ in calls) for calls in (plain, constant)]
+    assert sent[1] - sent[0] == 1, "one mark in the header"
 
 
 @settings(max_examples=40, deadline=None, derandomize=True)
