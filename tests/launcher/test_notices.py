@@ -48,3 +48,11 @@ def test_a_command_that_cannot_run_is_reported():
         until(lambda: printed, "the warning")
         assert notices.poll() is None
     assert "no-such-program" in printed[0]
+
+
+def test_a_command_that_times_out_is_not_quoted(monkeypatch):
+    monkeypatch.setattr("shoal.launcher.notices.COMMAND_TIMEOUT_SECONDS", 0.01)
+    printed = []
+    with contextlib.closing(PreemptionNotices(None, "KEY=secret exec sleep 5", printed.append)):
+        until(lambda: printed, "the warning")
+    assert "took over 0.01 s" in printed[0] and "secret" not in printed[0]

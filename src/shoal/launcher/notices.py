@@ -74,7 +74,9 @@ class PreemptionNotices:
                     capture_output=True,
                     timeout=COMMAND_TIMEOUT_SECONDS,
                 )
-            except (OSError, subprocess.TimeoutExpired) as error:
+            except subprocess.TimeoutExpired:  # its text quotes the command, which may hold a key
+                problem = f"it took over {COMMAND_TIMEOUT_SECONDS:g} s"
+            except OSError as error:
                 problem = str(error)
             else:
                 if done.returncode == 0:
