@@ -71,3 +71,8 @@ def test_workers_are_listed_by_machine_and_the_slow_one_is_marked(tmp_path, monk
     assert lines[0].startswith("running · step 7")
     assert [line.split()[0] for line in lines[2:]] == ["a", "w0", "b", "x1", "x2"]
     assert [line.split()[0] for line in lines if "straggler" in line] == ["x1"]
+
+
+def test_a_run_that_is_being_handed_over_has_not_ended(tmp_path):
+    write_run(tmp_path, [("start", 0), ("hand_over", 2), ("end", 3, {"exit_code": 75})], [1])
+    assert status.read_status(tmp_path)["state"] == "unreachable"

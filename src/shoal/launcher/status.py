@@ -6,6 +6,7 @@ import contextlib
 import json
 import statistics
 import time
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -59,6 +60,9 @@ def _describe_state(run_dir: Path, live: dict[str, Any] | None) -> str:
     kinds = ("start", "end", "finish")
     last = next((event for event in reversed(events) if event.get("kind") in kinds), {})
     if rundir.read_control(run_dir) or last.get("kind") not in ("end", "finish"):
+        return "unreachable"
+    launch = takewhile(lambda event: event.get("kind") != "start", reversed(events))
+    if last.get("exit_code") == RESUMABLE and any(e.get("kind") == "hand_over" for e in launch):
         return "unreachable"
     states: dict[object, str] = {SUCCESS: "finished", RESUMABLE: "stopped"}
     return states.get(last.get("exit_code", SUCCESS), "failed")
