@@ -17,12 +17,17 @@ def resize(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
     """Resize a running fleet. When it shrinks, the newest workers leave gracefully."""
+    from shoal._support.urls import parse_url
     from shoal.control.client import ControlClient, RequestRejected
     from shoal.errors import UsageError
     from shoal.launcher.bucket.copy import open_run
-    from shoal.launcher.rundir import find_control
+    from shoal.launcher.rundir import find_control, read_control
 
-    with open_run(Path(run), files=False) as directory:
+    with open_run(Path(run), files=False, keep=False) as directory:
+        if parse_url(run) and not read_control(directory):
+            raise UsageError(
+                f"{run} is not running. Continue it with `shoal run --resume --run-dir {run} TRAIN.PY`."
+            )
         address, token = find_control(str(directory))
     client = ControlClient(address, token)
     try:

@@ -30,7 +30,7 @@ def status(
     from shoal.launcher.status import format_status, read_status
 
     while True:
-        with open_run(run) as directory:
+        with open_run(run, keep=False) as directory:
             found = read_status(directory)
         if watch and not as_json:
             Console().clear()

@@ -232,6 +232,11 @@ class Supervisor:
         """The path and content of the summary after :meth:`run`. Either is None if unavailable."""
         return self._outputs.summary_path, self._outputs.summary
 
+    @property
+    def has_final_model(self) -> bool:
+        """Whether a worker reported the end of training. A script's own loop writes no final model."""
+        return self._finish_logged
+
     def run(self) -> int:
         """Run until all workers have exited, write the outputs and return the exit code.
 

@@ -52,11 +52,14 @@ def create(tmp_path, s3, url, monkeypatch):
     monkeypatch.chdir(tmp_path)
     clusters = []
 
-    def create(mode, *options, machines, epochs):
+    def create(mode, *options, machines, epochs, script=None):
         cluster = BucketCluster(
             tmp_path, mode, *options, url=url, environment=s3.environment, epochs=epochs
         )
         clusters.append(cluster)
+        if script is not None:
+            (tmp_path / "train.py").write_text(script)
+            cluster._script = [str(tmp_path / "train.py")]
         for machine in range(machines):
             cluster.start_anywhere(machine)
             cluster.until_training(*range(machine + 1))
@@ -141,3 +144,46 @@ def test_a_run_whose_results_cannot_be_uploaded_is_resumable(create, s3):
     with s3.outage():
         assert cluster.finish(0) == [75]
     assert "uploads failed" in cluster.launchers[0].log
+
+
+SETUP = """
+import os, pathlib, time, torch, shoal
+here = pathlib.Path(__file__).parent
+model = torch.nn.Linear(2, 1)
+def train_epoch(fleet):
+    for batch in fleet.batches(torch.ones(8, 2), local_batch=2):
+        fleet.backward(model(batch).mean())
+        fleet.step()
+def create_fleet():
+    return shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), batch_policy="constant:4")
+"""
+
+TWO_FLEETS = """
+fleet = create_fleet()
+for epoch in fleet.epochs(1):
+    train_epoch(fleet)
+fleet = create_fleet()
+for epoch in fleet.epochs(10_000):
+    train_epoch(fleet)
+    with open(here / "steps", "a") as steps:
+        steps.write(f"{os.getppid()} {os.getpid()}\\n")
+    time.sleep(0.1)
+    if (here / "hurry").exists():
+        fleet.stop()
+"""
+
+
+def test_a_machine_joins_a_scripts_second_fleet(create):
+    cluster = create("", "--checkpoint-every=1", machines=1, epochs=1, script=SETUP + TWO_FLEETS)
+    cluster.until(lambda: cluster.bucket.list("checkpoints/fleet-1"), "the second fleet's upload")
+    cluster.until(lambda: cluster.count_checkpoints() > 1, "its manifest")
+    cluster.start_anywhere(1)
+    cluster.until_training(0, 1)
+    assert cluster.finish(0, 1) == [0, 0]
+
+
+def test_a_script_with_its_own_loop_needs_no_final_model(create):
+    cluster = create("", machines=0, epochs=1, script=SETUP + "train_epoch(create_fleet())")
+    cluster.start_anywhere(0)
+    assert cluster.finish(0) == [0]
+    assert cluster.summary()["steps"] == 2

@@ -12,6 +12,7 @@ from shoal._support.urls import parse_url
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.launcher.bucket import mirror
+from shoal.launcher.bucket.copy import name_directory
 from shoal.launcher.bucket.lease import (
     AgentHeartbeat,
     BucketLease,
@@ -36,10 +37,10 @@ def write_checkpoint(run_dir, step, **files):
     (path / "manifest.json").write_text(json.dumps({"format": 1, "files": entries}))
 
 
-def create_uploader(bucket, directory, check_lease=lambda: None):
+def create_uploader(bucket, directory, check_lease=lambda: None, objects=None):
     directory.mkdir(exist_ok=True)
     uploader = mirror.RunUploader(
-        bucket, directory, {}, check_lease=check_lease, is_wanted=bool, on_error=print
+        bucket, directory, objects or {}, check_lease=check_lease, is_wanted=bool, on_error=print
     )
     uploader.close()  # the test decides when it uploads
     return uploader
@@ -173,3 +174,45 @@ def test_three_checkpoints_are_kept_and_a_damaged_one_is_skipped(url, tmp_path):
     assert list(map(mirror.parse_step, keys)) == [3, 4, 5]
     bucket.write(f"checkpoints/files/{hashlib.sha256(b'5').hexdigest()}", b"x")
     assert download(bucket, tmp_path / "copy") == {"weights": b"4", "frozen-0": b"same"}
+
+
+def test_a_scripts_own_files_are_stored_whole_under_any_name(url, tmp_path, monkeypatch):
+    monkeypatch.setattr(mirror, "PART_BYTES", 8)
+    bucket = Bucket(url)
+    uploader = create_uploader(bucket, tmp_path / "run")
+    names = ["checkpoints/best.pt", "checkpoints/step-5/ema.pt", "agents/a.pt", "probes/b.pt"]
+    names += ["predictions.jsonl", "train.log.1", "best/model.safetensors"]
+    for content in (b"first" * 5, b"second" * 2):
+        for name in names:
+            (tmp_path / "run" / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / "run" / name).write_bytes(content)
+        assert uploader.flush(0) == ""
+        assert sorted(bucket.list()) == sorted(names)
+        expected = {Path(name).name: content for name in names}
+        assert download(bucket, tmp_path / str(len(content))) == expected
+
+
+def test_a_resume_uploads_what_is_newer_here_and_downloads_the_rest(url, tmp_path):
+    bucket = Bucket(url)
+    for name, age_seconds in (("newer", -HOUR), ("older", HOUR)):
+        bucket.write(name, b"there")
+        (tmp_path / name).write_bytes(b"local")
+        os.utime(tmp_path / name, (bucket.list()[name].time - age_seconds,) * 2)
+    assert download(bucket, tmp_path) == {"newer": b"local", "older": b"there"}
+    uploader = create_uploader(bucket, tmp_path, objects=bucket.list())
+    bucket.write("older", b"another machine's")
+    assert uploader.flush(0) == ""
+    assert [bucket.read(name)[0] for name in ("newer", "older")] == [b"local", b"another machine's"]
+
+
+def test_similar_urls_have_different_local_directories():
+    assert name_directory("s3://bucket/a/b") != name_directory("s3://bucket/a-b")
+
+
+def test_status_and_resize_leave_no_copy(url, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Bucket(url).write("events.jsonl", b'{"kind":"end","time":1,"exit_code":75}\n')
+    assert main(["status", url]) == 0
+    assert main(["resize", url, "2"]) == 2
+    assert f"--run-dir {url}" in capsys.readouterr().err
+    assert not os.listdir()

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import os
 import shutil
 import sys
+import tempfile
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -19,34 +22,51 @@ from shoal.launcher.bucket.store import Bucket, BucketError
 
 
 def name_directory(url: str) -> str:
-    return url.replace("://", "-").replace("/", "-")
+    """Return a name that no other URL has, since a launcher may empty the directory."""
+    readable = url.replace("://", "-").replace("/", "-")[:100]
+    return f"{readable}-{hashlib.sha256(url.encode()).hexdigest()[:8]}"
 
 
 @contextlib.contextmanager
-def open_run(run: Path, *, files: bool = True, checkpoints: bool = False) -> Iterator[Path]:
+def open_run(
+    run: Path, *, files: bool = True, checkpoints: bool = False, keep: bool = True
+) -> Iterator[Path]:
     """Yield the directory of a run that is given by its path, its name under ``runs/`` or its URL.
 
-    A URL is downloaded to ``runs/.copies/``. Within the block, that copy has the supervisor's address.
+    A URL is downloaded. Within the block, that copy has the supervisor's address.
 
     Args:
         files: Download the journals and settings.
         checkpoints: Download the newest checkpoint.
+        keep: Leave the copy in ``runs/.copies/``, in place of the last one. Otherwise it is temporary.
     """
     url = parse_url(run)
     if url is None:
         named = rundir.RUNS / run
-        yield named if not run.is_dir() and named.is_dir() else run
+        yield named if not os.path.isdir(run) and os.path.isdir(named) else run
         return
+    with contextlib.ExitStack() as stack:
+        if keep:
+            directory = rundir.RUNS / ".copies" / name_directory(url)
+            shutil.rmtree(directory, ignore_errors=True)  # the URL may hold another run by now
+        else:
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        stack.callback(rundir.remove_control, directory)
+        _download_run(url, directory, files=files, checkpoints=checkpoints)
+        yield directory
+
+
+def _download_run(url: str, directory: Path, *, files: bool, checkpoints: bool) -> None:
     bucket = Bucket(url)
-    directory = rundir.RUNS / ".copies" / name_directory(url)
-    shutil.rmtree(directory, ignore_errors=True)  # the URL may hold another run by now
     try:
         objects = bucket.list()
         lease = read_lease(bucket)
         if lease is None and "events.jsonl" not in objects:
             raise UsageError(f"{url} contains no run. Pass the URL that was its --run-dir.")
         if files:
-            mirror.download_files(bucket, objects, directory)
+            # The script's own files can be large.
+            records = {key: item for key, item in objects.items() if ".json" in key}
+            mirror.download_files(bucket, records, directory)
         if checkpoints:
             mirror.download_checkpoints(bucket, objects, directory, partial(print, file=sys.stderr))
     except BucketError as error:
@@ -59,7 +79,3 @@ def open_run(run: Path, *, files: bool = True, checkpoints: bool = False) -> Ite
     if lease and lease[0].address and (lease[0].exit_code is None or lease[0].is_handed_over):
         host, _, port = lease[0].address.rpartition(":")
         rundir.write_control(directory, host, int(port), lease[0].token, [])
-    try:
-        yield directory
-    finally:
-        rundir.remove_control(directory)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import secrets
 import threading
 import time
@@ -28,6 +29,7 @@ from shoal.launcher.lease import LeaseLost
 
 LEASE_KEY = "lease.json"
 AGENTS = "agents"
+HEARTBEAT_KEY = re.compile(rf"{AGENTS}/[0-9a-f]{{16}}/[0-9a-f]{{16}}")
 _RENEWALS_PER_LEASE = 5  # Google Cloud allows one write per second to an object
 
 
@@ -39,6 +41,7 @@ class LeaseRecord:
         launch: Identifies the holder's launch.
         renewal: Makes each version differ, since equal content has an equal ETag.
         address: The holder's control endpoint, once it has one.
+        fleet: Which of the script's fleets the launch began in.
         exit_code: Set when the holder has uploaded its last file and released the lease.
         upload_error: Why the holder's last upload failed, if it did.
     """
@@ -49,6 +52,7 @@ class LeaseRecord:
     address: str = ""
     token: str = ""
     has_groups: bool = False
+    fleet: int = 0
     is_handed_over: bool = False
     exit_code: int | None = None
     upload_error: str = ""

@@ -5,8 +5,8 @@ Those files are stored by content, as ``checkpoints/files/SHA256``, and the mani
 An upload that dies at any point therefore changes no earlier checkpoint, even one of the same step,
 and frozen weights are uploaded once.
 
-A journal or log is stored in parts of ``PART_BYTES`` (``NAME``, ``NAME.1``, ...), so an append
-rewrites only the last part. Other files keep their names.
+shoal's journals and logs are stored in parts of ``PART_BYTES`` (``NAME``, ``NAME.1``, ...), so an
+append rewrites only the last part. Other files, which a script may rewrite, are stored whole.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import os
 import re
 import shutil
 import threading
@@ -24,7 +25,7 @@ from pathlib import Path, PurePosixPath
 
 from shoal._support.fs import atomic_path, write_json
 from shoal.errors import UsageError
-from shoal.launcher.bucket.lease import AGENTS, LEASE_KEY
+from shoal.launcher.bucket.lease import HEARTBEAT_KEY, LEASE_KEY
 from shoal.launcher.bucket.store import Bucket, StoredObject
 from shoal.launcher.lease import LeaseLost
 from shoal.launcher.rundir import CONTROL_FILE, UPLOADS_FILE
@@ -35,19 +36,21 @@ POLL_SECONDS = 0.5
 FILES_SECONDS = 10.0
 """How often files other than checkpoints are uploaded."""
 MANIFEST = "manifest.json"
-_APPENDED = (".jsonl", ".log")
-_PART = re.compile(r"(.*\.(?:jsonl|log))\.\d+")
+_APPENDED = re.compile(r"events\.jsonl|(?:metrics|logged)/[^/]+\.jsonl|logs/[^/]+\.log")
+_PART = re.compile(rf"({_APPENDED.pattern})\.\d+")
+_CHECKPOINTS = r"([\w-]+/)*checkpoints/((group|fleet)-\d+/)*"
+_STEP = r"step-\d{12}"
 _RESULTS = ("model.safetensors", "report.html", "summary.json")
 
 
 def _is_run_file(name: str) -> bool:
-    """Exclude checkpoints, temporary files, and those that only the launchers use."""
-    parts = PurePosixPath(name).parts
+    """Exclude shoal's checkpoints, temporary files, and those that only the launchers use."""
     return not (
         name in (LEASE_KEY, CONTROL_FILE, UPLOADS_FILE)
-        or parts[0] in (AGENTS, "probes")
-        or "checkpoints" in parts
-        or any(part.startswith(".") for part in parts)
+        or HEARTBEAT_KEY.fullmatch(name)
+        or re.fullmatch(r"probes/[0-9a-f]{16}", name)
+        or re.fullmatch(rf"{_CHECKPOINTS}({_STEP}/.*|files/[0-9a-f]{{64}})", name)
+        or any(not part or part.startswith(".") for part in name.split("/"))
     )
 
 
@@ -55,7 +58,7 @@ def list_manifests(objects: Iterable[str]) -> dict[PurePosixPath, list[str]]:
     """Return the manifests' keys, oldest first, for each directory of checkpoints."""
     found: dict[PurePosixPath, list[str]] = {}
     for key in sorted(objects):
-        if re.fullmatch(rf"([\w-]+/)*checkpoints/([\w-]+/)*step-\d+/{MANIFEST}", key):
+        if re.fullmatch(rf"{_CHECKPOINTS}{_STEP}/{MANIFEST}", key):
             found.setdefault(PurePosixPath(key).parents[1], []).append(key)
     return found
 
@@ -65,7 +68,10 @@ def parse_step(manifest_key: str) -> int:
 
 
 def download_files(bucket: Bucket, objects: Mapping[str, StoredObject], directory: Path) -> None:
-    """Download the run's journals and settings. A journal that is longer here is kept."""
+    """Download the run's files, except logs, the final model and the report.
+
+    A file that is newer here is kept, because its upload may have failed.
+    """
 
     def download(name: str) -> None:
         keys = [name]
@@ -73,14 +79,19 @@ def download_files(bucket: Bucket, objects: Mapping[str, StoredObject], director
             keys.append(f"{name}.{len(keys)}")
         path = directory / name
         size_bytes = sum(objects[key].size_bytes for key in keys)
-        if path.suffix in _APPENDED and path.exists() and path.stat().st_size >= size_bytes:
-            return
+        if path.exists():
+            status = path.stat()
+            is_newer = status.st_mtime > objects[name].time
+            if status.st_size >= size_bytes if _APPENDED.fullmatch(name) else is_newer:
+                return
         with atomic_path(path, fsync=False) as temporary, temporary.open("wb") as file:
             for key in keys:
                 file.writelines(bucket.download(key))
+        os.utime(path, (objects[name].time - 1,) * 2)  # so that it does not count as newer
 
     names = [name for name in objects if _is_run_file(name) and not _PART.fullmatch(name)]
-    names = [name for name in names if not name.endswith((".log", *_RESULTS[:2]))]
+    names = [name for name in names if name not in _RESULTS[:2]]
+    names = [name for name in names if not re.fullmatch(r"logs/[^/]+\.log", name)]
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(download, names))
 
@@ -140,7 +151,7 @@ def _has_all_bytes(checkpoint: Path, manifest: bytes) -> bool:
 
 
 class RunUploader:
-    """Uploads what is new in ``directory``, from a thread. What is there at first counts as uploaded.
+    """Uploads what is new in ``directory``, from a thread. ``objects`` is what the bucket has.
 
     Args:
         check_lease: Raises ``LeaseLost`` if this launch may no longer publish anything.
@@ -167,7 +178,7 @@ class RunUploader:
         self._sent = {
             name: stamp
             for name, stamp in self._list_files().items()
-            if name in objects and stamp[0] == _count_bytes(name, objects)
+            if name in objects and _is_uploaded(name, stamp, objects)
         }
         self._sent_manifests: dict[str, bytes] = {}
         self._sent_frozen: set[str] = set()
@@ -243,7 +254,7 @@ class RunUploader:
                 if stamp == self._sent.get(name):
                     continue
                 self._check_lease()
-                if path.suffix in _APPENDED:
+                if _APPENDED.fullmatch(name):
                     first = self._sent.get(name, (0, 0))[0] // PART_BYTES
                     for part in range(first, status.st_size // PART_BYTES + 1):
                         file.seek(part * PART_BYTES)
@@ -331,6 +342,9 @@ def _list_referenced(parent: PurePosixPath, manifests: Iterable[bytes]) -> set[s
     return keys
 
 
-def _count_bytes(name: str, objects: Mapping[str, StoredObject]) -> int:
+def _is_uploaded(name: str, stamp: tuple[int, int], objects: Mapping[str, StoredObject]) -> bool:
+    size_bytes, modified_ns = stamp
+    if not _APPENDED.fullmatch(name):
+        return modified_ns / 1e9 <= objects[name].time
     parts = (key for key in objects if (match := _PART.fullmatch(key)) and match[1] == name)
-    return sum(objects[key].size_bytes for key in (name, *parts))
+    return size_bytes == sum(objects[key].size_bytes for key in (name, *parts))

@@ -28,7 +28,7 @@ from shoal.launcher.agent import NodeAgent
 from shoal.launcher.bucket import mirror
 from shoal.launcher.bucket.copy import name_directory
 from shoal.launcher.bucket.lease import (
-    AGENTS,
+    HEARTBEAT_KEY,
     AgentHeartbeat,
     BucketLease,
     BucketObserver,
@@ -235,7 +235,7 @@ class _BucketNode:
         directory = self._config.run_dir
         objects = bucket.list()
         for key in objects:
-            if key.startswith(f"{AGENTS}/"):
+            if HEARTBEAT_KEY.fullmatch(key):
                 bucket.delete(key)
         mirror.download_files(bucket, objects, directory)
         mirror.download_checkpoints(bucket, objects, directory, self._print)
@@ -263,12 +263,17 @@ class _BucketNode:
         with contextlib.closing(uploader):
             address, token = rundir.find_control(str(directory))
             with contextlib.suppress(BucketError):
-                lease.update(address=address, token=token, has_groups=config.groups is not None)
+                lease.update(
+                    address=address,
+                    token=token,
+                    has_groups=config.groups is not None,
+                    fleet=rundir.find_current_fleet(directory),
+                )
             code = supervisor.run()
             with contextlib.suppress(BucketError):
                 lease.update(is_handed_over=supervisor.is_handing_over)
             code = self._flush(uploader, code)
-        if code == SUCCESS and supervisor.registry.ever_committed:
+        if code == SUCCESS and supervisor.registry.ever_committed and supervisor.has_final_model:
             code = self._await_model({key: item.time for key, item in objects.items()})
         path, summary = supervisor.summary
         return NodeResult(code, summary and {**summary, "exit_code": code}, path)
@@ -296,9 +301,14 @@ class _BucketNode:
         with contextlib.closing(AgentHeartbeat(bucket, record)):
             marker = directory / _LAUNCH_FILE
             if not (marker.exists() and marker.read_text() == record.launch):
-                self._prepare_directory(record.launch, keep=None)
-                if record.has_groups:  # each group loads its own checkpoint
-                    mirror.download_checkpoints(bucket, bucket.list(), directory, self._print)
+                objects = bucket.list()
+                self._prepare_directory("", keep=None)
+                # Each group loads its own checkpoint, and each worker those of finished fleets.
+                parents = mirror.list_manifests(objects)
+                has_fleets = record.fleet or any(p.name.startswith("fleet-") for p in parents)
+                if record.has_groups or has_fleets:
+                    mirror.download_checkpoints(bucket, objects, directory, self._print)
+                marker.write_text(record.launch)  # only now, so that a failed download is repeated
             try:
                 agent = NodeAgent(
                     replace(self._config, takeover=True),

@@ -64,6 +64,7 @@ class Bucket:
         try:
             first = self.replace(key, b"1", None)
             try:
+                self.list("probes")
                 self.replace(key, b"2", first)
                 for outdated in (None, first):
                     with contextlib.suppress(WriteConflict):
