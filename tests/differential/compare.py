@@ -6,6 +6,7 @@ python -m tests.differential.compare FIRST_SEED LAST_SEED
 import dataclasses
 import gc
 import logging
+import logging.handlers
 import sys
 import tempfile
 import warnings
@@ -15,6 +16,12 @@ import torch
 
 from tests.differential import loops
 from tests.differential.script import Case
+
+# Two differences cannot be avoided. A script may differ if it has one of them and shoal says so.
+UNAVOIDABLE = (
+    "was lost before the idle ones had its state",
+    "Persistent loader processes do not see",
+)
 
 
 def assert_same(name, found, expected):
@@ -30,8 +37,19 @@ def assert_same(name, found, expected):
 def compare(case):
     """Raise if shoal differs from the plain loop or DDP, or if the workers or the fault matter."""
     plain = loops.train_plain(case)
+    log = logging.handlers.BufferingHandler(10_000)
     with tempfile.TemporaryDirectory() as directory:
-        found = loops.train_shoal(case, Path(directory))
+        logging.getLogger("shoal").addHandler(log)
+        try:
+            found = loops.train_shoal(case, Path(directory))
+        finally:
+            logging.getLogger("shoal").removeHandler(log)
+    lost, persistent = (any(text in r.getMessage() for r in log.buffer) for text in UNAVOIDABLE)
+    if lost or persistent:
+        assert not lost or case.fault in ("kill", "replace"), "a false warning about a lost worker"
+        assert not persistent or (case.persistent and case.epoch_start == "change_data")
+        assert list(map(len, found[1])) == list(map(len, plain[1])), "the steps have other sizes"
+        return
     if case.draws_globally:
         alone = loops.train_shoal(dataclasses.replace(case, workers=1, fault="none"), None)
         assert list(map(len, alone[1])) == list(map(len, plain[1])), "the steps have other sizes"
@@ -61,7 +79,7 @@ def reduce_case(case):
 
 
 if __name__ == "__main__":
-    logging.disable(logging.WARNING)
+    logging.getLogger("shoal").addHandler(logging.NullHandler())
     warnings.simplefilter("ignore")
     compare(Case())
     gc.freeze()  # Each fleet searches the heap for schedulers.

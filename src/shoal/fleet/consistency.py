@@ -7,6 +7,7 @@ clamping and the like. After the body, in a *catch-up*, it takes the state of a 
 from __future__ import annotations
 
 import io
+import logging
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -19,6 +20,8 @@ from shoal.fleet.gather import all_gather_bytes
 from shoal.fleet.progress import GatherMessage
 from shoal.fleet.session import WorkerSession
 from shoal.transfer.serialization import decode, encode
+
+_log = logging.getLogger(__name__)
 
 
 def gather_messages(
@@ -48,6 +51,12 @@ def update_stale_workers(
     world, membership = session.world, session.membership
     assert membership is not None
     rank, source = membership.ranks[0], 0 if all(stale) else stale.index(False)
+    if all(stale) and rank == 0:
+        _log.warning(
+            "Every worker that ran the code after step %d was lost before the idle ones had its state. "
+            "What that code changed, such as an average or a scheduler, is one update behind.",
+            session.progress.step,
+        )
     chunks = list(encode(save()).chunks()) if stale[rank] or rank == source else []
     crc = zlib.crc32(chunks[0]) if chunks else 0  # the manifest, which has the data's checksums
     rows = _all_gather_ints(world, membership, [sum(map(len, chunks)), crc])

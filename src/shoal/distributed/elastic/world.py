@@ -413,7 +413,8 @@ class EvaluationGuard:
                 raise UsageError(
                     f"Worker {self._me} is evaluating while {peer.name} is training. Call "
                     "fleet.evaluate() and fleet.predict() on every worker, and check "
-                    "fleet.is_primary only when using the result."
+                    "fleet.is_primary only when using the result. To evaluate every N steps, use "
+                    "fleet.step_count: the script's own counter falls behind on an idle worker."
                 )
 
 
