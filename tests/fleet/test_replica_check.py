@@ -87,10 +87,13 @@ def test_a_join_is_followed_by_a_check():
         run_workers(2, Joiner, ThreadScript(joins={1: 10}))
 
 
-def test_weights_that_the_primary_loads_after_training_are_only_a_warning(caplog):
+@pytest.mark.parametrize("stops_early", [False, True])
+def test_weights_that_the_primary_loads_after_training_are_only_a_warning(stops_early, caplog):
     class Best(Run):
         def after_epoch(self, epoch):
-            if epoch == 1 and self.fleet.is_primary:
+            if stops_early:
+                self.fleet.stop()
+            if (stops_early or epoch == 1) and self.fleet.is_primary:
                 self.model[0].bias.data.zero_()
 
     assert not run_workers(2, Best)[0].model[0].bias.any()

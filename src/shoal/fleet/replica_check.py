@@ -125,15 +125,15 @@ class ReplicaCheck:
         """Compare the replicas after training. Return False if that needs messages with summaries.
 
         A change that follows the last step, such as loading the best weights on the primary, has
-        not affected training. It is only a warning.
+        not affected training. It is only a warning, and so is one whose time is not known.
         """
         is_everyone = all((m.kind, m.total) == (MessageKind.READY, _FINAL) for m in messages)
         if not is_everyone or len({message.start for message in messages}) == 1:
             return True
         if not all(message.payload for message in messages):
             return False
-        trained = {message.stop for message in messages}
-        self.compare([m.payload for m in messages], is_strict=len(trained) > 1 or -1 in trained)
+        trained = {message.stop for message in messages} - {-1}
+        self.compare([m.payload for m in messages], is_strict=len(trained) > 1)
         return True
 
     @torch.no_grad()
