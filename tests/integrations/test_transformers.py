@@ -115,6 +115,18 @@ def test_the_launchers_global_batch_sets_the_accumulation(monkeypatch):
     assert_close(outcome(train({})), outcome(train(gradient_accumulation_steps=4)))
 
 
+def test_the_parameters_of_a_loss_are_trained_and_not_clipped():
+    def run(fleet):
+        trainer, scale = build(fleet), nn.Parameter(torch.ones(()))
+        trainer.optimizer = torch.optim.SGD([trainer.model.weight, scale], lr=0.05)
+        trainer.model.register_forward_hook(lambda _, __, out: {"loss": out["loss"] * scale**2})
+        trainer.model.zero_grad = trainer.optimizer.zero_grad  # Trainer clears only the model's.
+        trainer.train()
+        return outcome(trainer), scale
+
+    assert_close(run({}), run(None))
+
+
 def test_stream():
     options = {"data": Stream(), "max_steps": 8}
     assert_close(train({}, **options).model.weight, train(**options).model.weight)

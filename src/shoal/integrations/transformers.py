@@ -197,9 +197,10 @@ class ShoalTrainer(Trainer):
         self._globalstep_last_logged = self._initial_global_step = self.state.global_step
         self._initial_num_input_tokens_seen = self.state.num_input_tokens_seen
         self._last_update: tuple[Any, Any] = (None, None)
+        self._trained_module = join_modules([self.model_wrapped], [self.optimizer])
         run.open(
             _TransformersState(self),
-            join_modules([self.model_wrapped], [self.optimizer]),
+            self._trained_module,
             self.optimizer,
             [self.lr_scheduler],
             device=args.device,
@@ -261,7 +262,11 @@ class ShoalTrainer(Trainer):
         step_batches, loss_scale = run.step_batches, run.fleet.loss_scale
         tokens = state.num_input_tokens_seen, vars(self).get("_total_train_tokens")
         batches = self._accumulate_gradients(step)
-        norm = step.clip_grad_norm_(args.max_grad_norm if args.max_grad_norm > 0 else math.inf)
+        max_norm = args.max_grad_norm if args.max_grad_norm > 0 else math.inf
+        if self._trained_module is self.model_wrapped:
+            norm = step.clip_grad_norm_(max_norm)
+        else:  # Trainer does not clip the parameters of a loss.
+            norm = torch.nn.utils.clip_grad_norm_(self.model_wrapped.parameters(), max_norm)
         self._call_event("on_pre_optimizer_step")
         if not step.commit():
             state.num_input_tokens_seen, self._total_train_tokens = tokens
