@@ -4,8 +4,8 @@ Usage: ``counting_worker.py DIRECTORY MODE EPOCHS [DATA [STEP_SECONDS]]``.
 Steps are slow until ``DIRECTORY/hurry`` exists.
 
 A leader's weights lack its followers' updates, so each worker also lists its samples in
-``DIRECTORY/reported`` just before it reports them to its peers. Those that it takes to its death are not
-listed, and another worker must train them.
+``DIRECTORY/reported`` just before it reports them to its peers or copies its state for a checkpoint or a
+joiner. Those that it takes to its death are not listed, and another worker must train them.
 """
 
 import os
@@ -21,6 +21,7 @@ import shoal
 from shoal import sync
 from shoal.control.coordination_client import CoordinationClient
 from shoal.control.supervisor_client import HttpSupervisorClient
+from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import SyncDriver
 
 SAMPLES, LOCAL_BATCH, PERIOD = 200, 4, 4
@@ -84,11 +85,11 @@ def log_before(owner, method, unreported, path):
     """Move the ``unreported`` samples to the file whenever the method is called."""
     original = getattr(owner, method)
 
-    def logged(*arguments):
+    def logged(*arguments, **options):
         samples, unreported[:] = list(unreported), []
         with path.open("a") as file:
             file.write("".join(f"{sample}\n" for sample in samples))
-        return original(*arguments)
+        return original(*arguments, **options)
 
     setattr(owner, method, logged)
 
@@ -130,6 +131,7 @@ def main(directory, mode, epochs, data="tensor", step_seconds="0.25"):
     fleet = shoal.init(model, optimizer, **(MODES | VARIANTS)[mode])
     unreported = optimizer.unreported = []
     log_before(SyncDriver, "report", unreported, directory / "reported")
+    log_before(Replica, "snapshot", unreported, directory / "reported")
     log_before(CoordinationClient, "record_trained", unreported, directory / "reported")
     with (directory / "steps").open("a", buffering=1) as log:
         for _ in fleet.epochs(epochs):
