@@ -87,7 +87,8 @@ def download_files(bucket: Bucket, objects: Mapping[str, StoredObject], director
         with atomic_path(path, fsync=False) as temporary, temporary.open("wb") as file:
             for key in keys:
                 file.writelines(bucket.download(key))
-        os.utime(path, (objects[name].time - 1,) * 2)  # so that it does not count as newer
+        earlier = objects[name].time - 1  # so that the copy does not count as newer
+        os.utime(path, (earlier, earlier))
 
     names = [name for name in objects if _is_run_file(name) and not _PART.fullmatch(name)]
     names = [name for name in names if name not in _RESULTS[:2]]
