@@ -117,6 +117,22 @@ def test_the_length_of_a_cache_stays_with_its_worker():
     assert run_workers(2, run, ThreadScript(joins={1: 2})) == [6, 4]
 
 
+def test_a_joiner_fills_its_own_cache_of_several_tensors():
+    def run(world):
+        model = classifier()
+        model.length = 0
+        model.cache = None
+        with shoal.init(model, torch.optim.SGD(model.parameters()), world=world) as fleet:
+            for _ in fleet.steps(DATA, local_batch=2, max_steps=5):
+                if model.length < 4:
+                    model.length = 4
+                    model.cache = torch.ones(4), torch.zeros(4)
+                fleet.skip()
+        return model.cache is not None
+
+    assert run_workers(2, run, ThreadScript(joins={1: 2})) == [True, True]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("samples", [24, 25])
 @pytest.mark.parametrize("evaluate", [False, True])

@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 Values = dict[str, Any]
 
@@ -157,10 +158,11 @@ def _is_number(value: object) -> bool:
 
 def _may_hold_cache(owner: object) -> bool:
     """A number such as ``max_seq_len_cached`` describes a tensor that stays with its worker."""
-    return isinstance(owner, nn.Module) and bool(
-        owner._non_persistent_buffers_set
-        or any(isinstance(v, Tensor) for v in vars(owner).values())
-    )
+    if not isinstance(owner, nn.Module):
+        return False
+    plain = [value for key, value in vars(owner).items() if key not in ("_parameters", "_buffers")]
+    has_tensors = any(isinstance(leaf, Tensor) for leaf in tree_leaves(plain))
+    return has_tensors or bool(owner._non_persistent_buffers_set)
 
 
 def _list_generators(owner: object) -> Values:
