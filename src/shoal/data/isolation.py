@@ -65,7 +65,8 @@ def _run_child(function: Callable[[], bytes], sender: Any, parent: int) -> NoRet
         _protect_shared_memory()
         sys.dont_write_bytecode = True
         sys.addaudithook(_exit_before_side_effects)
-        vars(torch._C)["PyTorchFileWriter"] = lambda *_: os._exit(0)  # torch.save has no event
+        native: Any = sys.modules["torch._C"]
+        native.PyTorchFileWriter = _exit  # torch.save raises no audit event
         torch.set_num_threads(1)  # as in DataLoader's processes: the thread pool was not forked
         sender.send_bytes(function())
     finally:
@@ -104,4 +105,8 @@ def _exit_before_side_effects(event: str, arguments: tuple[Any, ...]) -> None:
     opens_to_write = event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)
     makes_directory = event == "os.mkdir" and not os.path.isdir(arguments[0])
     if opens_to_write or makes_directory or event in _REFUSED_EVENTS:
-        os._exit(0)
+        _exit()
+
+
+def _exit(*_: object) -> NoReturn:
+    os._exit(0)
