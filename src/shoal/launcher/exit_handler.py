@@ -123,6 +123,7 @@ class ExitHandler:
         self._succeeded = 0
         self._warned_no_init = False
         self._writers: set[str] = set()
+        self._has_script_error: set[str] = set()
         self._past_loop: set[str] = set()
         # Since when the final model is due, and why it is missing. None once it is written.
         self._missing_model: tuple[float, str] | None = None
@@ -183,6 +184,10 @@ class ExitHandler:
         elif model_error is not None:
             self._missing_model = None
 
+    def on_script_error(self, name: str) -> None:
+        """Record that a worker's coming usage error is the script's, and not that of its machine."""
+        self._has_script_error.add(name)
+
     def on_hang(self, member: WorkerRecord) -> None:
         commits = max(m.commits for m in self._registry.members())
         member.killed = "hang"
@@ -193,7 +198,7 @@ class ExitHandler:
         registry, log = self._registry, self._outputs.log_path(member.name)
         stopping = registry.stopping
         training = [m.name for m in registry.alive() if m.commits > 0 and m.killed is None]
-        others_train = bool(training)
+        others_train = bool(training) and member.name not in self._has_script_error
         decision = classify_exit(
             member,
             code,

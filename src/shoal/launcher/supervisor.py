@@ -386,6 +386,8 @@ class Supervisor:
             more = {} if member is None else member.group_field
             fields = {**more, "worker": name, **{k: v for k, v in row.items() if k != "kind"}}
             self._outputs.record(kind, **fields)
+            if kind == "collective_mismatch":
+                self._exits.on_script_error(name)
             if kind == "finish":
                 self._exits.on_finish(name)
                 self._finish_logged = True

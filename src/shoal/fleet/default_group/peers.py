@@ -195,6 +195,8 @@ class FleetPeers:
         try:
             yield
         except UsageError as error:
+            # The peers may not have noticed, and would train on as after the refusal of a joiner.
+            self.session.recorder.event({"kind": "collective_mismatch", "call": call})
             self._strategy.fail(call, error)
             raise
         self.session.exit_collective()

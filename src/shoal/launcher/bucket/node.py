@@ -13,7 +13,9 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import itertools
+import secrets
 import shutil
+import signal
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -46,7 +48,9 @@ from shoal.launcher.restart_policy import RESUMABLE, SUCCESS
 from shoal.launcher.supervisor import Supervisor
 
 POLL_SECONDS = 0.2
+_MODEL = "model.safetensors"
 _LAUNCH_FILE = ".launch"  # the launch whose files the local directory holds
+_UNSENT_FILE = ".unsent"  # exists if the last of them could not be uploaded
 
 
 def run_in_bucket(
@@ -185,6 +189,10 @@ class _BucketNode:
         """Empty the local directory unless it belongs to the launch ``keep``, and mark it."""
         marker = self._config.run_dir / _LAUNCH_FILE
         if not (marker.exists() and marker.read_text() == keep):
+            if (marker.parent / _UNSENT_FILE).exists():
+                kept = marker.parent.with_name(f"{marker.parent.name}~{secrets.token_hex(4)}")
+                marker.parent.rename(kept)
+                self._print(f"The run has continued without the files that are now in {kept}.")
             shutil.rmtree(marker.parent, ignore_errors=True)
             marker.parent.mkdir()
         marker.write_text(launch)
@@ -198,7 +206,16 @@ class _BucketNode:
 
     def _flush(self, uploader: mirror.RunUploader, code: int) -> int:
         """Upload the rest, and return the exit code."""
-        if error := uploader.flush(self._config.patience_seconds):
+        # A machine's shutdown sends SIGTERM, which often follows its notice.
+        handler = signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        try:
+            error = uploader.flush(self._config.patience_seconds)
+        finally:
+            signal.signal(signal.SIGTERM, handler)
+        unsent = self._config.run_dir / _UNSENT_FILE
+        with contextlib.suppress(OSError):
+            unsent.touch() if error else unsent.unlink()
+        if error:
             self._print(
                 f"The newest files are only in {self._config.run_dir}, because uploads failed "
                 f"({error}). Repeat the command here with --resume to upload them."
@@ -279,15 +296,15 @@ class _BucketNode:
         return NodeResult(code, summary and {**summary, "exit_code": code}, path)
 
     def _await_model(self, earlier: dict[str, float]) -> int:
-        """Return the exit code, once the final model is in the bucket. An agent may be uploading it."""
+        """Return the exit code, once the agents have uploaded their files, which may include the model."""
         deadline = self._choose_deadline()
         while time.monotonic() < deadline:
             self._observer.poll()  # first, since an agent uploads before it leaves
-            with contextlib.suppress(BucketError):
-                for key, item in self._bucket.list().items():
-                    if key.endswith("model.safetensors") and item.time != earlier.get(key):
+            if self._observer.error is None and not self._observer.has_agents:
+                with contextlib.suppress(BucketError):
+                    model = self._bucket.list().get(_MODEL)
+                    if model is not None and model.time != earlier.get(_MODEL):
                         return SUCCESS
-                if self._observer.error is None and not self._observer.has_agents:
                     break
             self._wait()
         self._print(f"The final model did not reach {self._bucket.url}. Use --resume to write it.")
