@@ -1,7 +1,8 @@
 """A training script whose weights record which samples they were trained on.
 
 Usage: ``counting_worker.py DIRECTORY MODE EPOCHS [DATA [STEP_SECONDS]]``.
-Steps are slow until ``DIRECTORY/hurry`` exists.
+Steps are slow until ``DIRECTORY/hurry`` exists. ``DIRECTORY/stop`` stops the run, at once or in the epoch
+that it names.
 
 A leader's weights lack its followers' updates, so each worker also lists its samples in
 ``DIRECTORY/reported`` just before it reports them to its peers or copies its state for a checkpoint or a
@@ -126,6 +127,7 @@ def main(directory, mode, epochs, data="tensor", step_seconds="0.25"):
     if (directory / "ignore-remote-leaves").exists() and os.environ["SHOAL_WORKER"][0] == "x":
         HttpSupervisorClient.is_stopping = False
         HttpSupervisorClient.leave_requested = lambda self: False
+    stop = directory / "stop"
     model = Counter(epochs * SAMPLES)
     optimizer = CountingOptimizer(model.parameters(), lr=1.0)
     fleet = shoal.init(model, optimizer, **(MODES | VARIANTS)[mode])
@@ -137,7 +139,7 @@ def main(directory, mode, epochs, data="tensor", step_seconds="0.25"):
         for _ in fleet.epochs(epochs):
             for batch in list_batches(fleet, data):
                 time.sleep(0.0 if (directory / "hurry").exists() else float(step_seconds))
-                if (directory / "stop").exists() and fleet.is_primary:
+                if stop.exists() and fleet.is_primary and fleet.epoch >= int(stop.read_text() or 0):
                     fleet.stop()
                 fleet.backward(model(batch + fleet.epoch * SAMPLES))
                 if fleet.step():

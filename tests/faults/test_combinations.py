@@ -103,3 +103,11 @@ def test_a_stop_does_not_wait_for_a_distant_round(tmp_path, how):
         assert cluster.finish(0) == [0]
     assert len(cluster.steps()) * LOCAL_BATCH >= EPOCHS * SAMPLES
     assert cluster.miscounted() == (0, 0)
+
+
+def test_a_stop_discards_nothing_of_a_group_that_is_an_epoch_behind(tmp_path):
+    (tmp_path / "stop").write_text("1")
+    cluster = run(tmp_path, "groups", workers=4, event="leave", step_seconds=0.05)
+    summary = cluster.summary()
+    assert summary["samples_discarded"] == 0
+    assert cluster.miscounted() == (EPOCHS * SAMPLES - summary["samples_used"], 0)

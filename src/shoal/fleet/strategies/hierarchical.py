@@ -478,9 +478,12 @@ class HierarchicalStrategy(AllReduceStrategy):
             self.served[which] = load_output_model(cast(Which, which), step, state, model)
         log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger_name)
         if self.is_writer and self._is_first_group:
-            used, planned = Coverage.decode(result.surviving).size, self.samples.planned.size
-            lost = planned - used
-            recorder.account(step=step, used=used, discarded=lost, lost=lost, is_due=True)
+            # After a stop, a slower group can still train its part of an epoch that this one has ended.
+            epoch = min(GroupReport.decode(values).epoch for values in result.reports)
+            closed = self.samples.planned.within((0, epoch * (self._epoch_size or 0)))
+            used = Coverage.decode(result.surviving)
+            lost = ((closed | self.samples.surviving) - used).size
+            recorder.account(step=step, used=used.size, discarded=lost, lost=lost, is_due=True)
 
     @torch.no_grad()
     def _load_round(self, result: OperationResult) -> None:
