@@ -40,6 +40,16 @@ def test_groups_refuse(rule, options, text):
         RoundOptions(**options).check(rule, SingleWorld(), has_groups=True)
 
 
+@pytest.mark.parametrize("rule", [sync.EASGD(), sync.Downpour()], ids=repr)
+def test_the_triggers_advised_for_a_server_between_groups_work(rule):
+    with pytest.raises(UsageError) as refusal:
+        RoundOptions(trigger="background").check(rule, SingleWorld(), has_groups=True)
+    triggers = re.findall(r"'(fixed|total-count)'", str(refusal.value))
+    assert triggers
+    for trigger in triggers:
+        RoundOptions(trigger=trigger).check(rule, SingleWorld(), has_groups=True)
+
+
 def test_rules_with_rounds_may_act_between_groups():
     allowed = ("Leader", "LocalSGD", "SlowMo", "BMUF", "DiLoCo", "EASGD", "Lookahead", "SGP")
     for name in (*allowed, "Downpour", "Independent"):

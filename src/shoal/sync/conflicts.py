@@ -1,4 +1,4 @@
-"""The features that cannot be used together. Any pair that is not listed here works.
+"""The sync rules, triggers, groups and kinds of data that cannot be used together.
 
 This table produces the errors of real runs and of the simulator, and ``docs/combinations.md``.
 """
@@ -128,7 +128,7 @@ CONFLICTS = (
         _F.SERVER_RULE,
         (_F.GROUPS,),
         "the server cannot move between groups",
-        "Use trigger='fixed' or 'total-count', or Leader.",
+        "Use trigger='fixed', or Leader.",
         is_inherent=False,
     ),
     Conflict(
