@@ -311,7 +311,9 @@ class LocalStepStrategy(SyncStrategy):
         stale = {name for name, report in known.items() if report.is_stale}
         behind: set[str] = set()
         if self._trigger_name == "fixed":  # a worker that came early skips to its peers' step
-            behind = {name for name, report in known.items() if report.step < self.progress.step}
+            # Not progress.step, which is one ahead of the reports under a rule that reduces gradients.
+            newest = max(report.step for report in self._reports)
+            behind = {name for name, report in known.items() if report.step < newest}
         if any(report.in_step for report in self._reports):
             behind |= quorum.joiners  # their state was taken before the rest of the loop body ran
         staying = set(quorum.staying)
