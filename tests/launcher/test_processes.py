@@ -404,7 +404,8 @@ def test_worker_of_other_versions_is_refused(run):
     other = WORKER.replace(
         "link = connect()",
         "import shoal.control.supervisor_client as module\n"
-        "module.versions = lambda: {'shoal': '0.1.0', 'torch': '2.13.0', 'torchft': '0.3.0'}\n"
+        "own = module.versions()\n"
+        "module.versions = lambda: {**own, 'torchft': '0.3.0'}\n"
         "link = connect()",
     )
     one = run(other, "--workers", "2")
