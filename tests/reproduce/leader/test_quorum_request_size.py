@@ -55,7 +55,8 @@ def test_estimated_request_size_matches_real_requests(
     finally:
         coordinator.shutdown()
     assert len(lengths) >= 4
-    assert max(lengths) == pytest.approx(QUORUM_REQUEST_BYTES, rel=0.1)
+    # The first two requests precede the first round, and one of them has the data's fingerprint.
+    assert max(lengths[2:]) == pytest.approx(QUORUM_REQUEST_BYTES, rel=0.1)
 
 
 def test_coordinator_traffic_counts_requests_and_replies() -> None:

@@ -158,7 +158,7 @@ def test_void_searches_have_no_verdict_and_no_optimum(monkeypatch: pytest.Monkey
     monkeypatch.setattr(
         "shoal.study.analysis.noise_scale.noise_scale_of_winner", lambda _, __, search: search.key
     )
-    spec: Any = SimpleNamespace(curves={"one": SimpleNamespace(optimizer="sgd")}, resolved=None)
+    spec: Any = SimpleNamespace(curves={"one": SimpleNamespace(stacked_kind="sgd")}, resolved=None)
     along: Any = noise_scales(spec, study)["one"]
     assert along.global_batch == 512
     for figure in plot_optima(study):
