@@ -57,10 +57,8 @@ fleet.register("average", average)
 if "timer" in faults:
     fleet.register("timer", Timer())
 updates = 0
-# The run's own comparison would stop it before `shoal check` sees the samples.
-worker_data = "unchecked" if "split_per_process" in faults else "same"
 for _ in fleet.epochs(4):
-    for x, y in fleet.batches(loader, worker_data=worker_data):
+    for x, y in fleet.batches(loader):
         loss = nn.functional.mse_loss(model(x), y)
         if "guard" in faults and torch.distributed.is_initialized():
             total = loss.detach().clone()

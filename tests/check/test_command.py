@@ -66,7 +66,7 @@ def test_a_correct_script_passes_with_its_warnings(project):
 @pytest.mark.parametrize(
     ("fault", "scenario", "step", "quantity", "words"),
     [
-        ("split_per_process", "two workers", 1, "samples", "start seed"),
+        ("split_per_process", "two workers", 1, "error", "a Subset has other indices"),
         ("average_on_primary", "two workers", 2, "state", "registered object"),
         ("unregistered_counter", "stop and resume", 8, "loss", "fleet.register"),
         ("crash", "one worker", 1, "error", "KeyError: 'label'"),
