@@ -489,7 +489,10 @@ class HierarchicalStrategy(AllReduceStrategy):
     def _load_round(self, result: OperationResult) -> None:
         rounds, auxiliary = self.rounds, result.auxiliary
         device = rounds.flat.flat.device
+        # A rule may score by the last step's loss, and another sync can follow before the next step.
+        signals = rounds.score.signals
         rounds.load_state_dict(result.rounds)
+        rounds.score.signals = signals
         if result.weights is not None:
             rounds.flat.write(result.weights.to(device).unsqueeze(0))
         if auxiliary is not None:
