@@ -7,7 +7,8 @@ Usage::
 
 Three processes train a small classifier under each rule in turn. The leaving worker never uses one
 branch of the model. Every sample must be trained once per epoch, and the remaining workers must end
-with equal step counts and the same finite model.
+with equal step counts and the same finite model. Under an averaging rule, the others train again what
+the leaving worker drew after its last round, because those updates leave with it.
 """
 
 from __future__ import annotations
@@ -168,12 +169,17 @@ def check_in_fleets(
         for child in children:
             child.result(PATIENCE_SECONDS * (1 + len(rules)))
     results = [torch.load(file, weights_only=True) for file in files]
-    for label, *found in zip(rules, *results, strict=True):
-        _check(label, found)
+    for (label, rule), *found in zip(rules.items(), *results, strict=True):
+        _check(label, rule, found)
 
 
-def _check(label: str, found: Sequence[Mapping[str, Any]]) -> None:
+def _check(label: str, rule: SyncRule[Any], found: Sequence[Mapping[str, Any]]) -> None:
     counts = Counter(number for worker in found for number in worker["drawn"])
+    # The repeats must be exactly the leaving worker's last samples, of less than one period.
+    repeats = counts.total() - SAMPLES * EPOCHS
+    averages = rule.capabilities.default_output == "mean"
+    if averages and 0 < repeats < (rule.period or 0) * LOCAL_BATCH:
+        counts.subtract(found[LEAVER]["drawn"][-repeats:])
     wrong = {n: counts[n] for n in range(SAMPLES) if counts[n] != EPOCHS}
     if wrong:
         raise AssertionError(f"{label}: expected {EPOCHS} uses of each sample, got {wrong}")
