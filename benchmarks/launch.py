@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import socket
@@ -45,6 +46,12 @@ def shoal_run(
     return subprocess.Popen(
         command, env=environment(variables), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     )
+
+
+def have_workers_succeeded(directory: Path) -> bool:
+    """Check a run whose workers exit in mid-training. ``shoal run`` itself misses the final model."""
+    path = directory / "summary.json"
+    return path.exists() and set(json.loads(path.read_text())["workers"].values()) == {0}
 
 
 def stop_process(process: subprocess.Popen[bytes], timeout_seconds: float = 30) -> None:

@@ -15,7 +15,7 @@ from benchmarks.elastic.large import MODELS, checkpoint_rows, large_model_rows
 from benchmarks.elastic.membership import coordinator_rows, kill_and_join_rows, leave_rows
 from benchmarks.elastic.scale import scale_rows, start_rows
 from benchmarks.elastic.takeover import takeover_rows
-from benchmarks.launch import shoal_run
+from benchmarks.launch import have_workers_succeeded, shoal_run
 from benchmarks.order import run as order_rows
 from benchmarks.pairing import Row, paired
 
@@ -87,8 +87,9 @@ def run_step_workers(out: Path, size: str, side: str, pairs: int) -> None:
     arguments += ["--pairs", str(pairs)]
     if side != "None":
         arguments += ["--only", side]
-    run = shoal_run(*arguments, directory=out / f"run-{size}-{side}", workers=2)
-    if run.wait(600) != 0:
+    directory = out / f"run-{size}-{side}"
+    shoal_run(*arguments, directory=directory, workers=2).wait(600)
+    if not have_workers_succeeded(directory):
         raise RuntimeError(f"The step workers of size {size} failed. See {out}.")
 
 

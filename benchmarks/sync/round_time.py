@@ -12,7 +12,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.launch import shoal_run
+from benchmarks.launch import have_workers_succeeded, shoal_run
 from benchmarks.pairing import Row, paired
 from benchmarks.sync.round_worker import PEERS
 
@@ -41,9 +41,9 @@ def row(out: Path, size: str, peer: str, *, pairs: int) -> Row:
         directory=directory,
         workers=WORKERS,
     )
-    code = run.wait(900)
+    run.wait(900)
     found = [json.loads(path.read_text()) for path in sorted(out.glob(f"{size}-{peer}-*.json"))]
-    if code != 0 or len(found) != WORKERS:
+    if not have_workers_succeeded(directory) or len(found) != WORKERS:
         raise RuntimeError(f"The round workers for {size} and {peer} failed. See {directory}/logs")
     for one in found:
         if not one["equal"]["peer"] or one["equal"]["ours"]:
