@@ -131,7 +131,7 @@ def test_other_subcommands_report_disk_errors_in_one_line(tmp_path, capsys, monk
     status, error = in_one_line(capsys, "reproduce", "dynamic", "--out", str(train / "below"))
     assert status == 2 and "another --out" in error
 
-    def full(*_arguments):
+    def full(*_arguments, **_options):
         raise OSError(28, "No space left on device", "somewhere")
 
     monkeypatch.setattr("shoal.launcher.supervisor.Supervisor.__init__", full)

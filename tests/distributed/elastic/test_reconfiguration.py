@@ -28,6 +28,7 @@ class FakeRendezvous:
         self.timing = ElasticTimeouts()
         self.coordinator_reachable = True
         self.has_join_request = False
+        self.is_below_minimum = False
         self.departed: frozenset[str] = frozenset()
         self.entered: list[tuple[str, ...]] = []
         self.silent = False
