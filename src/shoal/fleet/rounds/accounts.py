@@ -55,7 +55,7 @@ class SampleAccounts:
         """Update the ledger from the reports, which ends all leases.
 
         Args:
-            shared: Positions that survive whoever leaves: those of a round or a step inside this sync
+            shared: Positions that survive any departure: those of a round or a step inside this sync
                 point, or of the parameter server.
         """
         rounds, samples = self._rounds, self._progress.samples

@@ -2,7 +2,7 @@
 
 At a sync point all workers derive the same list of free samples. The supervisor holds only a counter
 into that list, and a lease is what one increment passes over. The next sync point starts a new list and
-a new counter. If a worker dies, nobody trains its leases until then; the ledger then frees what the
+a new counter. If a worker dies, its leases stay untrained until then; the ledger then frees what the
 surviving weights lack. The supervisor's state is never checkpointed.
 """
 

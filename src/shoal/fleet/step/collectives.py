@@ -7,7 +7,7 @@ payloads travel in the header. A worker without further calls adds zeros to thos
 
 A step has two periods for calls, and each ends with a header that has no call in it. The first ends
 before the first gradient bucket is sent. The second lasts from the reduced gradient to the update.
-When all workers have equal shares, nobody has to serve a peer, so nobody waits for the closing header.
+When all workers have equal shares, none has to serve a peer, so none waits for the closing header.
 It is sent only so that a peer with one call too many raises an error instead of waiting.
 
 A lost peer never raises inside the script's code. The call returns None, the world fails the rest of
