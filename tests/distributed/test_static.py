@@ -165,7 +165,7 @@ def test_failed_exchange_is_not_recoverable(tmp_path: Path) -> None:
         assert membership.names == ("rank0",) and membership.token
         assert world.start_step() is membership
         with pytest.raises(ShoalError, match="--resume"):
-            world.settle(None)
+            world.finish_step(None)
         world.close()
         assert torch.distributed.is_initialized(), "the world does not own the group"
     finally:

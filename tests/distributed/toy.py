@@ -151,11 +151,11 @@ class Trainer:
         except ExchangeFailed as error:
             self.failures += 1
             self.write(failed=str(error)[:120])
-            world.settle(None)
+            world.finish_step(None)
             return False
         self.at("reduced", toy.commits)
         toy.commit(membership.token, workers, torch.cat(buckets))
-        world.settle(header[1:])
+        world.finish_step(header[1:])
         world.report({"commits": toy.commits})
         self.write(
             commits=toy.commits,
@@ -307,7 +307,7 @@ def train(
             except ExchangeFailed:
                 trainer.failures += 1
                 trainer.write(failed="alone")
-                world.settle(None)
+                world.finish_step(None)
             if die_after_leave and world._protocol.leavers:
                 die()
         toy.check()

@@ -35,7 +35,7 @@ class SyncPointThreadWorld:
     def __getattr__(self, name):
         return getattr(self._world, name)
 
-    def meet(self, note, *, shrink_only=False):
+    def start_sync_point(self, note, *, shrink_only=False):
         meeting, number = self._meeting, self.number
         if not self._open:
             if meeting.script.kills.get(number, meeting.exchange + 1) <= meeting.exchange:
@@ -47,8 +47,8 @@ class SyncPointThreadWorld:
         leaving = frozenset(name for name in membership.names if sent[name][1])
         return SyncPoint(membership, {name: sent[name][0] for name in membership.names}, leaving)
 
-    def adjourn(self):
-        self.settle(torch.tensor(self._leavers))
+    def finish_sync_point(self):
+        self.finish_step(torch.tensor(self._leavers))
 
     def send(self, tensor, rank):
         meeting = self._meeting

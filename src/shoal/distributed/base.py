@@ -7,7 +7,7 @@ An exchange is one training step or one round of evaluation::
     world.write_flags(header_slots)
     work = world.all_reduce(bucket)  # any number, in the same order on every worker
     work.wait()                      # raises ExchangeFailed if a peer is lost
-    world.settle(flags)              # the summed flags, or None after a failure
+    world.finish_step(flags)         # the summed flags, or None after a failure
 
 A worker commits when all of its own reductions succeed, without a vote. If only some workers see a
 failure, the next ``start_step`` gives them the state of a worker that committed. An exchange
@@ -23,6 +23,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from shoal.distributed.released import alias_released_methods
 from shoal.transfer.serialization import Tree as Tree
 
 
@@ -117,6 +118,7 @@ class SyncPoint:
     leaving: frozenset[str] = frozenset()
 
 
+@alias_released_methods
 class World(Protocol):
     """Membership and collectives for one process and one run."""
 
@@ -130,7 +132,7 @@ class World(Protocol):
         ...
 
     def start_step(self, *, shrink_only: bool = False) -> Membership:
-        """Begin an exchange and return its membership. Idempotent until ``settle``.
+        """Begin an exchange and return its membership. Idempotent until ``finish_step``.
 
         May call ``holder.restore`` to heal this worker or ``holder.bootstrap`` to start the run.
         ``shrink_only`` admits no new workers, as evaluation requires.
@@ -148,7 +150,7 @@ class World(Protocol):
         """Write this worker's flags into ``slots`` (float32, ``flag_slots`` long, zeroed)."""
         ...
 
-    def settle(self, flags: Tensor | None) -> None:
+    def finish_step(self, flags: Tensor | None) -> None:
         """End the exchange, given the summed flags on the CPU or None after a failure."""
         ...
 
@@ -183,21 +185,22 @@ class World(Protocol):
         ...
 
 
+@alias_released_methods
 class SyncPointWorld(World, Protocol):
     """A world whose workers train independently between sync points.
 
     A sync point is an exchange that starts with an all-gather of metadata::
 
-        sync = world.meet(metadata)  # waits for every live worker
-        ...                          # optional all_reduce, send, receive
-        world.adjourn()              # or world.settle(None) after a failure
+        sync = world.start_sync_point(metadata)  # waits for every live worker
+        ...                                      # optional all_reduce, send, receive
+        world.finish_sync_point()                # or world.finish_step(None) after a failure
     """
 
-    def meet(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
+    def start_sync_point(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
         """Begin a sync point: like :meth:`World.start_step`, but also all-gather ``note``."""
         ...
 
-    def adjourn(self) -> None:
+    def finish_sync_point(self) -> None:
         """End the sync point. Requested leaves take effect."""
         ...
 

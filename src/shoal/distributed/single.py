@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from torch import Tensor
 
 from shoal.distributed.base import Change, Membership, StateHolder, SyncMetadata, SyncPoint
+from shoal.distributed.released import alias_released_methods
 from shoal.errors import ShoalError
 
 
@@ -20,6 +21,7 @@ class CompletedWork:
 DONE = CompletedWork()
 
 
+@alias_released_methods
 class SingleWorld:
     """The ``SyncPointWorld`` that :func:`shoal.init` uses without a launcher."""
 
@@ -58,16 +60,16 @@ class SingleWorld:
     def write_flags(self, slots: Tensor) -> None:
         pass
 
-    def settle(self, flags: Tensor | None) -> None:
+    def finish_step(self, flags: Tensor | None) -> None:
         self._left = self._leaving
 
-    def meet(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
+    def start_sync_point(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
         membership = self.start_step(shrink_only=shrink_only)
         leaving = frozenset(membership.names if self._leaving else ())
         return SyncPoint(membership, {membership.names[0]: note}, leaving)
 
-    def adjourn(self) -> None:
-        self.settle(None)
+    def finish_sync_point(self) -> None:
+        self.finish_step(None)
 
     def is_awaited(self) -> bool:
         return False

@@ -31,6 +31,7 @@ from shoal.distributed.base import (
     send_from_host,
 )
 from shoal.distributed.election import elect
+from shoal.distributed.released import alias_released_methods
 from shoal.errors import ShoalError, UsageError
 from shoal.transfer.serialization import EncodedState, decode, encode, read_exactly
 
@@ -38,6 +39,7 @@ _CHUNK_BYTES = 16 * 2**20
 _VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 
+@alias_released_methods
 class StaticWorld:
     """A ``SyncPointWorld`` of all ranks of a process group.
 
@@ -130,7 +132,7 @@ class StaticWorld:
         group = self._group if tensor.device.type == self._device.type else self._host
         return _start_work(lambda: dist.all_reduce(tensor, group=group, async_op=True))
 
-    def meet(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
+    def start_sync_point(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
         membership = self.start_step(shrink_only=shrink_only)
         message = json.dumps({"note": dict(note), "leaving": self._leave}).encode()
         try:
@@ -142,8 +144,8 @@ class StaticWorld:
         leaving = frozenset(membership.names if self._stop_flag else ())
         return SyncPoint(membership, notes, leaving)
 
-    def adjourn(self) -> None:
-        self.settle(torch.tensor([self._stop_flag]))
+    def finish_sync_point(self) -> None:
+        self.finish_step(torch.tensor([self._stop_flag]))
 
     def is_awaited(self) -> bool:
         """Always False, because the others cannot continue without this worker anyway."""
@@ -164,7 +166,7 @@ class StaticWorld:
     def write_flags(self, slots: Tensor) -> None:
         slots[0] = float(self._leave)
 
-    def settle(self, flags: Tensor | None) -> None:
+    def finish_step(self, flags: Tensor | None) -> None:
         if flags is None:
             raise _worker_lost_error(None)
         if float(flags[0]) > 0:

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from shoal.control import event_script
 from shoal.distributed.base import Change, Membership, StateHolder
+from shoal.distributed.released import alias_released_methods
 from shoal.distributed.single import DONE, CompletedWork
 from shoal.errors import ExchangeFailed, ResumableStop, UsageError
 
@@ -71,6 +72,7 @@ class _KilledWork:
         raise ExchangeFailed("A virtual worker was killed during this exchange.")
 
 
+@alias_released_methods
 class VirtualWorld:
     """A ``World`` of virtual workers with scripted membership changes.
 
@@ -160,7 +162,7 @@ class VirtualWorld:
     def write_flags(self, slots: Tensor) -> None:
         pass
 
-    def settle(self, flags: Tensor | None) -> None:
+    def finish_step(self, flags: Tensor | None) -> None:
         if self._dying:
             dead, self._dying = self._dying, ()
             self._change("kill", dead, [n for n in self._names if n not in dead])

@@ -18,7 +18,7 @@ def all_gather_bytes(
         mine: The payload of each rank in ``membership.ranks``.
 
     Returns:
-        The payloads in rank order, and the world's summed flags for ``world.settle``.
+        The payloads in rank order, and the world's summed flags for ``world.finish_step``.
 
     Raises:
         ExchangeFailed: A peer was lost.

@@ -18,6 +18,7 @@ from shoal._support.open_files import require_open_files
 from shoal._support.urls import parse_url
 from shoal.control.overrides import RunOverrides
 from shoal.distributed.base import World
+from shoal.distributed.released import adopt_released_methods
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError, install_excepthook
 from shoal.fleet.advice import AdviceRecorder, resolve_advice
@@ -187,6 +188,7 @@ def init(
     is_launched = world is None and "SHOAL_CONTROL" in os.environ
     close_fleets_of(None if is_launched else model)
     world = world if world is not None else _world(device, model)
+    adopt_released_methods(world)
     is_finished = isinstance(world, FinishedWorld)
     link = group_link(world)
     features = {

@@ -293,7 +293,7 @@ class WorkerSession:
     def end_collective(self, flags: torch.Tensor | None) -> None:
         """Commit a collective that is not a step. ``flags`` is None if it failed."""
         assert self.membership is not None
-        self.world.settle(flags)
+        self.world.finish_step(flags)
         if flags is not None:
             self.progress.commit(token=self.membership.token)
         self.in_collective = False

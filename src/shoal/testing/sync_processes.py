@@ -84,7 +84,7 @@ class _RoundWorker:
                 exchange.needs_confirmation = True
                 self._end_sync(exchange)
             except ExchangeFailed:
-                self._world.settle(None)
+                self._world.finish_step(None)
                 continue
             return
 
@@ -133,7 +133,7 @@ class _RoundWorker:
             server_version=-1 if server.value is None else server.version,
             address=self._transport.address,
         )
-        sync_point = self._world.meet(report.encode())
+        sync_point = self._world.start_sync_point(report.encode())
         return FleetExchange(
             self._world,
             sync_point,
@@ -149,7 +149,7 @@ class _RoundWorker:
         exchange.confirm()
         exchange.commit()
         self._holder.meetings += 1
-        self._world.adjourn()
+        self._world.finish_sync_point()
 
 
 def _save_and_load(rule: SyncRule[Any], state: Any) -> Any:

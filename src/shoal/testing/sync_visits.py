@@ -105,7 +105,9 @@ class _ParameterServerWorker:
         return {"x": torch.stack(rows), "visits": visits, "first": first, "center": center}
 
     def _begin_sync(self, rounds: SyncDriver, client: ParameterServerClient) -> FleetExchange:
-        sync_point = self._world.meet(rounds.report().encode() | client.report().encode())
+        sync_point = self._world.start_sync_point(
+            rounds.report().encode() | client.report().encode()
+        )
         is_first = rounds.server_state.value is None
         joiners = frozenset(sync_point.membership.names if is_first else ())
         return rounds.exchange(sync_point, joiners, str(self._holder.meetings))
@@ -114,7 +116,7 @@ class _ParameterServerWorker:
         exchange.needs_confirmation = True
         exchange.confirm()
         self._holder.meetings += 1
-        self._world.adjourn()
+        self._world.finish_sync_point()
 
 
 def work(board: str, slot: int, workers: int, jobs: Sequence[Job], result: str) -> None:

@@ -32,6 +32,7 @@ from torch import Tensor
 
 from shoal.data.randomness import GlobalRandomState
 from shoal.distributed.base import Change, Membership, StateHolder
+from shoal.distributed.released import alias_released_methods
 from shoal.errors import ExchangeFailed
 from shoal.testing.meeting import Meeting, Mismatch, Over, ThreadScript
 
@@ -99,6 +100,7 @@ def run_workers(
     return results
 
 
+@alias_released_methods
 class ThreadWorld:
     """The ``World`` of one thread. ``events`` collects the events that it reports."""
 
@@ -185,8 +187,10 @@ class ThreadWorld:
         if self._leaving:
             slots[self._membership.ranks[0]] = 1.0
 
-    def settle(self, flags: Tensor | None) -> None:
-        assert self._open and self._membership is not None, "Call start_step() before settle()."
+    def finish_step(self, flags: Tensor | None) -> None:
+        assert self._open and self._membership is not None, (
+            "Call start_step() before finish_step()."
+        )
         self._open = False
         if flags is None:
             return

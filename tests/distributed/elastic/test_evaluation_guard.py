@@ -34,8 +34,8 @@ class Worker:
         self.opening.evaluates = evaluates
         self.opening.begin(tensor, Connected(), "m1", peer.member, 30.0)  # type: ignore[arg-type]
 
-    def settle(self) -> None:
-        self.server.settle()
+    def end_exchange(self) -> None:
+        self.server.end_exchange()
         self.opening.end_exchange()
 
 
@@ -66,10 +66,10 @@ def test_guard_waits_for_a_late_peer(pair: tuple[Worker, Worker]) -> None:
 
     for worker in pair:
         worker.begin(one, GRADIENTS, evaluates=False)
-    one.settle()  # the peer is still in the previous step
+    one.end_exchange()  # the peer is still in the previous step
     thread = threading.Thread(target=evaluate)
     thread.start()
-    other.settle()
+    other.end_exchange()
     assert thread.is_alive()
     other.begin(one, GRADIENTS, evaluates=False)
     thread.join(30)
@@ -82,7 +82,7 @@ def test_guard_checks_once_per_evaluation(pair: tuple[Worker, Worker]) -> None:
     other.begin(one, SCORES, evaluates=True)
     one.begin(other, SCORES, evaluates=True)
     for worker in pair:
-        worker.settle()
+        worker.end_exchange()
     other.server.close()
     one.begin(other, SCORES, evaluates=True)
 
@@ -94,8 +94,8 @@ def test_guard_ignores_a_peer_that_is_gone_or_in_another_membership(
     other.server.enter("m2")
     other.begin(one, GRADIENTS, evaluates=False)
     one.begin(other, SCORES, evaluates=True)
-    one.settle()
+    one.end_exchange()
     one.begin(other, GRADIENTS, evaluates=False)
-    one.settle()
+    one.end_exchange()
     other.server.close()
     one.begin(other, SCORES, evaluates=True)

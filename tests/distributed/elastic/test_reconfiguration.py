@@ -87,7 +87,7 @@ class Trio:
             member.write(slots, rank, leaving=out, step_seconds=step_seconds)
             total += slots
         for member in self.members:
-            member.settle(total.tolist(), self.membership)
+            member.apply_flags(total.tolist(), self.membership)
         self.prepared()
 
     def begin(self, *, shrink_only: bool = False) -> list[bool | None]:

@@ -60,15 +60,15 @@ def start_sync(world: ElasticWorld, *, shrink_only: bool = False) -> Future[tupl
     """Run a sync point in a thread, and resolve to its members' names."""
     found: Future[tuple[str, ...]] = Future()
 
-    def meet() -> None:
+    def run() -> None:
         try:
-            names = world.meet({}, shrink_only=shrink_only).membership.names
-            world.adjourn()
+            names = world.start_sync_point({}, shrink_only=shrink_only).membership.names
+            world.finish_sync_point()
             found.set_result(names)
         except BaseException as error:
             found.set_exception(error)
 
-    threading.Thread(target=meet, daemon=True).start()
+    threading.Thread(target=run, daemon=True).start()
     return found
 
 
@@ -163,5 +163,5 @@ def test_a_stopping_run_does_not_wait_for_its_minimum(enter, is_stopping: bool) 
     world.link.leave_requested, world.link.is_stopping = lambda: True, is_stopping
     flags = torch.zeros(world.flag_slots)
     world.write_flags(flags)
-    world.settle(flags)
+    world.finish_step(flags)
     assert world.left and world._protocol.was_drained != is_stopping

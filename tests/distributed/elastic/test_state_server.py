@@ -55,7 +55,7 @@ def test_a_published_state_is_fetched(server: StateServer) -> None:
 
 
 @pytest.mark.parametrize("shown", ["", "Bearer ", "Bearer wrong", TOKEN, f"bearer {TOKEN}", "é"])
-@pytest.mark.parametrize("path", ["/state/key", "/where", "/settled/t/0", "/"])
+@pytest.mark.parametrize("path", ["/state/key", "/where", "/ended/t/0", "/"])
 def test_routes_require_the_token(server: StateServer, shown: str, path: str) -> None:
     server.publish("key", state())
     server.set_status({"nonce": "n1"})
@@ -214,9 +214,9 @@ def test_waits_for_a_peer_to_finish_its_exchange(server: StateServer) -> None:
     server._timeout_seconds = 60.0
     server.enter("t1")
     assert done("t0", 3), "a membership that is over"
-    server.settle()
+    server.end_exchange()
     assert (done("t1", 1), done("t1", 2, 0.05)) == (True, False)
-    waiting = threading.Timer(0.1, server.settle)
+    waiting = threading.Timer(0.1, server.end_exchange)
     waiting.start()
     assert done("t1", 2)
     waiting.join()

@@ -186,7 +186,7 @@ class ReconfigurationProtocol:
         """Return summed flags that signal only the given leaves."""
         return [0.0] * _LEAVE + [_LEAVES_NOW * (name in leaving) for name in membership.names]
 
-    def settle(self, seen: list[float], membership: Membership) -> None:
+    def apply_flags(self, seen: list[float], membership: Membership) -> None:
         """Act on the summed flags of a successful exchange."""
         self._since_quorum += 1
         background, marks = self._background, seen[_LEAVE:]

@@ -405,12 +405,12 @@ class Rendezvous:
                 group.close()
         self.group = self._retired = None
 
-    def settled(self, *, keep: bool = False) -> None:
+    def end_exchange(self, *, keep: bool = False) -> None:
         """Record the end of an exchange. ``keep`` serves the snapshot until the next quorum."""
         if not keep:
             self.server.withdraw()
         self._close_retired()
-        self.server.settle()
+        self.server.end_exchange()
 
     def _close_retired(self) -> None:
         if self._retired is not None:
@@ -437,7 +437,7 @@ class Rendezvous:
         deadline = monotonic() + self.timing.linger_seconds
         for peer in self.peers:
             left = deadline - monotonic()
-            arguments = (self.membership.token, self.server.settled, self._link.token)
+            arguments = (self.membership.token, self.server.exchanges_ended, self._link.token)
             if left <= 0 or not await_exchanges(peer.state, *arguments, left):
                 _log.info("%s did not end the last exchange in time", peer.name)
 

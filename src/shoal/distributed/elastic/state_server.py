@@ -5,7 +5,7 @@ Every route needs the run's token::
     GET /state/TOKEN      address of the weight server with the state for membership TOKEN
     GET /received/TOKEN   replies once this worker has downloaded that state
     GET /where            status, including the nonce of the last quorum request
-    GET /settled/TOKEN/N  replies once this worker has ended N exchanges
+    GET /ended/TOKEN/N    replies once this worker has ended N exchanges
     GET /opening/TOKEN/N  the first reduction of the exchange after those N
     GET /reach/HOST:PORT  whether this worker reaches that state server
 """
@@ -65,7 +65,7 @@ class StateServer:
             "GET /where": lambda _: self._status,
             "GET /state/": self._get_state,
             "GET /received/": self._get_received,
-            "GET /settled/": self._get_exchanges_ended,
+            "GET /ended/": self._get_exchanges_ended,
             "GET /opening/": self._get_first_reduction,
             "GET /reach/": self._get_reach,
         }
@@ -134,7 +134,7 @@ class StateServer:
             self._membership, self._exchanges_ended = membership, 0
             self._changed.notify_all()
 
-    def settle(self) -> None:
+    def end_exchange(self) -> None:
         """Count an exchange as ended, whether or not it succeeded."""
         with self._changed:
             self._exchanges_ended += 1
@@ -145,7 +145,7 @@ class StateServer:
         self._first_reduction = self._membership, self._exchanges_ended, reduction
 
     @property
-    def settled(self) -> int:
+    def exchanges_ended(self) -> int:
         """Number of exchanges ended in this membership."""
         return self._exchanges_ended
 
@@ -314,7 +314,7 @@ def reaches(address: str, other: str, token: str, seconds: float) -> bool | None
 def await_exchanges(address: str, membership: str, count: int, token: str, seconds: float) -> bool:
     """Wait until a peer has ended ``count`` exchanges or is gone. Return False on timeout."""
     try:
-        return request(address, f"/settled/{membership}/{count}", token, seconds)[0] == 200
+        return request(address, f"/ended/{membership}/{count}", token, seconds)[0] == 200
     except TimeoutError:
         return False
     except ConnectionError:

@@ -35,12 +35,14 @@ from shoal.distributed.elastic.reconfiguration import ReconfigurationProtocol
 from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.elastic.state_server import StateServer, fetch_first_reduction
 from shoal.distributed.elastic.timeouts import AdaptiveTimeout, ElasticTimeouts
+from shoal.distributed.released import alias_released_methods
 from shoal.distributed.single import DONE
 from shoal.errors import ExchangeFailed, ShoalError, UsageError
 
 _log = logging.getLogger(__name__)
 
 
+@alias_released_methods
 class ElasticWorld:
     """A ``SyncPointWorld`` with changing membership.
 
@@ -134,7 +136,7 @@ class ElasticWorld:
         self._guard.evaluates = shrink_only
         return self._begin(shrink_only, "")
 
-    def meet(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
+    def start_sync_point(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
         """Begin a sync point, which always takes a quorum. Raises as :meth:`start_step` does."""
         leaving = "all" if self.is_run_stopping else self.wants_to_leave
         message = json.dumps({"note": dict(note), "leaving": leaving})
@@ -171,9 +173,9 @@ class ElasticWorld:
         """Mark the next sync point as unscheduled, so that the peers are notified."""
         self._sync_requested = True
 
-    def adjourn(self) -> None:
+    def finish_sync_point(self) -> None:
         leaving = self._find_leavers()
-        self.settle(torch.tensor(self._protocol.leave_flags(self._membership, leaving)))
+        self.finish_step(torch.tensor(self._protocol.leave_flags(self._membership, leaving)))
 
     def is_awaited(self) -> bool:
         """Ask whether a peer is waiting at the next sync point. Thread-safe."""
@@ -280,20 +282,20 @@ class ElasticWorld:
         if self.is_run_stopping:
             self._protocol.write_stop(slots)
 
-    def settle(self, flags: Tensor | None) -> None:
+    def finish_step(self, flags: Tensor | None) -> None:
         self._open = False
         self._guard.end_exchange()
         self._monitor.exchange_ends()
-        self._rendezvous.settled(keep=bool(self._metadata))
+        self._rendezvous.end_exchange(keep=bool(self._metadata))
         if flags is None:
             self._protocol.drop()
             self._rendezvous.disconnect()
             self._needs_quorum = True
             self._timeout.interrupted()
             return
-        assert self._failure is None, "Call settle(None) after a failed exchange."
+        assert self._failure is None, "Call finish_step(None) after a failed exchange."
         self._timeout.committed()
-        self._protocol.settle(flags.tolist(), self._membership)
+        self._protocol.apply_flags(flags.tolist(), self._membership)
 
     def request_leave(self) -> None:
         self._leave = True
@@ -405,7 +407,7 @@ class EvaluationGuard:
         deadline = monotonic() + seconds
         while monotonic() < deadline and not group.broken():
             theirs = fetch_first_reduction(
-                peer.state, token, self._server.settled, self._server.token
+                peer.state, token, self._server.exchanges_ended, self._server.token
             )
             if theirs is None or theirs == str(mine):
                 return

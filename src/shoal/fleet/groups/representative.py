@@ -297,7 +297,7 @@ class GroupRepresentative:
             try:
                 result = self._try_sync(connection, report)
             except ExchangeFailed:
-                connection.world.settle(None)
+                connection.world.finish_step(None)
                 continue
             except ResumableStop:
                 if connection.link.closing:
@@ -319,10 +319,10 @@ class GroupRepresentative:
         replica = own.report()
         if report.is_new and self._rounds.rule.capabilities.replaces_nonfinite:
             replica = replace(replica, score=inf)
-        sync_point = connection.world.meet(replica.encode() | report.encode())
+        sync_point = connection.world.start_sync_point(replica.encode() | report.encode())
         plan = InterGroupPlan(sync_point, independent=self._holder.independent)
         result = None if plan.waits_for_more else self._execute(plan, connection, report, own)
-        connection.world.adjourn()
+        connection.world.finish_sync_point()
         if result is not None:
             connection.groups = [one.group for one in plan.reports.values()]
             self._surviving = Coverage.decode(result.surviving)

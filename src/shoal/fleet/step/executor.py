@@ -322,7 +322,7 @@ class StepExecutor:
         """
         can_commit = self.wait() and self._broadcast_changes()
         sums = self._sums
-        self.world.settle(None if sums is None else torch.tensor(sums[self._flags_start :]))
+        self.world.finish_step(None if sums is None else torch.tensor(sums[self._flags_start :]))
         if can_commit:
             self._release_transferred_state()
             return self._commit()
@@ -344,14 +344,14 @@ class StepExecutor:
         try:
             self.reducer.wait()
             self._sums = self.reducer.header.tolist()
-            self.world.settle(torch.tensor(self._sums[self._flags_start :]))
+            self.world.finish_step(torch.tensor(self._sums[self._flags_start :]))
         except ExchangeFailed:
-            self.world.settle(None)
+            self.world.finish_step(None)
         self._roll_back()
 
     def abort_locally(self) -> None:
         """Abort a step that no other worker takes part in."""
-        self.world.settle(None)
+        self.world.finish_step(None)
         self._roll_back()
 
     def close(self) -> None:

@@ -123,7 +123,7 @@ class LocalStepExecutor(StepExecutor):
     def finish(self) -> CommittedStep | None:
         """Commit or skip the step. Return None if its gradient exchange was aborted."""
         can_commit = self.wait()
-        self.world.settle(torch.zeros(0))
+        self.world.finish_step(torch.zeros(0))
         if can_commit:
             return self._commit()
         skipped = self._skip() if self.reduce is None else None

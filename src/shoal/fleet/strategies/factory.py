@@ -77,7 +77,7 @@ class RoundOptions:
             Feature.LOCAL_STEPS: not (is_all_reduce or has_groups),
             Feature.FIXED_SHARDS: self.shards == "fixed",
             Feature.TORCHRUN: isinstance(world, StaticWorld),
-            Feature.VIRTUAL_WORLD: not hasattr(world, "adjourn"),
+            Feature.VIRTUAL_WORLD: not hasattr(world, "finish_sync_point"),
         }
         used |= {*also, *(feature for feature, is_used in flags.items() if is_used)}
         if isinstance(world, SingleWorld):  # one worker's statistics are their own mean

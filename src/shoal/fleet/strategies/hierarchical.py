@@ -376,9 +376,9 @@ class HierarchicalStrategy(AllReduceStrategy):
                 blob=attempt.blob if attempt is not None and attempt.wait(POLL_SECONDS) else None,
             )
         except ExchangeFailed:
-            session.world.settle(None)
+            session.world.finish_step(None)
             return
-        session.world.settle(flags)
+        session.world.finish_step(flags)
         self._handle_status(status, operation)
         session.exit_collective()
         if self._entered:  # until then, a resumed group waits for the others' checkpoints

@@ -133,11 +133,13 @@ class LocalStepStrategy(SyncStrategy):
             if self.session.replica.expected_kind != "catch_up":
                 return membership
             # Healed by peers that are in a catch-up. They give it up and come to a sync point.
-            self.world.settle(None)
+            self.world.finish_step(None)
             self.session.replica.forget_expected()
 
     def _rendezvous(self, kind: Collective) -> Membership:
-        sync_point = self.world.meet(self._encode_reports(kind), shrink_only=kind == "output")
+        sync_point = self.world.start_sync_point(
+            self._encode_reports(kind), shrink_only=kind == "output"
+        )
         self.quorum = Quorum(sync_point, self.progress.lineage)
         return sync_point.membership
 
@@ -201,7 +203,7 @@ class LocalStepStrategy(SyncStrategy):
                 self._on_quorum(self.exchange)
                 return act(self.exchange)
             except ExchangeFailed:
-                self.world.settle(None)
+                self.world.finish_step(None)
 
     @property
     def _reports(self) -> Iterable[WorkerReport]:
@@ -323,7 +325,7 @@ class LocalStepStrategy(SyncStrategy):
         self._is_stale = self._catch_up_due and quorum.me in stale
 
     def _end_sync_point(self) -> None:
-        self.world.adjourn()
+        self.world.finish_sync_point()
         self.session.exit_collective()
 
     def _catch_up(self) -> None:
@@ -347,10 +349,12 @@ class LocalStepStrategy(SyncStrategy):
                 replica.load_loop_state,
             )
         except ExchangeFailed:
-            self.world.settle(None)
+            self.world.finish_step(None)
         else:
             self._is_stale &= any(message.payload for message in messages)
-            self.world.settle(torch.zeros_like(flags))  # membership changes only at sync points
+            self.world.finish_step(
+                torch.zeros_like(flags)
+            )  # membership changes only at sync points
         session.exit_collective()
 
     def _checkpoint_after_divergence(self) -> None:

@@ -98,7 +98,7 @@ class PeriodicStrategy(LocalStepStrategy):
             if is_due:
                 self._run_round(self.exchange)
         except ExchangeFailed:
-            self.world.settle(None)
+            self.world.finish_step(None)
             self._synchronize()
         else:
             self._commit_sync_point()

@@ -1,0 +1,58 @@
+"""Worlds that were written against the method names of 0.2.0 still take part in training."""
+
+import pytest
+import torch
+
+import shoal
+from shoal.distributed.single import SingleWorld
+from shoal.sync import LocalSGD
+
+
+def make_subclass(calls):
+    class Subclass(SingleWorld):
+        def meet(self, note, *, shrink_only=False):
+            calls.add("meet")
+            return super().meet(note, shrink_only=shrink_only)
+
+        def adjourn(self):
+            calls.add("adjourn")
+            super().adjourn()
+
+        def settle(self, flags):
+            calls.add("settle")
+            super().settle(flags)
+
+    return Subclass()
+
+
+def make_unrelated(calls):
+    inner = make_subclass(calls)
+
+    class Unrelated:
+        def __getattr__(self, name):
+            if name in ("finish_step", "start_sync_point", "finish_sync_point"):
+                raise AttributeError(name)
+            return getattr(inner, name)
+
+    return Unrelated()
+
+
+def train(world, sync):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with shoal.init(model, optimizer, world=world, sync=sync) as fleet:
+        for batch in fleet.steps(torch.ones(8, 2), local_batch=2, max_steps=4):
+            fleet.backward(model(batch).square().mean())
+            fleet.step()
+    return model.weight.tolist()
+
+
+@pytest.mark.parametrize("make", [make_subclass, make_unrelated])
+@pytest.mark.parametrize(
+    ("sync", "expected"), [(None, {"settle"}), (LocalSGD(sync_every=2), {"meet", "adjourn"})]
+)
+def test_methods_with_released_names_are_called(make, sync, expected):
+    calls = set()
+    assert train(make(calls), sync) == train(SingleWorld(), sync)
+    assert expected <= calls
