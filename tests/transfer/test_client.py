@@ -48,6 +48,16 @@ def get(server: WeightServer | FaultyServer, key: str = "k", **more: object) -> 
     return fetch([server.address], key, TOKEN, idle_seconds=2.0, **more)  # pyright: ignore
 
 
+@pytest.mark.parametrize(("numbers", "block_bytes"), [(500_000, 2**17), (9_000_000, 2**20)])
+def test_only_a_large_snapshot_has_large_blocks(server, numbers, block_bytes) -> None:
+    weights = {"w": torch.arange(float(numbers))}
+    server.publish("k", weights)
+    with FaultyServer(server.address, [Fault(flip=block_bytes + 20_000)]) as faulty:
+        fetched = get(faulty)
+    assert same(fetched.tensors, weights)
+    assert fetched.payload_by_source == {faulty.address: 4 * numbers + block_bytes}
+
+
 def test_round_trip_counts_every_byte(server: WeightServer) -> None:
     weights = vector()
     server.publish("k", weights)
@@ -161,7 +171,7 @@ def test_a_block_that_is_always_damaged_is_named(server: WeightServer) -> None:
     weights = vector()
     server.publish("k", weights)
     with FaultyServer(server.address, [Fault(flip_payload=BLOCK_BYTES + 5)] * 50) as faulty:
-        with pytest.raises(TransferError, match=r"block 1 \(bytes 1048576 to 2097151\).* 3 times"):
+        with pytest.raises(TransferError, match=r"block 1 \(bytes 131072 to 262143\).* 3 times"):
             get(faulty)
         fetched = fetch([faulty.address, server.address], "k", TOKEN, idle_seconds=2.0)
     assert same(fetched.tensors, weights)

@@ -21,7 +21,6 @@ from torch import Tensor
 from shoal.control.http import split_address
 from shoal.errors import ShoalError, UsageError
 from shoal.transfer.serialization import (
-    BLOCK_BYTES,
     MAX_MANIFEST_BYTES,
     SnapshotManifest,
     TensorBytes,
@@ -478,7 +477,8 @@ class SnapshotDownload:
         order = sorted(self._missing)
         _, group = next(groupby(enumerate(order), lambda pair: pair[1] - pair[0]))
         blocks = [block for _, block in group]
-        start, stop = blocks[0] * BLOCK_BYTES, manifest.span(blocks[-1])[1]
+        start = manifest.span(blocks[0])[0]
+        stop = manifest.span(blocks[-1])[1]
         wanted = {"Range": f"bytes={start}-{stop - 1}", **self._wait_header()}
         head = connection.get(f"/weights/{self._key}", wanted)
         _require(connection, head, 206)

@@ -11,7 +11,7 @@ Named tensors are sent as a snapshot: their bytes in order, unpadded and in nati
 described by a manifest::
 
     {"format": 1, "key": KEY, "wire": "fp32", "parts": [[name, dtype, wire dtype, shape], ...],
-     "total_bytes": N, "block_bytes": 1048576, "checksums": [CRC-32 of each block, ...],
+     "total_bytes": N, "block_bytes": B, "checksums": [CRC-32 of each block, ...],
      "digest": BLAKE2b of the above, "shared": {"boot": ..., "name": ...} or null}
 
 The ``"fp32"`` wire format sends tensors unchanged. ``"bf16"`` rounds float32 and float64 to nearest
@@ -53,7 +53,8 @@ Tree = (
 )
 
 
-BLOCK_BYTES = 2**20
+BLOCK_BYTES = 2**17
+LARGE_BLOCK_BYTES = 2**20
 # A manifest needs only tens of bytes per tensor and per block.
 MAX_MANIFEST_BYTES = 64 * 2**20
 WIRES = ("fp32", "bf16")
@@ -272,6 +273,10 @@ class SnapshotManifest:
         return len(self.checksums)
 
     @cached_property
+    def block_bytes(self) -> int:
+        return choose_block_bytes(self.total_bytes)
+
+    @cached_property
     def digest(self) -> str:
         """A hash of the key, format, tensor specs and checksums."""
         return hashlib.blake2b(
@@ -280,8 +285,8 @@ class SnapshotManifest:
 
     def span(self, block: int) -> tuple[int, int]:
         """Return a block's half-open byte range."""
-        start = block * BLOCK_BYTES
-        return start, min(start + BLOCK_BYTES, self.total_bytes)
+        start = block * self.block_bytes
+        return start, min(start + self.block_bytes, self.total_bytes)
 
     def with_location(self, location: SharedLocation) -> SnapshotManifest:
         return replace(self, location=location)
@@ -305,10 +310,11 @@ class SnapshotManifest:
             digest = document["digest"]
         except (ValueError, KeyError, TypeError, RecursionError) as error:
             raise TransferError(f"Malformed snapshot manifest: {error!r}") from error
-        if claimed != (_FORMAT, BLOCK_BYTES, manifest.total_bytes):
+        expected = (_FORMAT, manifest.block_bytes, manifest.total_bytes)
+        if claimed != expected:
             raise TransferError(
-                "Expected format, block size and total size "
-                f"{(_FORMAT, BLOCK_BYTES, manifest.total_bytes)} in the manifest, got {claimed}."
+                f"Expected format, block size and total size {expected} in the manifest, "
+                f"got {claimed}."
             )
         if manifest.blocks != block_count(manifest.total_bytes):
             raise TransferError(
@@ -328,7 +334,7 @@ class SnapshotManifest:
                 for part in self.parts
             ],
             "total_bytes": self.total_bytes,
-            "block_bytes": BLOCK_BYTES,
+            "block_bytes": self.block_bytes,
             "checksums": list(self.checksums),
         }
 
@@ -361,8 +367,17 @@ class TensorBytes:
         return value
 
 
+def choose_block_bytes(total_bytes: int) -> int:
+    """Return the block size for a snapshot.
+
+    A relay forwards only whole, verified blocks, so each hop of a chain adds the time of one block.
+    Small blocks keep that short for a small snapshot, and large ones save CPU time for a large one.
+    """
+    return BLOCK_BYTES if total_bytes <= 32 * LARGE_BLOCK_BYTES else LARGE_BLOCK_BYTES
+
+
 def block_count(total_bytes: int) -> int:
-    return -(-total_bytes // BLOCK_BYTES)
+    return -(-total_bytes // choose_block_bytes(total_bytes))
 
 
 def describe_tensors(tensors: Mapping[str, Tensor], wire: str) -> tuple[TensorSpec, ...]:
@@ -405,7 +420,8 @@ def build_manifest(
 ) -> SnapshotManifest:
     """Compute the checksums of a snapshot's bytes."""
     total = flat.length_bytes
-    spans = ((start, min(start + BLOCK_BYTES, total)) for start in range(0, total, BLOCK_BYTES))
+    size = choose_block_bytes(total)
+    spans = ((start, min(start + size, total)) for start in range(0, total, size))
     checksums = tuple(flat.checksum(start, stop) for start, stop in spans)
     return SnapshotManifest(key=key, wire=wire, parts=tuple(parts), checksums=checksums)
 

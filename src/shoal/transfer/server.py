@@ -59,7 +59,6 @@ from shoal.transfer.parameter_server import (
     to_wire,
 )
 from shoal.transfer.serialization import (
-    BLOCK_BYTES,
     SnapshotManifest,
     TensorBytes,
     TensorSpec,
@@ -265,12 +264,12 @@ class WeightServer:
         request.start_reply(206 if is_range else 200, stop - start, headers)
         with self._track_upload():
             while start < stop:
-                block = start // BLOCK_BYTES
+                block = start // manifest.block_bytes
                 if not snapshot.wait(block, self.idle_seconds):
                     # The length is already sent, so only closing can signal the failure.
                     request.close_connection = True
                     return
-                end = min(stop, (block + 1) * BLOCK_BYTES)
+                end = min(stop, manifest.span(block)[1])
                 self._send(request, snapshot.flat.pieces(start, end))
                 start = end
 
