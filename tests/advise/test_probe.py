@@ -109,7 +109,7 @@ def test_probe_recovers_from_diverging_branches(capsys):
 @pytest.mark.parametrize(
     ("options", "recipe", "message"),
     [
-        ("", RECIPE, "Add --probe"),
+        ("--deadline 1h", RECIPE, "add --probe"),
         ("--probe", RECIPE, "not started by `shoal run`"),
         ("--probe --deadline 1h", RECIPE, "takes only"),
         ("--probe --recipe line.toml --probe-samples 9", RECIPE, "at least 32"),

@@ -1,4 +1,4 @@
-"""``shoal advise``: recommend a worker count and settings from a study, or probe a run."""
+"""``shoal advise``: recommend a worker count and settings from a study or a run."""
 
 from __future__ import annotations
 
@@ -42,9 +42,7 @@ def _option(name: str, metavar: str, text: str) -> Any:
 def advise(
     study: Annotated[
         Path,
-        typer.Argument(
-            metavar="STUDY", help="The directory of a study, an import or, with --probe, a run."
-        ),
+        typer.Argument(metavar="STUDY", help="The directory of a study, an import or a run."),
     ],
     deadline: Annotated[
         str | None, _option("--deadline", "TIME", "Time allowed, such as 90s, 30m, 2h or 1d.")
@@ -113,9 +111,10 @@ def advise(
 
     study = _download(study, checkpoints=probe)
     run = run and _download(run, checkpoints=False)
+    timing = (local_batch, step_seconds, run, link, parameters)
+    has_study_options = any((deadline, budget, price, curve, goal, name, trials, *timing))
     if probe:
-        timing = (local_batch, step_seconds, run, link, parameters)
-        if any((deadline, budget, price, curve, goal, name, trials, *timing)):
+        if has_study_options:
             raise UsageError(
                 "--probe takes only --probe-samples, --recipe and --json. Omit the rest."
             )
@@ -123,8 +122,14 @@ def advise(
         return
     if probe_samples:
         raise UsageError("--probe-samples needs --probe.")
-    if (study / "events.jsonl").exists():
-        raise UsageError(f"{study} is a run, not a study. Add --probe to branch from it.")
+    if (find_run(study) / "events.jsonl").exists():
+        if has_study_options or recipe:
+            raise UsageError(
+                f"{study} is a run, not a study. Pass no option but --json, or add --probe to branch "
+                "from it."
+            )
+        _report_noise(find_run(study), as_json)
+        return
     deadline_seconds = None if deadline is None else parse_duration(deadline, "--deadline")
     goals = [parse_goal(goal)] if goal else []
     script = None
@@ -216,6 +221,23 @@ def _download(run: Path, *, checkpoints: bool) -> Path:
         return run
     with open_run(run, checkpoints=checkpoints) as directory:
         return directory
+
+
+def _report_noise(run: Path, as_json: bool) -> None:
+    from shoal.advise.steps import InconclusiveStudyError
+    from shoal.launcher.noise_scale import FEWEST_MEASUREMENTS, format_noise
+    from shoal.report.run import load_run
+
+    data = load_run(run)
+    if data.noise_scale is None:
+        raise InconclusiveStudyError(
+            f"{run} measured the gradient noise in fewer than {FEWEST_MEASUREMENTS} of its "
+            f"{len(data.steps):,} steps. That needs all-reduce, and two workers or a micro_batch of "
+            "at most half the local batch. Train that way, or add --probe to branch from this run."
+        )
+    typer.echo(
+        json.dumps(data.noise_scale) if as_json else "\n".join(format_noise(data.noise_scale))
+    )
 
 
 def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) -> None:

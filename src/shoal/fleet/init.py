@@ -79,6 +79,7 @@ def init(
     keep_lr: bool = True,
     checkpoint_seconds: float | None = None,
     log_with: str | Sequence[str] | None = None,
+    noise_scale: bool = True,
     world: World | None = None,
     **unknown: Any,
 ) -> Fleet:
@@ -126,6 +127,8 @@ def init(
         checkpoint_seconds: the least time between checkpoints; 60 by default.
         log_with: the trackers for :meth:`Fleet.log`: ``"tensorboard"``, ``"mlflow"``, ``"wandb"`` or a list
             of them. Each needs the extra of that name.
+        noise_scale: in some steps of an all-reduce run that has a ``run_dir``, measure the gradient noise, from
+            which ``shoal advise RUN`` estimates what more workers would buy. It does not affect training.
         world: the membership and its collectives. By default it follows from the environment.
 
     Raises:
@@ -233,6 +236,7 @@ def init(
     elif overrides.max_steps is None and not overrides.is_trial:
         strategy.session.on_step.append(ScheduleLengthCheck(strategy.session, handles))
     executor.prepare_model(batch_norm=batch_norm, precision=precision)
+    executor.measures_noise = bool(noise_scale and directory) and strategy.rule_driver is None
     if strategy.rule_driver is not None:
         executor.on_unfrozen = strategy.rule_driver.add_parameters
     if isinstance(scaling, Measured):

@@ -153,11 +153,13 @@ class RunRecorder:
             "loss": step.loss,
             **common,
         }
-        self._append(f"metrics/{self._name}.jsonl", row)
         total = self.seconds_by_phase.get("compute", 0.0)
         weight = 0.1 if self._compute_seconds else 1.0
         self._compute_seconds += weight * (total - self._counted_seconds - self._compute_seconds)
         self._counted_seconds = total
+        if step.noise is not None:
+            row["noise"] = {**step.noise, "compute_seconds": self._compute_seconds}
+        self._append(f"metrics/{self._name}.jsonl", row)
         previous = self._last_commit
         self._last_commit = time.monotonic()
         if not self._changes:

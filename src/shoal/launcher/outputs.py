@@ -17,6 +17,7 @@ from shoal.launcher import summary
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.display import LogFollower, RunStatus, event_line, live_table, progress_line
 from shoal.launcher.goal import format_goal
+from shoal.launcher.noise_scale import format_options
 from shoal.launcher.restart_policy import RESUMABLE
 from shoal.launcher.rundir import log_file, remove_created
 
@@ -131,6 +132,9 @@ class RunOutputs:
         self._write_summary(exit_code)
         if exit_code == 0 and isinstance(goal := (self.summary or {}).get("goal"), dict):
             self.print(format_goal(goal))
+        elif exit_code == 0 and isinstance(noise := (self.summary or {}).get("noise_scale"), dict):
+            where = self._config.bucket_url or self._run_dir
+            self.print(f"{format_options(noise)} See `shoal advise {where}`.")
 
     def _write_summary(self, exit_code: int) -> None:
         path = self._run_dir / "summary.json"

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from shoal._support.journal import read
 from shoal.launcher.goal import check_goal
+from shoal.launcher.noise_scale import summarize_noise
 from shoal.launcher.pauses import summarize_pauses
 from shoal.launcher.registry import get_number
 from shoal.launcher.restart_policy import RESUMABLE
@@ -54,6 +55,7 @@ def build_summary(
     unlogged_steps, unlogged_samples = _count_unlogged(chain)
     last = chain[-1] if chain else {}
     goal = check_goal(run_dir, events, chain)
+    noise = summarize_noise(metrics, chain)
     return {
         "run": run_dir.name,
         "seconds": round(_running_seconds(events), 3),
@@ -78,6 +80,7 @@ def build_summary(
         },
         "evaluations": [dict(event) for event in events if event.get("kind") == "evaluate"],
         **({"goal": goal} if goal else {}),
+        **({"noise_scale": noise} if noise else {}),
         "resumable": exit_code == RESUMABLE,
         "exit_code": exit_code,
     }

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from shoal.doctor.run_config import configuration
 from shoal.errors import UsageError
+from shoal.launcher.noise_scale import summarize_noise
 
 MEMBERSHIP_EVENTS = ("join", "leave", "kill")
 MINOR_EVENTS = ("hang", "fleet_lost", "coordinator_restarted", "resume", "checkpoint")
@@ -36,6 +37,7 @@ class RunData:
         finished: Whether the run ended cleanly.
         rounds: Sync round events. Empty under all-reduce.
         decisions: Events of the advised batch policy.
+        noise_scale: What the gradient noise says about other worker counts, if it was measured.
         counts: Samples ``used``, ``repeated`` and ``missed``, or empty if unknown.
         notes: Warnings about incomplete data.
     """
@@ -52,6 +54,7 @@ class RunData:
     counts: Mapping[str, int]
     notes: tuple[str, ...] = field(default=())
     decisions: tuple[Row, ...] = ()
+    noise_scale: Row | None = None
 
     @property
     def name(self) -> str:
@@ -132,6 +135,7 @@ def load_run(directory: Path) -> RunData:
         counts=_counts(summary, chain),
         notes=tuple(notes),
         decisions=tuple(row for row in marked if row.get("kind") in ("advice", "release")),
+        noise_scale=summarize_noise(lineage, chain),
     )
 
 

@@ -13,6 +13,7 @@ import numpy as np
 
 from shoal._support.format import format_duration
 from shoal._support.names import format_csv
+from shoal.launcher.noise_scale import format_noise
 from shoal.report.figures import overview
 from shoal.report.html import (
     NARROW_INCHES,
@@ -61,6 +62,7 @@ def write_run_page(
         csv_every=_csv_every(run),
         events=[_format_event(row) for row in run.events if row["kind"] != "checkpoint"],
         decisions=[_describe_decision(row) for row in run.decisions],
+        noise=format_noise(run.noise_scale) if run.noise_scale else [],
         checkpoints=_checkpoints(run),
         comparison=_comparison(run.summary),
         accounts=_list_sample_counts(run),

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any
@@ -41,6 +42,7 @@ from shoal.fleet.step.device import (
 )
 from shoal.fleet.step.exact import ExactGradients
 from shoal.fleet.step.loss_scale import LossScale
+from shoal.fleet.step.noise import NoiseMeter
 from shoal.fleet.step.norm import BatchNormSynchronizer, install_norm
 from shoal.fleet.step.optimizer import ManagedOptimizer
 from shoal.fleet.step.overrides import MethodOverrides
@@ -76,6 +78,7 @@ class CommittedStep:
     multiplier: float
     ramp_end: int | None
     parent_row: str
+    noise: dict[str, float] | None = None
 
 
 class StepExecutor:
@@ -86,6 +89,7 @@ class StepExecutor:
         overflowed: Whether the latest scaled gradients were not finite, which skips the update.
         signals: Numbers that the strategy may set after :meth:`begin`, to be summed over workers.
         defers_world_flags: Set after :meth:`begin` to keep planned membership changes out of a step.
+        measures_noise: Whether some steps measure the gradient noise, for the run's advice.
         on_unfrozen: Called before an update with the parameters that were frozen at first and now have a
             gradient.
         on_wait: Called with True before a forward or backward pass waits for peers, and with False
@@ -127,6 +131,9 @@ class StepExecutor:
         self.loss_scale: LossScale | None = None
         self.overflowed = False
         self.launched = False
+        self.measures_noise = False
+        self._meter: NoiseMeter | None = None
+        self._noise: dict[str, float] | None = None
         self.on_wait: Callable[[bool], None] = lambda waiting: None
         self._buffers_start = _FIXED_SLOTS + len(self.reducer.parameters)
         self._norm_start = self._buffers_start + self.buffers.slots
@@ -211,6 +218,8 @@ class StepExecutor:
             self._norm_sync.begin(plan.membership.workers)
         if self.collectives is not None:
             self.collectives.begin(plan)
+        if self.measures_noise:
+            self._meter = NoiseMeter.for_step(self.optimizer, self.progress.step, plan)
         self._micro_batches_done = 0
         self._local_sums, self.signals = [0.0] * _SIGNALS, [0.0] * (_FIXED_SLOTS - _SIGNALS)
         if plan.checksum:
@@ -255,7 +264,9 @@ class StepExecutor:
         if self.collectives is not None and self.collectives.was_called:
             # The peers' backward passes may wait for this one's collectives.
             skip = (is_empty and not is_finite) or not loss.requires_grad
-        self._backward(loss, factor, skip=skip, last=last)
+        meter = self._meter
+        with meter.watching(weight, weight / total * scale) if meter else nullcontext():
+            self._backward(loss, factor, skip=skip, last=last)
         update = self.norm.end_micro_batch(samples / total) if self._averages_statistics else None
         if self.buffers.slots and len(self._plan.shares) > 1:
             self._end_virtual_rank(self._plan.shares)
@@ -398,6 +409,7 @@ class StepExecutor:
             # The scaling rule needs the gradient before any clipping.
             self._mean_square = _squared_norm(reducer.gradients())
         reducer.publish(self._usage)
+        self._noise = self._meter.finish(weight) if self._meter else None
         if self.on_unfrozen and (unfrozen := [i for i in self._frozen_at_init if self._usage[i]]):
             self.on_unfrozen(unfrozen)
         if plan.has_idle_workers and self._has_peers and 0 in plan.membership.ranks:
@@ -483,6 +495,7 @@ class StepExecutor:
             multiplier=multiplier,
             ramp_end=self.rule.ramp_end(state, self._at),
             parent_row=self.progress.row,
+            noise=self._noise,
         )
         noise = None
         if self.rule.needs_noise:
@@ -513,7 +526,7 @@ class StepExecutor:
         self._end_step()
 
     def _end_step(self) -> None:
-        self._plan = self._exact = self._unedited = None
+        self._plan = self._exact = self._unedited = self._meter = None
         self.launched = False
 
     @property

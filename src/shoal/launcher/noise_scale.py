@@ -1,0 +1,233 @@
+"""Estimate from a run's gradient noise what half and twice its workers would buy.
+
+With G the true gradient and sigma^2 the variance of one sample's gradient, a step at global batch B
+makes the share e = |G|^2 / (|G|^2 + sigma^2 / B) of the progress of a step without noise. The run
+therefore needs at least sum(e) steps and at least sum((1 - e) B) samples. Their ratio is its noise
+scale N, and the steps at any batch are proportional to 1 + N / B.
+
+Source: McCandlish et al. 2018 (arXiv 1812.06162), with the per-step estimate of AdaScale
+(:func:`shoal.scaling.adascale.estimate`), extended to steps of which only some micro-batches are known.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
+from statistics import fmean, median
+from typing import Any, NamedTuple
+
+Row = Mapping[str, Any]
+
+FEWEST_MEASUREMENTS = 16
+_PERIODS = 3
+_PAUSE_FACTOR = 5
+
+
+class _Measurement(NamedTuple):
+    """One step's unbiased estimates of |G|^2 and sigma^2. ``steps`` are those since the last one."""
+
+    step: int
+    steps: int
+    global_batch: int
+    signal: float
+    noise: float
+
+
+def summarize_noise(rows: Iterable[Row], chain: Sequence[Row]) -> dict[str, Any] | None:
+    """Return the summary's ``noise_scale``, or None if too few steps were measured.
+
+    Estimates are ``[value, low, high]``, with None for a noise scale that has no upper bound.
+
+    Args:
+        rows: The metrics rows of all workers.
+        chain: One row for each committed step.
+    """
+    measured: dict[object, list[Row]] = {}
+    for row in rows:
+        if "noise" in row:
+            measured.setdefault(row["row"], []).append(row)
+    measurements = _combine_workers(chain, measured) if measured else []
+    if len(measurements) < FEWEST_MEASUREMENTS:
+        return None
+    last = next(row for row in reversed(chain) if row["step"] == measurements[-1].step)
+    scale = _estimate_scale(measurements)
+    step_seconds, compute_seconds = _time_steps(chain, measured, last)
+    workers = last["workers"]
+    return {
+        "samples": _to_json(scale),
+        "measured_steps": len(measurements),
+        "periods": [
+            {"end_step": part[-1].step, "samples": _to_json(_estimate_scale(part))}
+            for part in _divide_run(measurements)
+        ],
+        "workers": workers,
+        "global_batch": last["global_batch"],
+        "step_seconds": step_seconds,
+        "compute_seconds": compute_seconds,
+        "options": [
+            _predict(count, last, scale, 1 - compute_seconds / step_seconds if step_seconds else 0)
+            for count in (workers // 2, 2 * workers)
+            if count
+        ],
+    }
+
+
+def _combine_workers(
+    chain: Sequence[Row], measured: Mapping[object, Sequence[Row]]
+) -> list[_Measurement]:
+    """With c micro-batches that make up the share s of a step, and v = sigma^2 / B::
+
+    E[squares] = s |G|^2 + c v        E[mean_square] = |G|^2 + v
+    """
+    measurements: list[_Measurement] = []
+    previous = chain[0]["step"] - 1 if chain else 0
+    for row in chain:
+        # A step that was repeated after a restart has the same id, so each rank counts once.
+        parts = list({own["rank"]: own["noise"] for own in measured.get(row["row"], ())}.values())
+        squares, pieces, share = (
+            sum(p[key] for p in parts) for key in ("squares", "pieces", "share")
+        )
+        if pieces - share < 0.01 or parts[0]["mean_square"] <= 0:
+            continue
+        mean_square = parts[0]["mean_square"]
+        variance = (squares - share * mean_square) / (pieces - share)
+        step, batch = row["step"], row["global_batch"]
+        measurements.append(
+            _Measurement(step, step - previous, batch, mean_square - variance, variance * batch)
+        )
+        previous = step
+    return measurements
+
+
+def _estimate_scale(measurements: Sequence[_Measurement]) -> list[float]:
+    """Return the noise scale and its 95 % interval.
+
+    A single step's e is biased, and gradients shrink during training. So each e is a ratio of sums
+    over a few neighboring measurements.
+    """
+    count = max(1, len(measurements) // FEWEST_MEASUREMENTS)
+    ends = [len(measurements) * i // count for i in range(count + 1)]
+    steps = least_steps = least_samples = variance = 0.0
+    for start, end in pairwise(ends):
+        window = measurements[start:end]
+        length = sum(m.steps for m in window)
+        totals = [m.signal + m.noise / m.global_batch for m in window]
+        total = sum(totals)
+        efficiency = sum(m.signal for m in window) / total
+        errors = [m.signal - efficiency * own for m, own in zip(window, totals, strict=True)]
+        variance += sum((length * e / total) ** 2 for e in errors) * len(window) / (len(window) - 1)
+        steps += length
+        least_steps += length * efficiency
+        least_samples += length * sum(m.noise for m in window) / total
+    noisy_steps = steps - least_steps
+    batch = least_samples / noisy_steps if noisy_steps > 0 else measurements[-1].global_batch
+    margin = 2 * math.sqrt(variance)
+    return [
+        max(0.0, batch * (steps / least - 1)) if least > 0 else math.inf
+        for least in (least_steps, least_steps + margin, least_steps - margin)
+    ]
+
+
+def _divide_run(measurements: Sequence[_Measurement]) -> list[list[_Measurement]]:
+    """Return the thirds of the run, or nothing if one has too few measurements."""
+    first = measurements[0].step
+    length = measurements[-1].step - first + 1
+    parts: list[list[_Measurement]] = [[] for _ in range(_PERIODS)]
+    for measurement in measurements:
+        parts[(measurement.step - first) * _PERIODS // length].append(measurement)
+    return parts if min(map(len, parts)) >= 4 else []
+
+
+def _time_steps(
+    chain: Sequence[Row], measured: Mapping[object, Sequence[Row]], last: Row
+) -> tuple[float, float]:
+    """Return the seconds of a step like ``last``, and the part that a worker spends computing."""
+
+    def is_alike(row: Row) -> bool:
+        return (row["workers"], row["global_batch"]) == (last["workers"], last["global_batch"])
+
+    times = [b["time"] - a["time"] for a, b in pairwise(chain) if is_alike(a) and is_alike(b)]
+    limit = _PAUSE_FACTOR * median(times or [0])
+    seconds = max(0.0, fmean([time for time in times if time <= limit] or [0]))
+    if last["workers"] == 1:
+        return seconds, seconds
+    rows = [own for row in chain if is_alike(row) for own in measured.get(row["row"], ())]
+    # These are moving averages, which remember the slow first steps for a while.
+    return seconds, min(
+        seconds, median(r["noise"]["compute_seconds"] for r in rows[len(rows) // 2 :])
+    )
+
+
+def _predict(count: int, last: Row, scale: Sequence[float], waiting: float) -> dict[str, Any]:
+    """Compare ``count`` workers with the run's, each with as many samples per step as before.
+
+    In a ring all-reduce on w workers the transfer grows as (w - 1) / w and the latency as w - 1. The run
+    does not show which of them ``waiting``, its share of a step, consists of, so the interval spans both.
+    """
+    workers, batch = last["workers"], last["global_batch"]
+    ratio = count / workers
+    efficiencies = [batch / (batch + samples) for samples in scale]
+    steps, *ends = (e + (1 - e) / ratio for e in efficiencies)
+    latency = (count - 1) / max(workers - 1, 1)
+    growths = (latency / ratio**0.5, *sorted([latency, latency / ratio]))
+    seconds = [1 + waiting * (growth - 1) for growth in growths]
+    ratios = [steps, min(ends), max(ends)]
+    return {
+        "workers": count,
+        "global_batch": max(1, round(batch * ratio)),
+        "steps": ratios,
+        "time": [a * b for a, b in zip(ratios, seconds, strict=True)],
+    }
+
+
+def _to_json(estimate: Sequence[float]) -> list[float | None]:
+    return [value if math.isfinite(value) else None for value in estimate]
+
+
+def _format_scale(estimate: Sequence[float | None]) -> str:
+    value, low, high = estimate
+    if low is None:
+        return "too large to measure"
+    if value is None or high is None:
+        return f"at least {low:,.0f}"
+    return f"{value:,.0f} ({low:,.0f} to {high:,.0f})"
+
+
+def format_options(result: Row) -> str:
+    """Say in one line how long the other worker counts of :func:`summarize_noise` would take."""
+    options = [
+        "{} worker{} at global batch {:,} would take {:.2f}x the time ({:.2f} to {:.2f})".format(
+            option["workers"],
+            "s" * (option["workers"] > 1),
+            option["global_batch"],
+            *option["time"],
+        )
+        for option in result["options"]
+    ]
+    unmeasured = ", plus communication" * (result["workers"] == 1)
+    return f"By the gradient noise, {', and '.join(options)}{unmeasured}."
+
+
+def format_noise(result: Row) -> list[str]:
+    """Describe the result of :func:`summarize_noise` and its limits, in paragraphs."""
+    lines = [
+        format_options(result),
+        f"The noise scale is {_format_scale(result['samples'])} samples, from "
+        f"{result['measured_steps']:,} steps. A global batch above it saves few steps. This run's is "
+        f"{result['global_batch']:,}.",
+    ]
+    if periods := result["periods"]:
+        parts = (f"{_format_scale(p['samples'])} until step {p['end_step']:,}" for p in periods)
+        lines.append(f"During training it was {', then '.join(parts)}.")
+    if result["workers"] > 1 and result["step_seconds"]:
+        lines.append(
+            f"A step took {result['step_seconds']:.3g} s, of which a worker computed for "
+            f"{result['compute_seconds']:.3g} s."
+        )
+    lines.append(
+        "The times assume a learning rate tuned for each batch, and a core or a GPU for each worker. "
+        "The noise scale is only a rough guide. Confirm it with `shoal advise RUN --probe` or "
+        "`shoal study run`."
+    )
+    return lines
